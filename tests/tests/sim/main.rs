@@ -62,6 +62,14 @@ fn whatever_happens_the_job_ends_in_the_same_state() {
     }
 }
 
+/// In these a rank dies while it applies the first step behind a move, and the segment's other holder soon after.
+#[test]
+fn a_moved_segment_stays_where_it_was_until_all_have_made_a_step() {
+    for seed in [1840, 4226] {
+        check(seed, None);
+    }
+}
+
 #[test]
 fn a_seed_is_the_same_run_every_time() {
     for seed in 0..3 {

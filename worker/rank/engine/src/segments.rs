@@ -149,6 +149,13 @@ impl SegmentPlan {
         self.gather
     }
 
+    /// Whether ranks have to hear that all have made the world's first step before they give up what was copied: no
+    /// gathering tells those of a divided model.
+    #[must_use]
+    pub fn meets_behind_first_step(&self) -> bool {
+        self.is_divided && !self.moves.is_empty()
+    }
+
     /// Whether this rank writes the file of a checkpoint that is of no segment.
     #[must_use]
     pub fn is_first(&self) -> bool {
@@ -228,7 +235,7 @@ impl SegmentPlan {
             true => Vec::new(),
             false => self.gather(),
         };
-        // All ranks have made the step when the gathering ends, or can make it without another, and none does so
+        // All ranks have made the step when the gathering or the meeting behind it ends, and none does so
         // before all copies are made: every copied segment is where it is to be.
         if !self.moves.is_empty() {
             actions.extend(give_up_all_but(&self.kept(), here));

@@ -340,6 +340,9 @@ impl<P: Process> Work<P> {
         }
         match &world.segments {
             Some(plan) => {
+                if step.0 == world.plan.first_step && plan.meets_behind_first_step() {
+                    self.tell_all(links, &[]).await?;
+                }
                 let actions = plan.behind_step(&self.segments_here());
                 self.carry_out(links, actions).await
             }
