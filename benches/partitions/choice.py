@@ -3,10 +3,12 @@
 python benches/partitions/choice.py MUSTER [ROUNDS]
 
 Needs root: a slow link is the loopback of a network namespace, throttled by `tc`. Each round runs all partitions, one
-after the other; printed are the medians of a step in milliseconds.
+after the other, and begins with another one. Printed are the medians of a step in milliseconds, and the median of the
+rounds' ratios to the partition beside which that is worst.
 """
 
 import sys
+from collections import deque
 from statistics import median
 
 from runs import Run, gpt, job, settings, train
@@ -35,8 +37,10 @@ def compare(muster: list[str], model: list[str], ranks: int, num_rounds: int) ->
     for stages in (stages for stages in range(1, ranks + 1) if ranks % stages == 0):
         ways[f"stages={stages}"] = f"workers.partition=stages workers.stages={stages}"
     runs: dict[str, list[Run]] = {name: [] for name in ways}
+    order = deque(ways.items())
     for _ in range(num_rounds):
-        for name, way in ways.items():
+        order.rotate()
+        for name, way in order:
             runs[name].append(train(muster, model + settings(f"workers.redundancy=shadow {way}"), ranks))
     if len({run.bits() for of_way in runs.values() for run in of_way}) != 1:
         raise SystemExit("the partitions end in different bits")
@@ -45,7 +49,11 @@ def compare(muster: list[str], model: list[str], ranks: int, num_rounds: int) ->
     told = [run.of_kind("partition")[0] for run in runs["auto"]]
     chosen, expected = " or ".join(sorted({one["name"] for one in told})), median(one["step_ms"] for one in told)
     others = ", ".join(f"{name} {time:.0f}" for name, time in times.items())
-    return f"{chosen} | {expected:.0f} | {auto:.0f} | {others} | {auto / min(times.values()):.2f}"
+    ratio = max(
+        median(ours.step_ms() / other.step_ms() for ours, other in zip(runs["auto"], runs[name], strict=True))
+        for name in times
+    )
+    return f"{chosen} | {expected:.0f} | {auto:.0f} | {others} | {ratio:.2f}"
 
 
 def main() -> None:
