@@ -101,3 +101,14 @@ pub(crate) fn quoted(text: &str) -> String {
     let rest = if shown.len() < text.len() { "..." } else { "" };
     format!("{shown:?}{rest}")
 }
+
+/// The first of some texts from a file, as a message shows them.
+#[must_use]
+pub fn listed(texts: &[String]) -> String {
+    const MAX: usize = 8;
+    let shown: Vec<String> = texts.iter().take(MAX).map(|text| quoted(text)).collect();
+    match texts.len() - shown.len() {
+        0 => shown.join(", "),
+        rest => format!("{} and {rest} more", shown.join(", ")),
+    }
+}

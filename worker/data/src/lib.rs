@@ -38,7 +38,7 @@ mod testing;
 mod unpack;
 
 pub use encoding::text_of;
-pub use error::DataError;
+pub use error::{DataError, listed};
 pub use formats::{FORMATS, Format};
 pub use hints::DataHints;
 pub use samples::{Samples, check_file};

@@ -19,7 +19,7 @@ use crate::unpack::{self, digest_file, read_up_to};
 
 /// Part of the names of cached results. Every change of the results needs another text here, so that results
 /// of an older build are not used.
-const VERSION: &str = "muster 6: what a file holds";
+const VERSION: &str = "muster 7: what a file holds";
 
 /// The results of the inspection of a data file.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -40,6 +40,10 @@ pub struct Found {
     pub columns: Vec<Column>,
     /// The classes of a table, each with its number of rows.
     pub classes: Vec<(String, u64)>,
+    /// The columns, from 0, that a job has to leave out: names, codes, or the label once more.
+    pub unfit: Vec<usize>,
+    /// The highest value, where all features may be pixels.
+    pub brightest: Option<u8>,
     /// Why no job can learn from the file as it is, with the line at fault, or 0 where no line is.
     pub fault: Option<(u64, String)>,
 }
@@ -89,7 +93,7 @@ impl Found {
     ///
     /// # Errors
     /// The fault of the file.
-    pub(crate) fn without_fault(self, path: &Path) -> Result<Self, DataError> {
+    pub fn without_fault(self, path: &Path) -> Result<Self, DataError> {
         match self.fault {
             None => Ok(self),
             Some((0, fault)) => Err(DataError::unfit(path, fault)),
@@ -168,6 +172,19 @@ pub fn look(path: &Path, digest: &str, asked: &DataHints) -> Result<Found, DataE
 /// # Errors
 /// See [`look`].
 pub fn find(path: &Path, asked: &DataHints) -> Result<Found, DataError> {
+    let (bytes, packing) = beginning(path)?;
+    (asked.format.look)(
+        &Head {
+            path,
+            packing,
+            bytes: &bytes,
+        },
+        asked,
+    )
+}
+
+/// The first bytes of a file, and how it is packed.
+pub(crate) fn beginning(path: &Path) -> Result<(Vec<u8>, Option<&'static str>), DataError> {
     let mut unpacked = unpack::open(path)?;
     let mut bytes = vec![0; crate::file_type::HEAD_BYTES];
     let length = read_up_to(&mut *unpacked.bytes, &mut bytes);
@@ -177,12 +194,7 @@ pub fn find(path: &Path, asked: &DataHints) -> Result<Found, DataError> {
         let fault = "the file is empty; did what wrote it end well?";
         return Err(DataError::unfit(path, fault));
     }
-    let head = Head {
-        path,
-        packing: unpacked.packing,
-        bytes: &bytes,
-    };
-    (asked.format.look)(&head, asked)
+    Ok((bytes, unpacked.packing))
 }
 
 fn damaged(path: &Path, packing: Option<&str>, error: io::Error) -> DataError {

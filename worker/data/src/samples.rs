@@ -17,6 +17,7 @@ use serde::{Deserialize, Serialize};
 use crate::cache::{Cache, Entry};
 use crate::digest_file;
 use crate::error::{DataError, OutError};
+use crate::formats::csv::Preparation;
 use crate::permutation::Permutation;
 use crate::spec::DataSpec;
 use crate::table::Facts;
@@ -39,6 +40,7 @@ pub(crate) struct Metadata {
     /// The size of a token, in bytes; 0 for a table.
     pub(crate) width: usize,
     pub(crate) facts: Facts,
+    pub(crate) preparation: Option<Preparation>,
     /// The classes that no training row has.
     pub(crate) absent: Vec<u32>,
 }
@@ -134,6 +136,12 @@ impl Samples {
     #[must_use]
     pub fn facts(&self) -> &Facts {
         &self.metadata.facts
+    }
+
+    /// How the rows of a table became these samples.
+    #[must_use]
+    pub fn preparation(&self) -> Option<&Preparation> {
+        self.metadata.preparation.as_ref()
     }
 
     /// The classes that no training row has.
@@ -232,7 +240,7 @@ fn name_of(spec: &DataSpec) -> String {
         digest,
         reading,
     } = spec;
-    let mut hasher = blake3::Hasher::new_derive_key("muster 2: samples of a file");
+    let mut hasher = blake3::Hasher::new_derive_key("muster 3: samples of a file");
     let mut text = |text: &str| {
         hasher.update(&(text.len() as u64).to_le_bytes());
         hasher.update(text.as_bytes());

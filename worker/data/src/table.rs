@@ -34,6 +34,19 @@ impl Facts {
     }
 }
 
+/// The means of features, and their deviations where they are standardized.
+pub(crate) type Statistics = (Vec<f64>, Vec<f64>);
+
+/// A feature as a model gets it; NaN stands for one that is missing.
+pub(crate) fn prepared(feature: f32, mean: f64, deviation: Option<f64>) -> f32 {
+    let value = if feature.is_nan() {
+        mean
+    } else {
+        f64::from(feature)
+    };
+    deviation.map_or(value, |deviation| (value - mean) / deviation) as f32
+}
+
 /// A file of written rows, which are read and changed some at a time.
 pub(crate) struct RowFile<'a> {
     out: &'a File,
@@ -69,13 +82,8 @@ impl<'a> RowFile<'a> {
         Ok(absent.map(|(class, _)| class).collect())
     }
 
-    /// Fills in the mean where a feature is missing, and standardizes all features if `scales`. Returns
-    /// means and deviations.
-    pub(crate) fn fill_and_scale(
-        &self,
-        holdout: &Holdout,
-        scales: bool,
-    ) -> io::Result<(Vec<f64>, Vec<f64>)> {
+    /// The means of the training rows, and their deviations if `scales`.
+    pub(crate) fn statistics(&self, holdout: &Holdout, scales: bool) -> io::Result<Statistics> {
         let num_features = self.stride.saturating_sub(1);
         let (mut sums, mut counts) = (vec![0.0; num_features], vec![0_u64; num_features]);
         self.for_each(false, |row, features, _| {
@@ -108,22 +116,17 @@ impl<'a> RowFile<'a> {
         let deviation = |square: &f64| (square / num_training as f64).sqrt();
         // A feature that is the same in all rows becomes 0.
         let or_one = |deviation: f64| if deviation > 0.0 { deviation } else { 1.0 };
-        let deviations: Vec<f64> = squares.iter().map(deviation).map(or_one).collect();
+        let deviations = squares.iter().filter(|_| scales).map(deviation).map(or_one);
+        Ok((means, deviations.collect()))
+    }
+
+    /// Fills in the mean where a feature is missing, and standardizes features that have a deviation.
+    pub(crate) fn fill_and_scale(&self, (means, deviations): &Statistics) -> io::Result<()> {
         self.for_each(true, |_, features, _| {
-            for ((feature, mean), deviation) in features.iter_mut().zip(&means).zip(&deviations) {
-                let value = if feature.is_nan() {
-                    *mean
-                } else {
-                    f64::from(*feature)
-                };
-                *feature = if scales {
-                    ((value - mean) / deviation) as f32
-                } else {
-                    value as f32
-                };
+            for (at, (feature, mean)) in features.iter_mut().zip(means).enumerate() {
+                *feature = prepared(*feature, *mean, deviations.get(at).copied());
             }
-        })?;
-        Ok((means, deviations))
+        })
     }
 
     /// Calls `visit` with the number, the features and the class of each row. If `changes`, the

@@ -2,9 +2,12 @@
 //!
 //! `look` finds out how a table is written and what its columns hold, and makes a `reading` of it. By that alone
 //! `write` makes the samples. Both read rows by `records`, and understand a field by `cell`.
+//! A model carries the `preparation` of its samples, by which `new_rows` reads other tables for it.
 
 mod cell;
 mod look;
+mod new_rows;
+mod preparation;
 mod reading;
 mod records;
 mod write;
@@ -15,6 +18,9 @@ use serde::{Deserialize, Serialize};
 
 use super::{Format, Refusal, hint};
 use crate::hints::DataHints;
+
+pub use self::new_rows::{NewRows, Row};
+pub use self::preparation::{Field, MAX_PREPARED, Preparation};
 
 /// Its line in the list.
 pub static FORMAT: Format = Format {
@@ -30,7 +36,7 @@ pub static FORMAT: Format = Format {
 
 const KEYS: [Key; 7] = [
     Key::wholes("shape", 3, 1 << 24, "[1, 8, 8]").about(
-        "One sample, [channels, height, width] or [features]; default for an mlp: what the file has.",
+        "One sample, [channels, height, width] or [features]; default: what the file has, as a square for images.",
     ),
     Key::whole("num_classes", 2, 1 << 16, "10")
         .about("How many classes there are; default: as many as the file has."),

@@ -65,6 +65,13 @@ pub(super) fn number(field: &str, decimal_comma: bool) -> Option<f64> {
     text.parse().ok().filter(|value: &f64| value.is_finite())
 }
 
+/// Whether the comma of a number may separate thousands.
+pub(super) fn may_be_thousands(text: &str) -> bool {
+    let (whole, rest) = text.split_once(',').unwrap_or((text, ""));
+    let whole = whole.trim_start_matches(['-', '+', '\u{2212}']);
+    rest.len() == 3 && (1..=3).contains(&whole.len()) && !whole.starts_with('0')
+}
+
 /// A text in Unicode's composed form, in which texts are compared: some systems write an accent as a
 /// character of its own.
 pub(super) fn composed(text: &str) -> Cow<'_, str> {

@@ -2,10 +2,10 @@
 //! every rank reads it.
 
 mod columns;
-mod dialect;
+pub(super) mod dialect;
 mod faults;
 mod label;
-mod unsupported;
+pub(super) mod unsupported;
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -28,7 +28,7 @@ const MAX_RATIO: f64 = 1000.0;
 
 /// The longest text of a reading, in bytes. The text of a job, which contains it with quotes escaped as two
 /// bytes, has 1 MiB at most.
-const MAX_READING: usize = 1 << 19;
+pub(super) const MAX_READING: usize = 1 << 19;
 
 /// Whether a text may be a table.
 pub(super) fn fits(path: &Path, encoding: Option<&'static Encoding>) -> bool {
@@ -127,8 +127,36 @@ pub(super) fn find(head: &Head<'_>, asked: &DataHints) -> Result<Found, DataErro
         number: table.rows,
         columns,
         classes: classes.counts,
+        unfit: unfit(&dialect, &table, &features, label),
+        brightest: brightest(&table, &features),
         fault,
     })
+}
+
+/// The features that are none. A few texts among numbers are mistakes, and for a person to mend.
+fn unfit(dialect: &Dialect, table: &Table, features: &[usize], label: usize) -> Vec<usize> {
+    let filled = DataHints {
+        missing: Some(super::Fill::Mean),
+        ..DataHints::of(&super::FORMAT)
+    };
+    let is_unfit = |at: &usize| {
+        let column = &table.columns[*at];
+        let is_mixed = column.numbers > 0 && column.texts > 1 + column.numbers / 20;
+        fault_of_feature(dialect, table, *at, label, &filled)
+            .is_some_and(|(line, _)| line == 0 || is_mixed)
+    };
+    features.iter().copied().filter(is_unfit).collect()
+}
+
+/// The highest value of features that may be pixels: bytes, half of which come near it.
+fn brightest(table: &Table, features: &[usize]) -> Option<u8> {
+    let columns = || features.iter().map(|at| &table.columns[*at]);
+    let highest = columns().map(|one| one.highest).fold(0.0, f64::max);
+    let are_counts =
+        columns().all(|one| one.numbers == table.rows && one.is_whole && one.lowest >= 0.0);
+    let are_alike =
+        2 * columns().filter(|one| one.highest >= 0.9 * highest).count() >= features.len();
+    (are_counts && are_alike && (15.0..=255.0).contains(&highest)).then_some(highest as u8)
 }
 
 /// The name of a column in messages.

@@ -49,6 +49,9 @@ pub(super) struct Reading {
     /// Whether each feature is shifted and scaled to mean 0 and deviation 1 over the training part.
     #[serde(skip_serializing_if = "is_false")]
     pub(super) standardize: bool,
+    /// The means and deviations of a saved model, which count instead.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) statistics: Option<crate::table::Statistics>,
 }
 
 #[expect(clippy::trivially_copy_pass_by_ref, reason = "serde asks for it")]

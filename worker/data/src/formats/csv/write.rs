@@ -8,13 +8,15 @@ use std::path::Path;
 
 use super::Fill;
 use super::cell::{Cell, cell, class_name, composed};
+use super::look::dialect;
+use super::preparation::{Field, MAX_PREPARED, Preparation};
 use super::reading::{Reading, Separator};
 use super::records::{Record, Records};
 use crate::encoding::{self, Decoded, Lines};
 use crate::error::{DataError, OutError, quoted};
 use crate::samples::{Holdout, Metadata};
 use crate::spec::DataSpec;
-use crate::table::{Facts, RowFile};
+use crate::table::{Facts, RowFile, Statistics};
 use crate::unpack;
 
 /// Opens the rows of a table.
@@ -65,14 +67,21 @@ pub(super) fn write(
     let absent = row_file
         .absent_classes(&holdout, spec.num_classes)
         .map_err(out_error)?;
+    let mut statistics = Statistics::default();
     if reading.missing == Some(Fill::Mean) || reading.standardize {
-        let scaled = row_file.fill_and_scale(&holdout, reading.standardize);
-        let (means, deviations) = scaled.map_err(out_error)?;
+        statistics = match reading.statistics.clone() {
+            Some(given) => given,
+            None => row_file
+                .statistics(&holdout, reading.standardize)
+                .map_err(out_error)?,
+        };
+        row_file.fill_and_scale(&statistics).map_err(out_error)?;
         if reading.standardize {
-            (facts.means, facts.deviations) = (means, deviations);
+            (facts.means, facts.deviations) = statistics.clone();
         }
     }
     Ok(Metadata {
+        preparation: (rows.num_features <= MAX_PREPARED).then(|| rows.preparation(statistics)),
         number: num_rows,
         width: 0,
         facts,
@@ -168,6 +177,36 @@ impl<'a> RowReader<'a> {
             ));
         }
         Ok(columns)
+    }
+
+    /// What was made of the rows, once they are read.
+    fn preparation(&self, (means, deviations): Statistics) -> Preparation {
+        // Names decide no sample, so that a reading has none.
+        let path = &self.spec.source;
+        let encoding = encoding::named(path, self.reading.encoding.as_deref().unwrap_or("utf-8"));
+        let dialect = encoding.and_then(|encoding| dialect::find(path, encoding));
+        let names = dialect
+            .ok()
+            .and_then(|dialect| dialect.names)
+            .unwrap_or_default();
+        let field = |place: usize| Field {
+            name: names.get(place).cloned().unwrap_or_default(),
+            place,
+            texts: self.reading.texts.get(&place).cloned().unwrap_or_default(),
+        };
+        let places = self
+            .columns
+            .iter()
+            .map(|(FeatureField::Number(place) | FeatureField::Texts(place, _))| *place);
+        Preparation {
+            columns: places.map(field).collect(),
+            label: field(self.label),
+            width: self.width,
+            scale: self.spec.scale,
+            missing: self.reading.missing,
+            means,
+            deviations,
+        }
     }
 
     /// Reads a row; `false` where it must be left out.

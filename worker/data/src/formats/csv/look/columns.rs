@@ -5,7 +5,7 @@ use std::path::Path;
 
 use super::dialect::Dialect;
 use crate::error::{DataError, quoted};
-use crate::formats::csv::cell::{Cell, cell, class_name, may_be_text, number};
+use crate::formats::csv::cell::{Cell, cell, class_name, may_be_text, may_be_thousands, number};
 use crate::formats::csv::reading::{Reading, Separator};
 use crate::formats::csv::records::Record;
 use crate::formats::csv::write;
@@ -169,13 +169,7 @@ struct DecimalSigns {
 
 impl DecimalSigns {
     fn comma(&mut self, line: u64, text: &str) {
-        if !self.is_certain {
-            let (whole, rest) = text.split_once(',').unwrap_or((text, ""));
-            let whole = whole.trim_start_matches(['-', '+', '\u{2212}']);
-            let may_be_thousands =
-                rest.len() == 3 && (1..=3).contains(&whole.len()) && !whole.starts_with('0');
-            self.is_certain = !may_be_thousands;
-        }
+        self.is_certain = self.is_certain || !may_be_thousands(text);
         if self.comma.is_none() {
             self.comma = Some((line, text.to_owned()));
         }

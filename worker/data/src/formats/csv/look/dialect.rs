@@ -23,18 +23,18 @@ const MAX_FIELDS: usize = (1 << 24) + 1;
 
 /// The dialect of a table.
 #[derive(Clone, Debug, PartialEq)]
-pub(super) struct Dialect {
-    pub(super) separator: Separator,
+pub(in crate::formats::csv) struct Dialect {
+    pub(in crate::formats::csv) separator: Separator,
     /// The number of fields in a row.
-    pub(super) width: usize,
+    pub(in crate::formats::csv) width: usize,
     /// The last field that is neither empty nor the same text in all of the first rows.
-    pub(super) last_filled: usize,
+    pub(in crate::formats::csv) last_filled: usize,
     /// The line of the first row.
-    pub(super) first_line: u64,
+    pub(in crate::formats::csv) first_line: u64,
     /// The names of the columns, where there is a header; empty where the header leaves one out.
-    pub(super) names: Option<Vec<String>>,
+    pub(in crate::formats::csv) names: Option<Vec<String>>,
     /// Whether other lines come before the table.
-    pub(super) has_title: bool,
+    pub(in crate::formats::csv) has_title: bool,
 }
 
 /// The first rows of a file, split by one separator.
@@ -68,7 +68,10 @@ impl SplitRows {
 }
 
 /// Finds the dialect of a file.
-pub(super) fn find(path: &Path, encoding: &'static Encoding) -> Result<Dialect, DataError> {
+pub(in crate::formats::csv) fn find(
+    path: &Path,
+    encoding: &'static Encoding,
+) -> Result<Dialect, DataError> {
     let (text, is_whole) = head_of(path, encoding)?;
     if text.trim_ascii_start().starts_with(b"{") {
         return dialect_of_objects(path, encoding);

@@ -13,7 +13,7 @@ const TEXTS: [(&str, &str, &str); 4] = [
 const PAGE: &str = "was the download answered by a login or an error? Fetch the file itself";
 
 /// The type of a file with these first bytes, with advice for the user. `None` where it may be a table.
-pub(super) fn type_of(head: &[u8]) -> Option<String> {
+pub(in crate::formats::csv) fn type_of(head: &[u8]) -> Option<String> {
     binary(head, 1)
         .or_else(|| text(head))
         .or_else(|| pictures(head))

@@ -19,6 +19,7 @@ fn the_plain_form_is_no_text_and_others_come_back_as_they_were() {
         classes: vec!["oak".to_owned(), "é".to_owned()],
         missing: Some(Fill::Value(0.5)),
         standardize: true,
+        statistics: None,
     };
     assert_eq!(of_text(&to_text(&reading)), Ok(reading));
 }

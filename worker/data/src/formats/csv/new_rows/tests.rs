@@ -1,0 +1,131 @@
+//! New rows beside the samples of a job.
+
+use super::*;
+use crate::cache::Cache;
+use crate::formats::csv::FORMAT;
+use crate::{DataHints, DataSpec, Samples, digest_file, look};
+
+const TREES: &str =
+    "height,soil,species\n1.5,clay,oak\n,sand,fir\n3.25,,oak\n4,sand,fir\n2,sand,oak\n7,clay,fir\n";
+
+/// The samples of a job, which may start from the model of `earlier` ones.
+fn samples(text: &str, missing: Fill, earlier: Option<&Samples>) -> Result<Samples, DataError> {
+    let folder = tempfile::tempdir().unwrap();
+    let source = folder.path().join("rows.csv");
+    std::fs::write(&source, text).unwrap();
+    let hints = DataHints {
+        missing: Some(missing),
+        standardize: true,
+        ..DataHints::of(&FORMAT)
+    };
+    let mut found = look::find(&source, &hints)?;
+    if let Some(earlier) = earlier {
+        earlier
+            .preparation()
+            .unwrap()
+            .pass_on(&earlier.facts().classes, &source, &mut found)?;
+    }
+    let spec = DataSpec {
+        digest: digest_file(&source)?,
+        source,
+        format: &FORMAT,
+        shape: vec![found.num_features as u32],
+        num_classes: found.num_classes,
+        scale: 3.0,
+        holdout: 0.2,
+        reading: found.reading,
+    };
+    Samples::open_in(&Cache::at(folder.path()), &spec)
+}
+
+fn all_of(samples: &Samples) -> (Vec<f32>, Vec<u32>) {
+    let (mut features, mut labels) = (Vec::new(), Vec::new());
+    for row in 0..samples.training().len() + samples.held_out().len() {
+        samples.read_row(row as u64, &mut features, &mut labels);
+    }
+    (features, labels)
+}
+
+fn read(learnt: &Samples, text: &str) -> Result<(Vec<f32>, Vec<u32>), DataError> {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, text).unwrap();
+    let mut rows = NewRows::open(
+        file.path(),
+        learnt.preparation().unwrap(),
+        &learnt.facts().classes,
+    )?;
+    let (mut features, mut labels) = (Vec::new(), Vec::new());
+    while let Some(row) = rows.read(&mut features)? {
+        labels.extend(rows.label()?.filter(|_| row == Row::Read));
+    }
+    Ok((features, labels))
+}
+
+#[test]
+fn rows_become_what_they_were_in_training() {
+    for missing in [Fill::Mean, Fill::Value(7.0), Fill::Drop] {
+        let learnt = samples(TREES, missing, None).unwrap();
+        assert_eq!(
+            read(&learnt, TREES).unwrap(),
+            all_of(&learnt),
+            "{missing:?}"
+        );
+    }
+}
+
+#[test]
+fn one_row_is_read_however_it_is_written() {
+    let learnt = samples(TREES, Fill::Mean, None).unwrap();
+    for text in [
+        "1.5,clay",
+        "1.5,clay,oak\n",
+        "height,soil\n1.5,clay\n",
+        "\u{feff}Soil;note;HEIGHT\r\nclay;a, b;1,5\r\n",
+        "New trees\n\nspecies\tsoil\theight\n\tclay\t1.5\n",
+        "{\"soil\": \"clay\", \"height\": 1.5}\n",
+    ] {
+        assert_eq!(
+            read(&learnt, text).expect(text).0,
+            all_of(&learnt).0[..3],
+            "{text:?}"
+        );
+    }
+}
+
+#[test]
+fn what_a_model_cannot_take_is_named() {
+    let learnt = samples(TREES, Fill::Mean, None).unwrap();
+    for (text, words) in [
+        ("width,soil\n1,clay\n2,sand\n", "lacks \"height\""),
+        (
+            "height,height,soil\n1,2,clay\n",
+            "several columns are called \"height\"",
+        ),
+        ("1,2,3,4\n", "rows have 4 fields; expected 3"),
+        ("height,soil\n1,clay\n2\n", ":3: 1 field, expected 2"),
+        ("height,soil\n1,peat\n", ":2: \"soil\" is \"peat\""),
+        ("height,soil\n\"1,234\",clay\n", "expected a finite number"),
+        ("height,soil\n1e300,clay\n", "expected a finite number"),
+        (
+            "height,soil,species\n1,clay,elm\n",
+            ":2: the class is \"elm\"",
+        ),
+        ("", "empty"),
+    ] {
+        let refusal = read(&learnt, text).expect_err(text).to_string();
+        assert!(refusal.contains(words), "{refusal}");
+    }
+}
+
+#[test]
+fn a_job_that_starts_from_a_model_reads_its_table_as_the_model_does() {
+    let learnt = samples(TREES, Fill::Mean, None).unwrap();
+    let other = "height,soil,species\n40.5,sand,fir\n50,clay,oak\n60,sand,oak\n70,clay,fir\n";
+    let later = samples(other, Fill::Mean, Some(&learnt)).unwrap();
+    assert_eq!(all_of(&later), read(&learnt, other).unwrap());
+    let swapped = "soil,height,species\nsand,4.5,fir\nclay,5,oak\nsand,6,oak\n";
+    let refusal = samples(swapped, Fill::Mean, Some(&learnt))
+        .unwrap_err()
+        .to_string();
+    assert!(refusal.contains("\"soil\" stands where"), "{refusal}");
+}
