@@ -1,16 +1,13 @@
 //! `muster compare`: jobs beside each other.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::process::ExitCode;
 
 use clap::Args;
-use muster_cluster::ids::JobName;
-use muster_proto::v1;
 
-use crate::connect::ReadArguments;
 use crate::failure::{Failure, Outcome};
 use crate::metrics::{Steps, names};
-use crate::output::print_lines;
+use crate::output::{plain, print_lines};
+use crate::runs::{Places, Settings, cell, differing, settings_at};
 use crate::{plot, show};
 
 /// Compare jobs: the settings that differ, what they reached, and a curve of each
@@ -22,7 +19,7 @@ pub(crate) struct Compare {
     #[arg(value_name = "JOB", required = true, num_args = 2..)]
     jobs: Vec<String>,
     #[command(flatten)]
-    at: ReadArguments,
+    places: Places,
     /// The number that is drawn; `muster metrics JOB` has all names
     #[arg(long, value_name = "NAME", default_value = "loss")]
     metric: String,
@@ -30,27 +27,11 @@ pub(crate) struct Compare {
 
 impl Compare {
     pub(crate) async fn run(self) -> Outcome {
-        let (mut steps, mut settings) = (Vec::new(), Vec::new());
+        let (steps, mut settings) = (self.places.steps(&self.jobs).await?, Vec::new());
         for job in &self.jobs {
-            let of_job = Steps::of(job, &self.at).await?;
-            settings.push(self.settings_of(&of_job).await?);
-            steps.push(of_job);
+            settings.push(self.settings_of(job).await?);
         }
-        if steps.iter().all(|steps| steps.rows.is_empty()) {
-            return Err(Failure::bad_input("none of these jobs has made a step yet"));
-        }
-        if steps
-            .iter()
-            .all(|steps| steps.place(&self.metric).is_none())
-        {
-            let mut names = names(&steps);
-            names.sort_unstable();
-            return Err(Failure::bad_input(format!(
-                "--metric {}: none of these jobs has it; they have {}",
-                self.metric,
-                names.join(", ")
-            )));
-        }
+        plot::expect_metric(&steps, &self.metric)?;
         let head: Vec<&str> = [""]
             .into_iter()
             .chain(self.jobs.iter().map(String::as_str))
@@ -72,45 +53,34 @@ impl Compare {
 
 impl Compare {
     /// What decides a job's course: as its cluster has it, or its last checkpoint.
-    async fn settings_of(&self, steps: &Steps) -> Result<BTreeMap<String, String>, Failure> {
-        if !self.at.finds_no_cluster() {
-            let ledger = self.at.client_for_job(&steps.job)?.ledger(&steps.job).await;
-            if let Some(spec) = ledger.ok().and_then(|ledger| ledger.job_spec) {
-                let entries = spec.table.unwrap_or_default().entries.into_iter();
-                let deciding = entries.filter(|(_, entry)| entry.decides() != v1::Decides::Nothing);
-                return Ok(deciding.map(|(key, entry)| (key, entry.text)).collect());
-            }
+    async fn settings_of(&self, job: &str) -> Result<Settings, Failure> {
+        if !self.places.at.finds_no_cluster()
+            && let Some(settings) = settings_at(&self.places.at.client_for_job(job)?, job).await
+        {
+            return Ok(settings);
         }
-        let job = JobName::new(&steps.job).ok();
-        let settings = steps.checkpoints.as_ref().zip(job);
-        Ok(settings
-            .map(|(folder, job)| muster_rank::settings_in(folder, &job))
-            .unwrap_or_default())
+        Ok(self.places.settings_here(job).unwrap_or_default())
     }
 }
 
 /// The settings in which the jobs differ, a row each.
-fn differences(settings: &[BTreeMap<String, String>]) -> Vec<Vec<String>> {
-    let keys: BTreeSet<&String> = settings.iter().flat_map(BTreeMap::keys).collect();
-    // Of a job without any nothing is known.
-    let known = settings.iter().filter(|one| !one.is_empty());
-    if known.count() < 2 {
-        return Vec::new();
-    }
-    let row = |key: &String| {
-        let values = settings
-            .iter()
-            .map(|one| one.get(key).cloned().unwrap_or_default());
-        let values: Vec<String> = values.collect();
-        let mut known = settings
-            .iter()
-            .zip(&values)
-            .filter(|(one, _)| !one.is_empty());
-        let first = known.next().map(|(_, value)| value);
-        let differ = known.any(|(_, value)| Some(value) != first);
-        differ.then(|| [vec![key.clone()], values].concat())
+fn differences(settings: &[Settings]) -> Vec<Vec<String>> {
+    let row = |key: &str| {
+        // What Muster wrote down is long, and says little.
+        let is_ours = key.ends_with("digest") || key == "data.reading";
+        let value = |one: &Settings| {
+            if is_ours {
+                cell(one, key)
+            } else {
+                plain(one.get(key).map_or("", String::as_str))
+            }
+        };
+        [key.to_owned()]
+            .into_iter()
+            .chain(settings.iter().map(value))
+            .collect()
     };
-    keys.into_iter().filter_map(row).collect()
+    differing(settings.iter()).into_iter().map(row).collect()
 }
 
 /// What the jobs reached, a row for each number.
@@ -130,6 +100,21 @@ fn reached(jobs: &[Steps]) -> Vec<Vec<String>> {
         rows.push(row(name, &|job| {
             job.curve(name).last().map(|(_, value)| *value)
         }));
+    }
+    let values = |job: &Steps, name| job.curve(name).into_iter().map(|(_, value)| value);
+    for (name, word, best) in [
+        (
+            "held_out_accuracy",
+            "highest",
+            f64::max as fn(f64, f64) -> f64,
+        ),
+        ("held_out_loss", "lowest", f64::min),
+    ] {
+        if jobs.iter().any(|job| values(job, name).count() > 1) {
+            rows.push(row(&format!("{name}, {word}"), &|job| {
+                values(job, name).reduce(best)
+            }));
+        }
     }
     let median = |job: &Steps| {
         let mut speeds: Vec<f64> = job
@@ -153,7 +138,7 @@ mod tests {
         let job = |rate: &str| {
             let pairs = [("optimizer.learning_rate", rate), ("train.seed", "1")];
             let pairs = pairs.map(|(key, value)| (key.to_owned(), value.to_owned()));
-            BTreeMap::from(pairs)
+            Settings::from(pairs)
         };
         let told = differences(&[job("0.1"), job("0.2")]);
         assert_eq!(told, [["optimizer.learning_rate", "0.1", "0.2"]]);

@@ -12,6 +12,8 @@ use crate::arguments::DEFAULT_PORT;
 use crate::failure::Failure;
 use crate::output::eprint_line;
 
+const TIMEOUT_S: u64 = 10;
+
 /// The address of a coordinator that was started without one.
 fn default_address() -> String {
     format!("127.0.0.1:{DEFAULT_PORT}")
@@ -30,12 +32,12 @@ pub(crate) struct ClusterArguments {
     )]
     coordinator: Vec<String>,
     /// How long to try when none answers, in seconds
-    #[arg(long, value_name = "SECONDS", default_value_t = 10)]
+    #[arg(long, value_name = "SECONDS", default_value_t = TIMEOUT_S)]
     timeout: u64,
 }
 
 /// The options of a command that only reads.
-#[derive(Clone, Debug, Args)]
+#[derive(Clone, Debug, Default, Args)]
 pub(crate) struct ReadArguments {
     #[command(flatten)]
     to: ClusterArguments,
@@ -43,6 +45,23 @@ pub(crate) struct ReadArguments {
     /// be old
     #[arg(long)]
     stale: bool,
+}
+
+/// For a command without these options.
+impl Default for ClusterArguments {
+    fn default() -> Self {
+        let named = std::env::var("MUSTER_COORDINATOR").unwrap_or_default();
+        Self {
+            coordinator: named.split_terminator(',').map(str::to_owned).collect(),
+            timeout: TIMEOUT_S,
+        }
+    }
+}
+
+impl From<ClusterArguments> for ReadArguments {
+    fn from(to: ClusterArguments) -> Self {
+        Self { to, stale: false }
+    }
 }
 
 impl ClusterArguments {
@@ -92,12 +111,28 @@ impl ClusterArguments {
 }
 
 impl ReadArguments {
+    /// Whether the command line or the environment names coordinators.
+    pub(crate) fn is_named(&self) -> bool {
+        !self.to.coordinator.is_empty()
+    }
+
     /// Whether no coordinator is named, none of this user's clusters runs on this machine, and
     /// nothing listens at the default address.
     pub(crate) fn finds_no_cluster(&self) -> bool {
-        let is_named =
-            !self.to.coordinator.is_empty() || !local_clusters::find(Purpose::Any).is_empty();
-        !is_named && std::net::TcpStream::connect(default_address()).is_err()
+        !self.finds(Purpose::Any)
+    }
+
+    fn finds(&self, purpose: Purpose<'_>) -> bool {
+        self.is_named()
+            || !local_clusters::find(purpose).is_empty()
+            || std::net::TcpStream::connect(default_address()).is_ok()
+    }
+
+    /// The client of a cluster that does not end with its one job, if there is one.
+    pub(crate) fn lasting_client(&self) -> Result<Option<Client>, Failure> {
+        self.finds(Purpose::Lasting)
+            .then(|| self.to.client_for(Purpose::Lasting, self.stale))
+            .transpose()
     }
 
     /// The client of the coordinators that a command names, or of a cluster of this user on this machine.

@@ -75,8 +75,7 @@ impl Page {
 fn understand(text: &str) -> Result<Understood, String> {
     let arguments = JobArguments {
         file: "job.toml".into(),
-        set: Vec::new(),
-        fresh: false,
+        ..JobArguments::default()
     };
     let prepared = prepare_text(text, &arguments, Path::new(""), |_| Ok(None));
     let prepared = prepared.map_err(|failure| failure.text)?;

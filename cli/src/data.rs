@@ -11,7 +11,7 @@ use muster_data::look::{self, Found, Role};
 use muster_data::{FORMATS, Format};
 use serde_json::json;
 
-use crate::failure::{Failure, Outcome};
+use crate::failure::Outcome;
 use crate::output::print_lines;
 use crate::show;
 
@@ -37,11 +37,9 @@ pub(crate) struct Data {
 
 impl Data {
     pub(crate) fn run(self) -> Outcome {
-        let about_file =
-            |error: muster_data::DataError| Failure::bad_input(muster_cluster::error_chain(&error));
         let format = match &self.format {
             Some(name) => name.as_str(),
-            None => look::format_of(&self.file).map_err(about_file)?.name,
+            None => look::format_of(&self.file)?.name,
         };
         let mut set = vec![Override::found("data.format", format)];
         for text in &self.set {
@@ -51,7 +49,7 @@ impl Data {
         let hints = muster_data::spec::hints(&draft)?;
         // --set may name the format, too.
         let format = hints.format;
-        let found = look::find(&self.file, &hints).map_err(about_file)?;
+        let found = look::find(&self.file, &hints)?;
         let section = section(&self.file, format, &self.set, &found);
         if self.json {
             print_lines([as_json(&found, format, &section).to_string()]);
@@ -91,17 +89,7 @@ fn section(file: &Path, format: &Format, set: &[String], found: &Found) -> Strin
     if needs_vocabulary && !is_given("vocabulary") {
         lines.push(format!("vocabulary = {}", found.num_classes));
     }
-    let mut columns = (1..).zip(&found.columns);
-    let label = columns.find(|(_, column)| column.role == Role::Label);
-    if let (Some((number, label)), false) = (label, is_given("label")) {
-        // A job file reads a number, `first` and `last` as a place, not as a name.
-        let name = label.name.as_str();
-        let is_place = name.parse::<f64>().is_ok() || ["first", "last"].contains(&name);
-        let label = if is_place {
-            number.to_string()
-        } else {
-            text(name)
-        };
+    if let (Some(label), false) = (label_of(found), is_given("label")) {
         lines.push(format!("label = {label}"));
     }
     for (key, value) in given {
@@ -116,6 +104,17 @@ fn section(file: &Path, format: &Format, set: &[String], found: &Found) -> Strin
         lines.push(format!("{key} = {value}"));
     }
     lines.join("\n")
+}
+
+/// The column with the classes, as a job file names it.
+pub(crate) fn label_of(found: &Found) -> Option<String> {
+    let (number, label) = (1..)
+        .zip(&found.columns)
+        .find(|(_, column)| column.role == Role::Label)?;
+    // A job file reads a number, `first` and `last` as a place, not as a name.
+    let name = label.name.as_str();
+    let is_place = name.parse::<f64>().is_ok() || ["first", "last"].contains(&name);
+    Some(if is_place { json!(number) } else { json!(name) }.to_string())
 }
 
 fn as_text(file: &Path, found: &Found, section: &str) -> String {

@@ -70,6 +70,21 @@ impl From<job::Error> for Failure {
     }
 }
 
+impl From<muster_data::DataError> for Failure {
+    fn from(error: muster_data::DataError) -> Self {
+        Self::bad_input(error_chain(&error))
+    }
+}
+
+impl From<muster_inference::Error> for Failure {
+    fn from(error: muster_inference::Error) -> Self {
+        match error {
+            muster_inference::Error::Output(_) => Self::failed(error_chain(&error)),
+            _ => Self::bad_input(error_chain(&error)),
+        }
+    }
+}
+
 /// A refused call changed nothing, as bad input does. One without an answer is taken for such a call, though its
 /// answer may only have been lost.
 impl From<Error> for Failure {

@@ -34,7 +34,7 @@ pub(crate) struct Ps {
 impl Ps {
     pub(crate) async fn run(self) -> Outcome {
         if self.at.finds_no_cluster() {
-            let runs = past_runs::find();
+            let runs = past_runs::find(None);
             if !runs.is_empty() {
                 eprint_line(
                     "no cluster of yours runs on this machine; these are runs of `muster train`",
@@ -82,14 +82,14 @@ pub(crate) struct Show {
 impl Show {
     pub(crate) async fn run(self) -> Outcome {
         if self.plot {
-            let steps = Steps::of(&self.job, &self.at).await?;
+            let steps = Steps::of(&self.job, &self.at, None).await?;
             let curves = ["loss", "held_out_loss"].map(|name| (name.to_owned(), steps.curve(name)));
             let drawn = curves.into_iter().filter(|(_, points)| !points.is_empty());
             print_lines([plot::plot(&drawn.collect::<Vec<_>>())]);
             return Ok(ExitCode::SUCCESS);
         }
         let past = || {
-            past_runs::find()
+            past_runs::find(None)
                 .into_iter()
                 .find(|run| run.job == self.job)
         };

@@ -3,6 +3,7 @@
 
 mod data;
 mod name;
+mod start;
 
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
@@ -17,20 +18,26 @@ use muster_proto::v1;
 
 use crate::failure::Failure;
 use crate::output::eprint_line;
+use crate::runs::Places;
+pub(crate) use data::image_shape;
 pub(crate) use name::unclaimed;
 
 /// The options about a job that both `train` and `submit` take.
-#[derive(Debug, Args)]
+#[derive(Clone, Debug, Default, Args)]
 pub(crate) struct JobArguments {
     /// The job file; `muster job-reference` prints what it may say
     #[arg(value_name = "JOB.toml")]
     pub(crate) file: PathBuf,
-    /// Replace a value of the job file, such as train.seed=7; may be repeated
+    /// Replace a value of the job file, such as train.seed=7; may be repeated. Several values,
+    /// such as train.seed=1,2,3, are as many jobs
     #[arg(long, value_name = "KEY=VALUE")]
     pub(crate) set: Vec<String>,
     /// Start over, whatever was there under the job's name
     #[arg(long)]
     pub(crate) fresh: bool,
+    /// Where the job that `model.from` names is looked for.
+    #[arg(skip)]
+    pub(crate) places: Places,
 }
 
 /// What the ranks of a job work on. Each has a language of its own for job files.
@@ -177,6 +184,11 @@ pub(crate) fn prepare_text(
     let work = Work::of(text);
     let shown = file.display().to_string();
     let parse = |set: &[Override]| JobDraft::parse(work.schema(), text, &shown, &name, set);
+    let mut saved = None;
+    if work == Work::Model {
+        saved = start::inherit(&parse(&set)?, &base_dir, &arguments.places, &mut set)?;
+        set.extend(data::format(&parse(&set)?, &base_dir));
+    }
     let draft = parse(&set)?;
     let hints = match work {
         Work::Model => Some(muster_data::spec::hints(&draft)?),
@@ -195,7 +207,7 @@ pub(crate) fn prepare_text(
     let (mut digest, mut remarks) = (String::new(), Vec::new());
     if let Some(hints) = &hints {
         let source = spec.work.table.get("data.source").unwrap_or_default();
-        let inspected = data::inspect(Path::new(source), &draft, hints)?;
+        let inspected = data::inspect(Path::new(source), &draft, hints, saved.as_ref())?;
         set.extend(inspected.found);
         (digest, remarks) = (inspected.digest, inspected.remarks);
     }
@@ -204,6 +216,10 @@ pub(crate) fn prepare_text(
     if work == Work::Model {
         let summary = muster_rank::validate(&spec, muster_models::build);
         remarks.extend(summary.map_err(Failure::bad_input)?.warnings);
+        remarks.extend(
+            muster_models::start::remarks(&spec).map_err(|error| Failure::bad_input(error.0))?,
+        );
+        remarks.extend(resolved(&draft, &spec));
     }
     if let Some(other) = other.filter(|_| draft.name() == name) {
         let other = other.display();
@@ -222,6 +238,61 @@ pub(crate) fn prepare_text(
         digest,
         remarks,
     })
+}
+
+/// What holds for a job that leaves its course to Muster, a line for each section.
+fn resolved(draft: &JobDraft, spec: &JobSpec) -> Option<String> {
+    const COURSE: [&str; 5] = [
+        "train.global_batch_size",
+        "train.logical_shards",
+        "train.epochs",
+        "optimizer.kind",
+        "optimizer.learning_rate",
+    ];
+    let settings = spec.work.table.settings();
+    let is_default = |key: &str| draft.value(key).is_none() && settings.get(key).is_some();
+    let line = |section: &str| {
+        let own = settings
+            .iter()
+            .filter(|(key, _)| is_default(key) && *key != "data.digest");
+        let own = own.filter_map(|(key, entry)| {
+            Some(format!(
+                "{} = {}",
+                key.strip_prefix(section)?.strip_prefix('.')?,
+                entry.text
+            ))
+        });
+        let own = own.collect::<Vec<_>>().join(", ");
+        (!own.is_empty()).then(|| format!("\n  {section:<10} {own}"))
+    };
+    let lines: String = ["model", "data", "train", "optimizer", "schedule"]
+        .into_iter()
+        .filter_map(line)
+        .collect();
+    COURSE
+        .into_iter()
+        .any(is_default)
+        .then(|| format!("the job is resolved with these defaults:{lines}"))
+}
+
+/// What the job of a file is called, with these settings.
+pub(crate) fn name_in(file: &Path, set: &[String], runs: &Path) -> Result<String, Failure> {
+    let (text, (name, _)) = (
+        read(file)?,
+        name::of_file(&std::path::absolute(file)?, runs),
+    );
+    let set: Vec<Override> = set
+        .iter()
+        .map(|text| Override::parse(text))
+        .collect::<Result<_, _>>()?;
+    let draft = JobDraft::parse(
+        Work::of(&text).schema(),
+        &text,
+        &file.display().to_string(),
+        &name,
+        &set,
+    )?;
+    Ok(draft.name().to_owned())
 }
 
 /// Checks a job that runs a program, by its text from the command line. It runs in `folder`.
@@ -251,7 +322,8 @@ fn numbers(set: [(&str, u32); 2]) -> Result<Vec<Override>, Failure> {
     Ok(set.into_iter().map(parse).collect::<Result<_, _>>()?)
 }
 
-fn read(file: &Path) -> Result<String, Failure> {
+/// The text of a job file.
+pub(crate) fn read(file: &Path) -> Result<String, Failure> {
     let unreadable = |error: std::io::Error| {
         Failure::bad_input(format!(
             "{}: {error}; expected a job file, such as examples/digits/job.toml",

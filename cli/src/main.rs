@@ -17,6 +17,7 @@ mod elastic;
 mod failure;
 mod group;
 mod heap;
+mod init;
 mod inspect;
 mod job;
 mod jobfile;
@@ -24,13 +25,16 @@ mod ledger;
 mod local;
 mod manage;
 mod metrics;
+mod model;
 mod output;
 mod plan;
 mod plot;
 mod program;
+mod runs;
 mod show;
 mod stacks;
 mod startup;
+mod sweep;
 mod tasks;
 mod top;
 mod train;
@@ -50,7 +54,8 @@ use failure::{Failure, Outcome};
 
 /// Distributed training that never loses a step.
 ///
-/// `muster train JOB.toml` trains on this machine. For a cluster, start `muster coordinator` once,
+/// `muster init DATA` writes a job, `muster train JOB.toml` trains it on this machine, and `muster predict JOB DATA`
+/// uses its model. For a cluster, start `muster coordinator` once,
 /// `muster worker --join ADDRESS` on every machine, and then `muster submit JOB.toml`.
 #[derive(Debug, Parser)]
 #[command(version, max_term_width = 100)]
@@ -61,7 +66,12 @@ struct Arguments {
 
 #[derive(Debug, Subcommand)]
 enum Command {
+    Init(init::Init),
     Train(train::Train),
+    Predict(model::Predict),
+    Evaluate(model::Evaluate),
+    Sample(model::Sample),
+    Export(model::Export),
     Plan(plan::Plan),
     Run(program::Run),
     Up(up::Up),
@@ -79,7 +89,9 @@ enum Command {
     Logs(inspect::Logs),
     Stacks(stacks::Stacks),
     Metrics(metrics::Metrics),
+    Runs(runs::Runs),
     Compare(compare::Compare),
+    Plot(plot::Plot),
     Cancel(manage::Cancel),
     Wait(manage::Wait),
     Scale(elastic::Scale),
@@ -129,6 +141,11 @@ fn run(command: Command) -> Outcome {
     match command {
         Command::Rank(rank) => return Ok(rank.run()),
         Command::Keep => return Ok(muster_program::keeper::keep()),
+        Command::Init(init) => return init.run(),
+        Command::Predict(predict) => return predict.run(),
+        Command::Evaluate(evaluate) => return evaluate.run(),
+        Command::Sample(sample) => return sample.run(),
+        Command::Export(export) => return export.run(),
         Command::Data(data) => return data.run(),
         Command::Plan(plan) => return plan.run(),
         Command::JobReference { program } => {
@@ -155,6 +172,8 @@ fn run(command: Command) -> Outcome {
         Command::Logs(logs) => return block_on(logs.run()),
         Command::Stacks(stacks) => return block_on(stacks.run()),
         Command::Metrics(metrics) => return block_on(metrics.run()),
+        Command::Runs(runs) => return block_on(runs.run()),
+        Command::Plot(plot) => return block_on(plot.run()),
         Command::Compare(compare) => return block_on(compare.run()),
         Command::Cancel(cancel) => return block_on(cancel.run()),
         Command::Wait(wait) => return block_on(wait.run()),
@@ -340,6 +359,9 @@ mod tests {
             "chaos digits --kill-every 2s --kills 0",
             "chaos digits --kill-every 2s --what machine",
             "drain",
+            "sample a --temperature nan",
+            "sample a --top-p 0",
+            "sample a --prompt b --ids 1",
             "drain a --undo --wait",
             "job",
             "job abandon-state",

@@ -1,5 +1,6 @@
 //! `muster submit`, `muster cancel` and `muster wait`: commands that change a job, or wait for it.
 
+use std::path::Path;
 use std::process::ExitCode;
 
 use clap::Args;
@@ -7,9 +8,10 @@ use muster_client::json;
 use muster_proto::v1;
 
 use crate::connect::ClusterArguments;
-use crate::failure::{INTERRUPTED, Outcome};
-use crate::jobfile::{JobArguments, prepare};
+use crate::failure::{Failure, INTERRUPTED, Outcome};
+use crate::jobfile::{JobArguments, PreparedJob, prepare};
 use crate::output::print_lines;
+use crate::sweep;
 
 /// Submit a job to a cluster
 #[derive(Debug, Args)]
@@ -27,8 +29,26 @@ pub(crate) struct Submit {
 }
 
 impl Submit {
-    pub(crate) async fn run(self) -> Outcome {
-        let prepared = prepare(&self.job, |_| Ok(None))?;
+    pub(crate) async fn run(mut self) -> Outcome {
+        self.job.places.at = self.to.clone().into();
+        if !sweep::is_sweep(&self.job) {
+            return self.submit(&prepare(&self.job, |_| Ok(None))?).await;
+        }
+        let (_, jobs) = sweep::variants(&self.job, Path::new(""))?;
+        for (number, job) in jobs.iter().enumerate() {
+            // Exit code 2 would say that nothing was changed.
+            self.submit(&job.prepared).await.map_err(|failure| {
+                if number > 0 {
+                    Failure::failed(failure.text)
+                } else {
+                    failure
+                }
+            })?;
+        }
+        Ok(ExitCode::SUCCESS)
+    }
+
+    async fn submit(&self, prepared: &PreparedJob) -> Outcome {
         let client = self.to.client_for_lasting_cluster()?;
         let reply = client.submit(prepared.submit()).await?;
         let status = json::submitted(reply.status());

@@ -42,7 +42,7 @@ impl Metrics {
     pub(crate) async fn run(self) -> Outcome {
         let mut jobs = Vec::new();
         for job in &self.jobs {
-            jobs.push(Steps::of(job, &self.at).await?);
+            jobs.push(Steps::of(job, &self.at, None).await?);
         }
         let unwritten = |path: &Path| {
             let path = path.display().to_string();

@@ -65,7 +65,7 @@ impl Plan {
         let job = JobArguments {
             file: self.file,
             set: self.set,
-            fresh: false,
+            ..JobArguments::default()
         };
         let prepared = prepare(&job, |workers| {
             Ok(Some(self.workers.map_or(

@@ -1,12 +1,17 @@
-//! Curves as text, for a terminal.
+//! Curves as text, for a terminal; `svg` has them as a picture.
+
+mod command;
+mod svg;
 
 use std::io::IsTerminal as _;
 
 use ratatui::buffer::Buffer;
-use ratatui::layout::Rect;
+use ratatui::layout::{Constraint, Rect};
 use ratatui::style::{Color, Style};
 use ratatui::symbols::Marker;
 use ratatui::widgets::{Axis, Chart, Dataset, GraphType, Widget as _};
+
+pub(crate) use self::command::{Plot, expect_metric};
 
 /// The size of a plot where nobody says another.
 const SIZE: (u16, u16) = (80, 18);
@@ -49,28 +54,9 @@ fn draw(curves: &[Curve], (width, height): (u16, u16), is_colored: bool) -> Stri
             set.graph_type(GraphType::Line)
                 .style(Style::new().fg(*color))
         });
-    let points = || curves.iter().flat_map(|(_, points)| points);
-    let range = |of: fn(&(f64, f64)) -> f64| {
-        let values = points().map(of);
-        let (least, most) = values.fold(
-            (f64::INFINITY, f64::NEG_INFINITY),
-            |(least, most), value| (least.min(value), most.max(value)),
-        );
-        // One value has no range.
-        if least < most {
-            [least, most]
-        } else {
-            [
-                least - 0.1 * least.abs().max(0.1),
-                most + 0.1 * most.abs().max(0.1),
-            ]
-        }
-    };
-    if points().next().is_none() {
+    let Some([[first, last], [least, most]]) = bounds(curves) else {
         return "no step has been made yet".to_owned();
-    }
-    let [first, last] = range(|point| point.0);
-    let [least, most] = range(|point| point.1);
+    };
     let area = Rect::new(0, 0, width, height);
     let mut buffer = Buffer::empty(area);
     Chart::new(sets.collect())
@@ -84,8 +70,25 @@ fn draw(curves: &[Curve], (width, height): (u16, u16), is_colored: bool) -> Stri
                 .bounds([least, most])
                 .labels([number(least), number(most)]),
         )
+        .hidden_legend_constraints((Constraint::Ratio(2, 3), Constraint::Ratio(2, 3)))
         .render(area, &mut buffer);
     text(&buffer, is_colored)
+}
+
+/// The ranges of the steps and of the values; `None` without a point.
+fn bounds(curves: &[Curve]) -> Option<[[f64; 2]; 2]> {
+    let range = |of: fn(&(f64, f64)) -> f64| {
+        let values = || curves.iter().flat_map(|(_, points)| points).map(of);
+        let (least, most) = (values().reduce(f64::min)?, values().reduce(f64::max)?);
+        // One value has no range.
+        let margin = if least < most {
+            0.0
+        } else {
+            0.1 * least.abs().max(0.1)
+        };
+        Some([least - margin, most + margin])
+    };
+    Some([range(|point| point.0)?, range(|point| point.1)?])
 }
 
 /// A number in a few digits, however small.

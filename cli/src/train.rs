@@ -2,12 +2,14 @@
 //! children, submits the job, reports its events, and leaves no process behind.
 
 mod allocation;
+mod child_run;
 mod local_job;
 mod memory_limit;
 mod output;
 mod previous_run;
 mod report;
 mod run;
+mod several;
 
 use std::path::Path;
 
@@ -21,6 +23,7 @@ use crate::jobfile::{JobArguments, prepare_local};
 use crate::startup::raise_open_files;
 use crate::tasks::{Meeting, over_all_tasks};
 use allocation::{RankOptions, allocate};
+pub(crate) use child_run::ChildRun;
 pub(crate) use local_job::{LocalJob, LocalOptions};
 use memory_limit::limit_by_memory;
 pub(crate) use report::EventFormatter;
@@ -30,6 +33,9 @@ pub(crate) use report::EventFormatter;
 #[command(after_help = "\
 Examples: muster train examples/digits/job.toml
           muster train examples/digits/job.toml --workers 2 --set train.seed=7 --fresh
+          muster train iris.toml --set optimizer.learning_rate=0.001,0.01,0.1
+
+Several values are as many runs, side by side, and a table of them with the best one first.
 
 Ctrl-C ends the run at the next step, behind a checkpoint; the same command goes on from there. \
 A second Ctrl-C ends it at once. SIGTERM, SIGHUP, SIGUSR1 and SIGUSR2 do what Ctrl-C does, whether one \
@@ -59,8 +65,9 @@ pub(crate) struct Train {
 }
 
 impl Train {
-    pub(crate) async fn run(self) -> Outcome {
+    pub(crate) async fn run(mut self) -> Outcome {
         raise_open_files();
+        self.job.places.state = self.here.state().map(Path::to_owned);
         let (state, hosts) = (
             self.here.state().map(Path::to_owned),
             self.here.hosts().to_vec(),
@@ -74,6 +81,14 @@ impl Train {
     async fn run_here(self, meeting: Option<&Meeting>) -> Outcome {
         let processors = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
         let num_processors = u32::try_from(processors).unwrap_or(u32::MAX);
+        if crate::sweep::is_sweep(&self.job) {
+            return match meeting {
+                None => self.run_several(num_processors).await,
+                Some(_) => Err(Failure::bad_input(
+                    "--set has several values, whose runs stay on one machine; start one task, or give them to `muster submit`",
+                )),
+            };
+        }
         let mut allocation = None;
         let runs = self.here.runs(true)?;
         let mut prepared = prepare_local(&self.job, &runs, |workers| {

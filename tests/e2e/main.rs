@@ -25,6 +25,7 @@ mod kills;
 mod ledger;
 mod linearizable;
 mod machine;
+mod models;
 mod moved;
 mod not_finite;
 mod orphans;

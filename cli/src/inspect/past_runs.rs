@@ -2,7 +2,7 @@
 //! not run any more, but their events are in the state folder.
 
 use std::fs::{self, File};
-use std::io::{Read as _, Seek as _, SeekFrom};
+use std::io::{BufRead as _, BufReader, Read as _, Seek as _, SeekFrom};
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
@@ -16,8 +16,8 @@ use crate::failure::Failure;
 const TAIL_BYTES: u64 = 64 << 10;
 
 /// All past runs, with what a list shows of each.
-pub(super) fn find() -> Vec<v1::JobView> {
-    let folder = state_folder(None).map(|state| state.join("train"));
+pub(crate) fn find(state: Option<&Path>) -> Vec<v1::JobView> {
+    let folder = state_folder(state).map(|state| state.join("train"));
     folder.map_or_else(|_| Vec::new(), |folder| find_in(&folder))
 }
 
@@ -41,9 +41,42 @@ pub(crate) fn unknown(job: &str) -> Failure {
 }
 
 /// The events of a past run, if there was one of this name.
-pub(crate) fn events_of(job: &str) -> Option<PathBuf> {
-    let folder = state_folder(None).ok()?.join("train").join(job);
+pub(crate) fn events_of(job: &str, state: Option<&Path>) -> Option<PathBuf> {
+    let folder = state_folder(state).ok()?.join("train").join(job);
     newest_events(&folder, job).map(|(_, path)| path)
+}
+
+/// The folder with the checkpoints of the run that has these events, if it wrote any.
+pub(crate) fn checkpoints(events: &Path) -> Option<PathBuf> {
+    let folder_in = |line: &str| {
+        let event: Event =
+            serde_json::from_str(Some(line).filter(|line| line.contains("\"path\""))?).ok()?;
+        match event.what {
+            What::Checkpoint { path, .. } | What::Finished { path, .. } if !path.is_empty() => {
+                Some(PathBuf::from(path))
+            }
+            _ => None,
+        }
+    };
+    let written = tail(events)
+        .ok()?
+        .lines()
+        .rev()
+        .find_map(folder_in)
+        .or_else(|| {
+            let lines = BufReader::new(File::open(events).ok()?).lines();
+            lines
+                .map_while(Result::ok)
+                .filter_map(|line| folder_in(&line))
+                .last()
+        })?;
+    // The state folder may have been moved since.
+    let own = events
+        .ancestors()
+        .nth(3)?
+        .join("checkpoints")
+        .join(written.file_name()?);
+    Some(if written.is_dir() { written } else { own })
 }
 
 /// The events of the coordinator that wrote last, and when it did.
@@ -81,7 +114,9 @@ fn view(folder: &Path) -> Option<v1::JobView> {
     for event in events.filter_map(|line| serde_json::from_str::<Event>(line).ok()) {
         match event.what {
             // The end of an earlier submission says nothing of this one.
-            What::Submitted { .. } => (view.state, view.reason) = interrupted(),
+            What::Submitted { .. } => {
+                ((view.state, view.reason), view.outcome) = (interrupted(), None);
+            }
             What::Step {
                 step,
                 total_steps,
@@ -92,8 +127,15 @@ fn view(folder: &Path) -> Option<v1::JobView> {
                 state,
                 reason,
                 step,
+                metrics,
                 ..
-            } => (view.state, view.reason, view.step) = (state, reason, step),
+            } => {
+                (view.state, view.reason, view.step) = (state, reason, step);
+                view.outcome = Some(v1::Finish {
+                    metrics,
+                    ..v1::Finish::default()
+                });
+            }
             _ => {}
         }
     }

@@ -5,10 +5,12 @@ use std::path::Path;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use muster_cluster::job::draft::Value;
 use muster_cluster::job::{JobDraft, Override};
 use muster_data::DataHints;
-use muster_data::look::{Found, look};
+use muster_data::look::{Found, format_of, look};
 use muster_data::spec::has_hints;
+use muster_inference::Card;
 use muster_models::{FAMILIES, Takes};
 
 use crate::failure::Failure;
@@ -32,8 +34,18 @@ pub(super) fn placeholders(draft: &JobDraft, hints: &DataHints) -> Vec<Override>
     if hints.format.is_tokens() {
         return placeholders;
     }
-    if takes_any_rows(draft) && hints.num_features.is_none() {
-        placeholders.push(Override::found("data.shape", "[1]"));
+    if hints.num_features.is_none() {
+        // The smallest image that each of its convolutions can halve.
+        let side = match draft.value("model.channels") {
+            Some(Value::Wholes(channels)) => 1 << channels.len().min(12),
+            _ => 4,
+        };
+        let shape = if takes(draft) == Takes::Images {
+            &format!("[1, {side}, {side}]")
+        } else {
+            "[1]"
+        };
+        placeholders.push(Override::found("data.shape", shape));
     }
     if hints.num_classes.is_none() {
         placeholders.push(Override::found("data.num_classes", "2"));
@@ -41,13 +53,21 @@ pub(super) fn placeholders(draft: &JobDraft, hints: &DataHints) -> Vec<Override>
     placeholders
 }
 
-/// Whether the model of a job learns from rows of any shape, so that the data file alone says theirs. A family that
-/// there is not is refused for that alone.
-fn takes_any_rows(draft: &JobDraft) -> bool {
-    let name = draft.text("model.family");
-    let mut families = FAMILIES.iter();
-    let family = families.find(|family| Some(family.name()) == name);
-    family.is_none_or(|family| family.takes() == Takes::Rows)
+/// What the model of a job learns from. A family that there is not is refused for that alone.
+fn takes(draft: &JobDraft) -> Takes {
+    let family = FAMILIES
+        .iter()
+        .find(|family| Some(family.name()) == draft.text("model.family"));
+    family.map_or(Takes::Rows, |family| family.takes())
+}
+
+/// The format of the data, for a model of tokens whose job names none.
+pub(super) fn format(draft: &JobDraft, base_dir: &Path) -> Option<Override> {
+    let is_open = takes(draft) == Takes::Tokens && draft.value("data.format").is_none();
+    let source = base_dir.join(draft.text("data.source").filter(|_| is_open)?);
+    // A file that cannot be read is refused for that, later.
+    let name = format_of(&source).map_or("text", |format| format.name);
+    (name != "csv").then(|| Override::found("data.format", name))
 }
 
 /// How often a line tells how far a large file is read, and how long reading takes before the first
@@ -72,6 +92,7 @@ pub(super) fn inspect(
     source: &Path,
     draft: &JobDraft,
     hints: &DataHints,
+    saved: Option<&Card>,
 ) -> Result<InspectedData, Failure> {
     muster_data::listen(print_progress);
     let place = draft.place("data.source");
@@ -81,9 +102,15 @@ pub(super) fn inspect(
     };
     let digest = muster_data::digest_file(source).map_err(about_file)?;
     // A fault inside the data file is reported by its line there, not by the line of the job file.
-    let about_rows =
-        |error: muster_data::DataError| Failure::bad_input(muster_cluster::error_chain(&error));
-    let found = look(source, &digest, hints).map_err(about_rows)?;
+    let mut found = look(source, &digest, hints)?;
+    if let Some(Card {
+        inputs: Some(inputs),
+        classes,
+        ..
+    }) = saved
+    {
+        inputs.pass_on(classes, source, &mut found)?;
+    }
     let name = source.file_name().unwrap_or_default().to_string_lossy();
     let mut remarks = vec![format!("{}: {}", name.escape_debug(), found.summary)];
     remarks.extend(
@@ -94,16 +121,21 @@ pub(super) fn inspect(
     );
     Ok(InspectedData {
         digest,
-        found: overrides(draft, hints, &found),
+        found: overrides(draft, hints, &found, saved)?,
         remarks,
     })
 }
 
-fn overrides(draft: &JobDraft, hints: &DataHints, found: &Found) -> Vec<Override> {
+fn overrides(
+    draft: &JobDraft,
+    hints: &DataHints,
+    found: &Found,
+    saved: Option<&Card>,
+) -> Result<Vec<Override>, Failure> {
     let mut overrides = Vec::new();
     if !hints.format.is_tokens() {
         if hints.num_features.is_none() {
-            let shape = format!("[{}]", found.num_features);
+            let shape = format!("{:?}", shape(draft, found.num_features, saved)?);
             overrides.push(Override::found("data.shape", &shape));
         }
         if hints.num_classes.is_none() {
@@ -117,5 +149,45 @@ fn overrides(draft: &JobDraft, hints: &DataHints, found: &Found) -> Vec<Override
     if !found.reading.is_empty() || has_hints(draft) || has_reading {
         overrides.push(Override::found("data.reading", &found.reading));
     }
-    overrides
+    Ok(overrides)
+}
+
+/// The shape of a sample, for a job that does not say it.
+fn shape(
+    draft: &JobDraft,
+    num_features: usize,
+    saved: Option<&Card>,
+) -> Result<Vec<usize>, Failure> {
+    let fits = |card: &&Card| {
+        card.inputs
+            .as_ref()
+            .is_some_and(|inputs| inputs.num_features() == num_features)
+    };
+    match (saved.filter(fits), takes(draft)) {
+        (Some(card), _) => Ok(card.shape.clone()),
+        (None, Takes::Images) => image_shape(num_features).map(Vec::from).ok_or_else(|| {
+            let (place, missing) = (
+                draft.place("data.shape"),
+                draft.missing("data.shape", "shape = [1, 8, 16]"),
+            );
+            Failure::bad_input(format!(
+                "{place}: {num_features} features are no square image, and {missing}"
+            ))
+        }),
+        (None, _) => Ok(vec![num_features]),
+    }
+}
+
+/// The square image of one channel or three that has so many values.
+pub(crate) fn image_shape(num_features: usize) -> Option<[usize; 3]> {
+    let shapes = [1, 3].map(|channels| {
+        [
+            channels,
+            (num_features / channels).isqrt(),
+            (num_features / channels).isqrt(),
+        ]
+    });
+    shapes
+        .into_iter()
+        .find(|shape| shape.iter().product::<usize>() == num_features)
 }

@@ -3,7 +3,7 @@
 
 use std::fs::File;
 use std::io::{BufRead as _, BufReader};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use muster_client::json;
 use muster_proto::event::{Event, What};
@@ -38,8 +38,6 @@ pub(crate) struct Steps {
     pub(crate) job: String,
     pub(crate) names: Vec<String>,
     pub(crate) rows: Vec<Row>,
-    /// Where its checkpoints are, if it wrote any.
-    pub(crate) checkpoints: Option<PathBuf>,
     history: u64,
 }
 
@@ -52,8 +50,12 @@ impl Steps {
     }
 
     /// The steps of a job.
-    pub(crate) async fn of(job: &str, at: &ReadArguments) -> Result<Self, Failure> {
-        let past = past_runs::events_of(job);
+    pub(crate) async fn of(
+        job: &str,
+        at: &ReadArguments,
+        state: Option<&Path>,
+    ) -> Result<Self, Failure> {
+        let past = past_runs::events_of(job, state);
         if at.finds_no_cluster() {
             let path = past.ok_or_else(|| past_runs::unknown(job))?;
             return Self::read(job, &path);
@@ -170,10 +172,6 @@ impl Steps {
                     };
                     self.put(*step, event.time, own, *value);
                 }
-            }
-            What::Checkpoint { path, .. } => {
-                // The folder is shared by clusters, each of which has one of its own in it.
-                self.checkpoints = Path::new(path).parent().map(Path::to_owned);
             }
             What::Evaluated { step, metrics } => {
                 for (name, value) in metrics {

@@ -36,12 +36,27 @@ pub(crate) struct LocalOptions {
     /// Print every event as one line of JSON, and nothing else
     #[arg(long)]
     json: bool,
+    /// End when standard input does; for runs that another command has started
+    #[arg(long, hide = true)]
+    tree: bool,
 }
 
 impl LocalOptions {
     /// The folder that `--state` or the environment names.
     pub(crate) fn state(&self) -> Option<&Path> {
         self.state.as_deref()
+    }
+
+    pub(super) fn is_json(&self) -> bool {
+        self.json
+    }
+
+    /// Gives them to another run on this machine.
+    pub(super) fn pass_on(&self, command: &mut std::process::Command) {
+        command.arg(format!("--detect-ms={}", self.detect_ms));
+        if let Some(state) = &self.state {
+            command.arg("--state").arg(state);
+        }
     }
 
     /// Further machines.
@@ -83,6 +98,9 @@ pub(crate) struct LocalJob<'a> {
 impl LocalJob<'_> {
     /// Runs the job to its end, and leaves no process behind.
     pub(crate) async fn run(self) -> Outcome {
+        if self.options.tree {
+            muster_rank::end_with_the_tree()?;
+        }
         let prepared = &self.prepared;
         let has_steps = prepared.spec.restarts.is_none();
         let folder = self.options.runs(has_steps)?;
@@ -181,7 +199,11 @@ impl LocalJob<'_> {
             Some(_) => EventFormatter::of_program(),
             None => EventFormatter::with_classes(data.map_or(0, |data| data.num_classes)),
         };
-        Reporter::new(format, formatter)
+        let has = |key| self.prepared.spec.work.table.get(key).is_some();
+        Reporter::new(
+            format,
+            formatter.sparing(has("train.best") || has("train.patience")),
+        )
     }
 
     /// How many coordinators the folder's last run had, and the run that this one replaces.

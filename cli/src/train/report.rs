@@ -49,6 +49,8 @@ pub(crate) struct EventFormatter {
     evaluated: Option<u64>,
     /// Whether its ranks run a program.
     is_program: bool,
+    /// Of a job that is evaluated all the time: when that was last told, in seconds. Its checkpoints are not told.
+    evaluation_told: Option<f64>,
 }
 
 impl EventFormatter {
@@ -65,6 +67,14 @@ impl EventFormatter {
         Self {
             is_program: true,
             ..Self::default()
+        }
+    }
+
+    /// Tells one evaluation a second, if `is_sparing`.
+    pub(crate) fn sparing(self, is_sparing: bool) -> Self {
+        Self {
+            evaluation_told: is_sparing.then_some(0.0),
+            ..self
         }
     }
 
@@ -106,6 +116,15 @@ impl EventFormatter {
                 self.num_lost += u64::from(matches!(what, What::Lost { .. }));
                 if let What::Evaluated { step, .. } = what {
                     self.evaluated = Some(*step);
+                }
+                match (what, &mut self.evaluation_told) {
+                    (What::Evaluated { .. }, Some(told)) if event.time >= *told + 1.0 => {
+                        *told = event.time;
+                    }
+                    (What::Evaluated { .. } | What::Checkpoint { .. }, Some(_)) => {
+                        return Vec::new();
+                    }
+                    _ => {}
                 }
                 describe(what).into_iter().collect()
             }
@@ -266,14 +285,30 @@ impl EventFormatter {
         // A run that failed was mostly some steps behind the state that is left of it.
         let reached = self.progress.step.max(*step);
         let mut lines = vec![format!("{} {state} at step {reached}{why}", event.job)];
+        let (mut metrics, mut best) = (metrics.clone(), BTreeMap::new());
+        let best_step = metrics.remove("best_step");
+        for name in ["accuracy", "loss"]
+            .into_iter()
+            .filter(|_| best_step.is_some())
+        {
+            best.extend(
+                metrics
+                    .remove(&format!("best_{name}"))
+                    .map(|value| (name.to_owned(), value)),
+            );
+        }
         if !metrics.is_empty() {
             // A run that is interrupted was mostly evaluated some steps before.
             let of = self.evaluated.filter(|evaluated| *evaluated != reached);
             let of = of.map_or_else(String::new, |step| format!(", at step {step}"));
-            lines.push(format!("held-out    {}{of}", numbers(metrics)));
+            lines.push(format!("held-out    {}{of}", numbers(&metrics)));
+        }
+        if let Some(step) = best_step {
+            lines.push(format!("best        {}, at step {step}", numbers(&best)));
+            metrics = best;
         }
         if state == "completed"
-            && let Some(problem) = self.learning.problem(metrics)
+            && let Some(problem) = self.learning.problem(&metrics)
         {
             lines.push(format!("learned     {problem}"));
         }

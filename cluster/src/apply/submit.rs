@@ -89,7 +89,11 @@ impl ClusterState {
             }
             if let Phase::Ended(outcome) = &job.phase
                 && outcome.kind == OutcomeKind::Completed
-                && is_enough(job.spec.stop, spec.stop, outcome.step)
+                && match outcome.reason.as_str() {
+                    "" => is_enough(job.spec.stop, spec.stop, outcome.step),
+                    // Its ranks ended it early, and only they know whether other settings lead further.
+                    _ => changes.is_empty(),
+                }
                 && !job.manifests.is_empty()
             {
                 return Ok(Effect::AlreadyFinished {

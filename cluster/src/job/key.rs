@@ -90,8 +90,6 @@ pub struct Key {
     /// Jobs were stored before there was this key: where it has its default it decides nothing, so that they
     /// remain what they are.
     pub is_later: bool,
-    /// A template of a job file has it, though a job may do without: it needs this key or another one.
-    pub in_template: bool,
     /// With this value the job has another state than with any other, whatever [`Key::decides`] says.
     pub apart: Option<&'static str>,
 }
@@ -105,7 +103,6 @@ impl Key {
             about: "",
             decides: Decides::State,
             is_later: false,
-            in_template: false,
             apart: None,
         }
     }
@@ -202,13 +199,6 @@ impl Key {
         self
     }
 
-    /// A job needs this key or another one.
-    #[must_use]
-    pub const fn in_template(mut self) -> Self {
-        self.in_template = true;
-        self
-    }
-
     /// With this value, as a table has it, the job has another state than with any other.
     #[must_use]
     pub const fn apart_at(mut self, value: &'static str) -> Self {
@@ -218,7 +208,7 @@ impl Key {
 
     /// Whether a template of a job file has it as a line of its own.
     pub(super) fn is_written(&self) -> bool {
-        self.in_template || matches!(self.default, Default::Required(_))
+        matches!(self.default, Default::Required(_))
     }
 
     /// A line as a person would write it.

@@ -119,7 +119,8 @@ impl Schema {
     }
 
     /// All keys of a path: of several alternatives each may have one.
-    pub(super) fn find(&self, path: &str) -> Vec<&Key> {
+    #[must_use]
+    pub fn find(&self, path: &str) -> Vec<&Key> {
         let (section, name) = path.split_once('.').unwrap_or(("", path));
         let section = self.section(section).into_iter();
         // ".name" is no path, though its section is called "".

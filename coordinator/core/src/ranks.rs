@@ -303,7 +303,12 @@ impl WorldWatch {
                 }
             }
         }
-        if part.file.is_some() && parts.iter().all(|known| known.file != part.file) {
+        // Of two ranks that save the same state, only one may have evaluated it: their files differ, and one is enough.
+        if part.file.is_some()
+            && parts
+                .iter()
+                .all(|known| content_of(known) != content_of(&part))
+        {
             parts.push(part);
         }
         Ok(())
@@ -384,6 +389,15 @@ impl WorldWatch {
         }
         Some(Ok(first.clone()))
     }
+}
+
+/// The name of a part's file without the hash at its end.
+fn content_of(part: &v1::CheckpointPart) -> Option<&str> {
+    let name = &part.file.as_ref()?.name;
+    let hashed = name
+        .strip_suffix(".safetensors")
+        .and_then(|name| name.rsplit_once('-'));
+    Some(hashed.map_or(name, |(content, _)| content))
 }
 
 /// The hash of the optimizer's state, from the digests of its segments in the reports of the files;

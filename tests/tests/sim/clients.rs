@@ -9,7 +9,7 @@ use muster_coordinator_core::Reply;
 use super::cluster::Sim;
 use super::faults::Profile;
 use super::job;
-use super::model::{CHECKPOINT_EVERY, CHECKPOINT_KEEP, NUM_SHARDS, TOTAL_STEPS};
+use super::model::{CHECKPOINT_EVERY, CHECKPOINT_KEEP, NUM_SHARDS, PATIENCE, TOTAL_STEPS};
 use super::net::{MS, Node, SECOND, Timer, seat_place};
 use super::worker::name;
 
@@ -28,12 +28,17 @@ fn submission(profile: &Profile) -> Command {
         .stages()
         .map(|stages| format!("stages = {stages}"))
         .unwrap_or_default();
+    let patience = if profile.ends_early {
+        &format!("\npatience = {PATIENCE}")
+    } else {
+        ""
+    };
     let text = format!(
         r#"
         name = "sim"
         [train]
         logical_shards = {NUM_SHARDS}
-        steps = {TOTAL_STEPS}
+        steps = {TOTAL_STEPS}{patience}
         [workers]
         min = {min}
         max = {max}

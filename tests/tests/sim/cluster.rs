@@ -103,6 +103,7 @@ impl Sim {
                 _ => Partition::Stages(Some(4)),
             };
         }
+        profile.ends_early = seed % 4 == 3 && bug == PlantedBug::Nothing;
         let control = ControlPlane::of(seed, size);
         let env = Env {
             net: Net::new(seed),

@@ -90,6 +90,8 @@ pub(super) struct Profile {
     pub(super) spares: u32,
     pub(super) redundancy: &'static str,
     pub(super) partition: Partition,
+    /// Whether the job keeps its best parameters, and ends for want of better ones.
+    pub(super) ends_early: bool,
     pub(super) first_fault: Time,
     pub(super) calm_after: Time,
     gap: Time,
@@ -131,6 +133,7 @@ impl Profile {
             spares: number(rng.between(0, 1)),
             redundancy,
             partition: Partition::Whole,
+            ends_early: false,
             first_fault: rng.between(first_fault.0, first_fault.1),
             calm_after: rng.between(4 * SECOND, 16 * SECOND),
             gap: rng.between(gap.0, gap.1),

@@ -17,6 +17,7 @@ static SCHEMA: LazyLock<Schema> = LazyLock::new(|| {
         keys: vec![
             Key::whole("logical_shards", 1, 64, "8"),
             Key::whole("steps", 1, 1000, "70").decides(Decides::Course),
+            Key::whole("patience", 1, 1000, "1").or_nothing(),
         ],
         choice: None,
     };

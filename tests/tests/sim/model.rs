@@ -6,10 +6,11 @@ use std::ops::Range;
 use std::sync::LazyLock;
 use std::time::Duration;
 
-use muster_cluster::job::spec::{Partition, top};
+use muster_cluster::job::spec::{JobSpec, top};
 use muster_cluster::job::{Decides, JobDraft, Schema};
 use muster_cluster::partition::Model;
 use muster_collective::{Accumulator, Pool};
+use muster_trainer::best::Standing;
 use muster_trainer::chain::Chain;
 use muster_trainer::checkpoint::{CheckpointError, Files};
 use muster_trainer::passage::ShardSamples;
@@ -27,6 +28,7 @@ pub(crate) const TOTAL_STEPS: u64 = 70;
 pub(crate) const CHECKPOINT_EVERY: u64 = 6;
 pub(crate) const CHECKPOINT_KEEP: u32 = 2;
 pub(crate) const EVALUATE_EVERY: u64 = 5;
+pub(crate) const PATIENCE: u64 = 3;
 
 /// What the control plane calls the job's identity.
 pub(crate) const IDENTITY: &str = "simulated";
@@ -61,14 +63,34 @@ pub(crate) fn recipe() -> &'static Recipe {
     &JOB.0
 }
 
-fn trainer() -> Trainer {
-    let (recipe, dataset) = &*JOB;
-    Trainer::new(recipe, Box::new(Mixer::new()), dataset.clone()).unwrap()
+fn trainer(is_divided: bool, ends_early: bool) -> Trainer {
+    let (mut recipe, dataset) = JOB.clone();
+    if ends_early {
+        recipe
+            .table
+            .set("train.steps", 2 * TOTAL_STEPS, Decides::Course);
+        recipe
+            .table
+            .set("train.patience", PATIENCE, Decides::Course);
+        recipe = Recipe::read(&recipe.table).unwrap();
+    }
+    let new = if is_divided {
+        Trainer::divided
+    } else {
+        Trainer::new
+    };
+    new(&recipe, Box::new(Mixer::new()), dataset).unwrap()
 }
 
-fn divided() -> Trainer {
-    let (recipe, dataset) = &*JOB;
-    Trainer::divided(recipe, Box::new(Mixer::new()), dataset.clone()).unwrap()
+/// The evaluation behind a step as a trainer is told it: some are better than all before, and then none, so that patience
+/// ends with [`TOTAL_STEPS`].
+fn told_means(step: Step) -> BTreeMap<String, f64> {
+    let is_better = [5, 10, 25, 30, 45, TOTAL_STEPS - PATIENCE * EVALUATE_EVERY].contains(&step.0);
+    [(
+        "loss".to_owned(),
+        if is_better { 1.0 / step.0 as f64 } else { 1.0 },
+    )]
+    .into()
 }
 
 /// The state of the job after so many steps.
@@ -79,6 +101,7 @@ pub(crate) struct State {
     pub(crate) arena_hash: String,
     pub(crate) optimizer_hash: String,
     pub(crate) trace: String,
+    head: Head,
 }
 
 impl State {
@@ -93,13 +116,19 @@ impl State {
             arena_hash: trainer.arena_hash().unwrap(),
             optimizer_hash: trainer.optimizer_hash().unwrap().unwrap(),
             trace: trainer.trace(),
+            head: trainer.head(),
         }
     }
 }
 
 /// The state after each step of an undisturbed run.
-pub(crate) static UNDISTURBED: LazyLock<Vec<State>> = LazyLock::new(|| {
-    let mut trainer = trainer();
+pub(crate) static UNDISTURBED: LazyLock<Vec<State>> = LazyLock::new(|| undisturbed(false));
+
+/// The same with the best parameters.
+static WITH_BEST: LazyLock<Vec<State>> = LazyLock::new(|| undisturbed(true));
+
+fn undisturbed(ends_early: bool) -> Vec<State> {
+    let mut trainer = trainer(false, ends_early);
     let mut states = vec![State::of(&trainer)];
     for _ in 0..TOTAL_STEPS {
         let mut sums = Accumulator::new(NUM_SHARDS, NUM_ELEMENTS, Pool::default());
@@ -114,9 +143,12 @@ pub(crate) static UNDISTURBED: LazyLock<Vec<State>> = LazyLock::new(|| {
             .apply(&sums.subtrees()[0].values[..], &notes)
             .unwrap();
         states.push(State::of(&trainer));
+        if trainer.step().0.is_multiple_of(EVALUATE_EVERY) {
+            trainer.evaluated(&told_means(trainer.step())).unwrap();
+        }
     }
     states
-});
+}
 
 /// What happens to a trainer that is of interest.
 #[derive(Clone, Debug)]
@@ -150,10 +182,10 @@ impl<T> std::fmt::Debug for Watched<T> {
 }
 
 impl<T: Fn(u64, Change)> Watched<T> {
-    pub(crate) fn new(tell: T, partition: Partition, forgets_parameters: bool) -> Self {
-        let is_divided = partition.is_divided();
+    pub(crate) fn new(tell: T, spec: &JobSpec, forgets_parameters: bool) -> Self {
+        let is_divided = spec.workers.partition.is_divided();
         Self {
-            trainer: if is_divided { divided() } else { trainer() },
+            trainer: trainer(is_divided, spec.work.table.get("train.patience").is_some()),
             is_divided,
             tell,
             forgets_parameters,
@@ -167,7 +199,12 @@ impl<T: Fn(u64, Change)> Watched<T> {
 
     fn expected(&self) -> &'static State {
         let step = usize::try_from(self.trainer.step().0).unwrap();
-        &UNDISTURBED[step.min(UNDISTURBED.len() - 1)]
+        let states = if self.trainer.keeps_evaluations() {
+            &WITH_BEST
+        } else {
+            &UNDISTURBED
+        };
+        &states[step.min(states.len() - 1)]
     }
 
     /// Checks the segments that are kept.
@@ -183,6 +220,9 @@ impl<T: Fn(u64, Change)> Watched<T> {
                     "has another state than the undisturbed run, in segment {segment}"
                 )));
             }
+        }
+        if self.trainer.head().best != expected.head.best {
+            self.tell(Change::Wrong("has another best evaluation".to_owned()));
         }
         if self.trainer.trace() != expected.trace {
             self.tell(Change::Wrong("has read other samples".to_owned()));
@@ -220,6 +260,8 @@ impl<T: Fn(u64, Change)> Training for Watched<T> {
         fn num_elements() -> usize;
         fn rows(step: Step, shard: ShardId) -> Vec<u64>;
         fn num_eval_chunks() -> u32;
+        fn keeps_evaluations() -> bool;
+        fn standing() -> Standing;
         fn num_state_values() -> usize;
         fn values(range: Range<usize>) -> Result<Vec<f32>, DeviceError>;
         fn arena_hash() -> Result<String, DeviceError>;
@@ -281,6 +323,10 @@ impl<T: Fn(u64, Change)> Training for Watched<T> {
     fn evaluate_chunk(&mut self, chunk: u32) -> Result<Metrics, Error> {
         self.check_parameters("evaluates");
         self.trainer.evaluate_chunk(chunk)
+    }
+
+    fn evaluated(&mut self, _: &BTreeMap<String, f64>) -> Result<(), Error> {
+        self.trainer.evaluated(&told_means(self.trainer.step()))
     }
 
     fn take_over(&mut self, head: Head, parts: &[Vec<f32>]) -> Result<(), Error> {

@@ -83,7 +83,7 @@ async fn run(process: RankProcess, assignment: v1::Assignment, address: String, 
     let forgets = bug == PlantedBug::CopyWithoutParameters;
     let job = Job {
         train: recipe().train.clone(),
-        trainer: Box::new(Watched::new(tell, spec.workers.partition, forgets)),
+        trainer: Box::new(Watched::new(tell, &spec, forgets)),
         spec,
     };
     let ready = v1::Ready {

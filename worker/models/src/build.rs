@@ -22,7 +22,8 @@ pub fn build(recipe: &Recipe, device: Device) -> Result<Box<dyn Learner>, Learne
         precision: recipe.train.precision,
         recompute: recipe.train.recompute,
     };
-    build_model(&recipe.table, &SampleShape::of(recipe), &on)
+    let learner = build_model(&recipe.table, &SampleShape::of(recipe), &on)?;
+    crate::start::started(learner, recipe)
 }
 
 /// [`build`] from the options of a model alone, as [`options`](crate::options) makes them.

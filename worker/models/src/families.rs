@@ -10,11 +10,12 @@ mod resnet;
 use std::fmt;
 
 use muster_tensor::Device;
-use muster_trainer::Learner;
+use muster_trainer::chain::Parameters;
 use muster_trainer::job::{Alternative, Choice, JobDraft, Key, Override, Schema, Section};
 use muster_trainer::job::{Error, Table, TableError};
 use muster_trainer::learner::LearnerError;
 use muster_trainer::recipe::{Precision, Recompute};
+use muster_trainer::{Entry, Learner};
 
 use crate::limits::Size;
 
@@ -59,6 +60,21 @@ pub trait Family: fmt::Debug + Sync {
     /// The key to change, and what to do.
     fn size(&self, options: &Table, samples: &SampleShape) -> Result<Size, Unfit>;
 
+    /// A parameter as PyTorch's modules have it.
+    fn in_pytorch(&self, entry: &Entry) -> InPytorch {
+        InPytorch::named(entry.name.clone(), entry)
+    }
+
+    /// What goes on with a text, of a family that takes tokens.
+    fn decoder(
+        &self,
+        _options: &Table,
+        _samples: &SampleShape,
+        _parameters: &Parameters,
+    ) -> Option<Box<dyn Decoder>> {
+        None
+    }
+
     /// The learner. It is asked only for what [`Family::size`] found to fit.
     ///
     /// # Errors
@@ -69,6 +85,35 @@ pub trait Family: fmt::Debug + Sync {
         samples: &SampleShape,
         on: &Computing,
     ) -> Result<Box<dyn Learner>, LearnerError>;
+}
+
+/// A model of tokens that keeps what it has read.
+pub trait Decoder {
+    /// The logits of the token behind these: one at least, of the vocabulary, and in all no more than the context.
+    ///
+    /// # Errors
+    /// When results cannot be read.
+    fn read(&mut self, tokens: &[u32]) -> Result<Vec<f32>, LearnerError>;
+}
+
+/// A parameter in a `state_dict`.
+#[derive(Clone, Debug)]
+pub struct InPytorch {
+    pub(crate) name: String,
+    /// Linear layers are `[outputs, inputs]` there.
+    pub(crate) is_transposed: bool,
+    /// A second tensor, where ours is the sum of two.
+    pub(crate) summand: Option<&'static str>,
+}
+
+impl InPytorch {
+    pub(crate) fn named(name: String, entry: &Entry) -> Self {
+        Self {
+            name,
+            is_transposed: entry.shape.len() == 2,
+            summand: None,
+        }
+    }
 }
 
 /// Which samples a family learns from.
@@ -187,7 +232,7 @@ pub fn section() -> Section {
     };
     Section {
         name: "model",
-        keys: Vec::new(),
+        keys: crate::start::KEYS.to_vec(),
         choice: Some(Choice {
             key: Key::choice("family", "model family", &[], "\"cnn\"").about("What is trained."),
             alternatives: FAMILIES.iter().map(alternative).collect(),

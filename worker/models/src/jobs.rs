@@ -71,6 +71,7 @@ fn check_reading(
         return Err(Error::new(&draft.place("data.format"), fault));
     }
     judge_stop(&mut resolved);
+    crate::start::judge(&mut resolved, data_digest);
     muster_trainer::data::judge(&mut resolved, data_digest);
     if !resolved.is_sound() {
         return Err(refusals(resolved));
@@ -218,7 +219,7 @@ pub fn rank_bytes(spec: &JobSpec) -> u64 {
     };
     // A checkpoint has a copy of them.
     let of_optimizer = 2 * recipe.optimizer.rule.vectors().len() as u64;
-    let num_vectors = NUM_VECTORS + of_optimizer;
+    let num_vectors = NUM_VECTORS + of_optimizer + 2 * u64::from(recipe.train.selection.is_some());
     let num_parameters = size(&recipe).map_or(0, |size| size.num_parameters);
     let vectors = num_parameters.saturating_mul(4 * num_vectors);
     vectors.saturating_add(PROGRAM)

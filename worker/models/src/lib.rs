@@ -10,6 +10,7 @@
 //! 6. `init`: first values. `dropout`: masks. Both from Muster's own generator.
 //! 7. [`canary()`]: what this machine's arithmetic looks like, as a hash. [`smoke()`]: whether a device computes
 //!    as the host does.
+//! 8. [`saved`]: the parameters of a layout among the tensors of a file. [`start`]: jobs that begin with them.
 //!
 //! To add a family of classifiers: a file in `families/` with its `Network` and its `Family`, and a line in [`FAMILIES`]. Layout, initial values and gradients follow from the layers; keys of job files, their
 //! reference and their refusals from the options.
@@ -27,7 +28,9 @@ mod init;
 pub mod jobs;
 pub mod limits;
 mod network;
+pub mod saved;
 mod smoke;
+pub mod start;
 
 pub use build::{build, build_model, tensors};
 pub use canary::{canary, canary_hex};

@@ -27,7 +27,7 @@ pub(crate) struct Network {
 pub(crate) type Shape = [usize; 3];
 
 /// The forward pass of a section.
-type Forward = dyn Fn(Var<4>, &mut Pass<'_>) -> Var<4> + Send;
+type Forward = dyn Fn(Var<4>, &mut Pass<'_>) -> Var<4> + Send + Sync;
 
 /// Draws the first values of an entry of the layout, from a seed and the entry's name.
 type FirstValues = fn(&Layout, &Entry, u64, &mut [f32]);
@@ -66,7 +66,7 @@ impl Network {
         inputs: Shape,
         make: impl FnOnce(&mut Layout) -> F,
     ) where
-        F: Fn(Var<4>, &mut Pass<'_>) -> Var<4> + Send + 'static,
+        F: Fn(Var<4>, &mut Pass<'_>) -> Var<4> + Send + Sync + 'static,
     {
         let first = self.layout.entries().len();
         let forward = make(&mut self.layout);

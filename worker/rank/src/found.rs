@@ -38,7 +38,7 @@ pub fn found(spec: &JobSpec, project: &Path) -> Option<v1::Found> {
 /// The settings of a job by the newest checkpoint that it left in a folder of checkpoints, by key; none where there is none.
 #[must_use]
 pub fn settings_in(folder: &Path, job: &JobName) -> BTreeMap<String, String> {
-    let newest = checkpoint::newest(folder, Some(job), |_| true);
+    let newest = checkpoint::newest(folder, Some(job), |one| one.job == *job);
     let settings = newest
         .map(|description| description.settings)
         .unwrap_or_default();

@@ -102,7 +102,11 @@ pub(crate) fn build_trainer(
         }
         Job::Model(recipe) => {
             let trainer = fresh(&recipe, assignment, build, spec.workers.partition)?;
-            Ok((recipe.train, Box::new(trainer)))
+            let train = TrainSpec {
+                evaluate_every_steps: trainer.evaluate_every(),
+                ..recipe.train
+            };
+            Ok((train, Box::new(trainer)))
         }
     }
 }
@@ -117,6 +121,7 @@ fn train_of(spec: &JobSpec, program: &Attached) -> TrainSpec {
         clip_norm: None,
         not_finite: NotFinitePolicy::Skip,
         evaluate_every_steps: program.evaluate_every(),
+        selection: None,
         audit_every: None,
         precision: Precision::F32,
         reduction: Reduction::Canonical,

@@ -6,7 +6,8 @@
 //!    `gemm`; those on GPUs are Burn's, which is built only with the features for GPUs.
 //!
 //! On the host: `layout` and `array` have the elements, `elementwise` their functions, `reduce` sums, `product`
-//! matrices, `conv` and `maps` layers over images, `rows` tables; `recorded` has the gradient of each layer, `tape` the
+//! matrices, `conv` and `maps` layers over images, `rows` tables, `attended` the past of a text that is written;
+//! `recorded` has the gradient of each layer, `tape` the
 //! record, and `threads` says which work is worth several.
 //!
 //! Promises:
@@ -16,6 +17,7 @@
 //! - Nothing here has random numbers.
 
 mod array;
+mod attended;
 mod conv;
 mod device;
 mod elementwise;
@@ -31,6 +33,7 @@ mod tensor;
 mod threads;
 mod var;
 
+pub use attended::Attended;
 pub use device::{Device, Unreadable};
 pub use tensor::{Places, Read, Tensor, read_at_once};
 pub use threads::{num_threads, use_threads};

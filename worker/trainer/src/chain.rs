@@ -20,7 +20,7 @@ use crate::rng::ShardRng;
 /// least, but where metrics are measured.
 ///
 /// The results are the same, to the bit, for every way to cut the chain into runs.
-pub trait Chain: Send {
+pub trait Chain: Send + Sync {
     /// As [`Learner::layout`].
     fn layout(&self) -> &Layout;
 
@@ -35,6 +35,14 @@ pub trait Chain: Send {
 
     /// The first values of an entry, drawn from `seed` and its name.
     fn first_values(&self, entry: &Entry, seed: u64, out: &mut [f32]);
+
+    /// The saved model that a job starts from, if there is one. Nobody asks once the job has a state.
+    ///
+    /// # Errors
+    /// When it cannot be read, or is not the one that was submitted.
+    fn saved_values(&self) -> Result<Option<SavedValues>, LearnerError> {
+        Ok(None)
+    }
 
     /// The forward pass of a run that ends before the last section: its activations, and what its backward pass
     /// needs. `input` are the activations of the section before; the first section has none.
@@ -61,7 +69,8 @@ pub trait Chain: Send {
         input: Option<Tensor<2>>,
     ) -> Result<(Gradients, LateMetrics<'a>), LearnerError>;
 
-    /// The activations of a run that ends before the last section, of which nothing is dropped out or recorded.
+    /// The activations of a run that ends before the last section, of which nothing is dropped out or recorded. Of a
+    /// classifier the run may take in the last one, and gives the logits then.
     ///
     /// # Errors
     /// When the samples do not fit the model.
@@ -85,6 +94,9 @@ pub trait Chain: Send {
         input: Option<Tensor<2>>,
     ) -> Result<Metrics, LearnerError>;
 }
+
+/// Replaces the first values of an entry, where it has others.
+pub type SavedValues = Box<dyn Fn(&Entry, &mut [f32])>;
 
 /// A part of a model that is never cut.
 #[derive(Clone, Debug, PartialEq, Eq)]

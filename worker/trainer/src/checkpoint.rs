@@ -8,16 +8,22 @@
 //! checkpoint's description (`description`), by which another machine finds it. Not here: which files
 //! belong to a committed checkpoint, and which rank writes which file; the coordinator and `rank` decide
 //! that.
+//!
+//! A checkpoint says what model it has (`card`), so that the model can be taken out of it (`saved`).
 
+mod card;
 mod description;
 mod files;
 mod format;
 mod reader;
+mod saved;
+mod tensors;
 
 use std::path::PathBuf;
 use std::{fmt, io};
 
 pub use bytes::Bytes;
+pub use card::Card;
 pub use description::{Description, describe, newest};
 pub use files::{
     File, check_writable, file_ref, publish, read_part, read_verified, remove_retired,
@@ -25,6 +31,8 @@ pub use files::{
 pub use format::{Meta, encode};
 pub use muster_cluster::state::FileRef;
 pub(crate) use reader::Reader;
+pub use saved::{SavedError, SavedModel, Stored, Which, export};
+pub use tensors::Named;
 
 use std::collections::BTreeMap;
 

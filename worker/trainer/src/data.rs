@@ -11,7 +11,7 @@ use muster_data::table::Facts;
 use crate::learner::{Batch, Inputs};
 
 pub use muster_data::spec::{is_tokens, judge, section, wants};
-pub use muster_data::{DataError, DataSpec};
+pub use muster_data::{DataError, DataSpec, listed};
 
 /// The samples of a job: rows of a table, or windows of tokens. The methods count both as rows.
 #[derive(Clone, Debug)]
@@ -55,6 +55,17 @@ impl Dataset {
     #[must_use]
     pub fn facts(&self) -> &Facts {
         self.samples.facts()
+    }
+
+    /// The names of the classes, or their numbers; none of tokens.
+    #[must_use]
+    pub fn classes(&self, spec: &DataSpec) -> Vec<String> {
+        match &self.facts().classes[..] {
+            [] if !self.is_tokens => (0..spec.num_classes)
+                .map(|class| class.to_string())
+                .collect(),
+            names => names.to_vec(),
+        }
     }
 
     /// The samples in the cache's file.

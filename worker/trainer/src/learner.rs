@@ -12,7 +12,7 @@ use crate::chain::Chain;
 ///
 /// A learner has no state that outlives a call: its results depend, to the bit, only on the arena, the
 /// samples and the random numbers.
-pub trait Learner: Send {
+pub trait Learner: Send + Sync {
     /// The names, shapes and groups of the arena, always the same for one job.
     fn layout(&self) -> Layout;
 

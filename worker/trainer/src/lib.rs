@@ -14,7 +14,7 @@
 //! 8. [`notes`]: what travels beside a contribution; [`trace`]: which samples were read; [`finite`]:
 //!    values that are no numbers.
 //! 9. `device` (feature `cube`): the same over the memory of a device.
-//! 10. [`checkpoint`]: the state as files.
+//! 10. [`checkpoint`]: the state as files, and the models in them. [`best`]: which parameters those are.
 //!
 //! The types of `muster-cluster` that its functions take and return, a job's specification above
 //! all, are re-exported, so that an author of models needs this crate alone.
@@ -27,6 +27,7 @@
 
 pub mod arena;
 pub mod arena_hash;
+pub mod best;
 pub mod chain;
 pub mod checkpoint;
 pub mod clip;

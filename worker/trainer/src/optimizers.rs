@@ -117,7 +117,7 @@ pub const fn weight_decay(default: &'static str, about: &'static str) -> Key {
 pub fn section() -> Section {
     use std::ops::Bound::{Excluded, Included};
     let learning_rate = Key::number("learning_rate", Excluded(0.0), Included(1e6), "0.001");
-    let learning_rate = learning_rate.decides(Decides::Steps);
+    let learning_rate = learning_rate.or_example().decides(Decides::Steps);
     let alternative = |one: &&'static Listed| Alternative {
         name: one.name,
         keys: one.keys,
@@ -126,7 +126,9 @@ pub fn section() -> Section {
         name: "optimizer",
         keys: vec![learning_rate.about("The learning rate before the schedule.")],
         choice: Some(Choice {
-            key: Key::choice("kind", "optimizer", &[], "\"adamw\"").about("The rule."),
+            key: Key::choice("kind", "optimizer", &[], "\"adamw\"")
+                .or_example()
+                .about("The rule."),
             alternatives: ALL.iter().map(alternative).collect(),
         }),
     }

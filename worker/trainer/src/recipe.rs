@@ -9,6 +9,7 @@ use muster_cluster::job::table::identity;
 use muster_cluster::job::{JobSpec, Resolved, Section, Table, TableError};
 use muster_data::DataSpec;
 
+use crate::best::Selection;
 use crate::optimizers::{self, OptimizerSpec};
 use crate::schedule::{self, ScheduleSpec};
 
@@ -48,6 +49,8 @@ pub struct TrainSpec {
     pub not_finite: NotFinitePolicy,
     /// Evaluate after every so many steps; always once at the end.
     pub evaluate_every_steps: Option<u64>,
+    /// How the best evaluation is chosen, where its parameters are kept.
+    pub selection: Option<Selection>,
     /// One shard of every so many steps is computed a second time, by another rank.
     pub audit_every: Option<u64>,
     /// In which numbers the model computes.
@@ -123,21 +126,21 @@ pub fn sections() -> [Section; 4] {
 }
 
 /// The keys of the section `[train]`.
-const TRAIN: [Key; 12] = [
+const TRAIN: [Key; 14] = [
     Key::whole("seed", 0, MAX_SEED, "0")
         .or_example()
         .about("Decides every random draw."),
-    Key::whole("global_batch_size", 1, MAX_BATCH, "64")
+    Key::whole("global_batch_size", 1, MAX_BATCH, "32")
+        .or_example()
         .about("Samples in one step, over all ranks together."),
-    Key::whole("logical_shards", 1, MAX_SHARDS as u64, "8").about(
+    Key::whole("logical_shards", 1, MAX_SHARDS as u64, "4").or_example().about(
         "Slices of a step's batch that are handed to ranks; divides global_batch_size, decides bits, bounds \
          workers.max.",
     ),
     Key::whole("epochs", 1, MAX_EPOCHS, "30")
         .or_nothing()
-        .in_template()
         .decides(Decides::Course)
-        .about("Stop after so many passes over the training samples; either this or steps."),
+        .about("Stop after so many passes over the training samples; either this or steps; without both, 200 with patience = 10."),
     Key::whole("steps", 1, MAX_STEPS, "600")
         .or_nothing()
         .decides(Decides::Course)
@@ -156,7 +159,15 @@ const TRAIN: [Key; 12] = [
     Key::whole("evaluate_every_steps", 1, MAX_STEPS, "100")
         .or_nothing()
         .decides(Decides::Course)
-        .about("Evaluate on the held-out samples so often; default: at the end alone."),
+        .about("Evaluate on the held-out samples so often; default: at the end alone, or with best once an epoch."),
+    Key::choice("best", "metric", &["accuracy", "loss"], "\"loss\"")
+        .or_nothing()
+        .decides(Decides::Course)
+        .about("Keep the parameters of the evaluation that is best by this; default: none, or with patience by the loss."),
+    Key::whole("patience", 1, MAX_STEPS, "10")
+        .or_nothing()
+        .decides(Decides::Course)
+        .about("Stop early, when so many evaluations in a row were no better than the best."),
     Key::whole("audit_every", 1, MAX_STEPS, "100")
         .or_nothing()
         .decides(Decides::Nothing)
@@ -274,6 +285,7 @@ impl TrainSpec {
                 false => NotFinitePolicy::Stop,
             },
             evaluate_every_steps: table.optional("train.evaluate_every_steps")?,
+            selection: Selection::of(table)?,
             audit_every: table.optional("train.audit_every")?,
             precision: match is_second("train.precision", ["f32", "bf16"])? {
                 true => Precision::Bf16,
@@ -297,7 +309,7 @@ impl TrainSpec {
     }
 }
 
-/// Refuses a job that does not say where it stops, or says it twice.
+/// Refuses a job that says twice where it stops. One that does not say it stops when it gets no better.
 pub fn judge_stop(resolved: &mut Resolved<'_>) {
     let draft = resolved.draft();
     let is_written = |path| draft.value(path).is_some();
@@ -307,8 +319,10 @@ pub fn judge_stop(resolved: &mut Resolved<'_>) {
             resolved.refuse("train.steps", message);
         }
         (false, false) => {
-            let message = draft.missing("train.epochs", "epochs = 30, or steps = 600");
-            resolved.refuse("train.epochs", message);
+            resolved.table.set("train.epochs", 200, Decides::Course);
+            if resolved.table.get("train.patience").is_none() {
+                resolved.table.set("train.patience", 10, Decides::Course);
+            }
         }
         _ => {}
     }

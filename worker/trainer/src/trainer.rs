@@ -12,6 +12,7 @@
 mod costs;
 mod divided;
 mod error;
+mod evaluations;
 mod optimizer_segments;
 mod snapshot;
 mod state_transfer;
@@ -25,9 +26,11 @@ use muster_cluster::{ShardId, Step};
 pub use self::costs::Trial;
 use self::divided::Kept;
 pub use self::error::{Error, Extreme};
+use self::evaluations::Evaluations;
 pub use self::snapshot::{Head, Snapshot};
 use self::update::place_state;
 use crate::arena::Layout;
+use crate::checkpoint::Card;
 use crate::data::Dataset;
 use crate::finite::{Fault, NotFinite, VectorFacts};
 use crate::learner::{Batch, Learner, Metrics};
@@ -43,7 +46,7 @@ use crate::trace;
 use crate::vector::{DeviceError, Vector, View};
 
 /// Held-out samples in one evaluation chunk. It decides the bits of an evaluation.
-const SAMPLES_PER_EVAL_CHUNK: u64 = 64;
+pub const SAMPLES_PER_EVAL_CHUNK: u64 = 64;
 
 /// A model in training: parameters, optimizer, data, and how far it is.
 pub struct Trainer {
@@ -67,6 +70,9 @@ pub struct Trainer {
     trace: [u8; 32],
     identity: String,
     reading: Duration,
+    evaluations: Evaluations,
+    /// What checkpoints say of the model.
+    card: Option<Card>,
 }
 
 /// The result of a step.
@@ -172,6 +178,8 @@ impl Trainer {
                 },
             )?;
         Ok(Self {
+            evaluations: Evaluations::new(train, num_samples),
+            card: Card::of(recipe, &dataset, &layout),
             optimizer,
             order: SampleOrder::new(
                 train.seed,
@@ -342,6 +350,7 @@ impl Trainer {
                 extreme: self.extreme_of(fault),
             });
         }
+        self.close_evaluation()?;
         let learning_rate = self.optimizer_spec.learning_rate
             * schedule::factor(&self.schedule, self.total_steps, self.step.0);
         let grad_norm = match skipped {
@@ -430,7 +439,11 @@ impl Trainer {
     /// The number of values that are kept here: the arena's, and those of the optimizer's state.
     #[must_use]
     pub fn num_state_values(&self) -> usize {
-        self.layout.len() + self.optimizer.num_values()
+        let segments = self.optimizer.kept().into_iter();
+        self.layout.len()
+            + segments
+                .map(|segment| self.num_segment_values(segment))
+                .sum::<usize>()
     }
 
     fn check_len(&self, found: usize) -> Result<(), Error> {

@@ -9,6 +9,7 @@ use std::time::Duration;
 use muster_cluster::partition::Model;
 use muster_cluster::{ShardId, Step};
 
+use crate::best::Standing;
 use crate::chain::Chain;
 use crate::checkpoint::{CheckpointError, Files};
 use crate::learner::{Batch, Metrics};
@@ -55,6 +56,9 @@ pub trait Training: std::fmt::Debug {
     /// ranks that were not there.
     fn keeps_evaluations(&self) -> bool {
         false
+    }
+    fn standing(&self) -> Standing {
+        Standing::default()
     }
 
     fn num_state_values(&self) -> usize;
@@ -166,6 +170,11 @@ macro_rules! hand_over {
 }
 
 impl Training for Trainer {
+    fn evaluated(&mut self, means: &BTreeMap<String, f64>) -> Result<(), Error> {
+        self.take_evaluation(means);
+        Ok(())
+    }
+
     hand_over! {
         reads {
             fn step() -> Step;
@@ -176,6 +185,8 @@ impl Training for Trainer {
             fn num_elements() -> usize;
             fn rows(step: Step, shard: ShardId) -> Vec<u64>;
             fn num_eval_chunks() -> u32;
+            fn keeps_evaluations() -> bool;
+            fn standing() -> Standing;
             fn num_state_values() -> usize;
             fn values(range: Range<usize>) -> Result<Vec<f32>, DeviceError>;
             fn snapshot_of(with_parameters: bool, wanted: &BTreeSet<u32>) -> Result<Snapshot, DeviceError>;

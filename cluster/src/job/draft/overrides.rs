@@ -7,8 +7,8 @@ use crate::job::error::{Error, plain, quoted};
 pub struct Override {
     pub(super) path: String,
     pub(super) text: String,
-    /// Whether a look at the data file says it, and no person.
-    is_found: bool,
+    /// Who says it, as it stands before the key in messages.
+    origin: &'static str,
 }
 
 impl Override {
@@ -22,7 +22,7 @@ impl Override {
             Some((path, value)) if !path.trim().is_empty() => Ok(Self {
                 path: path.trim().to_owned(),
                 text: value.trim().to_owned(),
-                is_found: false,
+                origin: "--set",
             }),
             _ => Err(Error::new(
                 "--set",
@@ -40,16 +40,22 @@ impl Override {
         Self {
             path: path.to_owned(),
             text: text.to_owned(),
-            is_found: true,
+            origin: "the data file's",
+        }
+    }
+
+    /// What the model that a job starts from says of a key.
+    #[must_use]
+    pub fn inherited(path: &str, text: &str) -> Self {
+        Self {
+            origin: "the saved model's",
+            ..Self::found(path, text)
         }
     }
 
     /// What messages call it.
     pub(super) fn place(&self) -> String {
-        if self.is_found {
-            return format!("the data file's {}", plain(&self.path));
-        }
-        format!("--set {}", plain(&self.path))
+        format!("{} {}", self.origin, plain(&self.path))
     }
 }
 

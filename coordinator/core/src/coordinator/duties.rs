@@ -351,7 +351,7 @@ fn done_outcome(job: &Job, done: v1::Done, peak_memory_bytes: Vec<u64>) -> Outco
     };
     Outcome {
         kind,
-        reason: String::new(),
+        reason: done.early_end,
         step: Step(done.step),
         arena_hash: done.arena_hash,
         optimizer_hash: done.optimizer_hash,

@@ -15,9 +15,11 @@
 //! 2. `learner`: the sections, which are the embedding, each block and the head, as a chain.
 //! 3. `stack`, `block`, `attention`, `ops`: the blocks, forward and backward.
 //! 4. `embedding` and `head`: from tokens to activations, and from those to a loss.
+//! 5. `decoder`: the same model, as it writes a text.
 
 mod attention;
 mod block;
+mod decoder;
 mod embedding;
 mod head;
 mod learner;
@@ -25,13 +27,15 @@ mod ops;
 mod stack;
 mod weights;
 
-use muster_trainer::Learner;
+use muster_trainer::chain::Parameters;
 use muster_trainer::job::{Key, Table, TableError};
 use muster_trainer::learner::LearnerError;
+use muster_trainer::{Entry, Learner};
 
+use self::decoder::GptDecoder;
 use self::learner::GptLearner;
 use crate::dropout::DROPOUT;
-use crate::families::{self, Computing, SampleShape, Takes, Unfit};
+use crate::families::{self, Computing, Decoder, InPytorch, SampleShape, Takes, Unfit};
 use crate::limits::{MAX_WIDTH, Size};
 
 /// The family's entry in the list.
@@ -112,6 +116,33 @@ impl families::Family for Family {
             num_parameters: layers * block + tables + 2 * width,
             widest,
         })
+    }
+
+    /// As nanoGPT has them.
+    fn in_pytorch(&self, entry: &Entry) -> InPytorch {
+        let of_block = entry
+            .name
+            .strip_prefix('h')
+            .and_then(|name| name.split_once('.'));
+        match of_block.and_then(|(number, rest)| Some((number.parse::<usize>().ok()? - 1, rest))) {
+            Some((number, rest)) => InPytorch::named(format!("h.{number}.{rest}"), entry),
+            None => InPytorch {
+                is_transposed: false,
+                ..InPytorch::named(entry.name.clone(), entry)
+            },
+        }
+    }
+
+    fn decoder(
+        &self,
+        options: &Table,
+        samples: &SampleShape,
+        parameters: &Parameters,
+    ) -> Option<Box<dyn Decoder>> {
+        Some(Box::new(GptDecoder::new(
+            &GptConfig::of(options, samples).ok()?,
+            parameters,
+        )))
     }
 
     fn build(

@@ -7,11 +7,11 @@
 use muster_tensor::{Tensor, Var};
 use muster_trainer::job::{Key, Table};
 use muster_trainer::learner::LearnerError;
-use muster_trainer::{Layout, Learner};
+use muster_trainer::{Entry, Layout, Learner};
 
 use crate::classifier::ClassifierLearner;
 use crate::dropout::DROPOUT;
-use crate::families::{self, Computing, SampleShape, Takes, Unfit};
+use crate::families::{self, Computing, InPytorch, SampleShape, Takes, Unfit};
 use crate::init;
 use crate::limits::{MAX_WIDTH, Size};
 use crate::network::{Linear, Network, Pass, pixels_of};
@@ -47,6 +47,19 @@ impl families::Family for Family {
         let size = Size::of(samples).and_linear(features, 4 * hidden);
         let size = size.and(4 * hidden * hidden, 4 * hidden);
         Ok(size.and_linear(hidden, samples.num_classes as u64))
+    }
+
+    fn in_pytorch(&self, entry: &Entry) -> InPytorch {
+        let (name, summand) = match entry.name.as_str() {
+            "input.weight" => ("lstm.weight_ih_l0", None),
+            "input.bias" => ("lstm.bias_ih_l0", Some("lstm.bias_hh_l0")),
+            "recurrent.weight" => ("lstm.weight_hh_l0", None),
+            name => (name, None),
+        };
+        InPytorch {
+            summand,
+            ..InPytorch::named(name.to_owned(), entry)
+        }
     }
 
     fn build(

@@ -4,10 +4,10 @@
 use muster_tensor::Var;
 use muster_trainer::job::{Key, Table};
 use muster_trainer::learner::LearnerError;
-use muster_trainer::{Layout, Learner};
+use muster_trainer::{Entry, Layout, Learner};
 
 use crate::classifier::ClassifierLearner;
-use crate::families::{self, Computing, SampleShape, Takes, Unfit};
+use crate::families::{self, Computing, InPytorch, SampleShape, Takes, Unfit};
 use crate::init;
 use crate::limits::{MAX_WIDTH, Size};
 use crate::network::{BatchNorm, Conv, Linear, Network, Pass, Shape, pixels_of};
@@ -49,6 +49,25 @@ impl families::Family for Family {
             from = to;
         }
         Ok(size.and_linear(from, samples.num_classes as u64))
+    }
+
+    /// As torchvision has them.
+    fn in_pytorch(&self, entry: &Entry) -> InPytorch {
+        const WORDS: [(&str, &str); 7] = [
+            ("stage", "layer"),
+            ("block1", "0"),
+            ("block2", "1"),
+            ("shortcut.conv", "downsample.0"),
+            ("shortcut.bn", "downsample.1"),
+            ("conv.", "conv1."),
+            ("bn.", "bn1."),
+        ];
+        let name = WORDS
+            .iter()
+            .fold(entry.name.clone(), |name, (ours, theirs)| {
+                name.replace(ours, theirs)
+            });
+        InPytorch::named(name, entry)
     }
 
     fn build(

@@ -38,7 +38,8 @@ impl StepContext {
     pub(crate) fn learn(&self, trainer: &mut dyn Training) -> Result<(), Trouble> {
         let record = self.evaluation.as_ref();
         match record.and_then(|record| record.record.as_ref()) {
-            Some(Record::Evaluated(evaluated)) => trainer
+            // A rank that was sent a step may pass on the evaluation before it with the next one.
+            Some(Record::Evaluated(evaluated)) if evaluated.step == trainer.step().0 => trainer
                 .evaluated(&evaluated.metrics)
                 .map_err(|error| trouble(&error)),
             _ => Ok(()),

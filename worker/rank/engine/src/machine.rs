@@ -392,6 +392,11 @@ impl RankMachine {
         self.metrics = metrics;
     }
 
+    /// That evaluation makes this step the job's last one, in any world.
+    pub fn ends_early(&mut self) {
+        self.rules.total_steps = self.step();
+    }
+
     /// The means of the last evaluation.
     #[must_use]
     pub fn metrics(&self) -> &BTreeMap<String, f64> {

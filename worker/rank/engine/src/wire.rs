@@ -2,6 +2,8 @@
 //! behind its length as u32.
 
 use muster_proto::v1;
+use muster_trainer::best::Score;
+use muster_trainer::{Head, Step};
 use prost::Message as _;
 
 /// Records, one behind the other.
@@ -44,6 +46,35 @@ pub fn decode_place(rest: &mut &[u8]) -> Option<(u64, bool)> {
     let step = number(rest)?;
     let [is_evaluation] = take(rest)?;
     Some((step, is_evaluation != 0))
+}
+
+/// Appends the head of a state: `step: u64, trace: 32 bytes, has a best: u8`, and then `step: u64, loss: f64,
+/// accuracy: f64` of the best evaluation.
+pub fn encode_head(head: Head, bytes: &mut Vec<u8>) {
+    bytes.extend(head.step.0.to_le_bytes());
+    bytes.extend(head.trace);
+    bytes.push(u8::from(head.best.is_some()));
+    if let Some(best) = head.best {
+        bytes.extend(
+            [best.step, best.loss.to_bits(), best.accuracy.to_bits()]
+                .map(u64::to_le_bytes)
+                .concat(),
+        );
+    }
+}
+
+/// Reads a head from the front of `rest`, and advances `rest` behind it.
+pub fn decode_head(rest: &mut &[u8]) -> Option<Head> {
+    let (step, trace) = (Step(number(rest)?), take(rest)?);
+    let best = match take(rest)? {
+        [0] => None,
+        _ => Some(Score {
+            step: number(rest)?,
+            loss: f64::from_bits(number(rest)?),
+            accuracy: f64::from_bits(number(rest)?),
+        }),
+    };
+    Some(Head { step, trace, best })
 }
 
 /// Reads bytes from the front of `rest`, and advances `rest` behind them.

@@ -12,7 +12,7 @@
 //! 1 ask for a state   attempt: u64, part: u8, parts: u8
 //! 2 ask for steps     from: u64
 //! 3 refused           kind of the ask: u8, and its payload
-//! 4 a part begins     attempt: u64, step: u64, trace: 32 bytes, number of values: u64, acked step: u64,
+//! 4 a part begins     attempt: u64, the head of the state, number of values: u64, acked step: u64,
 //!                     acked evaluation: u8, records; pieces follow
 //! 5 a piece           values
 //! 6 a step begins     step: u64, number of values: u64, generation: u64, acked step: u64,
@@ -24,14 +24,15 @@
 
 use std::io::{self, Read, Write};
 
-use muster_cluster::ids::{ProcessId, Step};
+use muster_cluster::ids::ProcessId;
 use muster_collective::tcp::Token;
 use muster_collective::tcp::seal::{BODY_BYTES, HANDSHAKE_BYTES, Seal};
 use muster_proto::v1;
 use muster_rank_engine::applied_step::StepContext;
 use muster_rank_engine::feed::{Ask, MAX_PARTS, Ticket};
 use muster_rank_engine::wire::{
-    decode_place, decode_records, encode_place, encode_records, number, take,
+    decode_head, decode_place, decode_records, encode_head, encode_place, encode_records, number,
+    take,
 };
 use muster_trainer::{Head, ShardNote};
 
@@ -43,7 +44,7 @@ const MAX_BYTES: usize = 64 << 20;
 
 const SEAL: Seal = Seal {
     magic: *b"MSTRFEED",
-    version: 1,
+    version: 2,
     context: "muster feed handshake v1",
 };
 
@@ -179,8 +180,7 @@ impl Frame {
                 records,
             } => {
                 payload.extend(attempt.to_le_bytes());
-                payload.extend(head.step.0.to_le_bytes());
-                payload.extend(head.trace);
+                encode_head(*head, &mut payload);
                 payload.extend(num_values.to_le_bytes());
                 encode_place(*acked, &mut payload);
                 payload.extend(encode_records(records));
@@ -233,10 +233,7 @@ impl Frame {
             }
             4 => Frame::Part {
                 attempt: number(&mut rest)?,
-                head: Head {
-                    step: Step(number(&mut rest)?),
-                    trace: take(&mut rest)?,
-                },
+                head: decode_head(&mut rest)?,
                 num_values: number(&mut rest)?,
                 acked: decode_place(&mut rest)?,
                 records: decode_records(std::mem::take(&mut rest))?,

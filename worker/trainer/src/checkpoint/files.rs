@@ -110,6 +110,20 @@ pub(super) fn publish_as(
     Ok(file.clone())
 }
 
+/// Writes a file durably, in the place of one that is there: a reader finds one of them whole.
+pub(super) fn replace(path: &Path, content: &File<'_>) -> Result<(), CheckpointError> {
+    let folder = path.parent().unwrap_or(Path::new(""));
+    let (temporary, opened) = create_temporary(folder, "model").map_err(|error| match error {
+        CheckpointError::Io { source, .. } => io_error("write", path)(source),
+        other => other,
+    })?;
+    if let Err(error) = write_durably(opened, content).and_then(|()| fs::rename(&temporary, path)) {
+        let _ = fs::remove_file(&temporary);
+        return Err(io_error("write", path)(error));
+    }
+    sync_folder(folder)
+}
+
 /// Makes a folder, and those above it, so that a power loss does not take them away again.
 fn create_durably(folder: &Path) -> Result<(), CheckpointError> {
     let missing: Vec<&Path> = folder
@@ -238,8 +252,8 @@ fn copied(file: fs::File, len: u64) -> io::Result<Bytes> {
     unsafe_code,
     reason = "a mapped file is memory that the compiler cannot see the owner of"
 )]
-fn mapped(file: fs::File, len: u64) -> io::Result<Bytes> {
-    // SAFETY: nothing writes to a file of a checkpoint once it has its name, and it is removed only by unlinking.
+pub(super) fn mapped(file: fs::File, len: u64) -> io::Result<Bytes> {
+    // SAFETY: nothing writes to the file of a checkpoint or a model once it has its name: it is unlinked, or replaced.
     let map = unsafe { memmap2::Mmap::map(&file) };
     map.map(Bytes::from_owner).or_else(|_| copied(file, len))
 }

@@ -1,6 +1,6 @@
 //! The format of a checkpoint file, version 1.
 //!
-//! It is a safetensors file whose header's metadata has one key, `muster`: a JSON object with the keys
+//! It is a safetensors file whose header's metadata has the key `muster`: a JSON object with the keys
 //! `version`, `job`, `identity`, `history`, `step` and `trace`, in this order. Equal states give
 //! equal bytes. In `params` the object has the key `data`, too, where classes have names or features were
 //! standardized: the names of `classes`, and the `means` and `deviations` of features.
@@ -10,23 +10,27 @@
 //! `NN` alone: of an entry that lies only partly in the segment it has the elements `a..b` of the flat
 //! tensor, under `<vector>.<entry>[a..b]`. `segment.NN` has those tensors, and the parameters of the segment in the
 //! same way, under `<entry>` or `<entry>[a..b]`; `head` has the metadata of `params` and no tensor. All tensors are f32.
+//!
+//! Where a job keeps its best parameters, the object has the key `best`, and they are one more vector, `best`, with
+//! buffers. `params` and `head` have the [`Card`] of the model in their metadata, too.
 
 use std::borrow::Cow;
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 use std::ops::Range;
 
 use muster_cluster::ids::{History, JobName};
 use muster_data::table::Facts;
-use safetensors::tensor::{Dtype, View};
 use serde::{Deserialize, Serialize};
 
-use super::{Content, File};
+use super::{Card, Content, File, Named, tensors};
 use crate::arena::{Entry, Group, Layout};
+use crate::best::Score;
 use crate::segments::{self, Cut};
 use crate::trainer::Snapshot;
 
 pub(super) const VERSION: u32 = 1;
 pub(super) const METADATA_KEY: &str = "muster";
+pub(super) const BEST: &str = "best";
 
 /// The job and the history that a checkpoint belongs to.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -51,6 +55,8 @@ pub(super) struct Header {
     pub(super) trace: String,
     #[serde(default, skip_serializing_if = "Facts::is_empty")]
     data: Facts,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) best: Option<Score>,
 }
 
 /// One of the files of a checkpoint. Most of it lies in the snapshot.
@@ -74,7 +80,8 @@ pub fn encode<'a>(snapshot: &'a Snapshot, content: Content, meta: &Meta) -> File
         Content::Optimizer => {
             let named = vectors.iter().enumerate().flat_map(|(number, vector)| {
                 entries_with_state(layout).map(move |entry| {
-                    let values = Cow::Owned(joined(snapshot, number, entry));
+                    let values =
+                        Cow::Owned(joined(layout, &snapshot.optimizer.segments, number, entry));
                     Named::new(state_name(vector, entry), entry.shape.clone(), values)
                 })
             });
@@ -88,7 +95,9 @@ pub fn encode<'a>(snapshot: &'a Snapshot, content: Content, meta: &Meta) -> File
             parameters.chain(state_of(snapshot, segment)).collect()
         }
     };
+    tensors.extend(best_of(snapshot, content));
     let header = Header {
+        best: snapshot.best.as_ref().map(|(score, _)| *score),
         version: VERSION,
         job: meta.job.to_string(),
         identity: meta.identity.clone(),
@@ -101,60 +110,41 @@ pub fn encode<'a>(snapshot: &'a Snapshot, content: Content, meta: &Meta) -> File
         },
     };
     let header = serde_json::to_string(&header).expect("numbers and texts are always JSON");
-    // One key: the order of a HashMap's keys is not fixed.
-    let metadata = HashMap::from([(METADATA_KEY.to_owned(), header)]);
-    // Tensors of one type lie in the order of their names.
-    tensors.sort_by(|one, other| one.name.cmp(&other.name));
-    let named = tensors.iter().map(|tensor| (&tensor.name, Outline(tensor)));
-    let mut head =
-        safetensors::serialize(named, Some(metadata)).expect("names and shapes are sound");
-    head.shrink_to_fit();
-    let values = tensors.into_iter().map(|tensor| match tensor.values {
-        Cow::Borrowed(values) => Cow::Borrowed(bytemuck::cast_slice(values)),
-        Cow::Owned(values) => Cow::Owned(bytemuck::cast_slice(&values).to_vec()),
-    });
-    File::new(std::iter::once(Cow::Owned(head)).chain(values))
+    let mut metadata = BTreeMap::from([(METADATA_KEY, header)]);
+    if let (Some(card), Content::Params | Content::Head) = (&snapshot.card, content) {
+        metadata.insert(Card::KEY, card.to_json());
+    }
+    tensors::file(&metadata, tensors)
 }
 
-/// A tensor on its way into a file.
-struct Named<'a> {
-    name: String,
-    shape: Vec<usize>,
-    values: Cow<'a, [f32]>,
-}
-
-impl<'a> Named<'a> {
-    fn new(name: String, shape: Vec<usize>, values: Cow<'a, [f32]>) -> Self {
-        Self {
-            name,
-            shape,
-            values,
+/// The tensors of the best parameters, which lie with the optimizer's state.
+fn best_of(snapshot: &Snapshot, content: Content) -> Vec<Named<'_>> {
+    let (layout, Some((_, segments))) = (&snapshot.layout, &snapshot.best) else {
+        return Vec::new();
+    };
+    match content {
+        Content::Params | Content::Head => Vec::new(),
+        Content::Optimizer => {
+            let tensor = |entry| {
+                Named::new(
+                    state_name(BEST, entry),
+                    entry.shape.clone(),
+                    joined(layout, segments, 0, entry).into(),
+                )
+            };
+            layout.entries().iter().map(tensor).collect()
         }
+        Content::Segment(segment) | Content::Divided(segment) => tensors_of(
+            layout,
+            Some(BEST),
+            Cut::new(layout.len()).range(segment),
+            &segments[&segment],
+        )
+        .collect(),
     }
 }
 
-/// A tensor of which a file's head tells, and whose values come behind that.
-struct Outline<'a>(&'a Named<'a>);
-
-impl View for Outline<'_> {
-    fn dtype(&self) -> Dtype {
-        Dtype::F32
-    }
-
-    fn shape(&self) -> &[usize] {
-        &self.0.shape
-    }
-
-    fn data(&self) -> Cow<'_, [u8]> {
-        Cow::Borrowed(&[])
-    }
-
-    fn data_len(&self) -> usize {
-        size_of_val(&*self.0.values)
-    }
-}
-
-pub(super) fn entries_with_state(layout: &Layout) -> impl Iterator<Item = &Entry> {
+fn entries_with_state(layout: &Layout) -> impl Iterator<Item = &Entry> {
     let entries = layout.entries().iter();
     entries.filter(|entry| entry.group != Group::Buffer)
 }
@@ -205,7 +195,9 @@ pub(super) fn pieces<'a>(
         vector,
         inside,
     });
-    pieces.filter(|piece| piece.vector.is_none() || piece.entry.group != Group::Buffer)
+    pieces.filter(|piece| {
+        matches!(piece.vector, None | Some(BEST)) || piece.entry.group != Group::Buffer
+    })
 }
 
 fn state_name(vector: &str, entry: &Entry) -> String {
@@ -240,8 +232,13 @@ impl Piece<'_> {
 }
 
 /// An entry's values of one vector of the optimizer's state, joined from all segments.
-fn joined(snapshot: &Snapshot, vector: usize, entry: &Entry) -> Vec<f32> {
-    let cut = Cut::new(snapshot.layout.len());
+fn joined(
+    layout: &Layout,
+    values: &BTreeMap<u32, Vec<f32>>,
+    vector: usize,
+    entry: &Entry,
+) -> Vec<f32> {
+    let cut = Cut::new(layout.len());
     let parts = segments::all().flat_map(|segment| {
         let own = cut.range(segment);
         let inside = own.start.max(entry.range().start)..own.end.min(entry.range().end);
@@ -249,7 +246,7 @@ fn joined(snapshot: &Snapshot, vector: usize, entry: &Entry) -> Vec<f32> {
         let inside = inside.start.saturating_sub(own.start)..inside.end.saturating_sub(own.start);
         match inside.is_empty() {
             true => &[],
-            false => &snapshot.optimizer.segments[&segment][at + inside.start..at + inside.end],
+            false => &values[&segment][at + inside.start..at + inside.end],
         }
     });
     parts.copied().collect()

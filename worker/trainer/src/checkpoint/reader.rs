@@ -8,7 +8,7 @@ use muster_cluster::Step;
 use safetensors::tensor::{SafeTensors, TensorView};
 use serde::Deserialize;
 
-use super::format::{Header, METADATA_KEY, Piece, VERSION, entries_with_state, pieces};
+use super::format::{BEST, Header, METADATA_KEY, Piece, VERSION, pieces};
 use super::{CheckpointError, Content, Files};
 use crate::arena::Layout;
 use crate::segments::{self, Cut};
@@ -68,6 +68,7 @@ impl<'a> Reader<'a> {
         Head {
             step: Step(self.first.header.step),
             trace: self.trace,
+            best: self.first.header.best,
         }
     }
 
@@ -98,19 +99,46 @@ impl<'a> Reader<'a> {
         vectors: &[&str],
         kept: &[u32],
     ) -> Result<Vec<(u32, Vec<f32>)>, CheckpointError> {
+        self.read_vectors(vectors, vectors, kept)
+    }
+
+    /// The best parameters of these segments, which lie beside such a state.
+    pub(crate) fn best(
+        &self,
+        vectors: &[&str],
+        kept: &[u32],
+    ) -> Result<Vec<(u32, Vec<f32>)>, CheckpointError> {
+        self.read_vectors(vectors, &[BEST], kept)
+    }
+
+    fn read_vectors(
+        &self,
+        of_optimizer: &[&str],
+        vectors: &[&str],
+        kept: &[u32],
+    ) -> Result<Vec<(u32, Vec<f32>)>, CheckpointError> {
+        let all = [
+            of_optimizer,
+            self.first.header.best.map(|_| BEST).as_slice(),
+        ]
+        .concat();
         let layout = self.layout;
         let is_whole = self.files.contains_key(&Content::Optimizer.to_string());
         let whole = is_whole
             .then(|| self.open(Content::Optimizer))
             .transpose()?;
         if let Some(whole) = &whole {
-            whole.expect_count(entries_with_state(layout).count() * vectors.len())?;
+            whole.expect_count(
+                all.iter()
+                    .flat_map(|vector| pieces(layout, Some(vector), 0..layout.len()))
+                    .count(),
+            )?;
         }
         let segments = kept.iter().map(|&segment| {
             let wanted = Cut::new(layout.len()).range(segment);
             let (file, range) = match &whole {
                 Some(whole) => (whole, 0..layout.len()),
-                None => (&self.open_segment(segment, vectors)?, wanted.clone()),
+                None => (&self.open_segment(segment, &all)?, wanted.clone()),
             };
             let mut values = vec![0.0; wanted.len() * vectors.len()];
             for (vector, values) in vectors.iter().zip(values.chunks_mut(wanted.len().max(1))) {

@@ -44,6 +44,8 @@ fn snapshot() -> Snapshot {
         optimizer: state_of(&layout, numbers),
         layout,
         facts: Facts::default(),
+        card: None,
+        best: None,
     }
 }
 

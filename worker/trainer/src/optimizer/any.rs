@@ -45,15 +45,6 @@ impl AnyOptimizer {
         }
     }
 
-    /// The number of values that are kept.
-    pub(crate) fn num_values(&self) -> usize {
-        match self {
-            AnyOptimizer::Host(optimizer) => optimizer.state().num_values(),
-            #[cfg(feature = "cube")]
-            AnyOptimizer::Device(optimizer) => optimizer.num_values(),
-        }
-    }
-
     /// A segment's values, as [`State::segments`] has them; `None` where it is not kept.
     pub(crate) fn segment(&self, segment: u32) -> Result<Option<Cow<'_, [f32]>>, DeviceError> {
         match self {

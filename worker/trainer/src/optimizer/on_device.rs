@@ -283,11 +283,4 @@ impl DeviceOptimizer {
             .collect();
         Ok(to_device(parameters, &self.device))
     }
-
-    /// The number of values that are kept.
-    pub(crate) fn num_values(&self) -> usize {
-        let segments = self.kept().into_iter();
-        let elements: usize = segments.map(|segment| self.cut.range(segment).len()).sum();
-        elements * self.vectors.len()
-    }
 }

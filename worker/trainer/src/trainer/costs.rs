@@ -89,7 +89,7 @@ impl Trainer {
         Ok(Model {
             sections: sections.collect(),
             tied_bytes: bytes_of(&tied),
-            num_vectors: self.optimizer.vectors().len() as u64,
+            num_vectors: self.num_vectors() as u64,
             num_shards: self.num_shards,
         })
     }

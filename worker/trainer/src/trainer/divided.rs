@@ -57,13 +57,25 @@ impl Trainer {
         chain_of(&*self.learner)
     }
 
-    /// Draws the first values of the segments that are kept, where parameters are divided.
+    /// Gives a job that has no checkpoint the values of the saved model that it starts from, and draws the others of the
+    /// segments that are kept, where parameters are divided.
     ///
     /// # Errors
-    /// [`Error::Unfit`], where a value is no number.
+    /// [`Error::Unfit`], where a value is no number, or the saved model cannot be read.
     pub fn begin(&mut self) -> Result<(), Error> {
-        let Kept::Divided(segments) = &mut self.arena else {
-            return Ok(());
+        let saved = self.learner.chain().map_or(Ok(None), Chain::saved_values);
+        let saved = saved.map_err(|error| Error::Unfit(error.0))?;
+        let segments = match (&mut self.arena, &saved) {
+            (Kept::Divided(segments), _) => segments,
+            (Kept::Whole(_), None) => return Ok(()),
+            (Kept::Whole(arena), Some(saved)) => {
+                let mut values = arena.host()?.into_owned();
+                for entry in self.layout.entries() {
+                    saved(entry, &mut values[entry.range()]);
+                }
+                arena.set(values);
+                return Ok(());
+            }
         };
         let chain = chain_of(&*self.learner)?;
         for segment in self.optimizer.kept() {
@@ -88,6 +100,9 @@ impl Trainer {
             }
             let mut values = vec![0.0; entry.len()];
             chain.first_values(entry, self.seed, &mut values);
+            if let Some(saved) = &saved {
+                saved(entry, &mut values);
+            }
             if let Some(found) = NotFinite::find(&values) {
                 let at = found.at + range.start as u64;
                 let what = NotFinite { at, ..found }.describe(&self.layout);

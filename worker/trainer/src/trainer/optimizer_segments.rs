@@ -16,12 +16,26 @@ impl Trainer {
         self.optimizer.kept()
     }
 
-    /// The values of a segment of the optimizer's state; `None` where it is not kept here.
+    /// The values of a segment of the optimizer's state, and behind them its best parameters where the job keeps those;
+    /// `None` where it is not kept here.
     ///
     /// # Errors
     /// When the device cannot be read.
     pub fn segment(&self, segment: u32) -> Result<Option<Cow<'_, [f32]>>, DeviceError> {
-        self.optimizer.segment(segment)
+        let mut values = self.optimizer.segment(segment)?;
+        if let Some(values) = values.as_mut().filter(|_| self.keeps_evaluations()) {
+            values.to_mut().extend(
+                self.evaluations
+                    .parameters
+                    .get(&segment)
+                    .into_iter()
+                    .flatten(),
+            );
+            values
+                .to_mut()
+                .resize(self.num_segment_values(segment), 0.0);
+        }
+        Ok(values)
     }
 
     /// BLAKE3 of a segment, as [`State::digest`](crate::optimizer::State::digest) has it; `None` where
@@ -37,6 +51,9 @@ impl Trainer {
     /// Gives up the segments of the optimizer's state that are not `kept`.
     pub fn keep(&mut self, kept: &BTreeSet<u32>) {
         self.optimizer.keep(kept);
+        self.evaluations
+            .parameters
+            .retain(|segment, _| kept.contains(segment));
         if let Kept::Divided(segments) = &mut self.arena {
             segments.retain(|segment, _| kept.contains(segment));
         }
@@ -45,7 +62,7 @@ impl Trainer {
     /// The number of values that a segment of the optimizer's state has.
     #[must_use]
     pub fn num_segment_values(&self, segment: u32) -> usize {
-        self.optimizer.vectors().len() * self.cut.range(segment).len()
+        self.num_vectors() * self.cut.range(segment).len()
     }
 
     /// Takes a segment of the optimizer's state over from another rank of the same job, which is at
@@ -55,8 +72,11 @@ impl Trainer {
     /// [`Error::WrongLength`], where it is not as long as it has to be; nothing was changed then.
     pub fn take_segment(&mut self, segment: u32, values: Vec<f32>) -> Result<(), Error> {
         let (expected, found) = (self.num_segment_values(segment), values.len());
-        if self.optimizer.take(vec![(segment, values)]) {
-            return Ok(());
+        if found == expected {
+            let state = self.split_segment(segment, values);
+            if self.optimizer.take(vec![state]) {
+                return Ok(());
+            }
         }
         Err(Error::WrongLength {
             step: self.step,
@@ -105,5 +125,7 @@ impl Trainer {
     pub fn go_to(&mut self, head: Head) {
         self.step = head.step;
         self.trace = head.trace;
+        self.evaluations.best = head.best.filter(|_| self.keeps_evaluations());
+        self.evaluations.present = None;
     }
 }

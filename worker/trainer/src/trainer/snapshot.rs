@@ -11,7 +11,8 @@ use muster_data::table::Facts;
 use super::Trainer;
 use super::divided::Kept;
 use crate::arena::Layout;
-use crate::checkpoint::{CheckpointError, Files, Reader};
+use crate::best::Score;
+use crate::checkpoint::{Card, CheckpointError, Files, Reader};
 use crate::optimizer::State;
 use crate::vector::DeviceError;
 use crate::{segments, trace};
@@ -36,6 +37,9 @@ pub struct Snapshot {
     /// The names of classes, and the means and deviations of features: new samples must be read with
     /// them before the model can use them.
     pub(crate) facts: Facts,
+    pub(crate) card: Option<Card>,
+    /// The best evaluation before this step, with its parameters in the segments that were copied.
+    pub(crate) best: Option<(Score, BTreeMap<u32, Vec<f32>>)>,
 }
 
 impl Snapshot {
@@ -55,6 +59,8 @@ impl Snapshot {
                 segments: segments.collect(),
             },
             facts: Facts::default(),
+            card: None,
+            best: None,
         }
     }
 
@@ -126,7 +132,20 @@ impl Trainer {
             true => Some(self.arena.whole()?.host()?),
             false => None,
         };
+        let best = self
+            .evaluations
+            .parameters
+            .iter()
+            .filter(|(segment, _)| wanted.contains(segment));
+        let best = best.map(|(segment, values)| (*segment, values.clone()));
         Ok(Snapshot {
+            best: self.evaluations.best.map(|score| (score, best.collect())),
+            card: self.card.clone().map(|card| Card {
+                step: self.step.0,
+                metrics: self.score(),
+                best: self.standing().best,
+                ..card
+            }),
             step: self.step,
             trace: self.trace,
             layout: self.layout.clone(),
@@ -151,6 +170,10 @@ impl Trainer {
     pub fn restore(&mut self, files: &Files, identity: &str) -> Result<(), CheckpointError> {
         let (vectors, kept) = (self.optimizer.vectors(), self.optimizer.kept());
         let reader = Reader::new(files, &self.layout, identity)?;
+        let best = match self.keeps_evaluations() && reader.head().best.is_some() {
+            true => reader.best(vectors, &kept)?,
+            false => Vec::new(),
+        };
         let state = match &mut self.arena {
             Kept::Whole(arena) => {
                 let parameters = reader.parameters(0..self.layout.len())?;
@@ -169,6 +192,7 @@ impl Trainer {
             }
         };
         self.optimizer.take(state);
+        self.evaluations.parameters = best.into_iter().collect();
         self.go_to(reader.head());
         Ok(())
     }
@@ -181,6 +205,8 @@ pub struct Head {
     pub step: Step,
     /// The running hash of the samples that were read.
     pub trace: [u8; 32],
+    /// The best evaluation before this step, where the job keeps its parameters.
+    pub best: Option<Score>,
 }
 
 impl Head {
@@ -190,6 +216,7 @@ impl Head {
         Self {
             step: Step(0),
             trace: trace::start(),
+            best: None,
         }
     }
 
@@ -199,6 +226,7 @@ impl Head {
         Self {
             step: self.step.next(),
             trace: trace::after_step(self.trace, self.step, digests),
+            best: self.best,
         }
     }
 

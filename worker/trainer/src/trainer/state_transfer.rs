@@ -14,6 +14,7 @@ impl Trainer {
         Head {
             step: self.step,
             trace: self.trace,
+            best: self.evaluations.best,
         }
     }
 
@@ -34,7 +35,7 @@ impl Trainer {
             let end = start + self.num_segment_values(segment);
             let inside = range.start.clamp(start, end)..range.end.clamp(start, end);
             if !inside.is_empty() {
-                let segment = self.optimizer.segment(segment)?.unwrap_or_default();
+                let segment = self.segment(segment)?.unwrap_or_default();
                 values.extend_from_slice(&segment[inside.start - start..inside.end - start]);
             }
             start = end;
@@ -65,7 +66,7 @@ impl Trainer {
             let end = start + self.num_segment_values(segment);
             let values = slice(parts(), start..end);
             start = end;
-            (segment, values)
+            self.split_segment(segment, values)
         });
         let segments = segments.collect();
         self.optimizer.take(segments);

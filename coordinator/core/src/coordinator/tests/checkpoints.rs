@@ -115,3 +115,14 @@ fn a_checkpoint_that_a_rank_cannot_write_is_told_and_the_job_goes_on_to_the_next
     let view = bench.coordinator.job_view(JOB).unwrap();
     assert_eq!((view.state.as_str(), view.manifests.len()), ("running", 1));
 }
+
+#[test]
+fn two_files_of_the_same_content_count_as_one() {
+    let (mut bench, ranks) = running();
+    let (session, key) = ranks[0].clone();
+    for (file, expected) in [("params-0a", 0), ("params-0b", 0), ("optimizer-0c", 1)] {
+        let part = part(1, &format!("{file}.safetensors"), "arena");
+        bench.report(session, &key, Report::CheckpointPart(part));
+        assert_eq!(num_of(&bench, "checkpoint"), expected, "{file}");
+    }
+}

@@ -58,7 +58,7 @@ fn unknown_keys_and_sections_are_refused_with_the_nearest_known_one() {
             global_batch_size = 64 => global_batchsize = 64
                 job.toml:15: unknown key "global_batchsize" in [train]; did you mean "global_batch_size"?
             seed = 7 => colour = 7
-                job.toml:14: unknown key "colour" in [train]; expected one of seed, global_batch_size, logical_shards, epochs, steps, clip_norm, not_finite, evaluate_every_steps, audit_every, precision, reduction, recompute
+                job.toml:14: unknown key "colour" in [train]; expected one of seed, global_batch_size, logical_shards, epochs, steps, clip_norm, not_finite, evaluate_every_steps, best, patience, audit_every, precision, reduction, recompute
             seed = 7 => lr = 0.1
                 job.toml:14: unknown key "lr" in [train]; did you mean "learning_rate" in [optimizer]?
             seed = 7 => every_steps = 3
@@ -80,7 +80,7 @@ fn unknown_keys_and_sections_are_refused_with_the_nearest_known_one() {
             [workers] => [[workers]]
                 job.toml:32: workers is an array of tables; expected a section: [workers] and its keys below
             seed = 7 => "a\"b\u001b" = 1
-                job.toml:14: unknown key "a\"b\u{1b}" in [train]; expected one of seed, global_batch_size, logical_shards, epochs, steps, clip_norm, not_finite, evaluate_every_steps, audit_every, precision, reduction, recompute
+                job.toml:14: unknown key "a\"b\u{1b}" in [train]; expected one of seed, global_batch_size, logical_shards, epochs, steps, clip_norm, not_finite, evaluate_every_steps, best, patience, audit_every, precision, reduction, recompute
         "#]],
     );
 }
@@ -360,7 +360,6 @@ fn values_at_odds_with_each_other_are_refused_together() {
         logical_shards = 8 => logical_shards = 128
         logical_shards = 8 => logical_shards = 2
         seed = 7 => steps = 100
-        epochs = 30 => -
         min = 1 => min = 5
         max = 4 => max = 9
         warmup_steps = 20 => warmup_steps = 600
@@ -380,8 +379,6 @@ fn values_at_odds_with_each_other_are_refused_together() {
                 job.toml:34: max = 4 is more than logical_shards = 2; each rank needs a shard: lower max or raise logical_shards
             seed = 7 => steps = 100
                 job.toml:14: both epochs and steps say where to stop; remove one of them
-            epochs = 30 => -
-                job.toml:13: [train] lacks epochs; add a line such as epochs = 30, or steps = 600
             min = 1 => min = 5
                 job.toml:33: min = 5 is more than max = 4; lower min or raise max
             max = 4 => max = 9
@@ -418,19 +415,12 @@ fn missing_keys_are_refused_with_an_example_line() {
         job.toml: there is no model.family; add a section [model] with a line such as family = "cnn"
         job.toml: there is no data.source; add a section [data] with a line such as source = "digits.csv.gz"
         job.toml: there is no data.shape; add a section [data] with a line such as shape = [1, 8, 8]
-        job.toml: there is no data.num_classes; add a section [data] with a line such as num_classes = 10
-        job.toml: there is no train.global_batch_size; add a section [train] with a line such as global_batch_size = 64
-        job.toml: there is no train.logical_shards; add a section [train] with a line such as logical_shards = 8
-        job.toml: there is no optimizer.learning_rate; add a section [optimizer] with a line such as learning_rate = 0.001
-        job.toml: there is no optimizer.kind; add a section [optimizer] with a line such as kind = "adamw"
-        job.toml: there is no train.epochs; add a section [train] with a line such as epochs = 30, or steps = 600"#]].assert_eq(&refusal(""));
+        job.toml: there is no data.num_classes; add a section [data] with a line such as num_classes = 10"#]].assert_eq(&refusal(""));
     check_refusals(
         r#"
         family = "cnn" => -
         shape = [1, 8, 8] => -
         source = "digits.csv.gz" => -
-        logical_shards = 8 => -
-        learning_rate = 0.003 => -
         "#,
         &expect![[r#"
             family = "cnn" => -
@@ -439,10 +429,6 @@ fn missing_keys_are_refused_with_an_example_line() {
                 job.toml:7: [data] lacks shape; add a line such as shape = [1, 8, 8]
             source = "digits.csv.gz" => -
                 job.toml:7: [data] lacks source; add a line such as source = "digits.csv.gz"
-            logical_shards = 8 => -
-                job.toml:13: [train] lacks logical_shards; add a line such as logical_shards = 8
-            learning_rate = 0.003 => -
-                job.toml:20: [optimizer] lacks learning_rate; add a line such as learning_rate = 0.001
         "#]],
     );
 }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use muster_cluster::ids::{RankId, Step};
+use muster_cluster::ids::RankId;
 use muster_cluster::state::Heal;
 use muster_collective::Error;
 use muster_proto::v1;
@@ -14,7 +14,7 @@ use crate::held::Reduced;
 use crate::machine::Cause;
 use crate::process::{Links, Place, Process, part_range};
 use crate::trouble::{Trouble, failed};
-use crate::wire::{decode_records, encode_records, number, take};
+use crate::wire::{decode_head, decode_records, encode_head, encode_records, number, take};
 
 /// One rank's side of the state transfer, once all are connected.
 pub(super) struct Exchange<'a, P> {
@@ -279,8 +279,8 @@ fn decode_reduced(mut head: &[u8]) -> Option<(u64, StepContext, Vec<ShardNote>)>
 }
 
 fn encode_state(head: Head, values: &[f32], records: &[v1::StepRecord]) -> Vec<u8> {
-    let mut bytes = head.step.0.to_le_bytes().to_vec();
-    bytes.extend(head.trace);
+    let mut bytes = Vec::new();
+    encode_head(head, &mut bytes);
     bytes.extend(hash(values));
     bytes.extend(encode_records(records));
     bytes
@@ -288,11 +288,10 @@ fn encode_state(head: Head, values: &[f32], records: &[v1::StepRecord]) -> Vec<u
 
 /// The head of a state and its records, if its values are those that were sent.
 fn decode_state(mut head: &[u8], values: &[f32]) -> Option<(Head, Vec<v1::StepRecord>)> {
-    let step = Step(number(&mut head)?);
-    let trace = take(&mut head)?;
+    let state = decode_head(&mut head)?;
     let sent: [u8; 32] = take(&mut head)?;
     let records = decode_records(head)?;
-    (hash(values) == sent).then_some((Head { step, trace }, records))
+    (hash(values) == sent).then_some((state, records))
 }
 
 /// BLAKE3 of values as they lie in memory, which is little-endian on every machine that we run on.

@@ -129,9 +129,13 @@ impl<P: Process> Work<P> {
         let key = self.process.tell(|control| control.key().clone());
         let record = self.record(evaluated, key);
         self.evaluation = Some(record.clone());
+        let ends_early = self.trainer.standing().early_end.is_some();
         self.machine(|machine| {
             machine.record(record);
             machine.evaluated(means);
+            if ends_early {
+                machine.ends_early();
+            }
         });
         self.spent.evaluating += self.process.now() - begun;
         Ok(())
@@ -157,17 +161,28 @@ impl<P: Process> Work<P> {
             Some(arranged) => self.divided_hash(links, &arranged.segments).await?,
             None => self.trainer.arena_hash().map_err(|error| failed(&error))?,
         };
+        let standing = self.trainer.standing();
+        let best = standing.best.into_iter().flat_map(|best| {
+            [
+                ("step", best.step as f64),
+                ("loss", best.loss),
+                ("accuracy", best.accuracy),
+            ]
+        });
         let mut done = v1::Done {
+            early_end: standing.early_end.unwrap_or_default(),
             step: self.trainer.step().0,
             stopped,
             arena_hash,
             optimizer_hash,
             trace: self.trainer.trace(),
-            metrics: BTreeMap::new(),
+            metrics: best
+                .map(|(name, value)| (format!("best_{name}"), value))
+                .collect(),
             peak_memory_bytes: self.process.peak_memory_bytes(),
         };
         self.machine(|machine| {
-            done.metrics.clone_from(machine.metrics());
+            done.metrics.extend(machine.metrics().clone());
             machine.ended(done);
         });
         Ok(())

@@ -1,7 +1,8 @@
 //! The recorded bytes of a feed, and what is refused of others.
 
 use super::*;
-use muster_trainer::{Metrics, ShardId};
+use muster_trainer::best::Score;
+use muster_trainer::{Metrics, ShardId, Step};
 
 const TOKEN: Token = Token(*b"sixteen letters.");
 
@@ -22,6 +23,11 @@ fn frames() -> Vec<Frame> {
     let head = Head {
         step: Step(70),
         trace: [7; 32],
+        best: Some(Score {
+            step: 60,
+            loss: 0.25,
+            accuracy: 0.75,
+        }),
     };
     let note = ShardNote {
         shard: ShardId(2),
@@ -76,8 +82,8 @@ fn written() -> Vec<u8> {
 }
 
 #[test]
-fn the_recorded_feed_of_version_1_is_read_and_written_as_ever() {
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/testdata/feed-v1.bin");
+fn the_recorded_feed_of_version_2_is_read_and_written_as_ever() {
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/testdata/feed-v2.bin");
     if std::env::var_os("UPDATE_EXPECT").is_some() {
         std::fs::write(path, written()).expect("write the fixture");
     }

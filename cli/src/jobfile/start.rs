@@ -1,0 +1,93 @@
+//! Completes a job that starts from a saved model: where that is, its hash, and what it says of itself.
+
+use std::path::Path;
+
+use muster_cluster::job::{JobDraft, Override};
+use muster_data::formats::csv::NewRows;
+use muster_inference::{Card, SavedModel, Which};
+use muster_models::FAMILIES;
+
+use crate::failure::Failure;
+use crate::runs::Places;
+
+/// How a model's inputs are made. Shape and classes are those of the new data.
+const OF_DATA: [&str; 6] = [
+    "format",
+    "vocabulary",
+    "columns",
+    "missing",
+    "standardize",
+    "scale",
+];
+
+/// Adds to `set` what a job takes over, and returns the description of its saved model.
+pub(super) fn inherit(
+    draft: &JobDraft,
+    base_dir: &Path,
+    places: &Places,
+    set: &mut Vec<Override>,
+) -> Result<Option<Card>, Failure> {
+    let Some(from) = draft.text("model.from") else {
+        return Ok(None);
+    };
+    let refused = |why: String| Failure::bad_input(format!("{}: {why}", draft.place("model.from")));
+    if from == draft.name() {
+        return Err(refused(format!(
+            "job {from:?} cannot start from itself; give this one another name"
+        )));
+    }
+    let located = places
+        .model(from, &base_dir.join(from))
+        .map_err(|failure| refused(failure.text))?;
+    if located.is_running {
+        return Err(refused(format!(
+            "job {from} runs, and its checkpoints come and go; start from a file of `muster export {from} FILE`"
+        )));
+    }
+    let saved =
+        SavedModel::open(&located.path, Which::Best).map_err(|error| refused(error.to_string()))?;
+    set.push(Override::inherited(
+        "model.from",
+        &located.path.display().to_string(),
+    ));
+    set.push(Override::inherited("model.from_digest", &saved.digest()));
+    let Some(card) = saved.card else {
+        return Ok(None);
+    };
+    if let Some(family) = draft
+        .text("model.family")
+        .filter(|family| *family != card.family)
+    {
+        return Err(refused(format!(
+            "{from:?} is a model of the family {:?}, and model.family is {family:?}; change one of the two keys",
+            card.family
+        )));
+    }
+    let options = FAMILIES
+        .iter()
+        .filter(|family| family.name() == card.family)
+        .flat_map(|family| family.options());
+    let of_model = options
+        .map(|key| key.name)
+        .chain(["family"])
+        .map(|name| format!("model.{name}"));
+    let mut keys: Vec<String> = of_model
+        .chain(OF_DATA.map(|name| format!("data.{name}")))
+        .collect();
+    if has_label(draft, base_dir, &card) {
+        keys.push("data.label".to_owned());
+    }
+    let open = keys.iter().filter(|key| draft.value(key).is_none());
+    set.extend(open.filter_map(|key| Some(Override::inherited(key, card.settings.get(key)?))));
+    Ok(Some(card))
+}
+
+/// Whether the job's table has the model's columns, that of its classes among them.
+fn has_label(draft: &JobDraft, base_dir: &Path, card: &Card) -> bool {
+    let source = base_dir.join(draft.text("data.source").unwrap_or_default());
+    let rows = card
+        .inputs
+        .as_ref()
+        .and_then(|inputs| NewRows::open(&source, inputs, &[]).ok());
+    rows.is_some_and(|rows| rows.expect_labels().is_ok())
+}

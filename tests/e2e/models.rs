@@ -1,0 +1,358 @@
+//! Trained models in use: from a data file to predictions, evaluations, texts and exported files.
+
+#![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
+
+mod best;
+mod saved;
+mod sweeps;
+
+use std::fs;
+
+use muster_tests::{Cluster, Finished, Sandbox, TrainCommand};
+use serde_json::Value;
+
+/// Has `trees.csv`, in which every seventh class is wrong, and the job that `muster init` writes for it.
+fn with_trees() -> Sandbox {
+    let sandbox = Sandbox::new(env!("CARGO_BIN_EXE_muster"));
+    write_trees(&sandbox, "trees.csv", &["oak", "fir", "elm"]);
+    text(&sandbox, "init trees.csv");
+    sandbox
+}
+
+fn write_trees(sandbox: &Sandbox, file: &str, classes: &[&str]) {
+    let row = |row: usize| {
+        let (kind, soil) = (row % classes.len(), ["clay", "sand"][row / 5 % 2]);
+        let height = if row % 50 == 9 {
+            String::new()
+        } else {
+            format!("{}.5", 1000 * kind + row * 37 % 400)
+        };
+        format!(
+            "{height},tree {row},{soil},{}\n",
+            classes[(kind + usize::from(row % 7 == 6)) % classes.len()]
+        )
+    };
+    write(
+        sandbox,
+        file,
+        format!(
+            "height,name,soil,species\n{}",
+            (0..400).map(row).collect::<String>()
+        ),
+    );
+}
+
+fn write(sandbox: &Sandbox, file: &str, content: impl AsRef<[u8]>) {
+    fs::write(sandbox.path().join(file), content).unwrap();
+}
+
+/// Standard output and error of a command that has to end with this code.
+#[track_caller]
+fn run(sandbox: &Sandbox, line: &str, code: i32) -> [String; 2] {
+    let output = sandbox
+        .muster()
+        .args(line.split_whitespace())
+        .output()
+        .unwrap();
+    let texts =
+        [&output.stdout, &output.stderr].map(|bytes| String::from_utf8_lossy(bytes).into_owned());
+    assert_eq!(output.status.code(), Some(code), "{line}: {texts:?}");
+    texts
+}
+
+#[track_caller]
+fn text(sandbox: &Sandbox, line: &str) -> String {
+    let [text, _] = run(sandbox, line, 0);
+    text
+}
+
+#[track_caller]
+fn json(sandbox: &Sandbox, line: &str) -> Vec<Value> {
+    text(sandbox, &format!("{line} --json"))
+        .lines()
+        .map(|line| line.parse().unwrap())
+        .collect()
+}
+
+#[track_caller]
+fn refused(sandbox: &Sandbox, line: &str, words: &str) {
+    let [_, error] = run(sandbox, line, 2);
+    assert!(error.contains(words), "{line}: {error}");
+}
+
+fn job<'a>(sandbox: &'a Sandbox, file: &str, num_workers: u32, settings: &str) -> TrainCommand<'a> {
+    settings
+        .split_whitespace()
+        .fold(sandbox.train(file).workers(num_workers), TrainCommand::set)
+}
+
+#[track_caller]
+fn train(sandbox: &Sandbox, file: &str, num_workers: u32, settings: &str) -> Finished {
+    let finished = job(sandbox, file, num_workers, settings).start().finish();
+    finished.check_completed(sandbox, settings);
+    finished
+}
+
+/// The bytes of a model's tensors whose names begin so.
+fn tensors(sandbox: &Sandbox, model: &str, prefix: &str) -> Vec<u8> {
+    text(sandbox, &format!("export {model} out.safetensors"));
+    let bytes = fs::read(sandbox.path().join("out.safetensors")).unwrap();
+    let (length, rest) = bytes.split_first_chunk().unwrap();
+    let (head, values) = rest.split_at(usize::from_le_bytes(*length));
+    let head: serde_json::Map<String, Value> = serde_json::from_slice(head).unwrap();
+    let named = head.iter().filter(|(name, _)| name.starts_with(prefix));
+    let places = named.filter_map(|(_, tensor)| {
+        serde_json::from_value::<[usize; 2]>(tensor["data_offsets"].clone()).ok()
+    });
+    let found: Vec<u8> = places
+        .flat_map(|[start, end]| values[start..end].to_vec())
+        .collect();
+    assert!(!found.is_empty(), "{prefix}");
+    found
+}
+
+#[test]
+fn three_commands_lead_from_a_table_to_predictions_that_its_evaluation_agrees_with() {
+    let sandbox = with_trees();
+    refused(&sandbox, "init trees.csv", "is there already");
+    let finished = train(&sandbox, "trees.toml", 2, "");
+    write(
+        &sandbox,
+        "new.csv",
+        "soil;height\nclay;2100,5\nsand;100\nclay;\n",
+    );
+    let classes = json(&sandbox, "predict trees new.csv");
+    assert!(
+        classes
+            .iter()
+            .map(|row| &row["class"])
+            .eq(["elm", "oak", "fir"].iter()),
+        "{classes:?}"
+    );
+    let all = text(&sandbox, "predict trees.toml trees.csv --threads 1");
+    for option in ["", "--pytorch"] {
+        text(
+            &sandbox,
+            &format!("export trees model.safetensors {option}"),
+        );
+        assert_eq!(
+            text(&sandbox, "predict model.safetensors trees.csv --threads 3"),
+            all
+        );
+    }
+
+    let held_out = json(&sandbox, "evaluate trees");
+    for metric in ["loss", "accuracy"] {
+        assert_eq!(
+            held_out[0][metric],
+            finished.end()["metrics"][format!("best_{metric}")]
+        );
+    }
+    assert_eq!(
+        json(&sandbox, "evaluate model.safetensors trees.csv --held-out"),
+        held_out
+    );
+    let whole = json(&sandbox, "evaluate trees trees.csv");
+    assert_eq!(
+        json(&sandbox, "evaluate trees trees.csv --workers 3"),
+        whole
+    );
+    let table = fs::read_to_string(sandbox.path().join("trees.csv")).unwrap();
+    let confused = table
+        .lines()
+        .zip(all.lines())
+        .filter(|(row, line)| row.ends_with("oak") && line.contains("elm"));
+    assert_eq!(whole[0]["confusion"]["oak"]["elm"], confused.count());
+    let worst = whole[0]["worst"].as_array().unwrap();
+    assert!(
+        worst
+            .iter()
+            .filter_map(|one| one["row"].as_u64())
+            .all(|row| row % 7 == 0 || row % 50 == 10)
+            && worst.len() == 10,
+        "{worst:?}"
+    );
+}
+
+#[test]
+fn two_keys_are_a_job_whose_defaults_are_told_and_kept() {
+    let sandbox = Sandbox::new(env!("CARGO_BIN_EXE_muster"));
+    let row = |row: usize| format!("{}{}\n", format!("{},", row % 5).repeat(16), row % 2);
+    write(&sandbox, "dots.csv", (0..40).map(row).collect::<String>());
+    write(
+        &sandbox,
+        "two.toml",
+        "model.family = 'cnn'\ndata.source = 'dots.csv'\n",
+    );
+    let [end, told] = run(&sandbox, "train two.toml --workers 1", 0);
+    assert!(
+        end.contains("stopped early")
+            && told.contains("global_batch_size = 32, logical_shards = 4, patience = 10"),
+        "{told}{end}"
+    );
+    let runs = json(&sandbox, "runs");
+    for (key, value) in [
+        ("data.shape", "[1, 4, 4]"),
+        ("train.epochs", "200"),
+        ("optimizer.kind", "adamw"),
+        ("optimizer.learning_rate", "0.001"),
+    ] {
+        assert_eq!(runs[0]["settings"][key], value);
+    }
+}
+
+#[test]
+fn data_and_files_that_are_of_no_use_are_named() {
+    let sandbox = with_trees();
+    train(&sandbox, "trees.toml", 1, "train.steps=3");
+    text(&sandbox, "export trees model.safetensors");
+    let bytes = fs::read(sandbox.path().join("model.safetensors")).unwrap();
+    write(&sandbox, "cut.safetensors", &bytes[..bytes.len() - 1]);
+    let class = bytes.windows(3).position(|word| word == b"oak").unwrap();
+    for (file, at) in [
+        ("value.safetensors", bytes.len() - 4),
+        ("class.safetensors", class),
+    ] {
+        write(
+            &sandbox,
+            file,
+            [&bytes[..at], &[bytes[at] ^ 1], &bytes[at + 1..]].concat(),
+        );
+    }
+    write(&sandbox, "other.csv", "width,soil\n1,clay\n2,sand\n");
+    write(&sandbox, "short.csv", "height,soil\n1,clay\n2\n3,clay\n");
+    write(&sandbox, "unseen.csv", "height,soil,species\n1,clay,yew\n");
+    for (line, words) in [
+        ("predict trees other.csv", "lacks \"height\""),
+        (
+            "predict trees short.csv",
+            "short.csv:3: 1 field, expected 2",
+        ),
+        ("evaluate trees short.csv", "lacks the classes"),
+        (
+            "evaluate trees unseen.csv",
+            "unseen.csv:2: the class is \"yew\"",
+        ),
+        (
+            "evaluate trees unseen.csv --workers 2",
+            "unseen.csv:2: the class is \"yew\"",
+        ),
+        (
+            "evaluate trees unseen.csv --held-out",
+            "not the file that the model learnt from",
+        ),
+        ("sample trees", "writes no text"),
+        ("predict cut.safetensors trees.csv", "cut or altered"),
+        ("predict value.safetensors trees.csv", "was altered"),
+        ("predict class.safetensors trees.csv", "was altered"),
+        ("predict trees.csv trees", "no safetensors file"),
+        ("export trees trees.csv", "is there"),
+    ] {
+        refused(&sandbox, line, words);
+    }
+    assert_eq!(
+        run(&sandbox, "predict trees short.csv", 2)[0]
+            .lines()
+            .count(),
+        2,
+        "the row before is predicted"
+    );
+    assert!(run(&sandbox, "predict trees unseen.csv", 0)[1].contains("warning: unseen.csv:2"));
+}
+
+#[test]
+fn a_language_model_goes_on_with_a_text_beyond_its_context() {
+    let sandbox = Sandbox::new(env!("CARGO_BIN_EXE_muster"));
+    write(&sandbox, "song.txt", "abacad.".repeat(300));
+    text(&sandbox, "init song.txt");
+    let small = "model.layers=1 model.width=32 model.context=8 optimizer.learning_rate=0.01";
+    let finished = train(
+        &sandbox,
+        "song.toml",
+        1,
+        &format!("{small} train.steps=150"),
+    );
+    assert_eq!(
+        text(&sandbox, "sample song --prompt abac --temperature 0 -n 24"),
+        "abacad.".repeat(4) + "\n"
+    );
+    let drawn = [1, 1, 2].map(|seed| {
+        json(
+            &sandbox,
+            &format!("sample song --temperature 5 --seed {seed}"),
+        )
+    });
+    assert!(drawn[0] == drawn[1] && drawn[0] != drawn[2]);
+    assert_eq!(
+        json(&sandbox, "evaluate song")[0]["loss"],
+        finished.end()["metrics"]["best_loss"]
+    );
+    assert_eq!(
+        json(&sandbox, "evaluate song song.txt")[0]["samples"],
+        2099 / 8 * 8
+    );
+    refused(&sandbox, "predict song song.txt", "use muster sample");
+    write(&sandbox, "song.bin", b"a\0b\0c\0".repeat(99));
+    let ids = "name=ids data.source=song.bin data.format=tokens data.token_type=u16 data.vocabulary=128 train.steps=1";
+    train(&sandbox, "song.toml", 1, &format!("{small} {ids}"));
+    refused(
+        &sandbox,
+        "sample ids --prompt a\u{e9}",
+        "195 at place 2, which is outside the model's vocabulary",
+    );
+}
+
+#[test]
+fn jobs_of_a_cluster_are_listed_used_and_started_from() {
+    let mut cluster = Cluster::new(env!("CARGO_BIN_EXE_muster"));
+    cluster.start_worker("a", 1);
+    job(
+        &cluster.sandbox,
+        "mlp.toml",
+        1,
+        "name=here train.steps=25 train.seed=2",
+    )
+    .start()
+    .finish();
+    let ask = |line: &str| cluster.text(&line.split(' ').collect::<Vec<_>>());
+    let submit = "submit mlp.toml --set workers.max=1 --set train.steps=25";
+    ask(&format!("{submit} --set name=there --set train.seed=1,2"));
+    ask("wait there-seed-2");
+    assert_eq!(
+        ask("predict there-seed-2 digits.csv.gz"),
+        ask("predict here digits.csv.gz")
+    );
+    ask(&format!(
+        "{submit} --set name=more --set model.from=there-seed-2"
+    ));
+    ask("wait more");
+    let runs = ask("runs --sort loss");
+    assert!(
+        runs.lines().nth(1).unwrap().starts_with("more (cluster)")
+            && runs.contains("here (local)")
+            && runs.contains("train.seed"),
+        "{runs}"
+    );
+}
+
+#[test]
+fn the_recorded_model_of_version_1_predicts_as_ever() {
+    let sandbox = Sandbox::new(env!("CARGO_BIN_EXE_muster"));
+    write(
+        &sandbox,
+        "model.safetensors",
+        include_bytes!("models/model-v1.safetensors"),
+    );
+    write(
+        &sandbox,
+        "new.csv",
+        "soil,height\nclay,2100\nsand,100\nclay,\n",
+    );
+    let rows = json(&sandbox, "predict model.safetensors new.csv");
+    assert!(
+        rows.iter()
+            .map(|row| &row["class"])
+            .eq(["elm", "oak", "fir"].iter()),
+        "{rows:?}"
+    );
+}

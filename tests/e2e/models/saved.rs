@@ -1,0 +1,72 @@
+//! Jobs that start from a saved model.
+
+use super::{json, refused, run, tensors, text, train, with_trees, write, write_trees};
+
+#[test]
+fn a_job_starts_from_a_job_or_a_file_and_frozen_layers_stay() {
+    let sandbox = with_trees();
+    train(
+        &sandbox,
+        "trees.toml",
+        1,
+        "model.hidden=[16,16] train.steps=60 optimizer.learning_rate=0.02",
+    );
+    text(&sandbox, "export trees theirs.safetensors --pytorch");
+    write(
+        &sandbox,
+        "more.toml",
+        "model.from = 'trees'\ndata.source = 'trees.csv'\ntrain.steps = 5\n",
+    );
+    let whole = train(&sandbox, "more.toml", 1, "name=a model.freeze=fc1");
+    let staged = train(
+        &sandbox,
+        "more.toml",
+        3,
+        "name=b model.freeze=fc1 model.from=theirs.safetensors workers.partition=stages",
+    );
+    assert_eq!(whole.bits(), staged.bits());
+    assert!(json(&sandbox, "evaluate a")[0]["accuracy"].as_f64() > Some(0.75));
+    assert!(tensors(&sandbox, "a", "fc2") != tensors(&sandbox, "trees", "fc2"));
+    for kind in ["adam", "adamw", "lion", "rmsprop", "sgd"] {
+        train(
+            &sandbox,
+            "more.toml",
+            1,
+            &format!(
+                "name={kind} optimizer.kind={kind} optimizer.weight_decay=0.1 model.freeze=fc1"
+            ),
+        );
+        assert!(
+            tensors(&sandbox, kind, "fc1") == tensors(&sandbox, "trees", "fc1"),
+            "{kind}"
+        );
+    }
+
+    for classes in [&["yew", "ash"][..], &["yew", "ash", "box"]] {
+        write_trees(&sandbox, "other.csv", classes);
+        let line = "train more.toml --workers 1 --fresh --set name=c --set data.source=other.csv --set model.freeze=fc2";
+        assert!(run(&sandbox, line, 0)[1].contains("the last layer begins anew"));
+        assert!(tensors(&sandbox, "c", "fc2") == tensors(&sandbox, "trees", "fc2"));
+    }
+
+    for (settings, words) in [
+        ("model.family=lstm", "is a model of the family \"mlp\""),
+        (
+            "model.hidden=[8,16]",
+            "fc1.weight has the shape [3, 16], expected [3, 8]",
+        ),
+        ("model.freeze=fc", "which is no layer"),
+        ("model.freeze=fc1,fc2,fc3", "all layers"),
+        ("name=trees", "from itself"),
+        (
+            "name=a --set model.freeze=fc1 --set model.from=sgd",
+            "model.from",
+        ),
+    ] {
+        refused(
+            &sandbox,
+            &format!("train more.toml --set {settings}"),
+            words,
+        );
+    }
+}

@@ -1,0 +1,107 @@
+//! Samples in the chunks of an evaluation, which are computed side by side while the next ones are read.
+
+use std::ops::Range;
+
+use muster_data::DataError;
+use muster_data::formats::csv::{NewRows, Row};
+use muster_trainer::trainer::SAMPLES_PER_EVAL_CHUNK;
+use muster_trainer::{Batch, Dataset, Inputs};
+use rayon::prelude::*;
+
+use crate::{Error, Model};
+
+/// About so many inputs and outputs are computed at once.
+const VALUES_AT_ONCE: usize = 1 << 18;
+
+/// Some samples that follow each other.
+pub(crate) struct Chunk {
+    pub(crate) batch: Batch,
+    /// The row of each, from 1.
+    pub(crate) rows: Vec<u64>,
+    /// The rows that were read for it, those that are left out among them; none of a job's own samples.
+    pub(crate) read: Range<u64>,
+}
+
+/// The held-out samples of a job.
+pub(crate) fn held_out(dataset: &Dataset) -> impl Iterator<Item = Result<Chunk, DataError>> {
+    let all = dataset
+        .samples()
+        .held_out()
+        .chunks(SAMPLES_PER_EVAL_CHUNK as usize);
+    all.zip((0..).step_by(SAMPLES_PER_EVAL_CHUNK as usize))
+        .map(|(rows, start)| {
+            Ok(Chunk {
+                batch: dataset.heldout_batch(start..start + rows.len() as u64),
+                rows: rows.iter().map(|row| row + 1).collect(),
+                read: 0..0,
+            })
+        })
+}
+
+/// The rows of a table up to the first one at fault, and then that fault. A row without a `label` is left out.
+pub(crate) fn of_table(
+    model: &Model,
+    mut table: NewRows<'_>,
+    mut label: impl FnMut(&NewRows<'_>) -> Result<Option<u32>, DataError>,
+) -> impl Iterator<Item = Result<Chunk, DataError>> {
+    let (mut next, mut end) = (1, None);
+    std::iter::from_fn(move || {
+        let (first, mut features, mut labels, mut rows) =
+            (next, Vec::new(), Vec::new(), Vec::new());
+        while end.is_none() && next < first + SAMPLES_PER_EVAL_CHUNK {
+            let start = features.len();
+            let read = table.read(&mut features).and_then(|row| match row {
+                Some(Row::Read) => label(&table).map(Some),
+                other => Ok(other.map(|_| None)),
+            });
+            if let Ok(Some(Some(label))) = read {
+                labels.push(label);
+                rows.push(next);
+            } else {
+                features.truncate(start);
+            }
+            match read {
+                Ok(Some(_)) => next += 1,
+                over => end = Some(over.err()),
+            }
+        }
+        if next == first {
+            return end.as_mut()?.take().map(Err);
+        }
+        let batch = Batch {
+            shape: model.samples().shape.clone(),
+            inputs: Inputs::Features(features),
+            labels,
+        };
+        Some(Ok(Chunk {
+            batch,
+            rows,
+            read: first..next,
+        }))
+    })
+}
+
+/// Hands what `work` makes of each chunk to `take`, in their order.
+pub(crate) fn compute<T: Send>(
+    model: &Model,
+    mut chunks: impl Iterator<Item = Result<Chunk, DataError>>,
+    work: impl Fn(&Chunk) -> Result<T, Error> + Sync,
+    mut take: impl FnMut(T) -> Result<(), Error>,
+) -> Result<(), Error> {
+    let of_chunk = (model.samples().num_features() + model.samples().num_classes)
+        * SAMPLES_PER_EVAL_CHUNK as usize;
+    let at_once = (VALUES_AT_ONCE / of_chunk)
+        .max(1)
+        .next_multiple_of(rayon::current_num_threads());
+    let mut read = || chunks.by_ref().take(at_once).collect::<Vec<_>>();
+    let mut present = read();
+    while !present.is_empty() {
+        let mut results = Vec::new();
+        present = rayon::in_place_scope(|scope| {
+            scope.spawn(|_| results = present.into_par_iter().map(|chunk| work(&chunk?)).collect());
+            read()
+        });
+        results.into_iter().try_for_each(|result| take(result?))?;
+    }
+    Ok(())
+}

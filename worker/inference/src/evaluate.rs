@@ -1,0 +1,273 @@
+//! How right a model is about labelled samples. Chunks go to ranks in turn and are summed in their order, as in training.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use muster_data::{DataError, DataHints, DataSpec, digest_file, look};
+use muster_trainer::{Dataset, LearnerError};
+use serde::{Deserialize, Serialize};
+
+use crate::chunks::{self, Chunk};
+use crate::{Error, Model};
+
+/// Which samples.
+#[derive(Clone, Copy, Debug)]
+pub enum Samples<'a> {
+    /// Those that the model's job held out, of its data file at this path.
+    HeldOut(&'a Path),
+    /// All of a file.
+    All(&'a Path),
+}
+
+/// Which chunks of them.
+#[derive(Clone, Copy, Debug)]
+pub struct Share {
+    /// From 0.
+    pub rank: usize,
+    /// At least 1.
+    pub num_ranks: usize,
+}
+
+/// A row that got another class than its own.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Mistake {
+    /// From 1.
+    pub row: u64,
+    /// Its own class.
+    pub class: usize,
+    /// The one that it got.
+    pub predicted: usize,
+    /// The probability of that one.
+    pub probability: f32,
+    /// Its cross entropy.
+    pub loss: f32,
+}
+
+/// What was found in some chunks.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct Evaluation {
+    /// The sum of each chunk.
+    losses: Vec<f64>,
+    /// Rows, or tokens.
+    pub num_samples: u64,
+    num_right: u64,
+    /// Rows that lack their class or another value.
+    pub num_left_out: u64,
+    /// How many rows of a class got which one, where any did.
+    pub confusion: BTreeMap<usize, BTreeMap<usize, u64>>,
+    /// The highest loss first.
+    pub worst: Vec<Mistake>,
+}
+
+/// How one class fares; a share of nothing is `None`.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct OfClass {
+    /// So many rows have it.
+    pub num_rows: u64,
+    /// The share of right ones among the rows that got it.
+    pub precision: Option<f64>,
+    /// The share of its rows that got it.
+    pub recall: Option<f64>,
+    /// The harmonic mean of both.
+    pub f1: Option<f64>,
+}
+
+/// Evaluates a rank's share of samples, and keeps so many mistakes.
+///
+/// # Errors
+/// Where the file is not the job's, or has what the model cannot take.
+pub fn evaluate(
+    model: &Model,
+    samples: Samples<'_>,
+    share: Share,
+    num_worst: usize,
+) -> Result<Evaluation, Error> {
+    let dataset;
+    let all: Box<dyn Iterator<Item = Result<Chunk, DataError>>> = match samples {
+        Samples::All(path) if model.card().vocabulary.is_none() => {
+            let table = model.rows(path)?;
+            table.expect_labels()?;
+            Box::new(chunks::of_table(model, table, |table: &_| table.label()))
+        }
+        _ => {
+            dataset = Dataset::load(&spec_of(model, samples)?)?;
+            Box::new(chunks::held_out(&dataset))
+        }
+    };
+    let mut sum = Evaluation::default();
+    let own = all.skip(share.rank).step_by(share.num_ranks);
+    chunks::compute(
+        model,
+        own,
+        |chunk| of_chunk(model, chunk),
+        |one| {
+            sum.add(one, num_worst);
+            Ok(())
+        },
+    )?;
+    Ok(sum)
+}
+
+/// The data of a job that holds out these samples.
+fn spec_of(model: &Model, samples: Samples<'_>) -> Result<DataSpec, Error> {
+    let (Samples::HeldOut(path) | Samples::All(path)) = samples;
+    let mut card = model.card().clone();
+    card.settings
+        .insert("data.source".to_owned(), String::new());
+    let spec = DataSpec {
+        source: path.to_owned(),
+        ..DataSpec::of(&card.table()).map_err(LearnerError::from)?
+    };
+    let digest = digest_file(path)?;
+    match samples {
+        Samples::HeldOut(_) if digest == spec.digest && (0.0..1.0).contains(&spec.holdout) => {
+            Ok(spec)
+        }
+        Samples::HeldOut(_) => Err(Error::Unfit(format!(
+            "{}: this is not the file that the model learnt from; name that one with --held-out, or any file without it",
+            path.display()
+        ))),
+        Samples::All(_) => {
+            let hints = DataHints {
+                num_classes: card.vocabulary,
+                ..DataHints::of(spec.format)
+            };
+            Ok(DataSpec {
+                reading: look::look(path, &digest, &hints)?.reading,
+                digest,
+                holdout: 1.0,
+                ..spec
+            })
+        }
+    }
+}
+
+fn of_chunk(model: &Model, chunk: &Chunk) -> Result<Evaluation, Error> {
+    let mut found = Evaluation {
+        num_samples: chunk.batch.labels.len() as u64,
+        num_left_out: (chunk.read.end - chunk.read.start).saturating_sub(chunk.rows.len() as u64),
+        ..Evaluation::default()
+    };
+    if model.card().vocabulary.is_some() {
+        let sums = model.measure(&chunk.batch)?.sums;
+        return Ok(Evaluation {
+            losses: vec![sums["loss"]],
+            num_right: sums["accuracy"] as u64,
+            ..found
+        });
+    }
+    let (scores, mut sum) = (model.scores(&chunk.batch, &chunk.rows)?, 0.0);
+    for (((predicted, logarithms), label), row) in
+        scores.rows().zip(&chunk.batch.labels).zip(&chunk.rows)
+    {
+        let (class, loss) = (*label as usize, -logarithms[*label as usize]);
+        sum += f64::from(loss);
+        found.count(class, predicted, 1);
+        match predicted == class {
+            true => found.num_right += 1,
+            false => found.worst.push(Mistake {
+                row: *row,
+                class,
+                predicted,
+                probability: logarithms[predicted].exp(),
+                loss,
+            }),
+        }
+    }
+    Ok(Evaluation {
+        losses: vec![sum],
+        ..found
+    })
+}
+
+impl Evaluation {
+    /// The whole of the ranks' shares, which are in their order.
+    #[must_use]
+    pub fn of_shares(shares: Vec<Self>, num_worst: usize) -> Self {
+        let turns = 0..shares.first().map_or(0, |first| first.losses.len());
+        let losses = turns.flat_map(|turn| {
+            shares
+                .iter()
+                .filter_map(move |share| share.losses.get(turn))
+        });
+        let (losses, mut sum) = (losses.copied().collect(), Self::default());
+        shares
+            .into_iter()
+            .for_each(|share| sum.add(share, num_worst));
+        sum.keep_worst(num_worst);
+        Self { losses, ..sum }
+    }
+
+    /// The mean cross entropy.
+    #[must_use]
+    pub fn loss(&self) -> f64 {
+        self.losses.iter().sum::<f64>() / self.num_samples as f64
+    }
+
+    /// The share of right predictions.
+    #[must_use]
+    pub fn accuracy(&self) -> f64 {
+        self.num_right as f64 / self.num_samples as f64
+    }
+
+    /// The cells of the confusion matrix that are not 0: class, predicted class, rows.
+    pub fn cells(&self) -> impl Iterator<Item = (usize, usize, u64)> {
+        let rows = self.confusion.iter();
+        rows.flat_map(|(class, row)| {
+            row.iter()
+                .map(|(predicted, count)| (*class, *predicted, *count))
+        })
+    }
+
+    /// How each of the model's classes fares.
+    #[must_use]
+    pub fn classes(&self, num_classes: usize) -> Vec<OfClass> {
+        let mut counts = vec![[0; 3]; num_classes];
+        for (class, predicted, count) in self.cells() {
+            counts[class][0] += count;
+            counts[predicted][1] += count;
+            counts[class][2] += if class == predicted { count } else { 0 };
+        }
+        let share = |part: u64, whole: u64| (whole > 0).then(|| part as f64 / whole as f64);
+        let of_class = |[num_rows, got, right]: [u64; 3]| OfClass {
+            num_rows,
+            precision: share(right, got),
+            recall: share(right, num_rows),
+            f1: share(2 * right, got + num_rows),
+        };
+        counts.into_iter().map(of_class).collect()
+    }
+
+    fn count(&mut self, class: usize, predicted: usize, count: u64) {
+        *self
+            .confusion
+            .entry(class)
+            .or_default()
+            .entry(predicted)
+            .or_default() += count;
+    }
+
+    fn add(&mut self, other: Self, num_worst: usize) {
+        other
+            .cells()
+            .for_each(|(class, predicted, count)| self.count(class, predicted, count));
+        self.num_samples += other.num_samples;
+        self.num_right += other.num_right;
+        self.num_left_out += other.num_left_out;
+        self.losses.extend(other.losses);
+        self.worst.extend(other.worst);
+        if self.worst.len() / 2 > num_worst {
+            self.keep_worst(num_worst);
+        }
+    }
+
+    fn keep_worst(&mut self, number: usize) {
+        self.worst.sort_by(|one, other| {
+            other
+                .loss
+                .total_cmp(&one.loss)
+                .then(one.row.cmp(&other.row))
+        });
+        self.worst.truncate(number);
+    }
+}

@@ -1,0 +1,181 @@
+//! A model of tokens goes on with a text.
+
+use std::fmt;
+
+use muster_models::families::Decoder;
+use muster_trainer::rng::ShardRng;
+
+use crate::{Error, Model};
+
+/// How the next token is drawn.
+#[derive(Clone, Copy, Debug)]
+pub struct Drawing {
+    /// Logits are divided by it; at 0 the likeliest token is taken.
+    pub temperature: f64,
+    /// Only so many of the likeliest tokens may be drawn; at least 1.
+    pub top_k: usize,
+    /// Of those only the likeliest that have this share of their probability.
+    pub top_p: f64,
+    /// The same one gives the same text.
+    pub seed: u64,
+}
+
+/// A text that grows.
+pub struct Writer<'a> {
+    model: &'a Model,
+    drawing: Drawing,
+    decoder: Box<dyn Decoder>,
+    /// The end of the text, of which the decoder has read `num_read` tokens.
+    window: Vec<u32>,
+    num_read: usize,
+    num_written: u64,
+}
+
+impl fmt::Debug for Writer<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Writer({} tokens)", self.num_written)
+    }
+}
+
+impl Model {
+    /// Whether its tokens are the bytes of a text, and not the ids of a tokenizer.
+    #[must_use]
+    pub fn is_of_bytes(&self) -> bool {
+        self.card()
+            .settings
+            .get("data.format")
+            .is_some_and(|format| format == "text")
+    }
+}
+
+impl<'a> Writer<'a> {
+    /// Begins behind a prompt, of which the model sees as much as its context.
+    ///
+    /// # Errors
+    /// For a model that writes no text, and a prompt that it cannot read.
+    pub fn new(model: &'a Model, prompt: &[u32], drawing: Drawing) -> Result<Self, Error> {
+        let (decoder, samples) = (model.decoder()?, model.samples());
+        if let Some(at) = prompt
+            .iter()
+            .position(|token| *token as usize >= samples.num_classes)
+        {
+            return Err(Error::Unfit(format!(
+                "the prompt has {} at place {}, which is outside the model's vocabulary; expected 0 to {}",
+                prompt[at],
+                at + 1,
+                samples.num_classes - 1
+            )));
+        }
+        if prompt.is_empty() {
+            return Err(Error::Unfit(
+                "the prompt is empty; expected something to go on with".to_owned(),
+            ));
+        }
+        let window = prompt[prompt.len().saturating_sub(samples.num_features())..].to_vec();
+        Ok(Self {
+            model,
+            drawing,
+            decoder,
+            window,
+            num_read: 0,
+            num_written: 0,
+        })
+    }
+
+    /// The next token, with the probability that the model itself gives it.
+    ///
+    /// # Errors
+    /// Where the model gives no numbers.
+    pub fn write(&mut self) -> Result<(u32, f32), Error> {
+        let context = self.model.samples().num_features();
+        if self.window.len() > context {
+            // Keys and values belong to their positions, and cannot slide: the later half is read anew.
+            self.window.drain(..self.window.len() - context.div_ceil(2));
+            (self.decoder, self.num_read) = (self.model.decoder()?, 0);
+        }
+        let mut logits = self.decoder.read(&self.window[self.num_read..])?;
+        if logits.iter().any(|logit| !logit.is_finite()) {
+            return Err(Error::Unfit(
+                "the model gives NaN or an infinity; use one whose training did not diverge"
+                    .to_owned(),
+            ));
+        }
+        if self.model.is_of_bytes() {
+            // A vocabulary may be padded.
+            logits.truncate(256);
+        }
+        let mut chance = [0.0];
+        ShardRng::new(self.drawing.seed, self.num_written, 0)
+            .site("sample")
+            .uniform(&mut chance);
+        let token = self.drawing.draw(&logits, chance[0].into());
+        (self.num_read, self.num_written) = (self.window.len(), self.num_written + 1);
+        self.window.push(token as u32);
+        let odds: f64 = logits
+            .iter()
+            .map(|logit| f64::from((logit - logits[token]).exp()))
+            .sum();
+        Ok((token as u32, odds.recip() as f32))
+    }
+}
+
+impl Drawing {
+    /// The token for a `chance` from 0 to below 1.
+    fn draw(&self, logits: &[f32], chance: f64) -> usize {
+        let order = |one: &usize, other: &usize| {
+            logits[*other].total_cmp(&logits[*one]).then(one.cmp(other))
+        };
+        let likeliest = (0..logits.len()).min_by(order).unwrap_or_default();
+        if self.temperature == 0.0 {
+            return likeliest;
+        }
+        let mut tokens: Vec<usize> = (0..logits.len()).collect();
+        if self.top_k < tokens.len() {
+            tokens.select_nth_unstable_by(self.top_k, order);
+            tokens.truncate(self.top_k);
+        }
+        if self.top_k < logits.len() || self.top_p < 1.0 {
+            tokens.sort_unstable_by(order);
+        }
+        let mut total = 0.0;
+        let sums = tokens.iter().map(|token| {
+            total += (f64::from(logits[*token] - logits[likeliest]) / self.temperature).exp();
+            total
+        });
+        let sums: Vec<f64> = sums.collect();
+        let last = sums.partition_point(|sum| *sum < self.top_p * total);
+        tokens[sums[..last].partition_point(|sum| *sum <= chance * sums[last])]
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn tokens_are_drawn_as_often_as_their_share_of_those_that_may_be() {
+        let logits = [0.1_f32, 0.4, 0.2, 0.3].map(f32::ln);
+        for (temperature, top_k, top_p, expected) in [
+            (1.0, 9, 1.0, [63, 252, 126, 189]),
+            (0.5, 9, 1.0, [21, 336, 84, 189]),
+            (0.0, 9, 1.0, [0, 630, 0, 0]),
+            (1e-300, 9, 1.0, [0, 630, 0, 0]),
+            (1.0, 2, 1.0, [0, 360, 0, 270]),
+            (1.0, 9, 0.75, [0, 280, 140, 210]),
+            (1.0, 3, 0.75, [0, 360, 0, 270]),
+        ] {
+            let (drawing, mut counts) = (
+                Drawing {
+                    temperature,
+                    top_k,
+                    top_p,
+                    seed: 0,
+                },
+                [0; 4],
+            );
+            (0..630)
+                .for_each(|at| counts[drawing.draw(&logits, (f64::from(at) + 0.5) / 630.0)] += 1);
+            assert_eq!(counts, expected, "{drawing:?}");
+        }
+    }
+}

@@ -1,0 +1,171 @@
+//! A family's learner with a saved model's values, and with layers that stay as they are. Such a layer contributes
+//! nothing and does not decay, so that no optimizer moves it. Buffers go on following the data, as in PyTorch.
+
+use std::ops::Range;
+
+use muster_tensor::{Device, Tensor};
+use muster_trainer::chain::{
+    Activations, Chain, Gradients, Kept, LateMetrics, Parameters, SavedValues, Section, Shard,
+};
+use muster_trainer::data::listed;
+use muster_trainer::recipe::Recipe;
+use muster_trainer::{Batch, Entry, Group, Layout, Learner, LearnerError, Metrics};
+
+use crate::saved::inside;
+
+pub(super) struct Started {
+    learner: Box<dyn Learner>,
+    recipe: Recipe,
+    layout: Layout,
+    /// By entry.
+    is_frozen: Vec<bool>,
+}
+
+impl Started {
+    pub(super) fn new(
+        learner: Box<dyn Learner>,
+        recipe: &Recipe,
+        frozen: &[String],
+    ) -> Result<Self, LearnerError> {
+        let own = learner.layout();
+        let entries = || own.entries().iter();
+        let is_in = |entry: &Entry, layer: &String| inside(&entry.name, layer).is_some();
+        if let Some(unknown) = frozen
+            .iter()
+            .find(|layer| !entries().any(|entry| is_in(entry, layer)))
+        {
+            let mut layers: Vec<String> = entries()
+                .filter_map(|entry| entry.name.split('.').next())
+                .map(str::to_owned)
+                .collect();
+            layers.dedup();
+            return Err(LearnerError(format!(
+                "model.freeze names {unknown:?}, which is no layer; expected some of {}",
+                listed(&layers)
+            )));
+        }
+        let is_frozen = |entry: &Entry| {
+            entry.group != Group::Buffer && frozen.iter().any(|layer| is_in(entry, layer))
+        };
+        if entries().all(|entry| entry.group == Group::Buffer || is_frozen(entry)) {
+            return Err(LearnerError(
+                "model.freeze names all layers, so that nothing would be learnt; leave one out"
+                    .to_owned(),
+            ));
+        }
+        let mut layout = Layout::default();
+        for entry in entries() {
+            layout.push(
+                &entry.name,
+                entry.shape.clone(),
+                if is_frozen(entry) {
+                    Group::Bias
+                } else {
+                    entry.group
+                },
+            );
+        }
+        Ok(Self {
+            learner,
+            recipe: recipe.clone(),
+            layout,
+            is_frozen: entries().map(is_frozen).collect(),
+        })
+    }
+
+    fn inner(&self) -> &dyn Chain {
+        super::chain_of(&*self.learner)
+    }
+
+    fn without_frozen(&self, mut gradients: Gradients) -> Gradients {
+        gradients
+            .entries
+            .retain(|(entry, _)| !self.is_frozen[*entry]);
+        gradients
+    }
+}
+
+struct KeptRun<'a>(&'a Started, Box<dyn Kept + 'a>);
+
+impl Kept for KeptRun<'_> {
+    fn backward(self: Box<Self>, parameters: &Parameters, gradient: Tensor<2>) -> Gradients {
+        self.0.without_frozen(self.1.backward(parameters, gradient))
+    }
+}
+
+impl Chain for Started {
+    fn layout(&self) -> &Layout {
+        &self.layout
+    }
+
+    fn sections(&self) -> &[Section] {
+        self.inner().sections()
+    }
+
+    fn activations(&self, section: usize, num_samples: usize) -> Activations {
+        self.inner().activations(section, num_samples)
+    }
+
+    fn device(&self) -> &Device {
+        self.inner().device()
+    }
+
+    fn first_values(&self, entry: &Entry, seed: u64, out: &mut [f32]) {
+        // They depend on the group that the family has given it.
+        let own = self.inner().layout().entry(&entry.name).unwrap_or(entry);
+        self.inner().first_values(own, seed, out);
+    }
+
+    fn saved_values(&self) -> Result<Option<SavedValues>, LearnerError> {
+        let Some(matched) = super::taken(self, &self.recipe)? else {
+            return Ok(None);
+        };
+        Ok(Some(Box::new(move |entry, out| {
+            if let Some(values) = matched.values(entry) {
+                out.copy_from_slice(&values);
+            }
+        })))
+    }
+
+    fn forward<'a>(
+        &'a self,
+        run: Range<usize>,
+        parameters: &Parameters,
+        shard: Shard<'a>,
+        input: Option<Tensor<2>>,
+    ) -> Result<(Tensor<2>, Box<dyn Kept + 'a>), LearnerError> {
+        let (activations, kept) = self.inner().forward(run, parameters, shard, input)?;
+        Ok((activations, Box::new(KeptRun(self, kept))))
+    }
+
+    fn finish<'a>(
+        &'a self,
+        first: usize,
+        parameters: &Parameters,
+        shard: Shard<'a>,
+        input: Option<Tensor<2>>,
+    ) -> Result<(Gradients, LateMetrics<'a>), LearnerError> {
+        let (gradients, metrics) = self.inner().finish(first, parameters, shard, input)?;
+        Ok((self.without_frozen(gradients), metrics))
+    }
+
+    fn infer(
+        &self,
+        run: Range<usize>,
+        parameters: &Parameters,
+        batch: &Batch,
+        input: Option<Tensor<2>>,
+    ) -> Result<Tensor<2>, LearnerError> {
+        self.inner().infer(run, parameters, batch, input)
+    }
+
+    fn measure(
+        &self,
+        first: usize,
+        parameters: &Parameters,
+        batch: &Batch,
+        input: Option<Tensor<2>>,
+    ) -> Result<Metrics, LearnerError> {
+        self.inner().measure(first, parameters, batch, input)
+    }
+}

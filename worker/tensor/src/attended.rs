@@ -1,0 +1,63 @@
+//! Causal attention on the host, token by token: keys and values are kept, so that a token costs one row.
+
+use crate::product::{Matrix, multiply};
+
+/// The keys and values of the tokens so far.
+#[derive(Clone, Debug)]
+pub struct Attended {
+    /// By head: a row for each token.
+    heads: Vec<[Vec<f32>; 2]>,
+    head_width: usize,
+}
+
+impl Attended {
+    /// Before the first token; `num_heads` divides `width`.
+    #[must_use]
+    pub fn new(num_heads: usize, width: usize) -> Self {
+        Self {
+            heads: vec![Default::default(); num_heads],
+            head_width: width / num_heads,
+        }
+    }
+
+    /// The outputs for the next tokens, each of which has query, key and value side by side.
+    pub fn attend(&mut self, tokens: &[f32]) -> Vec<f32> {
+        let (size, width) = (self.head_width, self.head_width * self.heads.len());
+        let (mut outputs, mut weights) = (vec![0.0; tokens.len() / 3], Vec::new());
+        let scale = (size as f32).sqrt().recip();
+        for (head, [keys, values]) in self.heads.iter_mut().enumerate() {
+            for (token, output) in tokens
+                .chunks_exact(3 * width)
+                .zip(outputs.chunks_exact_mut(width))
+            {
+                let part = |number: usize| &token[number * width + head * size..][..size];
+                keys.extend_from_slice(part(1));
+                values.extend_from_slice(part(2));
+                let len = keys.len() / size;
+                weights.resize(len, 0.0_f32);
+                multiply(
+                    &mut weights,
+                    [1, size, len],
+                    Matrix::rows(part(0), size),
+                    Matrix::columns(keys, size),
+                );
+                let highest = weights.iter().copied().fold(f32::NEG_INFINITY, f32::max);
+                weights
+                    .iter_mut()
+                    .for_each(|weight| *weight = ((*weight - highest) * scale).exp());
+                let (output, sum) = (
+                    &mut output[head * size..][..size],
+                    weights.iter().sum::<f32>(),
+                );
+                multiply(
+                    output,
+                    [1, len, size],
+                    Matrix::rows(&weights, len),
+                    Matrix::rows(values, size),
+                );
+                output.iter_mut().for_each(|value| *value /= sum);
+            }
+        }
+        outputs
+    }
+}

@@ -1,0 +1,348 @@
+//! The parameters of a model without its job: out of a checkpoint, an exported file, or one that PyTorch wrote. Files
+//! are mapped and checked, and values are copied tensor by tensor.
+
+use std::collections::{BTreeMap, HashMap};
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use half::{bf16, f16};
+use muster_cluster::state::Manifest;
+use muster_cluster::{Step, error_chain};
+use safetensors::tensor::{Dtype, SafeTensors};
+
+use super::format::{BEST, METADATA_KEY};
+use super::{Bytes, Card, CheckpointError, Content, Named, description, files, tensors};
+
+/// The key in the metadata of an exported file that has BLAKE3 of its card and tensors.
+const SEAL: &str = "muster.blake3";
+
+/// Which parameters of a checkpoint are meant.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Which {
+    /// Those of the best evaluation, where the job keeps them.
+    Best,
+    /// Those of its step.
+    Newest,
+}
+
+/// Why a file is of no use as a model.
+#[derive(Debug, thiserror::Error)]
+#[error("{}: {fault}", path.display())]
+pub struct SavedError {
+    path: PathBuf,
+    fault: String,
+}
+
+/// A model in files.
+#[derive(Debug)]
+pub struct SavedModel {
+    path: PathBuf,
+    /// `None` in files of other programs, and of earlier builds.
+    pub card: Option<Card>,
+    /// Whether names and shapes are PyTorch's.
+    pub is_pytorch: bool,
+    /// The tensors of floating-point numbers, by name.
+    pub tensors: BTreeMap<String, Stored>,
+}
+
+/// A tensor in files.
+#[derive(Clone, Debug)]
+pub struct Stored {
+    /// Its shape.
+    pub shape: Vec<usize>,
+    kind: Dtype,
+    parts: Vec<Bytes>,
+}
+
+impl Stored {
+    /// Its values, row by row.
+    #[must_use]
+    pub fn values(&self) -> Vec<f32> {
+        fn read<const N: usize>(parts: &[Bytes], number: impl Fn([u8; N]) -> f32) -> Vec<f32> {
+            let mut values = Vec::new();
+            for part in parts {
+                values.extend(part.as_chunks().0.iter().copied().map(&number));
+            }
+            values
+        }
+        match self.kind {
+            Dtype::F16 => read(&self.parts, |bytes| f16::from_le_bytes(bytes).into()),
+            Dtype::BF16 => read(&self.parts, |bytes| bf16::from_le_bytes(bytes).into()),
+            Dtype::F64 => read(&self.parts, |bytes| f64::from_le_bytes(bytes) as f32),
+            _ => read(&self.parts, f32::from_le_bytes),
+        }
+    }
+
+    fn is_whole(&self) -> bool {
+        let expected = self
+            .shape
+            .iter()
+            .try_fold(self.kind.bitsize() / 8, |bytes, size| {
+                bytes.checked_mul(*size)
+            });
+        expected == Some(self.parts.iter().map(Bytes::len).sum())
+    }
+}
+
+impl SavedModel {
+    /// Opens a file, or the newest checkpoint in a job's folder.
+    ///
+    /// # Errors
+    /// Where there is none, or it was cut or altered.
+    pub fn open(path: &Path, which: Which) -> Result<Self, SavedError> {
+        let opened = if path.is_dir() {
+            Self::of_folder(path, which)
+        } else {
+            Self::of_file(path)
+        };
+        opened.map_err(|fault| SavedError {
+            path: path.to_owned(),
+            fault,
+        })
+    }
+
+    /// A refusal that names the file.
+    #[must_use]
+    pub fn fault(&self, fault: impl std::fmt::Display) -> SavedError {
+        SavedError {
+            path: self.path.clone(),
+            fault: fault.to_string(),
+        }
+    }
+
+    /// BLAKE3 of the tensors, in hex, whichever files they lie in.
+    #[must_use]
+    pub fn digest(&self) -> String {
+        self.seal("")
+    }
+
+    fn seal(&self, card: &str) -> String {
+        let mut seal = Seal::new(card);
+        for (name, tensor) in &self.tensors {
+            seal.add(name, &tensor.shape, &tensor.parts);
+        }
+        seal.hex()
+    }
+
+    fn of_file(path: &Path) -> Result<Self, String> {
+        let unreadable = |error| format!("{error}; expected the file of a model");
+        let kind = fs::metadata(path).map_err(unreadable)?;
+        if !kind.is_file() {
+            return Err("this is a pipe or a device; expected the file of a model".to_owned());
+        }
+        let bytes = fs::File::open(path)
+            .and_then(|file| files::mapped(file, kind.len()))
+            .map_err(unreadable)?;
+        let (metadata, tensors) = parse(&bytes)?;
+        let (is_checkpoint, seal) = (metadata.contains_key(METADATA_KEY), metadata.get(SEAL));
+        let text = metadata
+            .get(Card::KEY)
+            .filter(|_| is_checkpoint || seal.is_some());
+        let mut model = Self {
+            path: path.to_owned(),
+            card: None,
+            is_pytorch: !is_checkpoint,
+            tensors,
+        };
+        let name = path.file_name().unwrap_or_default().to_string_lossy();
+        let is_unchanged = match (seal, files::parse(&name)) {
+            (Some(seal), _) => *seal == model.seal(text.map_or("", String::as_str)),
+            (None, Some((step, Content::Params))) => {
+                files::file_ref(Step(step), Content::Params, &bytes[..].into()).name == name
+            }
+            (None, Some(_)) => {
+                return Err(
+                    "this is a part of a checkpoint; name its folder, or its job".to_owned(),
+                );
+            }
+            (None, None) => true,
+        };
+        if !is_unchanged {
+            return Err("the file was altered: its hash is not the one that it was written with; copy or export it anew".to_owned());
+        }
+        model.card = text.map(|text| Card::of_json(text)).transpose()?;
+        model.is_pytorch = model
+            .card
+            .as_ref()
+            .map_or(model.is_pytorch, |card| card.pytorch);
+        Ok(model)
+    }
+
+    fn of_folder(folder: &Path, which: Which) -> Result<Self, String> {
+        let newest = || {
+            let all = description::all(folder)
+                .into_iter()
+                .map(|(_, one)| one.manifest);
+            all.max_by_key(|manifest| (manifest.history, manifest.step))
+        };
+        loop {
+            let none = "no checkpoint describes itself in this folder; expected one that `muster train` names at its end";
+            let manifest = newest().ok_or(none)?;
+            let model = Self::of_checkpoint(folder, &manifest, which);
+            // A job that runs may have retired it meanwhile.
+            if model.is_ok() || newest() == Some(manifest) {
+                return model;
+            }
+        }
+    }
+
+    fn of_checkpoint(folder: &Path, manifest: &Manifest, which: Which) -> Result<Self, String> {
+        // Files are in the order of their names, and so are the parts of a tensor.
+        let read = |is_wanted: &dyn Fn(Content) -> bool| -> Result<Vec<Parsed>, String> {
+            let wanted = manifest
+                .files
+                .iter()
+                .filter(|file| Content::of_file(&file.name).is_some_and(is_wanted));
+            let read = wanted.map(|file| files::read_part(folder, file, &manifest.files));
+            read.map(|bytes| parse(&bytes.map_err(|error| error_chain(&error))?))
+                .collect()
+        };
+        let is_first = |content| matches!(content, Content::Params | Content::Head);
+        let (metadata, mut tensors) = read(&is_first)?.pop().unwrap_or_default();
+        let mut card = metadata
+            .get(Card::KEY)
+            .map(|text| Card::of_json(text))
+            .transpose()?;
+        if let Some(card) = &mut card {
+            let mut prefix = String::new();
+            if let Some(best) = card
+                .best
+                .filter(|best| which == Which::Best && best.step != card.step)
+            {
+                (card.step, card.metrics, prefix) = (best.step, Some(best), format!("{BEST}."));
+                tensors.clear();
+            }
+            if tensors.is_empty() {
+                tensors = join(read(&|content| !is_first(content))?, &prefix, card);
+            }
+        }
+        Ok(Self {
+            path: folder.to_owned(),
+            card,
+            is_pytorch: false,
+            tensors,
+        })
+    }
+}
+
+/// The metadata of a file, and its tensors.
+type Parsed = (HashMap<String, String>, BTreeMap<String, Stored>);
+
+fn parse(bytes: &Bytes) -> Result<Parsed, String> {
+    let unreadable = |error| match bytes[..] {
+        [b'P', b'K', 3, 4, ..] => {
+            "this is a zip file, as torch.save writes them; expected safetensors: write \
+                                   safetensors.torch.save_model(model, \"model.safetensors\")"
+                .to_owned()
+        }
+        [_, _, _, _, 0, 0, 0, 0, b'{', ..] => {
+            format!(
+                "the file was cut or altered ({} bytes: {error}); copy or export it anew",
+                bytes.len()
+            )
+        }
+        _ => {
+            "this is no safetensors file; expected a model, as `muster export` writes it".to_owned()
+        }
+    };
+    let (_, metadata) = SafeTensors::read_metadata(bytes).map_err(unreadable)?;
+    let all = SafeTensors::deserialize(bytes)
+        .map_err(unreadable)?
+        .tensors()
+        .into_iter();
+    let floats = all.filter(|(_, view)| {
+        matches!(
+            view.dtype(),
+            Dtype::F16 | Dtype::BF16 | Dtype::F32 | Dtype::F64
+        )
+    });
+    let tensors = floats.map(|(name, view)| {
+        (
+            name,
+            Stored {
+                shape: view.shape().to_vec(),
+                kind: view.dtype(),
+                parts: vec![bytes.slice_ref(view.data())],
+            },
+        )
+    });
+    Ok((
+        metadata.metadata().clone().unwrap_or_default(),
+        tensors.collect(),
+    ))
+}
+
+/// The parameters whose parts lie in these files, behind a prefix.
+fn join(files: Vec<Parsed>, prefix: &str, card: &Card) -> BTreeMap<String, Stored> {
+    let mut whole = BTreeMap::new();
+    for (name, part) in files.into_iter().flat_map(|(_, tensors)| tensors) {
+        let name = name
+            .split('[')
+            .next()
+            .and_then(|name| name.strip_prefix(prefix));
+        if let Some((name, shape)) = name.and_then(|name| card.parameters.get_key_value(name)) {
+            let empty = Stored {
+                shape: shape.clone(),
+                kind: Dtype::F32,
+                parts: Vec::new(),
+            };
+            whole
+                .entry(name.clone())
+                .or_insert(empty)
+                .parts
+                .extend(part.parts);
+        }
+    }
+    whole.retain(|_, tensor| tensor.is_whole());
+    whole
+}
+
+/// A hash of a card, and of tensors in the order of their names.
+struct Seal(blake3::Hasher);
+
+impl Seal {
+    fn new(card: &str) -> Self {
+        let mut hasher = blake3::Hasher::new();
+        hasher.update(card.as_bytes());
+        Self(hasher)
+    }
+
+    fn add(&mut self, name: &str, shape: &[usize], parts: &[impl AsRef<[u8]>]) {
+        self.0
+            .update(serde_json::json!([name, shape]).to_string().as_bytes());
+        for part in parts {
+            self.0.update(part.as_ref());
+        }
+    }
+
+    fn hex(&self) -> String {
+        self.0.finalize().to_hex().to_string()
+    }
+}
+
+/// Writes a model as one file, which names no path of this machine.
+///
+/// # Errors
+/// When the file system refuses; a file that was there stays as it was.
+pub fn export(
+    path: &Path,
+    mut card: Card,
+    mut tensors: Vec<Named<'_>>,
+) -> Result<(), CheckpointError> {
+    card.settings
+        .retain(|key, _| !matches!(key.as_str(), "data.source" | "model.from"));
+    tensors.sort_by(|one, other| one.name.cmp(&other.name));
+    let card = card.to_json();
+    let mut seal = Seal::new(&card);
+    for tensor in &tensors {
+        seal.add(
+            &tensor.name,
+            &tensor.shape,
+            &[bytemuck::cast_slice::<f32, u8>(&tensor.values)],
+        );
+    }
+    files::replace(
+        path,
+        &tensors::file(&[(Card::KEY, card), (SEAL, seal.hex())].into(), tensors),
+    )
+}

@@ -1,0 +1,53 @@
+//! Tensors as a safetensors file. The library writes metadata in any order, and equal states are to give equal bytes.
+
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+
+use serde_json::json;
+
+use super::File;
+
+/// A tensor on its way into a file.
+#[derive(Debug)]
+pub struct Named<'a> {
+    pub(super) name: String,
+    pub(super) shape: Vec<usize>,
+    pub(super) values: Cow<'a, [f32]>,
+}
+
+impl<'a> Named<'a> {
+    /// `values` are row by row.
+    #[must_use]
+    pub fn new(name: String, shape: Vec<usize>, values: Cow<'a, [f32]>) -> Self {
+        Self {
+            name,
+            shape,
+            values,
+        }
+    }
+}
+
+/// The file has the tensors in the order of their names.
+pub(super) fn file<'a>(metadata: &BTreeMap<&str, String>, mut tensors: Vec<Named<'a>>) -> File<'a> {
+    tensors.sort_by(|one, other| one.name.cmp(&other.name));
+    let (mut members, mut start) = (vec![format!(r#""__metadata__":{}"#, json!(metadata))], 0);
+    for tensor in &tensors {
+        let (name, shape, end) = (
+            json!(tensor.name),
+            json!(tensor.shape),
+            start + size_of_val(&*tensor.values),
+        );
+        members.push(format!(
+            r#"{name}:{{"dtype":"F32","shape":{shape},"data_offsets":[{start},{end}]}}"#
+        ));
+        start = end;
+    }
+    let mut text = format!("{{{}}}", members.join(",")).into_bytes();
+    text.resize(text.len().next_multiple_of(8), b' ');
+    let head = [&(text.len() as u64).to_le_bytes()[..], &text].concat();
+    let values = tensors.into_iter().map(|tensor| match tensor.values {
+        Cow::Borrowed(values) => Cow::Borrowed(bytemuck::cast_slice(values)),
+        Cow::Owned(values) => Cow::Owned(bytemuck::cast_slice(&values).to_vec()),
+    });
+    File::new(std::iter::once(Cow::Owned(head)).chain(values))
+}
