@@ -1,9 +1,11 @@
 #!/bin/sh
 # Tests the Python package, where a Python has torch: the one that PYTHON names, or one of this machine's. MUSTER names a
 # program that is built; without it that of this checkout is. With --install-only nothing is tested, and Debian's torch
-# is installed where no Python has one.
+# is installed where no Python has one; safetensors and the linter go into the target folder.
 set -eu
 cd "$(dirname "$0")/.."
+
+tools=${CARGO_TARGET_DIR:-$PWD/target}/python
 
 find_python() {
     for python in "${PYTHON:-python3}" /usr/bin/python3; do
@@ -21,7 +23,14 @@ if [ "${1:-}" = --install-only ]; then
         apt-get install -qq -y --no-install-recommends $packages >/dev/null ||
             { apt-get update -qq && apt-get install -qq -y --no-install-recommends $packages >/dev/null; }
     fi
+    [ -d "$tools" ] || python3 -m pip install --quiet --no-deps --target "$tools" safetensors==0.8.0 ruff==0.17.8 || true
     exit
+fi
+if [ -x "$tools/bin/ruff" ]; then
+    "$tools/bin/ruff" check --no-cache --config python/pyproject.toml python benches examples/pytorch
+    "$tools/bin/ruff" format --no-cache --config python/pyproject.toml --check python benches examples/pytorch
+else
+    echo "SKIPPED: the linter is not there; --install-only fetches it"
 fi
 if ! find_python; then
     echo "SKIPPED: no Python here has torch; PYTHON=... names one"
@@ -33,4 +42,4 @@ if [ -z "${MUSTER:-}" ]; then
 fi
 export MUSTER
 cd python
-OMP_NUM_THREADS=1 PYTHONPATH=. "$python" -m unittest discover --start-directory tests
+OMP_NUM_THREADS=1 PYTHONPATH=.:$tools "$python" -m unittest discover --start-directory tests

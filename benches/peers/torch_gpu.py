@@ -15,6 +15,7 @@ bf16 is autocast with f32 parameters; f32 is without TF32 unless --tf32 is given
 compiled in both precisions. step_ms is the median of the steps behind --warmup, with the device
 waited for at the end of each; samples are windows or images, and throughput counts all ranks.
 """
+
 import argparse
 import contextlib
 import json
@@ -38,7 +39,10 @@ class Block(nn.Module):
     def forward(self, x):
         samples, context, width = x.shape
         parts = self.c_attn(self.ln_1(x)).split(width, dim=2)
-        split = lambda part: part.view(samples, context, self.heads, width // self.heads).transpose(1, 2)
+
+        def split(part):
+            return part.view(samples, context, self.heads, width // self.heads).transpose(1, 2)
+
         attended = F.scaled_dot_product_attention(*map(split, parts), is_causal=True)
         x = x + self.c_proj(attended.transpose(1, 2).reshape(samples, context, width))
         return x + self.mlp_proj(F.gelu(self.c_fc(self.ln_2(x)), approximate="tanh"))
@@ -145,7 +149,7 @@ def measure(options, device, mode, precision):
             torch.cuda.synchronize(device)
         times.append((time.perf_counter() - begun) * 1e3)
         losses.append(loss.detach())
-    step_ms = statistics.median(times[options.warmup:])
+    step_ms = statistics.median(times[options.warmup :])
     unit = "tokens_per_s" if options.model == "gpt2" else "images_per_s"
     return {
         "model": options.model,
@@ -156,7 +160,7 @@ def measure(options, device, mode, precision):
         "batch": options.batch,
         "steps": options.steps,
         "step_ms": round(step_ms, 3),
-        "fastest_ms": round(min(times[options.warmup:]), 3),
+        "fastest_ms": round(min(times[options.warmup :]), 3),
         unit: round(options.batch * per_sample * options.world / step_ms * 1e3, 1),
         "peak_memory_mib": round(torch.cuda.max_memory_allocated(device) / 2**20) if is_cuda else None,
         "first_loss": round(losses[0].item(), 4),

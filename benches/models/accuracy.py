@@ -1,0 +1,85 @@
+"""`muster init`, `train` and `predict` without an edit, beside two models of scikit-learn with their defaults.
+
+python benches/models/accuracy.py MUSTER DATA...
+
+DATA is iris, wine, fashion (Debian's dataset-fashion-mnist), or a file of the Titanic's passengers (data-raw/train.csv
+in R's package titanic). Each of five rounds holds a fifth of the rows back from all three; of Fashion-MNIST its
+test images, and the others are shuffled. Muster's own held-out rows, by which it stops, are a part of the rest.
+"""
+
+import gzip
+import io
+import os
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+import numpy as np
+import pandas as pd
+import tomllib
+from sklearn import datasets
+from sklearn.ensemble import HistGradientBoostingClassifier
+from sklearn.impute import SimpleImputer
+from sklearn.model_selection import train_test_split
+from sklearn.neural_network import MLPClassifier
+from sklearn.pipeline import make_pipeline
+from sklearn.preprocessing import StandardScaler
+
+
+def fashion(part: str) -> pd.DataFrame:
+    def read(name: str, offset: int) -> np.ndarray:
+        packed = Path(f"/usr/share/datasets/fashion-mnist/{part}-{name}-ubyte.gz").read_bytes()
+        return np.frombuffer(gzip.decompress(packed), np.uint8, offset=offset)
+
+    images = pd.DataFrame(read("images-idx3", 16).reshape(-1, 784)).add_prefix("pixel")
+    return images.assign(label=read("labels-idx1", 8))
+
+
+def split(data: str, seed: int) -> list[pd.DataFrame]:
+    if data == "fashion":
+        return [fashion("train").sample(frac=1, random_state=seed), fashion("t10k")]
+    table = getattr(datasets, f"load_{data}")(as_frame=True).frame if data in ("iris", "wine") else pd.read_csv(data)
+    return [part.sort_index() for part in train_test_split(table, test_size=0.2, random_state=seed)]
+
+
+def accuracies(program: str, train: pd.DataFrame, test: pd.DataFrame, seed: int) -> list[float]:
+    with tempfile.TemporaryDirectory() as folder:
+
+        def muster(*words: str) -> bytes:
+            environment = {**os.environ, "MUSTER_STATE": folder, "MUSTER_CACHE": f"{folder}/cache"}
+            return subprocess.run(
+                [program, *words], cwd=folder, env=environment, capture_output=True, check=True
+            ).stdout
+
+        train.to_csv(f"{folder}/data.csv", index=False)
+        muster("init", "data.csv")
+        muster("train", "data.toml")
+        job = tomllib.loads(Path(folder, "data.toml").read_text())["data"]
+        label = job["label"]
+        test.drop(columns=label).to_csv(f"{folder}/new.csv", index=False)
+        predictions = [pd.read_csv(io.BytesIO(muster("predict", "data", "new.csv")))["class"].to_numpy()]
+    # The others get the same columns, prepared in the same way.
+    features = pd.concat([train, test])[job.get("columns", train.columns.drop(label))]
+    known, new = np.split(pd.get_dummies(features).to_numpy(np.float32) / job.get("scale", 1), [len(train)])
+    scaler = StandardScaler() if job.get("standardize") else "passthrough"
+    network = make_pipeline(SimpleImputer(), scaler, MLPClassifier(random_state=seed))
+    for model in (network, HistGradientBoostingClassifier(random_state=seed)):
+        predictions.append(model.fit(known, train[label]).predict(new))
+    return [100 * float((one == test[label].to_numpy()).mean()) for one in predictions]
+
+
+def main() -> None:
+    print("| data | Muster | MLPClassifier | HistGradientBoostingClassifier |\n|---|---|---|---|")
+    for data in sys.argv[2:]:
+        rounds = []
+        for seed in range(5):
+            train, test = split(data, seed)
+            rounds.append(accuracies(os.path.abspath(sys.argv[1]), train, test, seed))
+            print(data, rounds[-1], file=sys.stderr)
+        cells = (f"{one.mean():.1f} ± {one.std(ddof=1):.1f}" for one in np.array(rounds).T)
+        print(f"| {Path(data).stem} | {' | '.join(cells)} |", flush=True)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,104 @@
+"""Models go from Muster to PyTorch and back, and predict the same. MUSTER names the program."""
+
+import json
+import os
+import re
+import runpy
+import subprocess
+import sys
+import tempfile
+import unittest
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+ROOT = Path(__file__).resolve().parents[2]
+PROGRAM = os.environ.get("MUSTER", "")
+DIGITS = np.loadtxt(ROOT / "examples/digits/digits.csv.gz", delimiter=",")[:300]
+IMAGES = torch.tensor(DIGITS[:, :64] / 16).float().view(-1, 1, 8, 8)
+TABLE = "data.source=digits.csv data.shape=[1,8,8] data.scale=16"
+# A step that moves no parameter.
+STILL = "train.steps=1 optimizer.kind=sgd optimizer.learning_rate=1e-30"
+
+
+@unittest.skipUnless(PROGRAM and find_spec("safetensors"), "needs MUSTER, and the package safetensors")
+class Models(unittest.TestCase):
+    def setUp(self) -> None:
+        folder = tempfile.TemporaryDirectory()
+        self.addCleanup(folder.cleanup)
+        self.folder = Path(folder.name)
+        self.example = runpy.run_path(str(ROOT / "examples/pytorch/exported.py"))
+        np.savetxt(self.folder / "digits.csv", DIGITS, "%d", ",")
+        (self.folder / "job.toml").touch()
+        torch.manual_seed(0)
+
+    def command(self, *words: str) -> str:
+        environment = {**os.environ, "MUSTER_STATE": str(self.folder / "state")}
+        done = subprocess.run(words, cwd=self.folder, env=environment, capture_output=True, text=True, check=False)
+        self.assertEqual(done.returncode, 0, done.stderr)
+        return done.stdout
+
+    def muster(self, line: str) -> list[Any]:
+        return [json.loads(one) for one in self.command(PROGRAM, *line.split(), "--json").splitlines()]
+
+    def train(self, settings: str) -> None:
+        self.muster("train job.toml --workers 1 --fresh --set name=a --set " + " --set ".join(settings.split()))
+
+    def exported(self) -> Any:
+        self.command(PROGRAM, "export", "a", "model.safetensors", "--pytorch")
+        return self.example["load"](str(self.folder / "model.safetensors"))
+
+    def save(self, tensors: dict[str, Tensor]) -> None:
+        from safetensors.numpy import save_file
+
+        arrays = {name: values.contiguous().numpy() for name, values in tensors.items()}
+        save_file(arrays, self.folder / "theirs.safetensors")
+
+    def check_predictions(self, model: nn.Module) -> None:
+        rows = self.muster("predict a digits.csv --probabilities")
+        ours = torch.tensor([list(row["probabilities"].values()) for row in rows])
+        torch.testing.assert_close(ours, model(IMAGES).softmax(1), rtol=0, atol=1e-5)
+
+    def check_text(self, model: nn.Module) -> None:
+        rows = self.muster("sample a --prompt And --tokens 30")
+        tokens = torch.tensor([*b"And", *(row["token"] for row in rows)])
+        theirs = model(tokens[:-1], {}).softmax(1)[2:].gather(1, tokens[3:, None])[:, 0]
+        torch.testing.assert_close(torch.tensor([row["probability"] for row in rows]), theirs, rtol=0, atol=1e-5)
+
+    def test_classifiers_predict_as_pytorch_does(self) -> None:
+        for family in ["mlp model.hidden=[64,64]", "cnn", "lstm", "resnet model.width=4"]:
+            with self.subTest(family):
+                self.train(f"model.family={family} {TABLE} train.steps=60 optimizer.learning_rate=0.01")
+                self.check_predictions(self.exported()[0])
+
+    def test_a_job_starts_from_what_pytorch_wrote(self) -> None:
+        plain = nn.Sequential(nn.Flatten(), nn.Linear(64, 64), nn.ReLU(), nn.Linear(64, 10))
+        for model, family in [(plain, "mlp model.rename=1=fc1,3=fc2"), (self.example["Lstm"]([8, 8], 64, 10), "lstm")]:
+            with self.subTest(family):
+                self.save({f"module.{name}": values for name, values in model.half().state_dict().items()})
+                self.train(f"model.family={family} model.from=theirs.safetensors {TABLE} {STILL}")
+                self.check_predictions(model.float())
+
+    def test_a_gpt_writes_as_pytorch_does_and_is_taken_back_in_gpt2s_layout(self) -> None:
+        (self.folder / "text").symlink_to(ROOT / "examples/gpt2/genesis.txt")
+        job = "model.family=gpt model.layers=2 model.heads=2 model.width=32 model.context=32 data.source=text"
+        self.train(f"{job} train.steps=60 optimizer.learning_rate=0.01")
+        model, _ = self.exported()
+        self.check_text(model)
+        self.save(
+            {f"transformer.{name}": one.t() if ".c_" in name else one for name, one in model.state_dict().items()}
+        )
+        self.train(f"{job} model.from=theirs.safetensors {STILL}")
+        self.check_text(model)
+
+    def test_the_script_of_the_manual_predicts_the_same(self) -> None:
+        self.train("model.family=mlp data.source=digits.csv data.standardize=true train.steps=30")
+        self.command(PROGRAM, "export", "a", "model.safetensors")
+        np.savetxt(self.folder / "new.csv", DIGITS[:, :64], "%d", ",", header="pixels")
+        script = re.findall(r"```python\n(.*?)```", (ROOT / "docs/models.md").read_text(), re.DOTALL)[0]
+        ours = [row["class"] for row in self.muster("predict a digits.csv")]
+        self.assertEqual(self.command(sys.executable, "-c", script).split(), ours)
