@@ -1,6 +1,7 @@
 //! The content of checkpoint files: states are read back as they were written, and altered files are
 //! refused by name.
 
+mod divided;
 mod folder;
 
 use std::collections::BTreeMap;

@@ -1,0 +1,56 @@
+//! The recorded files of a divided model that keeps its best parameters.
+
+use super::*;
+use crate::best::Score;
+
+/// `UPDATE_EXPECT=1` writes them, with a new version only.
+#[test]
+fn recorded_segments_of_version_1_are_read_and_written() {
+    let mut snapshot = large();
+    let (arena, cut) = (
+        snapshot.arena.take().expect("it has one"),
+        Cut::new(snapshot.layout.len()),
+    );
+    // The end of a weight, and the beginning of a buffer.
+    let segment = segments::all()
+        .find(|one| cut.range(*one).contains(&50_000))
+        .expect("it is inside");
+    let parameters = arena[cut.range(segment)].to_vec();
+    let best = [(
+        segment,
+        parameters.iter().map(|value| -value).collect::<Vec<_>>(),
+    )];
+    let score = Score {
+        step: 5,
+        loss: 0.1 + 0.2,
+        accuracy: 0.75,
+    };
+    snapshot.divided.insert(segment, parameters.clone());
+    snapshot.best = Some((score, best.clone().into()));
+    let files = Files::from([Content::Head, Content::Divided(segment)].map(|content| {
+        let path = format!(
+            "{}/testdata/checkpoint-v1/{content}.safetensors",
+            env!("CARGO_MANIFEST_DIR")
+        );
+        let written = encode(&snapshot, content, &meta());
+        if std::env::var_os("UPDATE_EXPECT").is_some() {
+            fs::write(&path, &written).expect("a writable checkout");
+        }
+        assert!(
+            fs::read(path).expect("a recorded file") == written,
+            "{content}"
+        );
+        (content.to_string(), written.into())
+    }));
+    let reader = Reader::new(&files, &snapshot.layout, IDENTITY).expect("a head");
+    assert_eq!(reader.head().best, Some(score));
+    assert_eq!(
+        reader.parameters(cut.range(segment)).expect("whole"),
+        parameters
+    );
+    assert_eq!(reader.best(&VECTORS, &[segment]).expect("whole"), best);
+    assert_eq!(
+        reader.segments(&VECTORS, &[segment]).expect("whole")[0].1,
+        snapshot.optimizer.segments[&segment]
+    );
+}
