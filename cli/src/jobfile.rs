@@ -220,6 +220,13 @@ pub(crate) fn prepare_text(
             muster_models::start::remarks(&spec).map_err(|error| Failure::bad_input(error.0))?,
         );
         remarks.extend(resolved(&draft, &spec));
+        if draft.text("model.family") == Some("gpt")
+            && ["model.layers", "model.width"]
+                .iter()
+                .all(|key| draft.value(key).is_none())
+        {
+            remarks.push("warning: a gpt without options is as large as GPT-2; `muster init` writes a job for a processor".to_owned());
+        }
     }
     if let Some(other) = other.filter(|_| draft.name() == name) {
         let other = other.display();

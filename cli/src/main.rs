@@ -361,6 +361,7 @@ mod tests {
             "drain",
             "sample a --temperature nan",
             "sample a --top-p 0",
+            "plot --svg a b",
             "sample a --prompt b --ids 1",
             "drain a --undo --wait",
             "job",

@@ -199,6 +199,12 @@ fn two_keys_are_a_job_whose_defaults_are_told_and_kept() {
     ] {
         assert_eq!(runs[0]["settings"][key], value);
     }
+    let longer = train(&sandbox, "two.toml", 1, "train.epochs=210");
+    assert_eq!(longer.end()["step"], 210);
+    assert!(
+        longer.end()["metrics"]["best_loss"].as_f64().unwrap()
+            <= runs[0]["metrics"]["best_loss"].as_f64().unwrap()
+    );
 }
 
 #[test]

@@ -10,14 +10,15 @@ use muster_models::FAMILIES;
 use crate::failure::Failure;
 use crate::runs::Places;
 
-/// How a model's inputs are made. Shape and classes are those of the new data.
-const OF_DATA: [&str; 6] = [
+/// How a model's inputs are made, and which it has not seen. Shape and classes are those of the new data.
+const OF_DATA: [&str; 7] = [
     "format",
     "vocabulary",
     "columns",
     "missing",
     "standardize",
     "scale",
+    "holdout",
 ];
 
 /// Adds to `set` what a job takes over, and returns the description of its saved model.
@@ -61,6 +62,16 @@ pub(super) fn inherit(
         return Err(refused(format!(
             "{from:?} is a model of the family {:?}, and model.family is {family:?}; change one of the two keys",
             card.family
+        )));
+    }
+    // No shape tells how many there were.
+    if let Some((heads, saved)) = draft
+        .value("model.heads")
+        .zip(card.settings.get("model.heads"))
+        && heads.describe() != *saved
+    {
+        return Err(refused(format!(
+            "{from:?} has model.heads = {saved}; leave that key out"
         )));
     }
     let options = FAMILIES

@@ -37,14 +37,13 @@ impl Predict {
             is_json: self.json,
             has_all: self.probabilities,
         };
-        ended(predict(&model, &self.data, form, &mut out).and_then(|remarks| {
-            if let Some(unseen) = remarks.unseen {
-                eprint_line(&format!("warning: {unseen}"));
-            }
-            if let number @ 1.. = remarks.num_left_out {
-                eprint_line(&format!("warning: rows that lack a value get no class, as data.missing was \"drop\": {number}"));
-            }
-            Ok(out.flush()?)
-        }))
+        ended(
+            predict(&model, &self.data, form, &mut out).and_then(|remarks| {
+                remarks
+                    .iter()
+                    .for_each(|remark| eprint_line(&format!("warning: {remark}")));
+                Ok(out.flush()?)
+            }),
+        )
     }
 }

@@ -24,10 +24,18 @@ pub(crate) struct Plot {
     #[arg(long, value_name = "NAME", value_delimiter = ',')]
     metric: Vec<String>,
     /// Write a picture: to this file, or to standard output
-    #[arg(long, value_name = "FILE", num_args = 0..=1, default_missing_value = "-")]
+    #[arg(long, value_name = "FILE.svg", value_parser = picture, num_args = 0..=1, default_missing_value = "-")]
     svg: Option<PathBuf>,
     #[command(flatten)]
     places: Places,
+}
+
+/// Else a job's name, or a data file, would be written to.
+fn picture(text: &str) -> Result<PathBuf, &'static str> {
+    let is_one = text == "-" || text.to_lowercase().ends_with(".svg");
+    is_one
+        .then(|| text.into())
+        .ok_or("expected a file that ends with .svg")
 }
 
 impl Plot {

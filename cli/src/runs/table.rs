@@ -68,6 +68,8 @@ pub(crate) fn differing<'a>(settings: impl Iterator<Item = &'a Settings>) -> BTr
 pub(crate) fn cell(settings: &Settings, key: &str) -> String {
     let value = plain(settings.get(key).map_or("", String::as_str));
     match value.chars().count() > MAX_VALUE {
+        // Readings begin alike.
+        true if key == "data.reading" => format!("#{:08x}", crc32c::crc32c(value.as_bytes())),
         true => value
             .chars()
             .take(MAX_VALUE - 3)

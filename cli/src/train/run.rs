@@ -253,17 +253,21 @@ impl Run<'_> {
 
     async fn already_finished(&mut self, client: &Client, job: &str, first_event: u64) -> Outcome {
         let mut events = client.events(job, first_event, false);
+        let mut keys = "train.epochs or train.steps";
         while let Some(record) = events.next().await? {
             if let Some(event) = json::event(&record)
-                && let What::Finished { path, .. } = &event.what
+                && let What::Finished { path, reason, .. } = &event.what
             {
+                if !reason.is_empty() {
+                    keys = "train.patience";
+                }
                 self.reporter.event(&event, &record.json);
                 self.remove_previous(path.clone());
             }
         }
         self.reporter.say(&format!(
             "nothing is left to do: job {job} finished before, and is asked for no more steps than it has; \
-             raise train.epochs or train.steps to go on, or start over with --fresh"
+             raise {keys} to go on, or start over with --fresh"
         ));
         Ok(ExitCode::SUCCESS)
     }

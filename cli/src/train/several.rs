@@ -14,13 +14,15 @@ use super::{ChildRun, Train};
 use crate::failure::{Failure, INTERRUPTED, Outcome};
 use crate::local::signals::{Signals, StopRequest};
 use crate::output::{eprint_line, plain};
-use crate::runs::{self, Listed};
+use crate::runs::{self, Listed, Settings};
 use crate::sweep::{Variant, variants};
 
 impl Train {
     pub(super) async fn run_several(&self, num_processors: u32) -> Outcome {
         let folder = self.here.runs(true)?;
         let (base, jobs) = variants(&self.job, &folder)?;
+        jobs.iter()
+            .try_for_each(|job| self.check_earlier_run(job))?;
         // Else an unnamed job of another file in the same folder would get the same names.
         std::fs::create_dir_all(folder.join(&base))?;
         jobs[0].prepared.claim_state_folder(&folder.join(&base));
@@ -67,6 +69,41 @@ impl Train {
             }
         }
         self.conclude(&jobs, ends)
+    }
+
+    /// Refuses a job whose name has a run with other settings, but for a later end: it would be ranked as what it is not.
+    fn check_earlier_run(&self, job: &Variant) -> Result<(), Failure> {
+        let spec = &job.prepared.spec;
+        let old = self
+            .job
+            .places
+            .settings_here(spec.name.as_str())
+            .filter(|_| !self.job.fresh)
+            .unwrap_or_default();
+        let new: Settings = spec
+            .work
+            .table
+            .settings()
+            .iter()
+            .map(|(key, entry)| (key.to_owned(), entry.text.clone()))
+            .collect();
+        let is_later = |key: &str| {
+            let [old, new] =
+                [&old, &new].map(|all| all.get(key).and_then(|text| text.parse::<u64>().ok()));
+            ["train.epochs", "train.steps", "train.patience"].contains(&key)
+                && old.is_some()
+                && new > old
+        };
+        match runs::differing([&old, &new].into_iter())
+            .into_iter()
+            .find(|key| !is_later(key))
+        {
+            Some(key) => Err(Failure::bad_input(format!(
+                "the run {} was made with another {key}; start over with --fresh, or keep it and name these runs with --set name=...",
+                spec.name
+            ))),
+            None => Ok(()),
+        }
     }
 
     /// The ranks of a job on processors. One on GPUs takes what it would alone.

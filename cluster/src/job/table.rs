@@ -1,6 +1,6 @@
 //! The work of a job as one table: every key that applies, with its value and what it decides. Who
 //! understands the keys makes it at submission; the control plane stores it, compares it with another one and
-//! hands it to ranks, and reads none of its values. Only [`Change`] has words of its own for two of the keys.
+//! hands it to ranks, and reads none of its values. Only [`Change`] has words of its own for three of the keys.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -194,6 +194,10 @@ impl fmt::Display for Change {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.key.as_str() {
             "data.digest" => return f.write_str("the data file changed since the job began"),
+            "model.from_digest" => {
+                return f
+                    .write_str("the model of model.from is another one than when the job began");
+            }
             "data.reading" => return f.write_str("the data file is read in another way now"),
             _ => {}
         }

@@ -57,6 +57,11 @@ fn a_job_starts_from_a_job_or_a_file_and_frozen_layers_stay() {
         ),
         ("model.freeze=fc", "which is no layer"),
         ("model.freeze=fc1,fc2,fc3", "all layers"),
+        (
+            "model.freeze=fc3 --set data.source=other.csv",
+            "would stay random",
+        ),
+        ("model.rename=9=fc3", "a layer that is not there"),
         ("name=trees", "from itself"),
         (
             "name=a --set model.freeze=fc1 --set model.from=sgd",

@@ -82,6 +82,11 @@ fn values_that_are_wrong_start_nothing_and_runs_that_fail_are_named() {
         "{error}"
     );
     let runs = json(&sandbox, &format!("{line}1e6,0.01"));
+    refused(
+        &sandbox,
+        &format!("{line}0.02,0.01 --set train.clip_norm=1"),
+        "made with another train.clip_norm",
+    );
     assert!(
         runs.iter()
             .map(|run| &run["state"])

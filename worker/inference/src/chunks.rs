@@ -41,7 +41,7 @@ pub(crate) fn held_out(dataset: &Dataset) -> impl Iterator<Item = Result<Chunk, 
 /// The rows of a table up to the first one at fault, and then that fault. A row without a `label` is left out.
 pub(crate) fn of_table(
     model: &Model,
-    mut table: NewRows<'_>,
+    table: &mut NewRows<'_>,
     mut label: impl FnMut(&NewRows<'_>) -> Result<Option<u32>, DataError>,
 ) -> impl Iterator<Item = Result<Chunk, DataError>> {
     let (mut next, mut end) = (1, None);
@@ -51,7 +51,7 @@ pub(crate) fn of_table(
         while end.is_none() && next < first + SAMPLES_PER_EVAL_CHUNK {
             let start = features.len();
             let read = table.read(&mut features).and_then(|row| match row {
-                Some(Row::Read) => label(&table).map(Some),
+                Some(Row::Read) => label(table).map(Some),
                 other => Ok(other.map(|_| None)),
             });
             if let Ok(Some(Some(label))) = read {

@@ -82,12 +82,14 @@ pub fn evaluate(
     share: Share,
     num_worst: usize,
 ) -> Result<Evaluation, Error> {
-    let dataset;
+    let (dataset, mut table);
     let all: Box<dyn Iterator<Item = Result<Chunk, DataError>>> = match samples {
         Samples::All(path) if model.card().vocabulary.is_none() => {
-            let table = model.rows(path)?;
+            table = model.rows(path)?;
             table.expect_labels()?;
-            Box::new(chunks::of_table(model, table, |table: &_| table.label()))
+            Box::new(chunks::of_table(model, &mut table, |table: &_| {
+                table.label()
+            }))
         }
         _ => {
             dataset = Dataset::load(&spec_of(model, samples)?)?;

@@ -3,8 +3,6 @@
 use std::io::{self, Write};
 use std::path::Path;
 
-use muster_data::DataError;
-
 use crate::chunks::{self, Chunk};
 use crate::{Error, Model};
 
@@ -17,16 +15,7 @@ pub struct Form {
     pub has_all: bool,
 }
 
-/// What is left to say behind the last row.
-#[derive(Debug, Default)]
-pub struct Remarks {
-    /// So many rows lack a value, and got no class.
-    pub num_left_out: u64,
-    /// The first row whose own class the model cannot give.
-    pub unseen: Option<DataError>,
-}
-
-/// Writes a line for each row, up to the first one at fault.
+/// Writes a line for each row, up to the first one at fault. Returns warnings, a sentence each.
 ///
 /// # Errors
 /// With the line of that row; and when `out` refuses.
@@ -35,8 +24,8 @@ pub fn predict(
     path: &Path,
     form: Form,
     out: &mut dyn Write,
-) -> Result<Remarks, Error> {
-    let (table, classes) = (model.rows(path)?, &model.card().classes);
+) -> Result<Vec<String>, Error> {
+    let (mut table, classes) = (model.rows(path)?, &model.card().classes);
     let names: Vec<String> = classes.iter().map(|name| form.text(name)).collect();
     if !form.is_json {
         let all = classes.iter().filter(|_| form.has_all);
@@ -45,10 +34,10 @@ pub fn predict(
             .collect();
         writeln!(out, "row,class,probability{}", all.concat())?;
     }
-    let mut remarks = Remarks::default();
-    let chunks = chunks::of_table(model, table, |table| {
-        if remarks.unseen.is_none() {
-            remarks.unseen = table.label().err();
+    let (mut unseen, mut all_left_out) = (None, 0);
+    let chunks = chunks::of_table(model, &mut table, |table| {
+        if unseen.is_none() {
+            unseen = table.label().err();
         }
         // A batch has labels, and scores do not depend on them.
         Ok(Some(0))
@@ -66,10 +55,17 @@ pub fn predict(
         ))
     };
     chunks::compute(model, chunks, work, |(lines, num_left_out)| {
-        remarks.num_left_out += num_left_out;
+        all_left_out += num_left_out;
         Ok(out.write_all(&lines)?)
     })?;
-    Ok(remarks)
+    let left_out = (all_left_out > 0).then(|| {
+        format!("rows that lack a value get no class, as data.missing was \"drop\": {all_left_out}")
+    });
+    Ok(table
+        .remarks()
+        .chain(left_out)
+        .chain(unseen.map(|fault| fault.to_string()))
+        .collect())
 }
 
 impl Form {

@@ -54,6 +54,17 @@ impl Matched {
             .iter()
             .map(|(name, tensor)| (rename(name, renamed), tensor.clone()))
             .collect();
+        let is_there = |pair: &(String, String)| {
+            saved.tensors.keys().any(|name| {
+                inside(&rename(name, &[]), &pair.0)
+                    .or(inside(name, &pair.0))
+                    .is_some()
+            })
+        };
+        if !renamed.iter().all(is_there) || tensors.len() < saved.tensors.len() {
+            let names: Vec<String> = saved.tensors.keys().cloned().collect();
+            return Err(saved.fault(format!("model.rename names a layer that is not there, or two layers get one name; it has {}", listed(&names))));
+        }
         let wanted = layout.entries().iter().map(|entry| match saved.is_pytorch {
             true => (entry, family.in_pytorch(entry)),
             false => (

@@ -14,7 +14,7 @@ use muster_trainer::{Dataset, Device, Learner, LearnerError, NotFinite};
 
 use self::frozen::Started;
 use crate::families::{Takes, family_of};
-use crate::saved::Matched;
+use crate::saved::{Matched, inside};
 
 /// The keys of the section `[model]` that all families have.
 pub(crate) const KEYS: [Key; 4] = [
@@ -144,6 +144,15 @@ pub fn remarks(spec: &JobSpec) -> Result<Vec<String>, LearnerError> {
             Some(None) => {}
             None => anew.push(entry.name.clone()),
         }
+    }
+    let frozen = texts(&recipe.table, "model.freeze")?;
+    if let Some(layer) = frozen
+        .iter()
+        .find(|layer| anew.iter().any(|name| inside(name, layer).is_some()))
+    {
+        return Err(LearnerError(format!(
+            "model.freeze names {layer:?}, which begins anew and would stay random; leave it out"
+        )));
     }
     let lists = [
         (

@@ -163,7 +163,8 @@ const TRAIN: [Key; 14] = [
     Key::choice("best", "metric", &["accuracy", "loss"], "\"loss\"")
         .or_nothing()
         .decides(Decides::Course)
-        .about("Keep the parameters of the evaluation that is best by this; default: none, or with patience by the loss."),
+        .about("Keep the parameters of the evaluation that is best by this; default: by the loss with patience, or where the batch or the \
+             optimizer is left to its default; else none."),
     Key::whole("patience", 1, MAX_STEPS, "10")
         .or_nothing()
         .decides(Decides::Course)
@@ -309,10 +310,18 @@ impl TrainSpec {
     }
 }
 
-/// Refuses a job that says twice where it stops. One that does not say it stops when it gets no better.
+/// Refuses a job that says twice where it stops. One that does not say it stops when it gets no better; one
+/// that leaves its batch or optimizer to the defaults keeps its best parameters wherever it stops.
 pub fn judge_stop(resolved: &mut Resolved<'_>) {
     let draft = resolved.draft();
     let is_written = |path| draft.value(path).is_some();
+    let own = [
+        "train.global_batch_size",
+        "train.logical_shards",
+        "optimizer.kind",
+        "optimizer.learning_rate",
+    ];
+    let keeps_best = !own.into_iter().all(is_written) && !is_written("train.best");
     match (is_written("train.steps"), is_written("train.epochs")) {
         (true, true) => {
             let message = "both epochs and steps say where to stop; remove one of them";
@@ -325,6 +334,9 @@ pub fn judge_stop(resolved: &mut Resolved<'_>) {
             }
         }
         _ => {}
+    }
+    if keeps_best {
+        resolved.table.set("train.best", "loss", Decides::Course);
     }
 }
 

@@ -29,6 +29,8 @@ pub struct NewRows<'a> {
     record: Record,
     /// Whether `1,234` is known to be no thousand.
     has_decimal_commas: bool,
+    num_filled: u64,
+    num_empty: u64,
 }
 
 /// What came of a row.
@@ -91,6 +93,8 @@ impl<'a> NewRows<'a> {
             places,
             records: super::write::records(path, &reading)?,
             record: Record::default(),
+            num_filled: 0,
+            num_empty: 0,
             has_decimal_commas: reading.separator == Separator::Semicolon,
         })
     }
@@ -115,8 +119,15 @@ impl<'a> NewRows<'a> {
     /// # Errors
     /// With the line of a row that the model cannot take; nothing is appended then.
     pub fn read(&mut self, features: &mut Vec<f32>) -> Result<Option<Row>, DataError> {
-        if !self.records.read(&mut self.record)? {
-            return Ok(None);
+        loop {
+            if !self.records.read_next(&mut self.record)? {
+                return Ok(None);
+            }
+            // In a table of one column an empty line is a missing value.
+            if !self.record.is_empty() || [self.places.width, self.record.len()] == [1, 1] {
+                break;
+            }
+            self.num_empty += u64::from(self.record.len() > 1);
         }
         let start = features.len();
         let row = self.convert(features);
@@ -131,6 +142,20 @@ impl<'a> NewRows<'a> {
         }
         row.map(Some)
             .map_err(|fault| DataError::row(self.path, self.record.line, fault))
+    }
+
+    /// What a person should know of the rows so far, a sentence each.
+    pub fn remarks(&self) -> impl Iterator<Item = String> {
+        let all = [
+            ("missing values that were filled in", self.num_filled),
+            (
+                "rows of bare separators, which are not counted",
+                self.num_empty,
+            ),
+        ];
+        all.into_iter()
+            .filter(|(_, number)| *number > 0)
+            .map(|(what, number)| format!("{what}: {number}"))
     }
 
     /// The class of the row that was read last, if it has one.
@@ -202,6 +227,7 @@ impl<'a> NewRows<'a> {
                     ));
                 }
             };
+            self.num_filled += 1;
             features.extend(std::iter::repeat_n(filling, column.texts.len().max(1)));
         }
         Ok(Row::Read)

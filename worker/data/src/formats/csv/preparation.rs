@@ -6,10 +6,10 @@ use std::path::Path;
 use serde::{Deserialize, Serialize};
 
 use super::Fill;
-use super::cell::folded;
+use super::cell::{folded, number};
 use super::look::MAX_READING;
 use super::reading::Reading;
-use crate::error::{DataError, quoted};
+use crate::error::{DataError, listed, quoted};
 use crate::look::{Found, Role};
 
 /// Of a table with more features none is kept: the head of a model's file is limited.
@@ -109,10 +109,26 @@ impl Preparation {
         for ((place, column), own) in used.into_iter().zip(&self.columns) {
             let (name, shown) = (folded(&column.name), quoted(&column.name));
             let is_named = column.name != (place + 1).to_string();
-            if is_named && name != folded(&own.name) && names.contains(&name) {
-                return Err(unfit(format!(
-                    "{shown} stands where the model of model.from has {}; put the columns in its order",
+            if is_named && !own.name.is_empty() && name != folded(&own.name) {
+                let other = format!(
+                    "{shown} stands where the model of model.from has {}",
                     own.words()
+                );
+                if names.contains(&name) {
+                    return Err(unfit(format!("{other}; put the columns in its order")));
+                }
+                found.warnings.push(format!(
+                    "{other}: these are taken for other features, and prepared anew"
+                ));
+                return Ok(());
+            }
+            if column.role == Role::Number
+                && !own.texts.is_empty()
+                && !own.texts.iter().any(|text| number(text, false).is_some())
+            {
+                return Err(unfit(format!(
+                    "{shown} has numbers, and the model of model.from knows it as {}; write it so",
+                    listed(&own.texts)
                 )));
             }
             let texts = reading.texts.remove(&place).unwrap_or_default();

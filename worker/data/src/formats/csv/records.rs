@@ -50,7 +50,7 @@ impl Record {
     /// Whether all fields are empty or have control characters alone, which DOS writes at the end of a
     /// file, and which a loss of power leaves. Words for a missing value, such as `-`, count as text:
     /// they may be classes.
-    fn is_empty(&self) -> bool {
+    pub(super) fn is_empty(&self) -> bool {
         self.fields()
             .all(|field| field.bytes().all(|byte| byte < b' '))
     }
@@ -106,7 +106,8 @@ impl Records {
         Ok(false)
     }
 
-    fn read_next(&mut self, record: &mut Record) -> Result<bool, DataError> {
+    /// Reads the next row, be it empty.
+    pub(super) fn read_next(&mut self, record: &mut Record) -> Result<bool, DataError> {
         record.text.clear();
         record.fields.clear();
         let number = self.lines.number + 1;

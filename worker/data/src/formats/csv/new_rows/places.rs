@@ -65,13 +65,13 @@ pub(super) fn find(path: &Path, wanted: &Preparation) -> Result<(Reading, Places
 
 /// The line that names all columns.
 fn header(path: &Path, reading: &Reading, wanted: &Preparation) -> Option<(u64, Places)> {
-    // Any row may have names that are numbers.
-    wanted
+    // Any row may have names that are numbers: then only the first one counts.
+    let are_numbers = wanted
         .columns
         .iter()
-        .find(|column| number(&column.name, false).is_none())?;
+        .all(|column| number(&column.name, false).is_some());
     let (mut records, mut record) = (records(path, reading).ok()?, Record::default());
-    (0..MAX_TITLES).find_map(|_| {
+    (0..if are_numbers { 1 } else { MAX_TITLES }).find_map(|_| {
         records
             .read(&mut record)
             .ok()

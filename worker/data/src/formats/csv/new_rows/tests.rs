@@ -129,3 +129,26 @@ fn a_job_that_starts_from_a_model_reads_its_table_as_the_model_does() {
         .to_string();
     assert!(refusal.contains("\"soil\" stands where"), "{refusal}");
 }
+
+#[test]
+fn other_columns_do_not_get_the_statistics_of_a_saved_model() {
+    let (learnt, other) = (
+        samples(TREES, Fill::Mean, None).unwrap(),
+        TREES.replace("height", "age").replace("1.5", "90"),
+    );
+    let [later, alone] =
+        [Some(&learnt), None].map(|earlier| all_of(&samples(&other, Fill::Mean, earlier).unwrap()));
+    assert_eq!(later, alone);
+}
+
+#[test]
+fn no_row_is_lost_or_added_in_one_column_or_below_names_that_are_numbers() {
+    let one = samples("age,species\n1,oak\n,fir\n3,oak\n", Fill::Mean, None).unwrap();
+    assert_eq!(read(&one, "age\n1\n\"\"\n3\n").unwrap().0, all_of(&one).0);
+    let rows = "1.5,2.5,3.5,oak\n4.5,1.5,2.5,fir\n".repeat(6);
+    let spectra = samples(&format!("400,500,600,species\n{rows}"), Fill::Mean, None).unwrap();
+    assert_eq!(
+        read(&spectra, "600,400,500\n3.5,1.5,2.5\n").unwrap().0,
+        all_of(&spectra).0[..3]
+    );
+}
