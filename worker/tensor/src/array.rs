@@ -22,9 +22,9 @@ impl fmt::Debug for Array {
 }
 
 /// Runs `work` with the widest vectors of this processor. They change its speed and not its results: no
-/// operation is fused with another one, and no sum is reordered.
+/// operation is fused with another one, and no sum is reordered. Only what is inlined into `work` gains.
 #[inline(always)]
-pub(crate) fn vectorized<R>(work: impl FnOnce() -> R) -> R {
+pub fn vectorized<R>(work: impl FnOnce() -> R) -> R {
     pulp::Arch::new().dispatch(work)
 }
 

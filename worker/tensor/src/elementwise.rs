@@ -1,6 +1,7 @@
 //! Functions of each element, and of each pair of elements; dimensions of one element repeat.
 
 use crate::array::Array;
+use crate::exponential::{exp, sigmoid};
 
 impl Array {
     pub(crate) fn plus_scalar(self, value: f32) -> Self {
@@ -20,23 +21,15 @@ impl Array {
     }
 
     pub(crate) fn exp(self) -> Self {
-        self.map(f32::exp)
+        self.map(exp)
     }
 
     pub(crate) fn log(self) -> Self {
         self.map(f32::ln)
     }
 
-    /// Written so that no power overflows.
     pub(crate) fn sigmoid(self) -> Self {
-        self.map(|x| {
-            if x >= 0.0 {
-                1.0 / (1.0 + (-x).exp())
-            } else {
-                let power = x.exp();
-                power / (1.0 + power)
-            }
-        })
+        self.map(sigmoid)
     }
 
     /// What is no number stays so.

@@ -5,6 +5,7 @@
 //! host, where each operation would be a pass over memory. All tensors are f32.
 
 use crate::array::{Array, vectorized};
+use crate::exponential::sigmoid;
 use crate::tensor::{Kind, Tensor};
 
 const SLOPE: f64 = 1.595_769_121_605_731;
@@ -18,23 +19,15 @@ impl Tensor<2> {
             return gate_by_operations(self);
         };
         let inner = |x: f32| x * (x * x * CURVE as f32 + SLOPE as f32);
-        let mut gates = Vec::with_capacity(arguments.len());
-        // In parts that stay in the cache, since the library's exponential takes one value at a time.
-        for part in arguments.chunks(2048) {
-            let start = gates.len();
-            vectorized(
-                #[inline(always)]
-                || {
-                    gates.extend(part.iter().map(|x| -inner(*x).abs()));
-                    gates[start..]
-                        .iter_mut()
-                        .for_each(|power| *power = power.exp());
-                    for (power, x) in gates[start..].iter_mut().zip(part) {
-                        *power = (if *x >= 0.0 { 1.0 } else { *power }) / (1.0 + *power);
-                    }
-                },
-            );
-        }
+        let mut gates = arguments.to_vec();
+        vectorized(
+            #[inline(always)]
+            || {
+                for gate in &mut gates {
+                    *gate = sigmoid(inner(*gate));
+                }
+            },
+        );
         Self(Kind::Host(Array::new(gates, self.dims())))
     }
 

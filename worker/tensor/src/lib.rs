@@ -21,6 +21,7 @@ mod attended;
 mod conv;
 mod device;
 mod elementwise;
+mod exponential;
 mod gelu;
 mod layout;
 mod maps;
@@ -33,6 +34,7 @@ mod tensor;
 mod threads;
 mod var;
 
+pub use array::vectorized;
 pub use attended::Attended;
 pub use device::{Device, Unreadable};
 pub use tensor::{Places, Read, Tensor, read_at_once};

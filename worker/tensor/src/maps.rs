@@ -25,22 +25,38 @@ impl Array {
             .unwrap_or_default()
             .chunks_exact((height * width).max(1));
         let len = shape.iter().product();
-        let (mut results, mut places) = (Vec::with_capacity(len), Vec::with_capacity(len));
-        for image in images {
-            for rows in image.chunks_exact(2 * width) {
-                let (upper, lower) = rows.split_at(width);
-                for (upper, lower) in upper.chunks_exact(2).zip(lower.chunks_exact(2)) {
-                    let mut highest = (upper[0], 0);
-                    for (value, place) in [(upper[1], 1), (lower[0], 2), (lower[1], 3)] {
-                        // No number is higher than what is none.
-                        if value > highest.0 || value.is_nan() {
-                            highest = (value, place);
-                        }
-                    }
-                    results.push(highest.0);
-                    places.push(highest.1);
-                }
+        let (mut results, mut places) = (vec![0.0; len], vec![0; len]);
+        let size = (shape[2] * shape[3]).max(1);
+        // The upper rows of an image's windows, and the lower ones: one long loop is made of vectors, many short ones not.
+        let mut halves: [Vec<[f32; 2]>; 2] = Default::default();
+        for (image, (results, places)) in images.zip(
+            results
+                .chunks_exact_mut(size)
+                .zip(places.chunks_exact_mut(size)),
+        ) {
+            halves.iter_mut().for_each(Vec::clear);
+            for (number, row) in image.chunks_exact(width).enumerate() {
+                halves[number % 2].extend_from_slice(row.as_chunks().0);
             }
+            vectorized(
+                #[inline(always)]
+                || {
+                    for ((upper, lower), (result, place)) in halves[0]
+                        .iter()
+                        .zip(&halves[1])
+                        .zip(results.iter_mut().zip(places))
+                    {
+                        let (mut highest, mut at) = (upper[0], 0_u32);
+                        for (value, place) in [(upper[1], 1), (lower[0], 2), (lower[1], 3)] {
+                            // No number is higher than what is none.
+                            let is_higher = (value > highest) | value.is_nan();
+                            highest = if is_higher { value } else { highest };
+                            at = if is_higher { place } else { at };
+                        }
+                        (*result, *place) = (highest, at as u8);
+                    }
+                },
+            );
         }
         Pooled {
             results: Array::new(results, shape),

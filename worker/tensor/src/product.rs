@@ -56,6 +56,26 @@ impl Element for MaybeUninit<f32> {}
 /// Writes the product of a matrix `[rows, inner]` and one `[inner, columns]` to `out`, row by row.
 pub(crate) fn multiply(
     out: &mut [impl Element],
+    sizes: [usize; 3],
+    left: Matrix<'_>,
+    right: Matrix<'_>,
+) {
+    product(out, false, sizes, left, right);
+}
+
+/// Adds that product to `out`.
+pub(crate) fn multiply_onto(
+    out: &mut [f32],
+    sizes: [usize; 3],
+    left: Matrix<'_>,
+    right: Matrix<'_>,
+) {
+    product(out, true, sizes, left, right);
+}
+
+fn product(
+    out: &mut [impl Element],
+    adds: bool,
     [rows, inner, columns]: [usize; 3],
     left: Matrix<'_>,
     right: Matrix<'_>,
@@ -83,7 +103,8 @@ pub(crate) fn multiply(
     };
     let gemm = gemm_f32::gemm::f32::get_gemm_fn();
     // SAFETY: all elements that the library reads and writes are in the three slices, as asserted above, and
-    // `out` is borrowed from nobody else, has the layout of f32, and is written before it is read.
+    // `out` is borrowed from nobody else, has the layout of f32, and is read before it is written only
+    // for `multiply_onto`, whose elements are numbers.
     unsafe {
         gemm(
             sizes[0],
@@ -92,14 +113,14 @@ pub(crate) fn multiply(
             out.as_mut_ptr().cast(),
             stride(strides[0]),
             stride(strides[1]),
-            false,
+            adds,
             one.values.as_ptr(),
             stride(one.column),
             stride(one.row),
             other.values.as_ptr(),
             stride(other.column),
             stride(other.row),
-            0.0,
+            f32::from(adds),
             1.0,
             false,
             false,

@@ -5,10 +5,10 @@
 use std::ops::Range;
 
 use crate::array::Array;
-use crate::conv::Walk;
 use crate::layout::Dims;
 use crate::maps::Statistics;
 use crate::tape::{Gradients, Node};
+use crate::var::Convolution;
 
 /// An array, and its place on the tape if it depends on a parameter.
 #[derive(Clone, Debug)]
@@ -175,8 +175,8 @@ impl Recorded {
         Self::from_one(results, self.node, move |gradient| saved.backward(gradient))
     }
 
-    pub(crate) fn conv2d(self, weight: Self, bias: Option<Self>, walk: Walk) -> Self {
-        let maps = self.array.clone().conv2d(weight.array.clone(), walk);
+    pub(crate) fn conv2d(self, weight: Self, bias: Option<Self>, way: Convolution) -> Self {
+        let maps = self.array.clone().conv2d(weight.array.clone(), way);
         let (results, of_bias) = match bias {
             Some(bias) => {
                 let channel = [1, bias.array.len(), 1, 1];
@@ -188,17 +188,18 @@ impl Recorded {
         Self::from_some(results, first, move |gradient, all| {
             let (images, kernels) = (self.array.shape(), weight.array.shape());
             if let Some(node) = of_bias {
-                let channels = gradient.clone().swap_dims(0, 1);
-                let len = channels.shape()[0];
-                let channels = channels.reshape([len, gradient.len() / len.max(1)]);
-                all.add(&node, channels.sum_dim(1).reshape([len]));
+                let shape = gradient.shape();
+                let maps = gradient
+                    .clone()
+                    .reshape([shape[0], shape[1], shape[2] * shape[3]]);
+                all.add(&node, maps.sum_dim(2).sum_dim(0).reshape([shape[1]]));
             }
             if let Some(node) = self.node {
-                let of_images = weight.array.conv2d_images(gradient.clone(), images, walk);
+                let of_images = weight.array.conv2d_images(gradient.clone(), images, way);
                 all.add(&node, of_images);
             }
             if let Some(node) = weight.node {
-                all.add(&node, self.array.conv2d_kernels(gradient, kernels, walk));
+                all.add(&node, self.array.conv2d_kernels(gradient, kernels, way));
             }
         })
     }

@@ -4,6 +4,7 @@
 //! added in [`LANES`] lanes, else one by one; which of the two follows from shape and strides alone.
 
 use crate::array::{Array, vectorized};
+use crate::exponential::exp;
 use crate::layout::Layout;
 
 /// As many as the widest vectors of today's processors hold. Narrower ones add the same numbers in the same order.
@@ -141,18 +142,10 @@ impl Array {
             || {
                 for row in values.chunks_exact_mut(size.max(1)) {
                     let max = maximum(row);
-                    let mut sum = 0.0;
                     for value in row.iter_mut() {
-                        // Half of an attention's scores are masked, for which the library takes its slow way.
-                        let exponent = *value - max;
-                        *value = if exponent == f32::NEG_INFINITY {
-                            0.0
-                        } else {
-                            exponent.exp()
-                        };
-                        sum += *value;
+                        *value = exp(*value - max);
                     }
-                    let share = 1.0 / sum;
+                    let share = 1.0 / sum(row);
                     for value in row {
                         *value *= share;
                     }
@@ -166,7 +159,13 @@ impl Array {
 #[inline(always)]
 fn maximum(row: &[f32]) -> f32 {
     let highest = |max: f32, value: &f32| if *value > max { *value } else { max };
-    row.iter().fold(f32::NEG_INFINITY, highest)
+    let ((blocks, rest), mut lanes) = (row.as_chunks::<LANES>(), [f32::NEG_INFINITY; LANES]);
+    for block in blocks {
+        for (lane, value) in lanes.iter_mut().zip(block) {
+            *lane = highest(*lane, value);
+        }
+    }
+    lanes.iter().chain(rest).fold(f32::NEG_INFINITY, highest)
 }
 
 fn highest(row: &[f32]) -> (f32, u32) {

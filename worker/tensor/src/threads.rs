@@ -24,7 +24,7 @@ pub(crate) fn are_worth(multiplications: usize) -> bool {
     multiplications >= WORTH_WAKING && rayon::current_num_threads() > 1
 }
 
-/// Calls `work` with the number and the elements of each part of `out`; parts are `len` long, and each is worth
+/// Calls `work` with the number and the elements of each part of `out`; parts are `len` long but for the last, and each is worth
 /// so many multiplications.
 pub(crate) fn each_part<T: Send>(
     out: &mut [T],
@@ -33,12 +33,12 @@ pub(crate) fn each_part<T: Send>(
     work: impl Fn(usize, &mut [T]) + Sync,
 ) {
     let len = len.max(1);
-    let num_parts = out.len() / len;
+    let num_parts = out.len().div_ceil(len);
     if num_parts > 1 && are_worth(num_parts.saturating_mul(multiplications)) {
-        let parts = out.par_chunks_exact_mut(len).enumerate();
+        let parts = out.par_chunks_mut(len).enumerate();
         parts.for_each(|(number, part)| work(number, part));
     } else {
-        for (number, part) in out.chunks_exact_mut(len).enumerate() {
+        for (number, part) in out.chunks_mut(len).enumerate() {
             work(number, part);
         }
     }

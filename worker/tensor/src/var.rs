@@ -4,7 +4,6 @@ use std::fmt;
 use std::ops::{Add, Mul, Range};
 
 use crate::array::Array;
-use crate::conv::Walk;
 use crate::device::Device;
 use crate::maps::Statistics;
 use crate::recorded::Recorded;
@@ -108,16 +107,6 @@ pub struct Convolution {
     pub stride: usize,
     /// Zeros around the image.
     pub padding: usize,
-}
-
-impl From<Convolution> for Walk {
-    fn from(Convolution { stride, padding }: Convolution) -> Self {
-        Self {
-            stride,
-            padding,
-            dilation: 1,
-        }
-    }
 }
 
 impl<const D: usize> Var<D> {
@@ -260,7 +249,7 @@ impl Var<4> {
     pub fn conv2d(self, weight: Var<4>, bias: Option<Var<1>>, way: Convolution) -> Self {
         either!(
             self,
-            x => x.conv2d(weight.into_recorded(), bias.map(Var::into_recorded), way.into()),
+            x => x.conv2d(weight.into_recorded(), bias.map(Var::into_recorded), way),
             x => {
                 let options = ops::ConvOptions::new([way.stride; 2], [way.padding; 2], [1, 1], 1);
                 let weight = weight.into_burn().expect("invariant: all are on one device");

@@ -134,9 +134,11 @@ proptest! {
     /// Few and many channels, with and without zeros around the images: all ways that a convolution is computed in.
     #[test]
     fn convolutions_and_their_gradients_are_those_of_the_sum(
-        images in 1usize..7,
-        channels in [1usize..40, 1usize..20],
-        sides in [1usize..9, 1usize..9],
+        // Many channels; and images of which some rows make a product, or several of them.
+        (images, channels, sides) in prop_oneof![
+            (1usize..7, [1usize..40, 1usize..20], [1usize..9, 1usize..9]),
+            (1usize..7, [1usize..3, 1usize..3], [6usize..50, 6usize..50]),
+        ],
         kernel in prop::sample::select(vec![1usize, 3]),
         stride in 1usize..3,
         seed in any::<u64>(),

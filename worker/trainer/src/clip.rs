@@ -44,10 +44,15 @@ pub(crate) fn block_squares(layout: &Layout, start: usize, block: &[f32], diviso
             // Up to the end of a row, so that lanes and values lie side by side.
             let row_end = end.min((at / LANES + 1) * LANES);
             let lanes = &mut lanes[at % LANES..];
-            for (lane, &value) in lanes.iter_mut().zip(&block[at..row_end]) {
-                let value = f64::from(value / divisor);
-                *lane += value * value;
-            }
+            muster_tensor::vectorized(
+                #[inline(always)]
+                || {
+                    for (lane, &value) in lanes.iter_mut().zip(&block[at..row_end]) {
+                        let value = f64::from(value / divisor);
+                        *lane += value * value;
+                    }
+                },
+            );
             at = row_end;
         }
     }

@@ -57,7 +57,17 @@ impl NotFinite {
     #[must_use]
     pub fn find(values: &[f32]) -> Option<Self> {
         // Without an early exit inside a block, several values are looked at in one instruction.
-        let is_bad = |block: &[f32]| block.iter().fold(false, |bad, x| bad | !x.is_finite());
+        let is_bad = |block: &[f32]| {
+            let largest = muster_tensor::vectorized(
+                #[inline(always)]
+                || {
+                    block
+                        .iter()
+                        .fold(0, |largest, x| x.abs().to_bits().max(largest))
+                },
+            );
+            largest >= f32::INFINITY.to_bits()
+        };
         let block = values.chunks(BLOCK).position(is_bad)?;
         let start = block * BLOCK;
         let at = start + values[start..].iter().position(|x| !x.is_finite())?;

@@ -83,7 +83,7 @@ impl Rule for Adam {
         gradient: &[f32],
         state: &mut [&mut [f32]],
     ) {
-        Scalars::new(self.0, update).update(parameters, gradient, state, update.decay as f32);
+        Scalars::new(self.0, update).update(parameters, gradient, state, 1.0, update.decay as f32);
     }
 
     #[cfg(feature = "cube")]
@@ -130,11 +130,13 @@ impl Scalars {
         }
     }
 
+    /// Parameters are scaled by `keep` first, and `decay` of them is added to their gradient.
     pub(super) fn update(
-        &self,
+        self,
         parameters: &mut [f32],
         gradient: &[f32],
         state: &mut [&mut [f32]],
+        keep: f32,
         decay: f32,
     ) {
         let [first, second] = state else {
@@ -142,13 +144,19 @@ impl Scalars {
         };
         let elements = parameters.iter_mut().zip(gradient);
         let elements = elements.zip(first.iter_mut()).zip(second.iter_mut());
-        for (((parameter, &gradient), first), second) in elements {
-            let gradient = gradient + decay * *parameter;
-            *first += self.first_weight * (gradient - *first);
-            *second = self.beta2 * *second + self.second_weight * gradient * gradient;
-            let scale = second.sqrt() / self.second_correction + self.epsilon;
-            *parameter += self.step_size * *first / scale;
-        }
+        muster_tensor::vectorized(
+            #[inline(always)]
+            move || {
+                for (((parameter, &gradient), first), second) in elements {
+                    *parameter *= keep;
+                    let gradient = gradient + decay * *parameter;
+                    *first += self.first_weight * (gradient - *first);
+                    *second = self.beta2 * *second + self.second_weight * gradient * gradient;
+                    let scale = second.sqrt() / self.second_correction + self.epsilon;
+                    *parameter += self.step_size * *first / scale;
+                }
+            },
+        );
     }
 
     /// The parameters of weights are scaled by `keep` first, and `decay` of them is added to their gradient.

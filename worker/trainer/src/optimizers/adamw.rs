@@ -34,13 +34,7 @@ impl Rule for AdamW {
         gradient: &[f32],
         state: &mut [&mut [f32]],
     ) {
-        if update.decay != 0.0 {
-            let keep = keep(update);
-            parameters
-                .iter_mut()
-                .for_each(|parameter| *parameter *= keep);
-        }
-        Scalars::new(self.0, update).update(parameters, gradient, state, 0.0);
+        Scalars::new(self.0, update).update(parameters, gradient, state, keep(update), 0.0);
     }
 
     #[cfg(feature = "cube")]

@@ -59,8 +59,8 @@ impl Trainer {
                 let kept: Vec<u32> = optimizer.state().segments.keys().copied().collect();
                 for segment in kept {
                     let range = self.cut.range(segment);
-                    gradient.clear();
-                    gradient.extend(reduced[range.clone()].iter().map(|sum| sum / num_shards));
+                    gradient.resize(range.len(), 0.0);
+                    clip::mean(&reduced[range.clone()], num_shards, &mut gradient);
                     if let Some(factor) = factor {
                         clip::scale(&self.layout, &mut gradient, range.clone(), factor);
                     }
