@@ -4,6 +4,7 @@
 //! what deaths cost, `-- pause` how long the survivors of one stand still, `-- join` how long a new
 //! rank takes to enter, `-- memory` what a rank needs where the optimizer's state is shared, and
 //! `-- control` what a group of coordinators does, beside etcd where that is installed.
+//! `-- peers` sets reductions beside Open MPI, and steps beside PyTorch.
 //! Timings are proportions and ratios, from interleaved runs where a run is short, so that a slow
 //! minute of the machine hits all of them.
 
@@ -12,6 +13,7 @@ mod faults;
 mod join;
 mod memory;
 mod overhead;
+mod peers;
 mod run;
 
 use std::path::PathBuf;
@@ -19,7 +21,7 @@ use std::process::ExitCode;
 
 const USAGE: &str = "usage: cargo run --release -p muster-bench -- overhead [ROUNDS=5] \
 | faults [STEPS=200] [\"0.3 s\" | \"2 s\"] | pause [KILLS=50] \
-| join [STATE_MB=100] | memory \
+| join [STATE_MB=100] | memory | peers [ROUNDS=3] [reductions | steps] \
 | control [commits | failover | steps | submit | workers | jobs | pages] [NUMBER]";
 
 fn main() -> ExitCode {
@@ -62,6 +64,8 @@ fn measure(arguments: &[&str]) -> Option<Result<String, String>> {
             let kills = size(number(50)?)?;
             muster().and_then(|muster| faults::pause(&muster, kills))
         }
+        "peers" => peers::run(size(number(3)?)?, rest.get(1).copied())?,
+        peers::RANK => peers::rank(rest),
         "memory" => muster().and_then(|muster| memory::run(&muster)),
         "join" => {
             let megabytes = number(100)?;

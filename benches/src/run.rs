@@ -29,15 +29,17 @@ pub(crate) enum Waited {
 }
 
 impl Run {
-    /// Starts a job of `examples/digits` with these further arguments.
+    /// Starts a job of `examples/digits`, or one at an absolute path, with these further arguments.
     pub(crate) fn start(muster: &Path, job: &str, arguments: &[String]) -> Result<Self, String> {
         static RUN: AtomicU32 = AtomicU32::new(0);
         let number = RUN.fetch_add(1, Ordering::Relaxed);
         let name = format!("muster-bench-{}-{number}", std::process::id());
         let state = std::env::temp_dir().join(name);
-        let job = format!("{}/../examples/digits/{job}", env!("CARGO_MANIFEST_DIR"));
+        let job = Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../examples/digits")).join(job);
         let mut child = Command::new(muster)
-            .args(["train", &job, "--json", "--threads", "1", "--state"])
+            .arg("train")
+            .arg(job)
+            .args(["--json", "--threads", "1", "--state"])
             .arg(&state)
             .args(arguments)
             .stdin(Stdio::null())

@@ -1,0 +1,32 @@
+/* mpirun all_reduce KIB TIMES [KIB TIMES ...]: prints the mean milliseconds of an all-reduce of each size. */
+#include <mpi.h>
+#include <stdio.h>
+#include <stdlib.h>
+
+static double mean_ms(const float *own, float *sum, int count, int times) {
+    double begun = MPI_Wtime();
+    for (int time = 0; time < times; time++)
+        MPI_Allreduce(own, sum, count, MPI_FLOAT, MPI_SUM, MPI_COMM_WORLD);
+    return (MPI_Wtime() - begun) * 1e3 / times;
+}
+
+int main(int argc, char **argv) {
+    int rank;
+    MPI_Init(&argc, &argv);
+    MPI_Comm_rank(MPI_COMM_WORLD, &rank);
+    for (int at = 1; at + 1 < argc; at += 2) {
+        int count = atoi(argv[at]) * 256, times = atoi(argv[at + 1]);
+        float *own = malloc(count * sizeof *own), *sum = malloc(count * sizeof *sum);
+        if (!own || !sum)
+            MPI_Abort(MPI_COMM_WORLD, 1);
+        for (int element = 0; element < count; element++)
+            own[element] = 1;
+        mean_ms(own, sum, count, times / 2);
+        double ms = mean_ms(own, sum, count, times);
+        if (rank == 0)
+            printf("%f\n", ms);
+        free(own);
+        free(sum);
+    }
+    return MPI_Finalize();
+}

@@ -1,0 +1,174 @@
+//! All-reduces of f32 among processes of this machine, one after the other: the mean time of one.
+
+use std::io::{BufRead as _, BufReader, Write as _};
+use std::net::Ipv4Addr;
+use std::path::Path;
+use std::process::{Command, Stdio};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use muster_cluster::tree::Run;
+use muster_cluster::{Generation, History, RankId, Step};
+use muster_collective::{Group, Membership, Operation, Revoker, Subtree, tcp};
+
+use super::{FOLDER, beside, numbers, printed, text, time};
+
+/// The argument with which this program is one of the ranks.
+pub(crate) const RANK: &str = "reducing-rank";
+
+/// Sizes in KiB, each with how often it is timed; half as many come before.
+const SIZES: [(usize, u32); 5] = [
+    (4, 1000),
+    (256, 200),
+    (1 << 10, 100),
+    (8 << 10, 16),
+    (64 << 10, 4),
+];
+const DEADLINE: Duration = Duration::from_secs(60);
+
+pub(super) fn run(num_rounds: usize) -> Result<String, String> {
+    let folder = tempfile::tempdir().map_err(text)?;
+    let program = folder.path().join("all_reduce");
+    let has_mpi = printed(
+        Command::new("mpicc")
+            .args(["-O2", &format!("{FOLDER}/all_reduce.c"), "-o"])
+            .arg(&program),
+    )
+    .is_ok();
+    let mut table = "| ranks | KiB | Muster, ms | Open MPI, TCP | Open MPI, shared memory |\n|---|---|---|---|---|".to_owned();
+    for size in [2, 4] {
+        let mut sides: [Vec<Vec<f64>>; 3] = Default::default();
+        for _ in 0..num_rounds {
+            sides[0].push(of_muster(size)?);
+            for (side, transport) in sides[1..]
+                .iter_mut()
+                .zip(["tcp,self", "vader,self"])
+                .filter(|_| has_mpi)
+            {
+                side.push(of_mpi(&program, size, transport)?);
+            }
+        }
+        for (at, (kib, _)) in SIZES.iter().enumerate() {
+            let [ours, tcp, shared] = sides
+                .each_ref()
+                .map(|side| side.iter().map(|round| round[at]).collect::<Vec<_>>());
+            table += &format!(
+                "\n| {size} | {kib} | {} | {} | {} |",
+                time(&ours),
+                beside(&ours, &tcp),
+                beside(&ours, &shared)
+            );
+        }
+    }
+    Ok(table)
+}
+
+fn of_mpi(program: &Path, size: u32, transport: &str) -> Result<Vec<f64>, String> {
+    let options = format!(
+        "--allow-run-as-root --oversubscribe --bind-to none -np {size} --mca pml ob1 --mca btl {transport} \
+         --mca btl_tcp_if_include lo --mca oob_tcp_if_include lo"
+    );
+    let sizes = SIZES.map(|(kib, times)| [kib.to_string(), times.to_string()]);
+    printed(
+        Command::new("mpirun")
+            .args(options.split(' '))
+            .arg(program)
+            .args(sizes.concat()),
+    )
+}
+
+fn of_muster(size: u32) -> Result<Vec<f64>, String> {
+    let (mut ranks, mut addresses) = (Vec::new(), String::new());
+    for rank in 0..size {
+        let mut command = Command::new(std::env::current_exe().map_err(text)?);
+        command
+            .args([RANK, &rank.to_string()])
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped());
+        let mut child = command.spawn().map_err(text)?;
+        BufReader::new(child.stdout.as_mut().ok_or("no pipe")?)
+            .read_line(&mut addresses)
+            .map_err(text)?;
+        ranks.push(child);
+    }
+    for child in &mut ranks {
+        child
+            .stdin
+            .take()
+            .ok_or("no pipe")?
+            .write_all(addresses.as_bytes())
+            .map_err(text)?;
+    }
+    let ends: Vec<_> = ranks
+        .into_iter()
+        .map(|child| child.wait_with_output().map_err(text))
+        .collect::<Result<_, _>>()?;
+    match ends.iter().all(|end| end.status.success()) {
+        true => numbers(&String::from_utf8_lossy(&ends[0].stdout)),
+        false => Err("a rank failed".to_owned()),
+    }
+}
+
+/// Tells its address, reads those of all, and returns its times.
+pub(crate) fn rank(arguments: &[&str]) -> Result<String, String> {
+    let rank = RankId(arguments.first().ok_or("no rank")?.parse().map_err(text)?);
+    let listener = tcp::Listener::bind(Ipv4Addr::LOCALHOST.into()).map_err(text)?;
+    println!("{}", listener.addr());
+    let peers: Vec<_> = std::io::stdin()
+        .lines()
+        .filter_map(|line| line.ok()?.parse().ok())
+        .collect();
+    let world = Membership {
+        history: History(1),
+        generation: Generation(1),
+        rank,
+        size: peers.len() as u32,
+    };
+    let group = tcp::connect(
+        &listener,
+        world,
+        &peers,
+        tcp::Token([0; 16]),
+        DEADLINE,
+        &Revoker::default(),
+        DEADLINE,
+    );
+    let mut group = group.map_err(text)?;
+    SIZES
+        .iter()
+        .map(|(kib, times)| Ok(format!("{} ", timed(&mut group, kib * 256, *times)?)))
+        .collect()
+}
+
+fn timed(group: &mut Group, num_elements: usize, times: u32) -> Result<f64, String> {
+    let Membership { rank, size, .. } = group.world();
+    let operation = Operation {
+        step: Step(0),
+        num_shards: size,
+        num_elements,
+        holdings: (0..size)
+            .map(|shard| vec![Run::new(shard, shard + 1)])
+            .collect(),
+        mine: vec![Subtree {
+            run: Run::new(rank.0, rank.0 + 1),
+            values: Arc::new(vec![1.0; num_elements]),
+        }],
+        note: Vec::new(),
+    };
+    let mut mean_ms = |times: u32| {
+        let begun = Instant::now();
+        for _ in 0..times {
+            let sum = group
+                .all_reduce(operation.clone(), DEADLINE)
+                .map_err(text)?
+                .vector;
+            if [sum[0], sum[num_elements - 1]] != [size as f32; 2] {
+                return Err("a sum is wrong".to_owned());
+            }
+            group.pool().give_shared(sum);
+        }
+        Ok(begun.elapsed().as_secs_f64() * 1e3 / f64::from(times))
+    };
+    mean_ms(times / 2)?;
+    mean_ms(times)
+}

@@ -1,0 +1,101 @@
+//! Whole steps of three models with AdamW, one thread and one shard a rank: the median time of one. `PYTHON` names a Python
+//! with torch.
+
+use std::path::Path;
+use std::process::Command;
+
+use super::{FOLDER, beside, printed, text, time};
+use crate::run::{Rng, Run, median, number};
+
+/// So many steps of a run do not count.
+const WARM: usize = 2;
+
+/// Family, batch, steps, and what else the job says; `torch_steps.py` has the same models.
+const MODELS: [(&str, u32, u32, &str); 3] = [
+    (
+        "mlp",
+        128,
+        40,
+        "model.hidden=[1024,1024] data.source=images data.scale=255",
+    ),
+    (
+        "cnn",
+        64,
+        30,
+        "model.channels=[32,64] model.hidden=128 data.source=images data.scale=255",
+    ),
+    (
+        "gpt",
+        16,
+        7,
+        "model.layers=4 model.heads=8 model.width=256 model.context=128 data.source=text data.format=text",
+    ),
+];
+
+pub(super) fn run(muster: &Path, num_rounds: usize) -> Result<String, String> {
+    let folder = tempfile::tempdir().map_err(text)?;
+    write_files(folder.path()).map_err(text)?;
+    let job = folder.path().join("job.toml");
+    let python = || Command::new(std::env::var_os("PYTHON").unwrap_or_else(|| "python3".into()));
+    let has_torch = printed(python().args(["-c", "import torch"])).is_ok();
+    let mut table = "| model | ranks | Muster, ms | PyTorch DDP |\n|---|---|---|---|".to_owned();
+    for (family, batch, steps, own) in MODELS {
+        for ranks in [1, 2] {
+            let settings = format!(
+                "model.family={family} train.global_batch_size={batch} train.steps={steps} train.logical_shards={ranks} {own}"
+            );
+            let arguments: Vec<String> = settings
+                .split(' ')
+                .map(|one| format!("--set={one}"))
+                .chain([format!("--workers={ranks}")])
+                .collect();
+            let (mut ours, mut theirs) = (Vec::new(), Vec::new());
+            for _ in 0..num_rounds {
+                let events = Run::start(muster, &job.to_string_lossy(), &arguments)?.finish()?;
+                ours.push(median(
+                    events
+                        .iter()
+                        .filter_map(|event| number(event, "wall_ms").ok())
+                        .skip(WARM),
+                ));
+                if has_torch {
+                    let sizes = [ranks, batch, steps].map(|size| size.to_string());
+                    let times = printed(
+                        python()
+                            .arg(format!("{FOLDER}/torch_steps.py"))
+                            .arg(family)
+                            .args(sizes),
+                    )?;
+                    theirs.push(median(times.into_iter().skip(WARM)));
+                }
+            }
+            table += &format!(
+                "\n| {family} | {ranks} | {} | {} |",
+                time(&ours),
+                beside(&ours, &theirs)
+            );
+        }
+    }
+    Ok(table)
+}
+
+/// Random samples, as PyTorch gets them.
+fn write_files(folder: &Path) -> std::io::Result<()> {
+    let mut rng = Rng(1);
+    let mut below = |end: f64| (rng.uniform() * end) as u8;
+    let rows = (0..2000).map(|row| {
+        (0..784)
+            .map(|_| format!("{},", below(256.0)))
+            .collect::<String>()
+            + &format!("{}\n", row % 10)
+    });
+    std::fs::write(folder.join("images"), rows.collect::<String>())?;
+    std::fs::write(
+        folder.join("text"),
+        (0..20_000).map(|_| b'a' + below(26.0)).collect::<Vec<_>>(),
+    )?;
+    std::fs::write(
+        folder.join("job.toml"),
+        "name = 'peers'\ndata.holdout = 0.01\noptimizer = { kind = 'adamw', learning_rate = 0.001 }\n",
+    )
+}
