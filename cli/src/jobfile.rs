@@ -225,7 +225,11 @@ pub(crate) fn prepare_text(
                 .iter()
                 .all(|key| draft.value(key).is_none())
         {
-            remarks.push("warning: a gpt without options is as large as GPT-2; `muster init` writes a job for a processor".to_owned());
+            remarks.push(
+                "warning: a gpt without options is as large as GPT-2; \
+                 `muster init` writes a job for a processor"
+                    .to_owned(),
+            );
         }
     }
     if let Some(other) = other.filter(|_| draft.name() == name) {

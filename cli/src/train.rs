@@ -85,7 +85,8 @@ impl Train {
             return match meeting {
                 None => self.run_several(num_processors).await,
                 Some(_) => Err(Failure::bad_input(
-                    "--set has several values, whose runs stay on one machine; start one task, or give them to `muster submit`",
+                    "--set has several values, whose runs stay on one machine; start one task, \
+                         or give them to `muster submit`",
                 )),
             };
         }

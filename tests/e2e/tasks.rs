@@ -91,6 +91,23 @@ fn machines_that_are_named_take_part_over_ssh() {
     let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
     assert_eq!(output.status.code(), Some(1), "{stderr}");
     assert!(stderr.contains("nowhere does not take part"), "{stderr}");
+
+    sandbox
+        .train("mlp.toml")
+        .set("train.steps=25")
+        .start()
+        .finish();
+    let [here, spread] = ["", "--workers 3 --hosts a,b"].map(|options| {
+        let mut command = sandbox.muster();
+        command
+            .args(["evaluate", "mlp.toml", "--json"])
+            .args(options.split_whitespace());
+        command.env("PATH", &path).output().unwrap()
+    });
+    assert!(
+        spread.status.success() && spread.stdout == here.stdout,
+        "{spread:?}"
+    );
 }
 
 #[test]

@@ -35,7 +35,9 @@ pub(super) fn run(num_rounds: usize) -> Result<String, String> {
             .arg(&program),
     )
     .is_ok();
-    let mut table = "| ranks | KiB | Muster, ms | Open MPI, TCP | Open MPI, shared memory |\n|---|---|---|---|---|".to_owned();
+    let mut table = "| ranks | KiB | Muster, ms | Open MPI, TCP | Open MPI, \
+         shared memory |\n|---|---|---|---|---|"
+        .to_owned();
     for size in [2, 4] {
         let mut sides: [Vec<Vec<f64>>; 3] = Default::default();
         for _ in 0..num_rounds {

@@ -42,7 +42,8 @@ pub(super) fn run(muster: &Path, num_rounds: usize) -> Result<String, String> {
     for (family, batch, steps, own) in MODELS {
         for ranks in [1, 2] {
             let settings = format!(
-                "model.family={family} train.global_batch_size={batch} train.steps={steps} train.logical_shards={ranks} {own}"
+                "model.family={family} train.global_batch_size={batch} train.steps={steps} \
+                     train.logical_shards={ranks} {own}"
             );
             let arguments: Vec<String> = settings
                 .split(' ')

@@ -57,7 +57,8 @@ impl Evaluate {
             (None, Some(source)) => Samples::HeldOut(Path::new(source)),
             (None, None) => {
                 return Err(Failure::bad_input(
-                    "an exported model does not know where its data is; name a file, with --held-out if it learnt from that one",
+                    "an exported model does not know where its data is; name a file, \
+                         with --held-out if it learnt from that one",
                 ));
             }
         };

@@ -77,7 +77,8 @@ impl Sample {
         if prompt.is_empty() {
             if let Some(size @ 257..) = model.card().vocabulary.filter(|_| !model.is_of_bytes()) {
                 return Err(Failure::bad_input(format!(
-                    "the model's vocabulary is {size} ids of a tokenizer, and no bytes; give the prompt as such ids, e.g. --ids 464,3290"
+                    "the model's vocabulary is {size} ids of a tokenizer, and no bytes; \
+                         give the prompt as such ids, e.g. --ids 464,3290"
                 )));
             }
             prompt.extend(

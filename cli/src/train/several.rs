@@ -99,7 +99,8 @@ impl Train {
             .find(|key| !is_later(key))
         {
             Some(key) => Err(Failure::bad_input(format!(
-                "the run {} was made with another {key}; start over with --fresh, or keep it and name these runs with --set name=...",
+                "the run {} was made with another {key}; start over with --fresh, \
+                     or keep it and name these runs with --set name=...",
                 spec.name
             ))),
             None => Ok(()),

@@ -13,7 +13,8 @@ const DEADLINE: Duration = Duration::from_secs(60);
 fn twenty_values_that_are_killed_and_interrupted_go_on_to_the_same_table() {
     let rates: Vec<String> = (1..=20).map(|rate| format!("{rate}e-3")).collect();
     let line = format!(
-        "train trees.toml --detect-ms 10000 --set train.epochs=4 --set checkpoint.every_steps=5 --set optimizer.learning_rate={}",
+        "train trees.toml --detect-ms 10000 --set train.epochs=4 --set checkpoint.every_steps=5 --set \
+             optimizer.learning_rate={}",
         rates.join(",")
     );
     let calm = json(&with_trees(), &line);

@@ -62,7 +62,8 @@ impl Model {
         let mut saved = SavedModel::open(path, which)?;
         let card = saved.card.take().ok_or_else(|| {
             saved.fault(match saved.is_pytorch {
-                true => "the file does not say what model it is; expected one of `muster export`: others are for model.from in a job",
+                true => "the file does not say what model it is; expected one of `muster export`: \
+                     others are for model.from in a job",
                 false => "the checkpoint does not say what model it is, as those of programs and of earlier builds do not; \
                           a job of a model says it with its next checkpoint: raise train.steps or train.epochs",
             })
@@ -163,8 +164,15 @@ impl Model {
     pub(crate) fn rows<'a>(&'a self, path: &'a Path) -> Result<NewRows<'a>, Error> {
         let inputs = self.card.inputs.as_ref().ok_or_else(|| {
             self.saved.fault(match self.card.vocabulary {
-                Some(_) => format!("this is a {:?}, which goes on with texts and has no classes; use muster sample", self.family.name()),
-                None => format!("a model of more than {MAX_PREPARED} features does not keep its columns; export it, and prepare rows yourself"),
+                Some(_) => format!(
+                    "this is a {:?}, which goes on with texts and has no classes; \
+                     use muster sample",
+                    self.family.name()
+                ),
+                None => format!(
+                    "a model of more than {MAX_PREPARED} features does not keep its columns; \
+                     export it, and prepare rows yourself"
+                ),
             })
         })?;
         Ok(NewRows::open(path, inputs, &self.card.classes)?)

@@ -63,7 +63,11 @@ impl Matched {
         };
         if !renamed.iter().all(is_there) || tensors.len() < saved.tensors.len() {
             let names: Vec<String> = saved.tensors.keys().cloned().collect();
-            return Err(saved.fault(format!("model.rename names a layer that is not there, or two layers get one name; it has {}", listed(&names))));
+            return Err(saved.fault(format!(
+                "model.rename names a layer that is not there, \
+                 or two layers get one name; it has {}",
+                listed(&names)
+            )));
         }
         let wanted = layout.entries().iter().map(|entry| match saved.is_pytorch {
             true => (entry, family.in_pytorch(entry)),

@@ -42,7 +42,11 @@ pub(crate) fn judge(resolved: &mut Resolved<'_>, data_digest: &str) {
         );
     }
     if rename && (!from || renamed(&resolved.table).is_none()) {
-        resolved.refuse("model.rename", "model.rename is for the layers of model.from; expected that key, and pairs such as [\"0=fc1\"]");
+        resolved.refuse(
+            "model.rename",
+            "model.rename is for the layers of model.from; expected that key, \
+             and pairs such as [\"0=fc1\"]",
+        );
     }
 }
 
@@ -90,7 +94,10 @@ fn taken(chain: &dyn Chain, recipe: &Recipe) -> Result<Option<Matched>, LearnerE
     };
     let saved = SavedModel::open(Path::new(path), Which::Best).map_err(refused)?;
     if saved.digest() != table.text("model.from_digest")? {
-        return Err(refused(saved.fault("it has other parameters than when the job was submitted; put those back, or start over with --fresh")));
+        return Err(refused(saved.fault(
+            "it has other parameters than when the job was submitted; \
+             put those back, or start over with --fresh",
+        )));
     }
     let (family, layout) = (family_of(table)?, chain.layout());
     // Of a model of tokens the outputs are its embedding.

@@ -140,7 +140,8 @@ const TRAIN: [Key; 14] = [
     Key::whole("epochs", 1, MAX_EPOCHS, "30")
         .or_nothing()
         .decides(Decides::Course)
-        .about("Stop after so many passes over the training samples; either this or steps; without both, 200 with patience = 10."),
+        .about("Stop after so many passes over the training samples; either this or steps; without both, \
+             200 with patience = 10."),
     Key::whole("steps", 1, MAX_STEPS, "600")
         .or_nothing()
         .decides(Decides::Course)
@@ -163,7 +164,8 @@ const TRAIN: [Key; 14] = [
     Key::choice("best", "metric", &["accuracy", "loss"], "\"loss\"")
         .or_nothing()
         .decides(Decides::Course)
-        .about("Keep the parameters of the evaluation that is best by this; default: by the loss with patience, or where the batch or the \
+        .about("Keep the parameters of the evaluation that is best by this; default: by the loss with patience, \
+             or where the batch or the \
              optimizer is left to its default; else none."),
     Key::whole("patience", 1, MAX_STEPS, "10")
         .or_nothing()

@@ -120,7 +120,12 @@ pub(super) fn json(card: &Card, found: &Evaluation) -> Value {
         all["perplexity"] = found.loss().exp().into();
         return all;
     }
-    let class = |(name, one): (&String, OfClass)| json!({ "class": name, "rows": one.num_rows, "precision": one.precision, "recall": one.recall, "f1": one.f1 });
+    let class = |(name, one): (&String, OfClass)| {
+        json!({
+            "class": name, "rows": one.num_rows,
+            "precision": one.precision, "recall": one.recall, "f1": one.f1,
+        })
+    };
     let mistake = |one: &Mistake| {
         json!({
             "row": one.row, "class": names[one.class], "predicted": names[one.predicted],

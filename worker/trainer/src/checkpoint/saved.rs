@@ -158,7 +158,11 @@ impl SavedModel {
             (None, None) => true,
         };
         if !is_unchanged {
-            return Err("the file was altered: its hash is not the one that it was written with; copy or export it anew".to_owned());
+            return Err(
+                "the file was altered: its hash is not the one that it was written with; \
+                 copy or export it anew"
+                    .to_owned(),
+            );
         }
         model.card = text.map(|text| Card::of_json(text)).transpose()?;
         model.is_pytorch = model

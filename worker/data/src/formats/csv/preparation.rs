@@ -151,7 +151,9 @@ impl Preparation {
             if crate::reading::to_text(&reading).len() > MAX_READING {
                 reading.statistics = None;
                 found.warnings.push(
-                    "a job cannot carry as many means and deviations as model.from has; those of this file are used".to_owned(),
+                    "a job cannot carry as many means and deviations as model.from has; \
+                         those of this file are used"
+                        .to_owned(),
                 );
             }
         }
