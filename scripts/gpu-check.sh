@@ -158,7 +158,7 @@ muster=$1 job=$2 device=$4 partition=${5:-whole}
     --set train.steps=400 --set checkpoint.every_steps=20 >"$3" 2>&1 &
 job_process=$!
 until grep -q "checkpoint" "$3" || ! kill -0 $job_process 2>/dev/null; do sleep 0.1; done
-pkill -9 -n -f "^$muster rank"
+kill -9 "$(pgrep -n -P "$job_process,$(pgrep -d, -P $job_process)" -f "muster rank")"
 wait $job_process
 status=$?
 cat "$3"
