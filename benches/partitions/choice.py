@@ -24,7 +24,7 @@ MODELS = {
     ),
 }
 THROTTLE = 'ip link set lo up && tc qdisc add dev lo root tbf rate 1gbit burst 128kb latency 200ms && exec "$@"'
-SLOW = ["unshare", "--net", "sh", "-c", THROTTLE, "sh"]
+SLOW = ["env", "MUSTER_SHARED_MEMORY=off", "unshare", "--net", "sh", "-c", THROTTLE, "sh"]
 CLUSTERS: dict[str, tuple[int, list[str]]] = {
     "2 ranks": (2, []),
     "3 ranks": (3, []),

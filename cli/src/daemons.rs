@@ -228,6 +228,9 @@ pub(crate) struct Worker {
     /// which it reaches the coordinators]
     #[arg(long, value_name = "HOST")]
     host: Option<String>,
+    /// Without --host: the network interface at whose address other machines reach this one, such as ib0
+    #[arg(long, value_name = "NAME", env = "MUSTER_INTERFACE")]
+    interface: Option<String>,
     /// Where it keeps the ranks' logs, and what a restarted worker needs to take its ranks back
     /// [default: worker/NAME in MUSTER_STATE, or in muster of the XDG state folder]
     #[arg(long, value_name = "FOLDER")]
@@ -273,6 +276,7 @@ impl Worker {
             gpus: self.gpus,
             shares_gpus: self.share_gpus,
             host: self.host,
+            interface: self.interface.filter(|name| !name.is_empty()),
             state,
             threads: self.threads.map(std::num::NonZero::get),
             program: OWN_PROGRAM.into(),
@@ -285,6 +289,7 @@ impl Worker {
             .map_err(|error| match error {
                 muster_worker::Error::BadAddress(_)
                 | muster_worker::Error::Host(_)
+                | muster_worker::Error::Interface(_)
                 | muster_worker::Error::Gpus(_)
                 | muster_worker::Error::InUse { .. } => Failure::bad_input(error_chain(&error)),
                 _ => Failure::failed(error_chain(&error)),

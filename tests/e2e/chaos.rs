@@ -70,6 +70,7 @@ struct Kill {
 struct Plan {
     num_workers: u32,
     redundancy: &'static str,
+    shared_memory: &'static str,
     kills: Kills,
 }
 
@@ -115,6 +116,7 @@ impl Plan {
         Self {
             num_workers,
             redundancy,
+            shared_memory: if seed % 4 < 2 { "on" } else { "off" },
             kills,
         }
     }
@@ -253,6 +255,7 @@ fn run(seed: u64) -> (Vec<String>, Finished) {
     let plan = Plan::of(seed);
     let sandbox = Sandbox::new(BINARY);
     let job = job(&sandbox, plan.num_workers, plan.redundancy);
+    let job = job.env("MUSTER_SHARED_MEMORY", plan.shared_memory);
     let (train, killed) = match &plan.kills {
         Kills::Direct(kills) => {
             let train = job.start();

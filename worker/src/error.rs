@@ -26,6 +26,9 @@ pub enum Error {
     /// Other machines cannot reach this one at the given address.
     #[error("--host: {0}")]
     Host(String),
+    /// The given interface has no address for ranks.
+    #[error("--interface: {0}")]
+    Interface(String),
     /// Another daemon keeps the state folder.
     #[error(
         "{}: {reason}; give this one a name of its own with --name, and a folder of its own if you say --state",

@@ -26,6 +26,8 @@ const APPEARANCE_TIMEOUT: Duration = Duration::from_secs(30);
 pub(crate) struct HostOptions {
     /// The name or the address at which others reach the worker, if the user has given one.
     pub(crate) given: Option<String>,
+    /// The interface whose address it is, where none is given.
+    pub(crate) interface: Option<String>,
     /// The coordinators' addresses, each `host:port`.
     pub(crate) join: Vec<String>,
 }
@@ -86,9 +88,10 @@ fn is_not_local(error: &io::Error) -> bool {
 /// Looks the address up once, and checks that ranks can listen there.
 async fn look_up(options: &HostOptions) -> Result<IpAddr, LookupError> {
     let source = source_address(&options.join).await;
-    let address = match &options.given {
-        Some(host) => resolve(host, source.ok()).await?,
-        None => source.map_err(LookupError::Temporary)?,
+    let address = match (&options.given, &options.interface) {
+        (Some(host), _) => resolve(host, source.ok()).await?,
+        (None, Some(name)) => of_interface(name, source.ok())?,
+        (None, None) => source.map_err(LookupError::Temporary)?,
     };
     match TcpListener::bind((address, 0)).await {
         Ok(_) => Ok(address),
@@ -132,6 +135,23 @@ async fn resolve(host: &str, source: Option<IpAddr>) -> Result<IpAddr, LookupErr
         }
         (Some(address), _) => Ok(address),
     }
+}
+
+/// The best address of the interface with this name.
+fn of_interface(name: &str, source: Option<IpAddr>) -> Result<IpAddr, LookupError> {
+    let all = if_addrs::get_if_addrs();
+    let all = all.map_err(|error| LookupError::Temporary(format!("{name}: {error}")))?;
+    let own = all.iter().filter(|interface| interface.name == name);
+    best_of(own.map(if_addrs::Interface::ip), source).ok_or_else(|| {
+        let others: Vec<_> = all
+            .iter()
+            .map(|other| format!("{} ({})", other.name, other.ip()))
+            .collect();
+        LookupError::NotLocal(format!(
+            "{name:?} is no interface of this machine that has an address; name one of {}",
+            others.join(", ")
+        ))
+    })
 }
 
 /// The address of a name by which most other machines reach it: systems that resolve their own name
@@ -200,6 +220,7 @@ mod tests {
     fn options(given: Option<&str>, join: &str) -> HostOptions {
         HostOptions {
             given: given.map(str::to_owned),
+            interface: None,
             join: vec![join.to_owned()],
         }
     }
@@ -212,6 +233,23 @@ mod tests {
         assert_eq!(given, Ok(IpAddr::from([127, 0, 0, 2])));
         let given = find(Some("localhost")).await.unwrap();
         assert!(given.is_loopback(), "{given}");
+    }
+
+    #[tokio::test]
+    async fn an_interface_gives_its_address_unless_a_host_is_given() {
+        let at = async |host, name: &str| {
+            look_up(&HostOptions {
+                interface: Some(name.to_owned()),
+                ..options(host, "127.0.0.1:4600")
+            })
+            .await
+        };
+        assert_eq!(at(None, "lo").await, Ok(LOOPBACK));
+        assert_eq!(at(Some("127.0.0.2"), "lo").await, Ok([127, 0, 0, 2].into()));
+        let Err(LookupError::NotLocal(reason)) = at(None, "no-such").await else {
+            panic!("it is taken");
+        };
+        assert!(reason.contains("lo (127.0.0.1)"), "{reason}");
     }
 
     #[tokio::test]

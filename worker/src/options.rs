@@ -24,6 +24,8 @@ pub struct Options {
     /// The name or the address at which other machines reach its ranks; `None`: the address from
     /// which this machine reaches its coordinators.
     pub host: Option<String>,
+    /// Where no host is given: the network interface whose address that is.
+    pub interface: Option<String>,
     /// The folder for the ranks' logs, and for the state that the next daemon takes over; one
     /// daemon uses it at a time.
     pub state: PathBuf,

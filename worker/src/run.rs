@@ -66,12 +66,13 @@ pub async fn run(options: Options, shutdown: Shutdown) -> Result<(), Error> {
     let known = incarnation.and_then(|incarnation| incarnation.host);
     let host_options = HostOptions {
         given: options.host.clone(),
+        interface: options.interface.clone(),
         join: options.join.clone(),
     };
     let host = tokio::select! {
         // Where an address is known, ranks may run that are to leave first, and the lookup ends soon.
         () = shutdown.asked.cancelled(), if known.is_none() => return Ok(()),
-        found = host::find(&host_options, known) => found.map_err(Error::Host)?,
+        found = host::find(&host_options, known) => found.map_err(if options.host.is_none() && options.interface.is_some() { Error::Interface } else { Error::Host })?,
     };
     let incarnation = match inherited.incarnation {
         Some(incarnation) => incarnation,

@@ -24,6 +24,8 @@ const SIZES: [(usize, u32); 5] = [
     (8 << 10, 16),
     (64 << 10, 4),
 ];
+/// As Muster's ranks here and as Open MPI name them.
+const TRANSPORTS: [(&str, &str); 2] = [("tcp", "tcp,self"), ("shared", "vader,self")];
 const DEADLINE: Duration = Duration::from_secs(60);
 
 pub(super) fn run(num_rounds: usize) -> Result<String, String> {
@@ -35,31 +37,28 @@ pub(super) fn run(num_rounds: usize) -> Result<String, String> {
             .arg(&program),
     )
     .is_ok();
-    let mut table = "| ranks | KiB | Muster, ms | Open MPI, TCP | Open MPI, \
-         shared memory |\n|---|---|---|---|---|"
-        .to_owned();
+    let mut table =
+        "| ranks | KiB | TCP: Muster, ms | Open MPI | shared memory: Muster, ms | Open MPI |\n\
+                     |---|---|---|---|---|---|"
+            .to_owned();
     for size in [2, 4] {
-        let mut sides: [Vec<Vec<f64>>; 3] = Default::default();
+        let mut transports: [[Vec<Vec<f64>>; 2]; 2] = Default::default();
         for _ in 0..num_rounds {
-            sides[0].push(of_muster(size)?);
-            for (side, transport) in sides[1..]
-                .iter_mut()
-                .zip(["tcp,self", "vader,self"])
-                .filter(|_| has_mpi)
-            {
-                side.push(of_mpi(&program, size, transport)?);
+            for ([ours, theirs], (name, their_name)) in transports.iter_mut().zip(TRANSPORTS) {
+                ours.push(of_muster(size, name)?);
+                if has_mpi {
+                    theirs.push(of_mpi(&program, size, their_name)?);
+                }
             }
         }
         for (at, (kib, _)) in SIZES.iter().enumerate() {
-            let [ours, tcp, shared] = sides
-                .each_ref()
-                .map(|side| side.iter().map(|round| round[at]).collect::<Vec<_>>());
-            table += &format!(
-                "\n| {size} | {kib} | {} | {} | {} |",
-                time(&ours),
-                beside(&ours, &tcp),
-                beside(&ours, &shared)
-            );
+            table += &format!("\n| {size} | {kib} |");
+            for sides in &transports {
+                let [ours, theirs] = sides
+                    .each_ref()
+                    .map(|side| side.iter().map(|round| round[at]).collect::<Vec<_>>());
+                table += &format!(" {} | {} |", time(&ours), beside(&ours, &theirs));
+            }
         }
     }
     Ok(table)
@@ -79,12 +78,12 @@ fn of_mpi(program: &Path, size: u32, transport: &str) -> Result<Vec<f64>, String
     )
 }
 
-fn of_muster(size: u32) -> Result<Vec<f64>, String> {
+fn of_muster(size: u32, transport: &str) -> Result<Vec<f64>, String> {
     let (mut ranks, mut addresses) = (Vec::new(), String::new());
     for rank in 0..size {
         let mut command = Command::new(std::env::current_exe().map_err(text)?);
         command
-            .args([RANK, &rank.to_string()])
+            .args([RANK, &rank.to_string(), transport])
             .stdin(Stdio::piped())
             .stdout(Stdio::piped());
         let mut child = command.spawn().map_err(text)?;
@@ -114,7 +113,10 @@ fn of_muster(size: u32) -> Result<Vec<f64>, String> {
 /// Tells its address, reads those of all, and returns its times.
 pub(crate) fn rank(arguments: &[&str]) -> Result<String, String> {
     let rank = RankId(arguments.first().ok_or("no rank")?.parse().map_err(text)?);
-    let listener = tcp::Listener::bind(Ipv4Addr::LOCALHOST.into()).map_err(text)?;
+    let mut listener = tcp::Listener::bind(Ipv4Addr::LOCALHOST.into()).map_err(text)?;
+    if arguments.get(1) == Some(&"tcp") {
+        listener = listener.without_shared_memory();
+    }
     println!("{}", listener.addr());
     let peers: Vec<_> = std::io::stdin()
         .lines()

@@ -5,12 +5,14 @@
 //! Each socket is taken hold of in its process (`pidfd_getfd`), which a system lets those do who may
 //! trace that process, and gets a filter that drops everything. Where the other end is of this
 //! machine and known, it gets one too. With another machine at the other end, what is sent still
-//! arrives there until nothing more may be under way unacknowledged.
+//! arrives there until nothing more may be under way unacknowledged. Ranks that share memory have a
+//! socket, too, by which they wake each other and give signs of life; their memory cannot be cut.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
-use std::os::fd::{AsFd as _, OwnedFd};
+use std::os::fd::{AsFd as _, AsRawFd as _, OwnedFd};
 
+use nix::sys::socket::{getsockopt, sockopt::PeerCredentials};
 use rustix::io::Errno;
 use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open};
 use socket2::{SockFilter, Socket, Type};
@@ -37,13 +39,21 @@ pub(super) struct Partition {
 #[derive(Debug)]
 struct FilteredSocket(Socket);
 
-/// A TCP socket of a process.
+/// One end of a link.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum End {
+    Address(SocketAddr),
+    /// A rank that shares memory with the other end.
+    Process(u32),
+}
+
+/// A socket of a process.
 struct Link {
     inode: u64,
     socket: Socket,
-    local: SocketAddr,
+    local: End,
     /// `None` for a socket that listens.
-    peer: Option<SocketAddr>,
+    peer: Option<End>,
 }
 
 impl Process {
@@ -53,7 +63,7 @@ impl Process {
         Some(Self { pid, process })
     }
 
-    /// The TCP sockets of the process that are connected or listen.
+    /// The sockets of the process that are connected or listen.
     fn links(&self) -> Result<Vec<Link>, Errno> {
         let mut links = Vec::new();
         // The process may have ended, or be another user's.
@@ -67,7 +77,7 @@ impl Process {
             let number = file.file_name().to_str().and_then(|name| name.parse().ok());
             let Some(number) = number else { continue };
             match pidfd_getfd(self.process.as_fd(), number, PidfdGetfdFlags::empty()) {
-                Ok(socket) => links.extend(Link::new(inode, Socket::from(socket))),
+                Ok(socket) => links.extend(Link::new(self.pid, inode, Socket::from(socket))),
                 // The file was closed, or the process has ended, since the folder was read.
                 Err(Errno::BADF | Errno::SRCH) => {}
                 Err(error) => return Err(error),
@@ -90,12 +100,24 @@ fn inode_of(file: &std::path::Path) -> Option<u64> {
 }
 
 impl Link {
-    fn new(inode: u64, socket: Socket) -> Option<Self> {
-        if socket.r#type().ok()? != Type::STREAM {
-            return None;
-        }
-        let local = socket.local_addr().ok()?.as_socket()?;
-        let peer = socket.peer_addr().ok().and_then(|peer| peer.as_socket());
+    fn new(pid: u32, inode: u64, socket: Socket) -> Option<Self> {
+        let (local, peer) = match socket.r#type().ok()? {
+            Type::STREAM => {
+                let peer = socket.peer_addr().ok().and_then(|peer| peer.as_socket());
+                (
+                    End::Address(socket.local_addr().ok()?.as_socket()?),
+                    peer.map(End::Address),
+                )
+            }
+            Type::SEQPACKET => {
+                let peer = getsockopt(socket.as_raw_fd(), PeerCredentials).ok()?;
+                (
+                    End::Process(pid),
+                    Some(End::Process(peer.pid().cast_unsigned())),
+                )
+            }
+            _ => return None,
+        };
         (peer.is_some() || socket.is_listener().ok()?).then_some(Self {
             inode,
             socket,
@@ -115,7 +137,7 @@ impl Partition {
             links.map(|links| links.into_iter().flatten().collect::<Vec<Link>>())
         };
         let mine = all(inside).map_err(explain)?;
-        let ends: BTreeSet<SocketAddr> = mine.iter().map(|link| link.local).collect();
+        let ends: BTreeSet<End> = mine.iter().map(|link| link.local).collect();
         // A connection among the processes inside has both of its ends in `mine`, and stays.
         // Listening sockets stay, too: connections from inside come in there, and each accepted one
         // has a socket of its own.

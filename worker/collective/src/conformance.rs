@@ -6,6 +6,7 @@
 mod device;
 mod losses;
 mod salvage;
+mod shared;
 mod silence;
 mod tcp;
 mod vectors;
@@ -45,6 +46,12 @@ macro_rules! conformance {
     ($($behaviour:ident),+ $(,)?) => {
         mod over_memory {
             $(#[test] fn $behaviour() { super::$behaviour(super::memory_world); })+
+        }
+        mod over_shared_memory {
+            $(#[test] fn $behaviour() { super::$behaviour(super::shared::shared_world); })+
+        }
+        mod over_both_with_spare_processors {
+            $(#[test] fn $behaviour() { super::$behaviour(super::shared::mixed_world); })+
         }
         mod over_tcp {
             $(#[test] fn $behaviour() { super::$behaviour(super::tcp::tcp_world); })+

@@ -15,24 +15,26 @@
 //! | 44..48 | piece, part, or the rank that a goodbye blames |
 //! | 48..52, 52..56 | first and last-plus-one shard of a sum; number of parts, 0 |
 //! | 56..60 | length of the payload in bytes; 0 for a goodbye and for alive |
-//! | 60..64 | CRC-32 (IEEE) of bytes 0..60 and the payload |
+//! | 60..64 | CRC-32 (IEEE) of bytes 0..60 and the payload; 0 in shared memory |
 //!
 //! [`crate::reduction`] and [`crate::group`] decide which rank may send which frame when.
 
 mod parts;
+mod reading;
 
 use std::borrow::Cow;
-use std::io::{self, ErrorKind, Read};
+use std::io::ErrorKind;
 
 use muster_cluster::tree::Run;
 use muster_cluster::{Generation, History, RankId, Step};
 
 use crate::error::LossReason;
 use crate::membership::Membership;
-use crate::values::{Pool, Values, le_bytes};
+use crate::values::{Values, le_bytes};
 
 pub(crate) use parts::{Assembly, parts};
 pub use parts::{PART_BYTES, Part};
+pub(crate) use reading::Reading;
 
 /// The length of a frame's header.
 pub const HEADER_BYTES: usize = 64;
@@ -231,6 +233,14 @@ impl Frame {
 
     /// The header, with the checksum over it and `payload`.
     pub(crate) fn header(&self, payload: &[u8]) -> [u8; HEADER_BYTES] {
+        let mut header = self.bare_header();
+        let checksum = checksum(&header, payload);
+        header[60..64].copy_from_slice(&checksum.to_le_bytes());
+        header
+    }
+
+    /// The header without a checksum.
+    pub(crate) fn bare_header(&self) -> [u8; HEADER_BYTES] {
         let (kind, cause, fields) = match &self.body {
             Body::Note(part) => (1, 0, [part.part, part.num_parts, 0]),
             Body::Sum { piece, subtree, .. } => (2, 0, [*piece, subtree.start, subtree.end]),
@@ -242,7 +252,8 @@ impl Frame {
             Body::Goodbye(Cause::Failed) => (5, 3, [0; 3]),
             Body::Alive => (6, 0, [0; 3]),
         };
-        let length = u32::try_from(payload.len()).expect("a payload is at most MAX_PAYLOAD_BYTES");
+        let length = u32::try_from(self.num_bytes() - HEADER_BYTES)
+            .expect("a payload is at most MAX_PAYLOAD_BYTES");
         let mut header = [0; HEADER_BYTES];
         header[0..4].copy_from_slice(&MAGIC);
         header[4..6].copy_from_slice(&VERSION.to_le_bytes());
@@ -257,101 +268,7 @@ impl Frame {
             header[at..at + 4].copy_from_slice(&field.to_le_bytes());
         }
         header[56..60].copy_from_slice(&length.to_le_bytes());
-        let checksum = checksum(&header, payload);
-        header[60..64].copy_from_slice(&checksum.to_le_bytes());
         header
-    }
-
-    /// Reads one frame; the bytes may be anything.
-    ///
-    /// The payload is read straight into the memory that the frame keeps; that of sums comes from `pool`.
-    pub(crate) fn read(input: &mut impl Read, pool: &Pool) -> Result<Frame, ReadError> {
-        let mut header = [0; HEADER_BYTES];
-        read_exact(input, &mut header)?;
-        let (kind, length) = opening(&header).map_err(ReadError::Refused)?;
-        let mut values = Vec::new();
-        let mut bytes = Vec::new();
-        let computed = if matches!(kind, 2 | 3) {
-            values = pool.take(length / size_of::<f32>());
-            let payload: &mut [u8] = bytemuck::cast_slice_mut(&mut values);
-            read_exact(input, payload)?;
-            let computed = checksum(&header, payload);
-            if cfg!(target_endian = "big") {
-                for value in &mut values {
-                    *value = f32::from_bits(value.to_bits().swap_bytes());
-                }
-            }
-            computed
-        } else {
-            bytes = vec![0; length];
-            read_exact(input, &mut bytes)?;
-            checksum(&header, &bytes)
-        };
-        if computed != u32_at(&header, 60) {
-            return Err(ReadError::Refused(Refusal::Checksum));
-        }
-        let [first, second, third] = [44, 48, 52].map(|at| u32_at(&header, at));
-        let part = |bytes: Vec<u8>| {
-            let part = Part {
-                part: first,
-                num_parts: second,
-                bytes: bytes.into(),
-            };
-            (first < second).then_some(part)
-        };
-        let values = Values::of_pool(values, pool.clone());
-        let body = match (kind, header[7]) {
-            (1, 0) => part(bytes).map(Body::Note),
-            (2, 0) if second < third => {
-                let subtree = Run::new(second, third);
-                Some(Body::Sum {
-                    piece: first,
-                    subtree,
-                    values,
-                })
-            }
-            (3, 0) => Some(Body::Total {
-                piece: first,
-                values,
-            }),
-            (4, 0) => part(bytes).map(Body::Message),
-            (5, 0) => Some(Body::Goodbye(Cause::Done)),
-            (5, 1) => Some(Body::Goodbye(Cause::Revoked)),
-            (5, 2) => Some(Body::Goodbye(Cause::Lost(RankId(first)))),
-            (5, 3) => Some(Body::Goodbye(Cause::Failed)),
-            (6, 0) => Some(Body::Alive),
-            _ => None,
-        };
-        Ok(Frame {
-            history: History(u64_at(&header, 8)),
-            generation: Generation(u64_at(&header, 16)),
-            step: Step(u64_at(&header, 24)),
-            sequence: u64_at(&header, 32),
-            from: RankId(u32_at(&header, 40)),
-            body: body.ok_or(ReadError::Refused(Refusal::Field))?,
-        })
-    }
-}
-
-/// The kind and the payload's length, where the header is one that this version writes.
-fn opening(header: &[u8; HEADER_BYTES]) -> Result<(u8, usize), Refusal> {
-    if header[0..4] != MAGIC {
-        return Err(Refusal::Magic);
-    }
-    if header[4..6] != VERSION.to_le_bytes() {
-        return Err(Refusal::Version);
-    }
-    let length = usize::try_from(u32_at(header, 56)).map_err(|_| Refusal::Length)?;
-    let is_allowed = match header[6] {
-        1 | 4 => length <= MAX_PAYLOAD_BYTES,
-        2 | 3 => length <= MAX_PAYLOAD_BYTES && length.is_multiple_of(size_of::<f32>()),
-        5 | 6 => length == 0,
-        _ => return Err(Refusal::Field),
-    };
-    if is_allowed {
-        Ok((header[6], length))
-    } else {
-        Err(Refusal::Length)
     }
 }
 
@@ -360,20 +277,6 @@ fn checksum(header: &[u8; HEADER_BYTES], payload: &[u8]) -> u32 {
     hasher.update(&header[..60]);
     hasher.update(payload);
     hasher.finalize()
-}
-
-fn read_exact(input: &mut impl Read, into: &mut [u8]) -> Result<(), ReadError> {
-    input
-        .read_exact(into)
-        .map_err(|error: io::Error| ReadError::Closed(error.kind()))
-}
-
-fn u32_at(bytes: &[u8; HEADER_BYTES], at: usize) -> u32 {
-    u32::from_le_bytes(bytes[at..at + 4].try_into().expect("a range of four"))
-}
-
-fn u64_at(bytes: &[u8; HEADER_BYTES], at: usize) -> u64 {
-    u64::from_le_bytes(bytes[at..at + 8].try_into().expect("a range of eight"))
 }
 
 #[cfg(test)]

@@ -10,11 +10,11 @@ mod messages;
 mod on_sent;
 mod revoker;
 mod straggler;
+mod transport;
 mod vectors;
 mod watch;
 
 use std::collections::VecDeque;
-use std::fmt;
 use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
@@ -24,7 +24,7 @@ use muster_cluster::{RankId, Step};
 use crate::error::{Error, LossReason};
 use crate::frame::{Assembly, Body, Cause, Frame, Refusal};
 use crate::membership::Membership;
-use crate::queue::{PushError, Queue, Taken, WhenFull};
+use crate::queue::{PushError, Taken, WhenFull};
 use crate::reduction::{Input, Operation, Output, Reduced, Reduction};
 use crate::values::Pool;
 
@@ -33,30 +33,7 @@ pub use counters::Counters;
 pub use on_sent::OnSent;
 pub use revoker::Revoker;
 use straggler::StragglerTracker;
-
-/// An event that a transport puts into a rank's inbox; those of one peer stay in their order.
-#[derive(Debug)]
-pub(crate) enum Event {
-    /// A frame came on the connection of `from`.
-    Frame { from: RankId, frame: Frame },
-    /// The connection of `rank` is over: nothing more will come from it.
-    Lost { rank: RankId, reason: LossReason },
-}
-
-pub(crate) type Inbox = Queue<Event>;
-
-/// Carries frames from one rank to another.
-pub(crate) trait Transport: fmt::Debug + Send {
-    /// Queues a frame. A receiver that is gone is no error here: the inbox reports its loss.
-    fn send(&self, to: RankId, frame: Frame, when_full: WhenFull) -> Result<(), PushError>;
-
-    /// Sends `goodbye` to all peers, or ends all connections at once where there is none. Nothing
-    /// is sent afterwards. Returns without waiting, and is called once.
-    fn leave(&mut self, goodbye: Option<Frame>);
-
-    /// After `leave`: waits, not for ever, until what was queued is sent, and joins all threads.
-    fn join(&mut self);
-}
+pub(crate) use transport::{Event, Inbox, Transport};
 
 /// One rank's part in one world.
 ///
@@ -260,7 +237,9 @@ impl Group {
         let machine = Reduction::new(self.membership, self.sequence, operation, &self.pool)?;
         let until = Instant::now().checked_add(deadline);
         self.is_running = true;
+        self.transport.attend();
         let result = self.drive(machine, until);
+        self.transport.go_away();
         self.is_running = false;
         self.sequence += 1;
         result.map_err(|error| self.fail(error))
@@ -306,7 +285,9 @@ impl Group {
                         }
                         num_sent += 1;
                         if let Some(on_sent) = &mut self.on_sent {
+                            self.transport.go_away();
                             on_sent.tell(num_sent, to);
+                            self.transport.attend();
                         }
                     }
                     Output::Done => {
@@ -397,7 +378,7 @@ impl Group {
         if until.is_some_and(|until| until <= Instant::now()) {
             return Next::TimedOut;
         }
-        match self.inbox.take(&mut self.arrived, until) {
+        match self.transport.take(&self.inbox, &mut self.arrived, until) {
             Taken::Items => self.arrived.pop_front().map_or(Next::TimedOut, Next::Event),
             Taken::Interrupted => Next::Revoked,
             // An inbox is closed by dropping the group, or with its last deadline.

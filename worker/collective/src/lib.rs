@@ -9,7 +9,7 @@
 //! 3. [`reduction`]: the sans-IO machine of one all-reduce: who sends which piece when.
 //! 4. [`frame`]: the messages between ranks, and their bytes.
 //! 5. [`group`]: the handle that a rank holds, the same over every driver.
-//! 6. The drivers: [`memory`] (threads of one process) and [`tcp`] (hosts).
+//! 6. The drivers: [`memory`] (threads of one process) and [`tcp`] (processes, which share memory on one host).
 //! 7. [`device`]: the same sums over the memory of devices, beside a group that keeps watch; behind
 //!    the feature `nccl`, the module of that name moves them among NVIDIA's.
 //!
@@ -64,12 +64,14 @@ pub mod device;
 mod error;
 pub mod frame;
 pub mod group;
+mod links;
 pub mod membership;
 pub mod memory;
 #[cfg(feature = "nccl")]
 pub mod nccl;
 mod queue;
 pub mod reduction;
+mod slots;
 pub mod tcp;
 mod values;
 

@@ -1,10 +1,9 @@
-//! A bounded queue with lanes: the inbox of a rank (one lane per peer) and the outbox of a
-//! connection (one lane).
+//! A bounded queue with lanes: the inbox of a rank, with one lane per peer.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 /// What a push does when its lane is full.
 #[derive(Clone, Copy, Debug)]
@@ -14,16 +13,15 @@ pub(crate) enum WhenFull {
     /// would not read, so that two ranks could wait for each other.
     Fail,
     /// Waits while the lane holds [`MAX_WAITING`] items or more, until there is room, the queue is
-    /// closed or the given time has come (`None`: without a limit). For a reader of a socket: the
-    /// sender then waits, too.
+    /// closed or the given time has come (`None`: without a limit). For messages.
     Wait(Option<Instant>),
 }
 
 /// A lane never holds more than this. An arena of 64 Gi elements over two ranks comes to half.
-const MAX_QUEUED: usize = 1 << 20;
+pub(crate) const MAX_QUEUED: usize = 1 << 20;
 
 /// 64 MiB of full pieces: what a rank that is busy computing holds for each peer.
-const MAX_WAITING: usize = 256;
+pub(crate) const MAX_WAITING: usize = 256;
 
 /// Why a push failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,7 +34,6 @@ pub(crate) enum PushError {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Taken {
     Items,
-    /// Closed and empty.
     Closed,
     Interrupted,
     TimedOut,
@@ -56,6 +53,8 @@ struct State<T> {
     /// How many of `items` came by each lane.
     queued: Vec<usize>,
     is_closed: bool,
+    /// Threads in a wait. Waking nobody would still be a call to the system.
+    num_asleep: usize,
 }
 
 impl<T> Queue<T> {
@@ -64,6 +63,7 @@ impl<T> Queue<T> {
             items: VecDeque::new(),
             queued: Vec::new(),
             is_closed: false,
+            num_asleep: 0,
         };
         Self {
             state: Mutex::new(state),
@@ -86,8 +86,7 @@ impl<T> Queue<T> {
                 _ => {
                     state.items.push_back(item);
                     state.queued[lane] += 1;
-                    drop(state);
-                    self.arrived.notify_one();
+                    notify(&self.arrived, state);
                     return Ok(());
                 }
             };
@@ -100,19 +99,10 @@ impl<T> Queue<T> {
     pub(crate) fn take(&self, into: &mut VecDeque<T>, until: Option<Instant>) -> Taken {
         let mut state = self.lock();
         loop {
-            if self.is_interrupted() {
-                return Taken::Interrupted;
-            }
-            if !state.items.is_empty() {
-                into.append(&mut state.items);
-                state.queued.fill(0);
-                drop(state);
-                self.room.notify_all();
-                return Taken::Items;
-            }
-            if state.is_closed {
-                return Taken::Closed;
-            }
+            state = match self.take_from(state, into) {
+                Ok(taken) => return taken,
+                Err(state) => state,
+            };
             match wait(&self.arrived, state, until) {
                 Some(again) => state = again,
                 None => return Taken::TimedOut,
@@ -120,11 +110,36 @@ impl<T> Queue<T> {
         }
     }
 
-    /// Refuses further items; what is queued can still be taken.
-    pub(crate) fn close(&self) {
-        self.lock().is_closed = true;
-        self.arrived.notify_all();
-        self.room.notify_all();
+    /// As [`Self::take`], or `None` where that would wait.
+    pub(crate) fn try_take(&self, into: &mut VecDeque<T>) -> Option<Taken> {
+        self.take_from(self.lock(), into).ok()
+    }
+
+    fn take_from<'a>(
+        &self,
+        mut state: MutexGuard<'a, State<T>>,
+        into: &mut VecDeque<T>,
+    ) -> Result<Taken, MutexGuard<'a, State<T>>> {
+        if self.is_interrupted() {
+            Ok(Taken::Interrupted)
+        } else if !state.items.is_empty() {
+            into.append(&mut state.items);
+            state.queued.fill(0);
+            notify(&self.room, state);
+            Ok(Taken::Items)
+        } else if state.is_closed {
+            Ok(Taken::Closed)
+        } else {
+            Err(state)
+        }
+    }
+
+    /// Whether a push by this lane would not wait.
+    pub(crate) fn has_room(&self, lane: usize) -> bool {
+        self.lock()
+            .queued
+            .get(lane)
+            .is_none_or(|queued| *queued < MAX_WAITING)
     }
 
     /// Refuses further items and forgets what is queued.
@@ -134,23 +149,6 @@ impl<T> Queue<T> {
             state.is_closed = true;
             state.queued.fill(0);
             std::mem::take(&mut state.items)
-        };
-        self.arrived.notify_all();
-        self.room.notify_all();
-        drop(forgotten);
-    }
-
-    /// Forgets what is queued, has `last` taken instead, and refuses further items. What a queue
-    /// that is closed already still holds stays.
-    pub(crate) fn end_with(&self, last: T) {
-        let forgotten = {
-            let mut state = self.lock();
-            if state.is_closed {
-                return;
-            }
-            state.is_closed = true;
-            state.queued.fill(0);
-            std::mem::replace(&mut state.items, VecDeque::from([last]))
         };
         self.arrived.notify_all();
         self.room.notify_all();
@@ -176,28 +174,34 @@ impl<T> Queue<T> {
     }
 }
 
+fn notify<T>(condition: &Condvar, state: MutexGuard<'_, State<T>>) {
+    if state.num_asleep > 0 {
+        drop(state);
+        condition.notify_all();
+    }
+}
+
 /// Waits for `condition`; `None` when the time has come.
 fn wait<'a, T>(
     condition: &Condvar,
-    state: MutexGuard<'a, State<T>>,
+    mut state: MutexGuard<'a, State<T>>,
     until: Option<Instant>,
 ) -> Option<MutexGuard<'a, State<T>>> {
-    let Some(until) = until else {
-        return Some(
-            condition
-                .wait(state)
-                .unwrap_or_else(PoisonError::into_inner),
-        );
-    };
-    let left = until
-        .checked_duration_since(Instant::now())
-        .filter(|left| !left.is_zero())?;
-    Some(
-        condition
-            .wait_timeout(state, left)
-            .unwrap_or_else(PoisonError::into_inner)
-            .0,
-    )
+    let left = time_left(until)?;
+    state.num_asleep += 1;
+    (state, _) = condition
+        .wait_timeout(state, left)
+        .unwrap_or_else(PoisonError::into_inner);
+    state.num_asleep -= 1;
+    Some(state)
+}
+
+/// `None` when the time has come.
+pub(crate) fn time_left(until: Option<Instant>) -> Option<Duration> {
+    let left = until.map_or(Duration::MAX, |until| {
+        until.saturating_duration_since(Instant::now())
+    });
+    (!left.is_zero()).then_some(left)
 }
 
 #[cfg(test)]
@@ -241,27 +245,8 @@ mod tests {
 
         let queue = Queue::new();
         queue.push(0, 7, WhenFull::Fail).expect("room");
-        queue.close();
+        queue.clear();
         assert_eq!(queue.push(0, 8, WhenFull::Fail), Err(PushError::Closed));
-        let mut items = VecDeque::new();
-        assert_eq!(queue.take(&mut items, None), Taken::Items);
-        assert_eq!(queue.take(&mut items, None), Taken::Closed);
-        assert_eq!(items, [7]);
-
-        let queue = Queue::new();
-        for item in 0..MAX_WAITING {
-            queue.push(0, item, WhenFull::Fail).expect("room");
-        }
-        for last in [7, 8] {
-            queue.end_with(last);
-        }
-        assert_eq!(
-            queue.push(0, 9, WhenFull::Wait(None)),
-            Err(PushError::Closed)
-        );
-        let mut items = VecDeque::new();
-        assert_eq!(queue.take(&mut items, None), Taken::Items);
-        assert_eq!(queue.take(&mut items, None), Taken::Closed);
-        assert_eq!(items, [7], "the first last item stays");
+        assert_eq!(queue.take(&mut VecDeque::new(), None), Taken::Closed);
     }
 }

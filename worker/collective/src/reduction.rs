@@ -52,8 +52,8 @@ pub struct Reduced {
 pub enum Input {
     /// Begin; once.
     Start,
-    /// An admitted frame of this operation. Frames of one rank come in the order it sent them;
-    /// they may come before `Start`.
+    /// An admitted frame of this operation. The parts of a note come in their order;
+    /// frames may come before `Start`.
     Frame {
         /// The rank whose connection it came on.
         from: RankId,

@@ -2,25 +2,25 @@
 //!
 //! Every two ranks share one connection. The lower rank dials; the higher one has bound its
 //! [`Listener`] before it told anyone the address. Streams belong to one generation: a new
-//! generation connects and shakes hands anew, on the same port ([`handshake`]). What an established
-//! connection does is in `tcp/link.rs`, when one that stands counts as lost in `tcp/silence.rs`;
+//! generation connects and shakes hands anew, on the same port ([`handshake`]). Two ranks of one host
+//! share memory instead (`tcp/local.rs`). What an established connection does is in `links.rs`;
 //! bytes are described in [`crate::frame`].
 
 pub mod handshake;
-mod link;
+pub(crate) mod local;
 pub(crate) mod mesh;
 pub mod seal;
-mod silence;
 
 use std::fmt;
 use std::io;
-use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use socket2::{Domain, Socket, Type};
+use socket2::{SockAddr, Socket, Type};
 
 use crate::error::Error;
 use crate::group::{self, Counters, Group, Revoker};
+use crate::links::{Host, Links};
 use crate::membership::Membership;
 
 /// The secret that the ranks of one job share. It never crosses the wire: handshakes are signed with it.
@@ -39,8 +39,11 @@ const BACKLOG: i32 = 1024;
 /// A bound port on which the lower ranks will dial.
 #[derive(Debug)]
 pub struct Listener {
-    socket: TcpListener,
+    socket: Socket,
+    /// For ranks of the same host.
+    local: Option<Socket>,
     addr: SocketAddr,
+    pub(crate) num_processors: usize,
 }
 
 impl Listener {
@@ -49,14 +52,28 @@ impl Listener {
     /// # Errors
     /// The system's, for example when `ip` is no address of this host.
     pub fn bind(ip: IpAddr) -> io::Result<Self> {
-        let addr = SocketAddr::new(ip, 0);
-        let socket = Socket::new(Domain::for_address(addr), Type::STREAM, None)?;
-        socket.bind(&addr.into())?;
-        socket.listen(BACKLOG)?;
-        socket.set_nonblocking(true)?;
-        let socket = TcpListener::from(socket);
-        let addr = socket.local_addr()?;
-        Ok(Self { socket, addr })
+        let socket = listen(&SocketAddr::new(ip, 0).into(), Type::STREAM)?;
+        let addr = socket
+            .local_addr()?
+            .as_socket()
+            .ok_or(io::ErrorKind::AddrNotAvailable)?;
+        Ok(Self {
+            local: local::name(addr)
+                .and_then(|name| listen(&name, local::KIND))
+                .ok(),
+            num_processors: std::thread::available_parallelism().map_or(1, usize::from),
+            socket,
+            addr,
+        })
+    }
+
+    /// A listener whose rank uses TCP with the ranks of its own host, too.
+    #[must_use]
+    pub fn without_shared_memory(self) -> Self {
+        Self {
+            local: None,
+            ..self
+        }
     }
 
     /// The address of this listener, port included.
@@ -64,6 +81,14 @@ impl Listener {
     pub fn addr(&self) -> SocketAddr {
         self.addr
     }
+}
+
+fn listen(addr: &SockAddr, kind: Type) -> io::Result<Socket> {
+    let socket = Socket::new(addr.domain(), kind, None)?;
+    socket.bind(addr)?;
+    socket.listen(BACKLOG)?;
+    socket.set_nonblocking(true)?;
+    Ok(socket)
 }
 
 /// Connects this rank with every other of its world; `peers` are their listeners' addresses, by rank
@@ -114,21 +139,27 @@ pub fn connect(
     if membership.size == 1 {
         return Ok(group::alone(membership, revoker.clone(), counters));
     }
+    let is_here = |peer: &&SocketAddr| peer.ip() == listener.addr.ip();
+    let host = Host {
+        num_ranks: peers.iter().filter(is_here).count().max(1),
+        num_processors: listener.num_processors,
+    };
     let connector = mesh::Connector {
-        socket: &listener.socket,
+        listener,
+        num_neighbours: host.num_ranks - 1,
         membership,
         peers,
         token,
         detect,
     };
-    let mut streams: Vec<Option<TcpStream>> = membership.ranks().map(|_| None).collect();
-    let connected = connector.connect(&mut streams, revoker, deadline, &mut counters);
-    for stream in streams.iter().flatten() {
-        stream
-            .set_nonblocking(false)
-            .map_err(Error::system("make a socket blocking"))?;
-    }
-    let links = link::Links::start(&membership, streams, detect, &revoker.inbox())?;
+    let mut connections: Vec<_> = membership.ranks().map(|_| None).collect();
+    let connected = connector.connect(&mut connections, revoker, deadline, &mut counters);
+    counters.num_shared_links = connections
+        .iter()
+        .flatten()
+        .filter(|made| made.slots.is_some())
+        .count();
+    let links = Links::start(membership, connections, host, detect, revoker.inbox())?;
     let group = Group::new(membership, Box::new(links), revoker.clone(), counters);
     match connected {
         Ok(()) => Ok(group),

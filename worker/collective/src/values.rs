@@ -6,6 +6,9 @@ use std::ops::{Deref, Range};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use muster_cluster::tree::Run;
+use pulp::Arch;
+
+use crate::slots::Lent;
 
 /// The sum of one aligned subtree of shards, as a rank holds it.
 #[derive(Debug, PartialEq)]
@@ -45,15 +48,11 @@ impl Summand for Vec<f32> {
 
     fn sum(mut left: Arc<Self>, right: Arc<Self>, pool: &Pool) -> Arc<Self> {
         let sum = if let Some(sum) = Arc::get_mut(&mut left) {
-            for (sum, right) in sum.iter_mut().zip(right.iter()) {
-                *sum += *right;
-            }
+            add_to(sum, &right);
             left
         } else {
             let mut sum = pool.take(left.len());
-            for ((sum, left), right) in sum.iter_mut().zip(left.iter()).zip(right.iter()) {
-                *sum = *left + *right;
-            }
+            add_into(&mut sum, &left, &right);
             Arc::new(sum)
         };
         pool.give_shared(right);
@@ -68,16 +67,23 @@ impl Summand for Vec<f32> {
 /// A range of a shared vector.
 #[derive(Clone)]
 pub struct Values {
-    whole: Arc<Vec<f32>>,
+    whole: Whole,
     range: Range<usize>,
-    /// Where the vector goes when nobody needs it any more.
+    /// Where the vector goes when nobody needs it any more, and where one for a sum comes from.
     home: Option<Pool>,
+}
+
+#[derive(Clone)]
+enum Whole {
+    Vector(Arc<Vec<f32>>),
+    /// Where a rank of the same host has written them.
+    Slot(Arc<Lent>),
 }
 
 impl Drop for Values {
     fn drop(&mut self) {
-        if let Some(home) = &self.home
-            && let Some(whole) = Arc::get_mut(&mut self.whole)
+        if let (Some(home), Whole::Vector(whole)) = (&self.home, &mut self.whole)
+            && let Some(whole) = Arc::get_mut(whole)
         {
             home.give(std::mem::take(whole));
         }
@@ -90,7 +96,7 @@ impl Values {
     pub fn new(values: Vec<f32>) -> Self {
         let range = 0..values.len();
         Self {
-            whole: Arc::new(values),
+            whole: Whole::Vector(Arc::new(values)),
             range,
             home: None,
         }
@@ -103,11 +109,20 @@ impl Values {
         values
     }
 
+    /// The first `len` values in `slot`, which holds them.
+    pub(crate) fn of_slot(slot: Lent, len: usize, home: Pool) -> Self {
+        Self {
+            whole: Whole::Slot(Arc::new(slot)),
+            range: 0..len,
+            home: Some(home),
+        }
+    }
+
     /// The elements `range` of `whole`, which holds them.
     pub(crate) fn slice(whole: &Arc<Vec<f32>>, range: Range<usize>) -> Self {
         debug_assert!(range.end <= whole.len(), "a slice lies inside its vector");
         Self {
-            whole: Arc::clone(whole),
+            whole: Whole::Vector(Arc::clone(whole)),
             range,
             home: None,
         }
@@ -116,29 +131,26 @@ impl Values {
     /// `left + right`, in the memory of one of them that nobody else holds, if there is one.
     pub(crate) fn add(mut left: Values, mut right: Values) -> Values {
         if let Some(sum) = left.exclusive() {
-            for (left, right) in sum.iter_mut().zip(right.iter()) {
-                *left += *right;
-            }
+            add_to(sum, &right);
             left
         } else if let Some(sum) = right.exclusive() {
-            for (left, right) in left.iter().zip(sum) {
-                *right += *left;
-            }
+            add_to(sum, &left);
             right
         } else {
-            Values::new(
-                left.iter()
-                    .zip(right.iter())
-                    .map(|(left, right)| left + right)
-                    .collect(),
-            )
+            let home = left.home.as_ref().or(right.home.as_ref());
+            let home = home.cloned().unwrap_or_default();
+            let mut sum = home.take(left.len());
+            add_into(&mut sum, &left, &right);
+            Values::of_pool(sum, home)
         }
     }
 
     /// The values for writing, if nobody else can see them.
     fn exclusive(&mut self) -> Option<&mut [f32]> {
-        let range = self.range.clone();
-        Arc::get_mut(&mut self.whole).map(|whole| &mut whole[range])
+        match &mut self.whole {
+            Whole::Vector(whole) => Some(&mut Arc::get_mut(whole)?[self.range.clone()]),
+            Whole::Slot(_) => None,
+        }
     }
 }
 
@@ -146,8 +158,36 @@ impl Deref for Values {
     type Target = [f32];
 
     fn deref(&self) -> &[f32] {
-        &self.whole[self.range.clone()]
+        let whole: &[f32] = match &self.whole {
+            Whole::Vector(whole) => whole,
+            Whole::Slot(slot) => bytemuck::cast_slice(slot.payload()),
+        };
+        &whole[self.range.clone()]
     }
+}
+
+/// `sum += other`, with the widest vectors that the processor has; they round as scalars do.
+fn add_to(sum: &mut [f32], other: &[f32]) {
+    Arch::new().dispatch(
+        #[inline(always)]
+        || {
+            for (sum, other) in sum.iter_mut().zip(other) {
+                *sum += *other;
+            }
+        },
+    );
+}
+
+/// `sum = left + right`, as [`add_to`].
+fn add_into(sum: &mut [f32], left: &[f32], right: &[f32]) {
+    Arch::new().dispatch(
+        #[inline(always)]
+        || {
+            for ((sum, left), right) in sum.iter_mut().zip(left).zip(right) {
+                *sum = *left + *right;
+            }
+        },
+    );
 }
 
 /// The values as little-endian bytes, as they cross a wire; not copied where the processor is
@@ -204,9 +244,12 @@ impl Pool {
     #[must_use]
     pub fn take(&self, num_elements: usize) -> Vec<f32> {
         let mut spare = self.spare.lock().unwrap_or_else(PoisonError::into_inner);
-        let found = spare.iter().position(|values| values.len() == num_elements);
+        // The newest is the likeliest to be in a cache.
+        let found = spare
+            .iter()
+            .rposition(|values| values.len() == num_elements);
         found
-            .map(|at| spare.swap_remove(at))
+            .map(|at| spare.remove(at))
             .unwrap_or_else(|| vec![0.0; num_elements])
     }
 

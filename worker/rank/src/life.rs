@@ -38,7 +38,7 @@ pub(crate) fn live(
     };
     let device = PreparedDevice::new(assignment, build, class, host, (&spec, &job))?;
     let (train, trainer) = build_trainer(assignment, build, &spec, job)?;
-    let listener = tcp::Listener::bind(host).map_err(|error| cannot_listen(host, &error))?;
+    let listener = listen(host)?;
     let badge = badge(assignment)?;
     let feed = FeedServer::start(host, badge, trainer.num_elements());
     let (feed, fed_from) = feed.map_err(|error| cannot_listen(host, &error))?;
@@ -63,6 +63,27 @@ pub(crate) fn live(
         trainer,
     };
     run(muster_rank_engine::live(process, job, assignment, ready))
+}
+
+/// Where the other ranks reach this one.
+pub(crate) fn listen(host: IpAddr) -> Result<tcp::Listener, Trouble> {
+    let listener = tcp::Listener::bind(host).map_err(|error| cannot_listen(host, &error))?;
+    Ok(match switch("MUSTER_SHARED_MEMORY")? {
+        Some(false) => listener.without_shared_memory(),
+        Some(true) | None => listener,
+    })
+}
+
+/// Whether a variable of the environment is on or off; `None` where it is not set.
+pub(crate) fn switch(name: &str) -> Result<Option<bool>, Trouble> {
+    match &*std::env::var_os(name).unwrap_or_default().to_string_lossy() {
+        "" => Ok(None),
+        "on" | "1" | "true" => Ok(Some(true)),
+        "off" | "0" | "false" => Ok(Some(false)),
+        other => Err(Trouble::Failed(format!(
+            "{name} is {other:?} for this worker: set it to on or off, or not at all"
+        ))),
+    }
 }
 
 /// Why a rank cannot listen on `host`. The worker found this address when it began, or a person named it; where

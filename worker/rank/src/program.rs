@@ -21,7 +21,7 @@ use rustix::process::Signal;
 use v1::rank_report::Report;
 
 use crate::class::OWN_PROGRAM;
-use crate::life::cannot_listen;
+use crate::life::listen;
 use crate::shared::Shared;
 
 /// A job has no steps that Muster knows of, and nothing to evaluate or to keep.
@@ -85,7 +85,7 @@ pub(crate) fn live(
     host: IpAddr,
 ) -> Result<(), Trouble> {
     shared.tell(|control| control.machine().prepared(RULES, Some(0)));
-    let listener = tcp::Listener::bind(host).map_err(|error| cannot_listen(host, &error))?;
+    let listener = listen(host)?;
     let address = listener.addr().to_string();
     let endings = Arc::new(Endings::default());
     let (of_thread, ended) = (Arc::clone(shared), Arc::clone(&endings));

@@ -6,7 +6,9 @@ use std::net::{SocketAddr, TcpStream};
 
 use socket2::{Domain, Socket, Type};
 
-use super::tcp::{DETECT, TOKEN, hello_of, listen, listening_world, say, with_raw_peer, world};
+use super::tcp::{
+    DETECT, TOKEN, hello_of, listen, listen_on_host, say, with_raw_peer, world, world_of,
+};
 use super::*;
 use crate::frame::Part;
 use crate::tcp::connect;
@@ -81,7 +83,8 @@ fn a_sender_that_waits_for_a_silent_peer_goes_on() {
 #[test]
 fn ranks_that_have_nothing_to_say_are_not_lost() {
     in_some_time(Duration::from_millis(400), |detect| {
-        let groups = listening_world(3, Generation(1), detect);
+        let listeners = vec![listen(), listen_on_host(), listen_on_host()];
+        let groups = world_of(listeners, Generation(1), detect);
         let ranks = on_ranks(groups, |mut group| {
             let next = RankId((group.world().rank.0 + 1) % 3);
             let waiting_for = vec![next];

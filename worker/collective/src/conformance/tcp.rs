@@ -18,7 +18,14 @@ pub(super) const TOKEN: Token = Token(*b"sixteen letters.");
 pub(super) const DETECT: Duration = TIMEOUT;
 
 pub(super) fn listen() -> Listener {
-    Listener::bind(IpAddr::V4(Ipv4Addr::LOCALHOST)).expect("a free port")
+    listen_on_host().without_shared_memory()
+}
+
+pub(super) fn listen_on_host() -> Listener {
+    let mut listener = Listener::bind(IpAddr::V4(Ipv4Addr::LOCALHOST)).expect("a free port");
+    // The same ways are taken on every machine.
+    listener.num_processors = 2;
+    listener
 }
 
 pub(super) fn world(rank: u32, size: u32, generation: Generation) -> Membership {
@@ -30,19 +37,28 @@ pub(super) fn world(rank: u32, size: u32, generation: Generation) -> Membership 
     }
 }
 
-fn meet(listener: &Listener, world: Membership, addrs: &[SocketAddr], detect: Duration) -> Group {
+pub(super) fn meet(
+    listener: &Listener,
+    world: Membership,
+    addrs: &[SocketAddr],
+    detect: Duration,
+) -> Group {
     let revoker = Revoker::default();
     let group = connect(listener, world, addrs, TOKEN, detect, &revoker, TIMEOUT);
     group.expect("all ranks come")
 }
 
 pub(super) fn tcp_world(size: u32, generation: Generation) -> Vec<Group> {
-    listening_world(size, generation, DETECT)
+    world_of((0..size).map(|_| listen()).collect(), generation, DETECT)
 }
 
 /// A world whose ranks take each other for lost after a silence of `detect`.
-pub(super) fn listening_world(size: u32, generation: Generation, detect: Duration) -> Vec<Group> {
-    let listeners: Vec<Listener> = (0..size).map(|_| listen()).collect();
+pub(super) fn world_of(
+    listeners: Vec<Listener>,
+    generation: Generation,
+    detect: Duration,
+) -> Vec<Group> {
+    let size = listeners.len() as u32;
     let addrs: Vec<SocketAddr> = listeners.iter().map(Listener::addr).collect();
     thread::scope(|scope| {
         let addrs = &addrs;

@@ -1,6 +1,7 @@
 //! The recorded frames, and every way in which bytes can be no frame.
 
 use super::*;
+use crate::values::Pool;
 use bytes::Bytes;
 use proptest::prelude::*;
 

@@ -7,6 +7,8 @@ use crate::frame::Refusal;
 /// How much a group has moved and refused so far, as of its last operation.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Counters {
+    /// The peers with which it shares memory.
+    pub num_shared_links: usize,
     /// Frames handed to the transport.
     pub frames_sent: u64,
     /// Their bytes, headers included.

@@ -85,6 +85,13 @@ impl Group {
     ) -> Result<Vec<u8>, Error> {
         self.check_usable()?;
         self.check_peer(from)?;
+        self.transport.attend();
+        let message = self.next_message(from, until);
+        self.transport.go_away();
+        message
+    }
+
+    fn next_message(&mut self, from: RankId, until: Option<Instant>) -> Result<Vec<u8>, Error> {
         loop {
             if let Some(message) = self.messages[Membership::index(from)].whole.pop_front() {
                 return Ok(message);

@@ -31,7 +31,7 @@ impl Group {
                 return Err(self.fail(error));
             }
             let Some(event) = self.arrived.pop_front() else {
-                match self.inbox.take(&mut self.arrived, until) {
+                match self.transport.take(&self.inbox, &mut self.arrived, until) {
                     Taken::Items => continue,
                     Taken::Interrupted => return Err(self.fail(Error::Revoked)),
                     Taken::Closed | Taken::TimedOut => return Ok(()),

@@ -2,22 +2,25 @@
 //! not sent their handshake yet, and the dials to higher ranks. None of these can hold up the others.
 
 use std::collections::VecDeque;
-use std::io::{ErrorKind, Read, Write};
-use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::io::ErrorKind;
+use std::net::SocketAddr;
+use std::os::fd::OwnedFd;
 use std::time::{Duration, Instant};
 
 use muster_cluster::{RankId, Step};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use socket2::{Domain, Socket, Type};
 
-use super::Token;
 use super::handshake::{Handshake, Kind};
 use super::seal::HANDSHAKE_BYTES;
-use super::silence::alive_interval;
+use super::{Listener, Token, local};
 use crate::error::Error;
 use crate::frame::{Body, Frame, Refusal};
 use crate::group::{Counters, Revoker};
+use crate::links::silence::alive_interval;
+use crate::links::{Connection, NO_SIGNAL};
 use crate::membership::Membership;
+use crate::slots::Slots;
 
 /// How long an incoming connection may take to send its handshake; a rank sends it at once.
 pub(crate) const HELLO_TIMEOUT: Duration = Duration::from_secs(2);
@@ -32,7 +35,9 @@ const MAX_EXTRA_INCOMING: usize = 64;
 /// Connects one rank with all peers of its world.
 #[derive(Debug)]
 pub(super) struct Connector<'a> {
-    pub(super) socket: &'a TcpListener,
+    pub(super) listener: &'a Listener,
+    /// The peers on this host.
+    pub(super) num_neighbours: usize,
     pub(super) membership: Membership,
     pub(super) peers: &'a [SocketAddr],
     pub(super) token: Token,
@@ -42,9 +47,18 @@ pub(super) struct Connector<'a> {
 /// An incoming connection that has not sent its whole handshake yet.
 #[derive(Debug)]
 struct Incoming {
-    stream: TcpStream,
-    received: Vec<u8>,
+    stream: Socket,
+    received: Arrived,
     until: Instant,
+    /// It has not come to the port, and must bring memory.
+    is_local: bool,
+}
+
+/// What has come of a handshake.
+#[derive(Debug, Default)]
+struct Arrived {
+    bytes: Vec<u8>,
+    memory: Option<OwnedFd>,
 }
 
 /// A connection to a higher rank.
@@ -54,8 +68,11 @@ struct Dial {
     state: DialState,
     /// For how long nothing has answered at its address.
     unanswered: Duration,
+    may_share: bool,
 }
 
+/// A dial on the same host has no `Connecting`.
+///
 /// ```text
 /// Waiting --time--> Connecting --writable--> Answering --Welcome--> (done)
 ///    ^----------------- any failure -------------/
@@ -65,10 +82,10 @@ enum DialState {
     Waiting {
         until: Instant,
     },
-    Connecting(TcpStream),
+    Connecting(Socket),
     Answering {
-        stream: TcpStream,
-        received: Vec<u8>,
+        stream: Connection,
+        received: Arrived,
     },
 }
 
@@ -85,7 +102,7 @@ impl Connector<'_> {
     /// those peers why they end.
     pub(super) fn connect(
         &self,
-        streams: &mut [Option<TcpStream>],
+        streams: &mut [Option<Connection>],
         revoker: &Revoker,
         deadline: Duration,
         counters: &mut Counters,
@@ -103,6 +120,7 @@ impl Connector<'_> {
                 peer,
                 state: DialState::Waiting { until: now },
                 unanswered: Duration::ZERO,
+                may_share: self.listener.local.is_some(),
             })
             .collect();
         loop {
@@ -143,7 +161,10 @@ impl Connector<'_> {
             let now = Instant::now();
             if next_alive.is_some_and(|at| at <= now) {
                 next_alive = now.checked_add(alive_interval(self.detect));
-                streams.iter().flatten().for_each(|s| self.send_alive(s));
+                streams
+                    .iter()
+                    .flatten()
+                    .for_each(|s| self.send_alive(&s.socket));
             }
             self.wait(&incoming, &dials)?;
         }
@@ -168,7 +189,13 @@ impl Connector<'_> {
 
     /// Waits until a socket is ready, or for one tick.
     fn wait(&self, incoming: &VecDeque<Incoming>, dials: &[Dial]) -> Result<(), Error> {
-        let mut fds = vec![PollFd::new(self.socket, PollFlags::IN)];
+        let mut fds = vec![PollFd::new(&self.listener.socket, PollFlags::IN)];
+        fds.extend(
+            self.listener
+                .local
+                .iter()
+                .map(|local| PollFd::new(local, PollFlags::IN)),
+        );
         fds.extend(
             incoming
                 .iter()
@@ -177,7 +204,7 @@ impl Connector<'_> {
         fds.extend(dials.iter().filter_map(|dial| match &dial.state {
             DialState::Waiting { .. } => None,
             DialState::Connecting(stream) => Some(PollFd::new(stream, PollFlags::OUT)),
-            DialState::Answering { stream, .. } => Some(PollFd::new(stream, PollFlags::IN)),
+            DialState::Answering { stream, .. } => Some(PollFd::new(&stream.socket, PollFlags::IN)),
         }));
         let tick = Timespec {
             tv_sec: 0,
@@ -192,15 +219,21 @@ impl Connector<'_> {
     fn accept(&self, incoming: &mut VecDeque<Incoming>, counters: &mut Counters) {
         // An error is the end of the backlog, or a connection that is gone before it was
         // accepted, or a lack of file descriptors that the next tick may find mended.
-        while let Ok((stream, _)) = self.socket.accept() {
+        let Listener { socket, local, .. } = self.listener;
+        while let Some((stream, from)) = local
+            .iter()
+            .chain([socket])
+            .find_map(|door| door.accept().ok())
+        {
             if stream.set_nonblocking(true).is_err() {
                 continue;
             }
             let until = Instant::now() + HELLO_TIMEOUT;
             incoming.push_back(Incoming {
                 stream,
-                received: Vec::new(),
+                received: Arrived::default(),
                 until,
+                is_local: from.as_socket().is_none(),
             });
             if incoming.len() > self.membership.len() + MAX_EXTRA_INCOMING {
                 incoming.pop_front();
@@ -212,7 +245,7 @@ impl Connector<'_> {
     fn read_hellos(
         &self,
         incoming: &mut VecDeque<Incoming>,
-        streams: &mut [Option<TcpStream>],
+        streams: &mut [Option<Connection>],
         counters: &mut Counters,
     ) {
         for mut one in std::mem::take(incoming) {
@@ -227,8 +260,8 @@ impl Connector<'_> {
                     Ok(()) if hello.from < self.membership.rank => {
                         // A rank dials again only after its last connection failed, so that the
                         // newest is the one to keep.
-                        if self.send(&one.stream, Kind::Welcome, hello.from) {
-                            streams[Membership::index(hello.from)] = Some(one.stream);
+                        if let Some(connection) = self.welcome(one, hello.from) {
+                            streams[Membership::index(hello.from)] = Some(connection);
                         }
                         continue;
                     }
@@ -244,8 +277,20 @@ impl Connector<'_> {
         }
     }
 
+    /// Where the memory cannot be mapped the connection is closed, and the peer dials the port.
+    fn welcome(&self, one: Incoming, peer: RankId) -> Option<Connection> {
+        let slots = if one.is_local {
+            Some(Slots::open(&one.received.memory?).ok()?)
+        } else {
+            None
+        };
+        let socket = one.stream;
+        self.send(&socket, Kind::Welcome, peer)
+            .then_some(Connection { socket, slots })
+    }
+
     /// Takes a dial one step further; returns its stream once the peer has welcomed this rank.
-    fn advance(&self, dial: &mut Dial, counters: &mut Counters) -> Option<TcpStream> {
+    fn advance(&self, dial: &mut Dial, counters: &mut Counters) -> Option<Connection> {
         let again = DialState::Waiting {
             until: Instant::now() + TICK,
         };
@@ -254,15 +299,28 @@ impl Connector<'_> {
                 dial.state = DialState::Waiting { until };
             }
             DialState::Waiting { .. } => {
-                if let Some(stream) = start_dial(self.peers[Membership::index(dial.peer)]) {
+                let addr = self.peers[Membership::index(dial.peer)];
+                let hello =
+                    Handshake::new(Kind::Hello, &self.membership, dial.peer).encode(self.token);
+                if dial.may_share
+                    && let Ok(stream) = local::dial(addr, &hello, self.num_neighbours)
+                {
+                    dial.state = DialState::Answering {
+                        stream,
+                        received: Arrived::default(),
+                    };
+                } else if let Some(stream) = start_dial(addr) {
                     dial.state = DialState::Connecting(stream);
                 }
             }
             DialState::Connecting(stream) => match (stream.take_error(), stream.peer_addr()) {
                 (Ok(None), Ok(_)) if self.send(&stream, Kind::Hello, dial.peer) => {
                     dial.state = DialState::Answering {
-                        stream,
-                        received: Vec::new(),
+                        stream: Connection {
+                            socket: stream,
+                            slots: None,
+                        },
+                        received: Arrived::default(),
                     };
                 }
                 (Ok(None), Err(error)) if error.kind() == ErrorKind::NotConnected => {
@@ -273,10 +331,10 @@ impl Connector<'_> {
             DialState::Answering {
                 stream,
                 mut received,
-            } => match self.read_handshake(&stream, &mut received) {
+            } => match self.read_handshake(&stream.socket, &mut received) {
                 Received::Partial => dial.state = DialState::Answering { stream, received },
-                // The peer closed the connection: it may have refused, or left. It is dialled again.
-                Received::Refused(Refusal::Silent) => {}
+                // The peer closed the connection: it may have refused, or left. Its port is dialled next.
+                Received::Refused(Refusal::Silent) => dial.may_share = false,
                 Received::Refused(refusal) => counters.refuse(refusal),
                 Received::Whole(answer) => match self.check(&answer, Kind::Welcome) {
                     Ok(()) if answer.from == dial.peer => return Some(stream),
@@ -300,26 +358,30 @@ impl Connector<'_> {
     }
 
     /// Sends a handshake; whether all of it was written. It always fits an empty socket buffer.
-    fn send(&self, mut stream: &TcpStream, kind: Kind, to: RankId) -> bool {
+    fn send(&self, stream: &Socket, kind: Kind, to: RankId) -> bool {
         let bytes = Handshake::new(kind, &self.membership, to).encode(self.token);
-        matches!(stream.write(&bytes), Ok(HANDSHAKE_BYTES))
+        matches!(
+            stream.send_with_flags(&bytes, NO_SIGNAL),
+            Ok(HANDSHAKE_BYTES)
+        )
     }
 
     /// Tells a peer that this rank is alive, unless the socket's buffer is so full that the peer
     /// knows already.
-    fn send_alive(&self, mut stream: &TcpStream) {
+    fn send_alive(&self, stream: &Socket) {
         // A socket is writable only while a third of its buffer is free (Linux,
         // `sk_stream_is_writeable`), which takes a whole header at once.
         let mut fds = [PollFd::new(&stream, PollFlags::OUT)];
         if poll(&mut fds, Some(&Timespec::default())) == Ok(1) {
             let alive = Frame::new(&self.membership, 0, Step::default(), Body::Alive);
             // A connection that has ended shows as soon as its reader starts.
-            let _ = stream.write(&alive.header(&[]));
+            let _ = stream.send_with_flags(&alive.header(&[]), NO_SIGNAL);
         }
     }
 
     /// Reads as much of a handshake as has arrived, and nothing behind it.
-    fn read_handshake(&self, mut stream: &TcpStream, received: &mut Vec<u8>) -> Received {
+    fn read_handshake(&self, stream: &Socket, arrived: &mut Arrived) -> Received {
+        let received = &mut arrived.bytes;
         let mut buffer = [0; HANDSHAKE_BYTES];
         loop {
             match Handshake::decode(received, self.token) {
@@ -327,7 +389,7 @@ impl Connector<'_> {
                 Ok(None) => {}
                 Err(refusal) => return Received::Refused(refusal),
             }
-            match stream.read(&mut buffer[received.len()..]) {
+            match local::read(stream, &mut buffer[received.len()..], &mut arrived.memory) {
                 Ok(0) => return Received::Refused(Refusal::Silent),
                 Ok(len) => {
                     let start = received.len();
@@ -342,7 +404,7 @@ impl Connector<'_> {
 }
 
 /// Begins to connect, without waiting.
-fn start_dial(addr: SocketAddr) -> Option<TcpStream> {
+fn start_dial(addr: SocketAddr) -> Option<Socket> {
     let socket = Socket::new(Domain::for_address(addr), Type::STREAM, None).ok()?;
     socket.set_nonblocking(true).ok()?;
     match socket.connect(&addr.into()) {
@@ -351,5 +413,5 @@ fn start_dial(addr: SocketAddr) -> Option<TcpStream> {
             if error.raw_os_error() == Some(rustix::io::Errno::INPROGRESS.raw_os_error()) => {}
         Err(_) => return None,
     }
-    Some(TcpStream::from(socket))
+    Some(socket)
 }

@@ -1,0 +1,196 @@
+//! Frames from bytes, which may be anything: from a stream as they come, or from a slot of shared memory.
+
+use std::io::{ErrorKind, Read};
+
+use muster_cluster::tree::Run;
+use muster_cluster::{Generation, History, RankId, Step};
+
+use super::{
+    Body, Cause, Frame, HEADER_BYTES, MAGIC, MAX_PAYLOAD_BYTES, Part, ReadError, Refusal, VERSION,
+    checksum,
+};
+use crate::slots::Lent;
+use crate::values::{Pool, Values};
+
+/// The next frame of a stream, as far as it has come.
+#[derive(Debug)]
+pub(crate) struct Reading {
+    header: [u8; HEADER_BYTES],
+    /// Once the header is whole: the memory that the frame will keep.
+    payload: Option<Payload<Vec<f32>>>,
+    /// Of the header, and then of the payload.
+    num_filled: usize,
+}
+
+#[derive(Debug)]
+enum Payload<V> {
+    Bytes(Vec<u8>),
+    Values(V),
+}
+
+impl Reading {
+    pub(crate) fn new() -> Self {
+        Self {
+            header: [0; HEADER_BYTES],
+            payload: None,
+            num_filled: 0,
+        }
+    }
+
+    /// Reads until the frame is whole, or `input` would wait. The memory of sums comes from `pool`.
+    pub(crate) fn go_on(
+        &mut self,
+        input: &mut impl Read,
+        pool: &Pool,
+    ) -> Result<Option<Frame>, ReadError> {
+        let mut payload = match self.payload.take() {
+            Some(payload) => payload,
+            None if !fill(input, &mut self.header, &mut self.num_filled)? => return Ok(None),
+            None => match opening(&self.header).map_err(ReadError::Refused)? {
+                (2 | 3, length) => Payload::Values(pool.take(length / size_of::<f32>())),
+                (_, length) => Payload::Bytes(vec![0; length]),
+            },
+        };
+        let bytes = match &mut payload {
+            Payload::Bytes(bytes) => bytes,
+            Payload::Values(values) => bytemuck::cast_slice_mut(values),
+        };
+        if !fill(input, bytes, &mut self.num_filled)? {
+            self.payload = Some(payload);
+            return Ok(None);
+        }
+        if checksum(&self.header, bytes) != u32_at(&self.header, 60) {
+            return Err(ReadError::Refused(Refusal::Checksum));
+        }
+        let payload = match payload {
+            Payload::Bytes(bytes) => Payload::Bytes(bytes),
+            Payload::Values(values) => Payload::Values(from_le(values, pool)),
+        };
+        decode(&self.header, payload)
+            .map(Some)
+            .map_err(ReadError::Refused)
+    }
+}
+
+impl Frame {
+    /// The frame in `slot`. Sums stay where they are, if the slot may be kept.
+    pub(crate) fn of_slot(slot: Lent, pool: &Pool) -> Result<Frame, Refusal> {
+        let header = slot.header();
+        let (kind, length) = opening(&header)?;
+        let bytes = slot.payload().get(..length).ok_or(Refusal::Length)?;
+        let num_values = length / size_of::<f32>();
+        let payload = match kind {
+            2 | 3 if cfg!(target_endian = "little") && slot.may_be_kept() => {
+                Payload::Values(Values::of_slot(slot, num_values, pool.clone()))
+            }
+            2 | 3 => {
+                let mut values = pool.take(num_values);
+                bytemuck::cast_slice_mut(&mut values).copy_from_slice(bytes);
+                Payload::Values(from_le(values, pool))
+            }
+            _ => Payload::Bytes(bytes.to_vec()),
+        };
+        decode(&header, payload)
+    }
+
+    /// Reads one frame from an input that waits.
+    #[cfg(test)]
+    pub(crate) fn read(input: &mut impl Read, pool: &Pool) -> Result<Frame, ReadError> {
+        Reading::new()
+            .go_on(input, pool)?
+            .ok_or(ReadError::Closed(ErrorKind::WouldBlock))
+    }
+}
+
+/// Reads behind `num_filled`; whether `into` is full, and then the count begins anew.
+fn fill(input: &mut impl Read, into: &mut [u8], num_filled: &mut usize) -> Result<bool, ReadError> {
+    while *num_filled < into.len() {
+        match input
+            .read(&mut into[*num_filled..])
+            .map_err(|error| error.kind())
+        {
+            Ok(0) => return Err(ReadError::Closed(ErrorKind::UnexpectedEof)),
+            Ok(len) => *num_filled += len,
+            Err(ErrorKind::WouldBlock) => return Ok(false),
+            Err(ErrorKind::Interrupted) => {}
+            Err(kind) => return Err(ReadError::Closed(kind)),
+        }
+    }
+    *num_filled = 0;
+    Ok(true)
+}
+
+fn from_le(mut values: Vec<f32>, pool: &Pool) -> Values {
+    if cfg!(target_endian = "big") {
+        for value in &mut values {
+            *value = f32::from_bits(value.to_bits().swap_bytes());
+        }
+    }
+    Values::of_pool(values, pool.clone())
+}
+
+fn decode(header: &[u8; HEADER_BYTES], payload: Payload<Values>) -> Result<Frame, Refusal> {
+    let [first, second, third] = [44, 48, 52].map(|at| u32_at(header, at));
+    let part = |bytes: Vec<u8>| Part {
+        part: first,
+        num_parts: second,
+        bytes: bytes.into(),
+    };
+    let body = match (header[6], header[7], payload) {
+        (1, 0, Payload::Bytes(bytes)) if first < second => Body::Note(part(bytes)),
+        (2, 0, Payload::Values(values)) if second < third => Body::Sum {
+            piece: first,
+            subtree: Run::new(second, third),
+            values,
+        },
+        (3, 0, Payload::Values(values)) => Body::Total {
+            piece: first,
+            values,
+        },
+        (4, 0, Payload::Bytes(bytes)) if first < second => Body::Message(part(bytes)),
+        (5, 0, _) => Body::Goodbye(Cause::Done),
+        (5, 1, _) => Body::Goodbye(Cause::Revoked),
+        (5, 2, _) => Body::Goodbye(Cause::Lost(RankId(first))),
+        (5, 3, _) => Body::Goodbye(Cause::Failed),
+        (6, 0, _) => Body::Alive,
+        _ => return Err(Refusal::Field),
+    };
+    Ok(Frame {
+        history: History(u64_at(header, 8)),
+        generation: Generation(u64_at(header, 16)),
+        step: Step(u64_at(header, 24)),
+        sequence: u64_at(header, 32),
+        from: RankId(u32_at(header, 40)),
+        body,
+    })
+}
+
+/// The kind and the payload's length, where the header is one that this version writes.
+fn opening(header: &[u8; HEADER_BYTES]) -> Result<(u8, usize), Refusal> {
+    if header[0..4] != MAGIC {
+        return Err(Refusal::Magic);
+    }
+    if header[4..6] != VERSION.to_le_bytes() {
+        return Err(Refusal::Version);
+    }
+    let length = usize::try_from(u32_at(header, 56)).map_err(|_| Refusal::Length)?;
+    let is_allowed = match header[6] {
+        1 | 4 => length <= MAX_PAYLOAD_BYTES,
+        2 | 3 => length <= MAX_PAYLOAD_BYTES && length.is_multiple_of(size_of::<f32>()),
+        5 | 6 => length == 0,
+        _ => return Err(Refusal::Field),
+    };
+    if is_allowed {
+        Ok((header[6], length))
+    } else {
+        Err(Refusal::Length)
+    }
+}
+
+fn u32_at(bytes: &[u8; HEADER_BYTES], at: usize) -> u32 {
+    u32::from_le_bytes(bytes[at..at + 4].try_into().expect("a range of four"))
+}
+
+fn u64_at(bytes: &[u8; HEADER_BYTES], at: usize) -> u64 {
+    u64::from_le_bytes(bytes[at..at + 8].try_into().expect("a range of eight"))
+}

@@ -1,0 +1,160 @@
+//! The frames that wait for one link.
+
+use std::collections::VecDeque;
+use std::sync::{Condvar, Mutex, PoisonError};
+
+use super::lock;
+use crate::frame::{Body, Frame};
+use crate::queue::{MAX_QUEUED, MAX_WAITING, PushError, WhenFull, time_left};
+
+/// Frames leave in the order in which they came, but that the totals of an operation pass its sums: a total is in a
+/// cache and takes memory of its own, and a sum is a part of a vector that is alive anyway.
+#[derive(Debug, Default)]
+pub(super) struct Outbox {
+    state: Mutex<State>,
+    room: Condvar,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    frames: VecDeque<Frame>,
+    /// Those behind which only totals have come.
+    sums: VecDeque<Frame>,
+    is_closed: bool,
+}
+
+impl State {
+    fn len(&self) -> usize {
+        self.frames.len() + self.sums.len()
+    }
+}
+
+impl Outbox {
+    pub(super) fn push(&self, frame: Frame, when_full: WhenFull) -> Result<(), PushError> {
+        let mut state = lock(&self.state);
+        loop {
+            let left = match when_full {
+                _ if state.is_closed => return Err(PushError::Closed),
+                WhenFull::Fail if state.len() >= MAX_QUEUED => None,
+                WhenFull::Wait(until) if state.len() >= MAX_WAITING => time_left(until),
+                _ => break,
+            };
+            let woken = self.room.wait_timeout(state, left.ok_or(PushError::Full)?);
+            (state, _) = woken.unwrap_or_else(PoisonError::into_inner);
+        }
+        let State { frames, sums, .. } = &mut *state;
+        match frame.body {
+            Body::Sum { .. } => sums.push_back(frame),
+            Body::Total { .. } => frames.push_back(frame),
+            _ => frames.extend(sums.drain(..).chain([frame])),
+        }
+        Ok(())
+    }
+
+    pub(super) fn pop(&self) -> Option<Frame> {
+        let mut state = lock(&self.state);
+        if state.len() == MAX_WAITING {
+            self.room.notify_all();
+        }
+        state.frames.pop_front().or_else(|| state.sums.pop_front())
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        lock(&self.state).len() == 0
+    }
+
+    pub(super) fn is_closed(&self) -> bool {
+        lock(&self.state).is_closed
+    }
+
+    /// Refuses further frames; what is queued still leaves.
+    pub(super) fn close(&self) {
+        lock(&self.state).is_closed = true;
+    }
+
+    /// Refuses further frames, and forgets what is queued.
+    pub(super) fn clear(&self) {
+        *lock(&self.state) = State {
+            is_closed: true,
+            ..State::default()
+        };
+        self.room.notify_all();
+    }
+
+    /// As [`Self::clear`], but `last` still leaves. An outbox that is closed already stays as it is.
+    pub(super) fn end_with(&self, last: Frame) {
+        let mut state = lock(&self.state);
+        if !state.is_closed {
+            *state = State {
+                frames: [last].into(),
+                sums: VecDeque::new(),
+                is_closed: true,
+            };
+            self.room.notify_all();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use muster_cluster::tree::Run;
+    use muster_cluster::{Generation, History, RankId, Step};
+
+    use super::*;
+    use crate::values::Values;
+
+    fn frame(sequence: u64, kind: char) -> Frame {
+        let (piece, subtree, values) = (0, Run::new(0, 1), Values::new(Vec::new()));
+        let body = match kind {
+            's' => Body::Sum {
+                piece,
+                subtree,
+                values,
+            },
+            't' => Body::Total { piece, values },
+            _ => Body::Alive,
+        };
+        Frame {
+            history: History(0),
+            generation: Generation(0),
+            from: RankId(0),
+            step: Step(0),
+            sequence,
+            body,
+        }
+    }
+
+    fn filled(kinds: &str) -> Outbox {
+        let outbox = Outbox::default();
+        for (number, kind) in (0..).zip(kinds.chars()) {
+            outbox
+                .push(frame(number, kind), WhenFull::Fail)
+                .expect("room");
+        }
+        outbox
+    }
+
+    fn left(outbox: &Outbox) -> Vec<u64> {
+        std::iter::from_fn(|| Some(outbox.pop()?.sequence)).collect()
+    }
+
+    #[test]
+    fn totals_pass_the_sums_of_their_operation_and_nothing_else() {
+        let outbox = filled("-sstt-st-");
+        outbox.close();
+        assert_eq!(left(&outbox), [0, 3, 4, 1, 2, 5, 7, 6, 8]);
+    }
+
+    #[test]
+    fn the_first_last_frame_stays() {
+        let outbox = filled(&"-s".repeat(MAX_WAITING));
+        for last in [7, 8] {
+            outbox.end_with(frame(last, '-'));
+        }
+        assert_eq!(
+            outbox.push(frame(9, '-'), WhenFull::Wait(None)),
+            Err(PushError::Closed)
+        );
+        assert_eq!(left(&outbox), [7]);
+    }
+}
