@@ -11,7 +11,7 @@ import sys
 from collections import deque
 from statistics import median
 
-from runs import Run, gpt, job, settings, train
+from runs import Run, gpt, job, settings, throttled, train
 
 MODELS = {
     "gpt": gpt(4, 4, 192, 64, 8, 8, 10),
@@ -23,12 +23,10 @@ MODELS = {
         "digits/job.toml", "model.channels=[64,128] train.global_batch_size=512 train.logical_shards=8 train.steps=14"
     ),
 }
-THROTTLE = 'ip link set lo up && tc qdisc add dev lo root tbf rate 1gbit burst 128kb latency 200ms && exec "$@"'
-SLOW = ["env", "MUSTER_SHARED_MEMORY=off", "unshare", "--net", "sh", "-c", THROTTLE, "sh"]
 CLUSTERS: dict[str, tuple[int, list[str]]] = {
     "2 ranks": (2, []),
     "3 ranks": (3, []),
-    "4 ranks on 1 Gbit/s": (4, SLOW),
+    "4 ranks on 1 Gbit/s": (4, throttled(1)),
 }
 
 

@@ -13,6 +13,7 @@ from typing import Any
 ROOT = Path(__file__).resolve().parents[2]
 # So many steps of a run do not count: they wait for fresh memory.
 WARM = 2
+TCP = ["env", "MUSTER_SHARED_MEMORY=off"]
 
 Event = dict[str, Any]
 
@@ -32,6 +33,12 @@ class Run:
     def bits(self) -> str:
         end = self.of_kind("finished")[-1]
         return " ".join(end[name][:12] for name in ("arena_hash", "optimizer_hash", "trace"))
+
+
+def throttled(gbit: int) -> list[str]:
+    """What runs a command with a loopback of its own, over which all ranks together send at this rate."""
+    throttle = f"tc qdisc add dev lo root tbf rate {gbit}gbit burst 128kb latency 200ms"
+    return [*TCP, "unshare", "--net", "sh", "-c", f'ip link set lo up && {throttle} && exec "$@"', "sh"]
 
 
 def settings(text: str) -> list[str]:

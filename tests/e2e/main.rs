@@ -45,4 +45,5 @@ mod starting_over;
 mod tasks;
 mod telemetry;
 mod top;
+mod transports;
 mod up;

@@ -7,6 +7,7 @@ use std::ops::Range;
 use muster_tensor::{Device, Tensor};
 use muster_trainer::chain::{
     Activations, Chain, Contribution, Gradients, Kept, LateMetrics, Parameters, Section, Shard,
+    Tell,
 };
 use muster_trainer::rng::ParamRng;
 use muster_trainer::{Batch, Entry, Group, Layout, LearnerError, Metrics};
@@ -201,6 +202,7 @@ impl Chain for Mixer {
         parameters: &Parameters,
         shard: Shard<'a>,
         input: Option<Tensor<2>>,
+        _: Tell<'_>,
     ) -> Result<(Gradients, LateMetrics<'a>), LearnerError> {
         let run = first..self.sections.len();
         let entered = self.pass(run.clone(), parameters, enters(shard, input));

@@ -1,4 +1,5 @@
-//! How an arena is cut: into one chunk per owner, and each chunk into pieces that travel alone.
+//! How an arena is cut: into stripes, and each stripe into one piece per owner, which travels alone. So every part of
+//! an arena keeps all links equally busy.
 //!
 //! The cut decides nothing about the numbers: an element is summed in tree order wherever it lies.
 
@@ -21,9 +22,23 @@ pub(crate) struct Chunks {
 }
 
 impl Chunks {
-    /// The elements that `owner` sums; empty for some owners of a small arena.
-    pub(crate) fn chunk(&self, owner: RankId) -> Range<usize> {
-        self.chunk_of_blocks(owner, BLOCK_ELEMENTS)
+    /// The length of all stripes but the last.
+    pub(crate) fn stripe_elements(&self) -> usize {
+        PIECE_ELEMENTS * self.num_owners.max(1) as usize
+    }
+
+    pub(crate) fn num_stripes(&self) -> usize {
+        self.num_elements.div_ceil(self.stripe_elements())
+    }
+
+    /// The elements of a stripe; none where there is no such stripe.
+    pub(crate) fn stripe(&self, stripe: usize) -> Range<usize> {
+        let bound = |stripe: usize| {
+            stripe
+                .saturating_mul(self.stripe_elements())
+                .min(self.num_elements)
+        };
+        bound(stripe)..bound(stripe.saturating_add(1))
     }
 
     /// The elements that `owner` gets where chunks start at a multiple of `block_elements`.
@@ -37,19 +52,21 @@ impl Chunks {
         bound(owner.0)..bound(owner.0 + 1)
     }
 
-    /// How many pieces the chunk of `owner` has.
+    /// How many pieces `owner` has: a short last stripe has none for some.
     pub(crate) fn num_pieces(&self, owner: RankId) -> usize {
-        self.chunk(owner).len().div_ceil(PIECE_ELEMENTS)
+        let num_full = self.num_elements / self.stripe_elements();
+        num_full + usize::from(self.piece(owner, num_full).is_some())
     }
 
-    /// The elements of a piece, or `None` where there is no such piece.
-    pub(crate) fn piece(&self, owner: RankId, piece: usize) -> Option<Range<usize>> {
-        let chunk = self.chunk(owner);
-        if piece >= self.num_pieces(owner) {
-            return None;
+    /// The elements of a stripe that `owner` sums, or `None` where there are none.
+    pub(crate) fn piece(&self, owner: RankId, stripe: usize) -> Option<Range<usize>> {
+        let stripe = self.stripe(stripe);
+        let within = Self {
+            num_elements: stripe.len(),
+            ..*self
         }
-        let start = chunk.start + piece * PIECE_ELEMENTS;
-        Some(start..(start + PIECE_ELEMENTS).min(chunk.end))
+        .chunk_of_blocks(owner, BLOCK_ELEMENTS);
+        (!within.is_empty()).then(|| stripe.start + within.start..stripe.start + within.end)
     }
 }
 
@@ -63,15 +80,17 @@ mod tests {
         fn pieces_tile_the_arena_in_order(num_elements in 0usize..3_000_000, num_owners in 1u32..20) {
             let chunks = Chunks { num_elements, num_owners };
             let mut next = 0;
-            for owner in (0..num_owners).map(RankId) {
-                for piece in 0..chunks.num_pieces(owner) {
-                    let range = chunks.piece(owner, piece).expect("the piece exists");
+            for stripe in 0..=chunks.num_stripes() {
+                prop_assert_eq!(chunks.stripe(stripe).start, next);
+                for owner in (0..num_owners).map(RankId) {
+                    let piece = chunks.piece(owner, stripe);
+                    prop_assert_eq!(piece.is_some(), stripe < chunks.num_pieces(owner));
+                    let Some(range) = piece else { continue };
                     prop_assert_eq!(range.start, next);
                     prop_assert!(!range.is_empty() && range.len() <= PIECE_ELEMENTS);
                     next = range.end;
+                    prop_assert!(next == num_elements || next % BLOCK_ELEMENTS == 0);
                 }
-                prop_assert_eq!(chunks.piece(owner, chunks.num_pieces(owner)), None);
-                prop_assert!(next == num_elements || next % BLOCK_ELEMENTS == 0);
             }
             prop_assert_eq!(next, num_elements);
         }

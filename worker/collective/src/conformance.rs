@@ -3,6 +3,7 @@
 //! Waits are for states, never for times: an operation that should succeed gets [`TIMEOUT`], one
 //! that should fail at once gets it too and must not use it up.
 
+mod ahead;
 mod device;
 mod losses;
 mod salvage;
@@ -84,6 +85,8 @@ conformance!(
     ranks_at_different_steps_notice,
     an_impossible_operation_harms_nothing,
     ranks_may_hold_no_shard,
+    what_any_ranks_bring_ahead_changes_no_bit,
+    what_goes_wrong_ahead_is_told_by_the_operation,
     sums_outlive_a_loss_and_are_reduced_again_by_fewer_ranks,
     sums_outlive_a_revocation_and_are_reduced_again_by_fewer_ranks,
     devices_give_the_bits_of_the_tree_and_of_the_host,
@@ -101,6 +104,9 @@ conformance!(
     kernels_that_fail_are_a_failure_of_the_device,
 );
 
+use ahead::{
+    what_any_ranks_bring_ahead_changes_no_bit, what_goes_wrong_ahead_is_told_by_the_operation,
+};
 use device::{
     a_deadline_ends_transfers_that_wait_for_a_device,
     a_device_rank_that_dies_in_any_phase_is_named_and_its_shards_are_salvaged,

@@ -69,7 +69,7 @@ pub enum Body {
     Note(Part),
     /// A piece of one of the sender's subtree sums, to the owner of the piece.
     Sum {
-        /// The piece's number in the receiver's chunk.
+        /// The stripe of which it is the receiver's piece.
         piece: u32,
         /// The shards that are summed.
         subtree: Run,
@@ -78,7 +78,7 @@ pub enum Body {
     },
     /// A piece that the sender owns, summed over all shards.
     Total {
-        /// The piece's number in the sender's chunk.
+        /// The stripe of which it is the sender's piece.
         piece: u32,
         /// The sum, of the piece's elements.
         values: Values,

@@ -4,6 +4,7 @@
 //! operations, keeps those of ranks that are one operation ahead, and turns whatever goes wrong
 //! into one typed error within milliseconds. It never decides what to do about a loss.
 
+mod ahead;
 mod alone;
 mod counters;
 mod messages;
@@ -52,6 +53,10 @@ pub struct Group {
     /// The operation that runs, or the next one.
     sequence: u64,
     is_running: bool,
+    /// The next operation, where it was begun ahead.
+    ahead: Option<Box<ahead::Ahead>>,
+    /// Of the operation that runs or was begun.
+    num_sent: u64,
     /// Taken from the inbox and not looked at yet.
     arrived: VecDeque<Event>,
     /// Frames of the next operation, from ranks that are ahead. No more than one operation's: a
@@ -100,6 +105,8 @@ impl Group {
             pool: Pool::default(),
             sequence: 0,
             is_running: false,
+            ahead: None,
+            num_sent: 0,
             arrived: VecDeque::new(),
             early: VecDeque::new(),
             lost: Vec::new(),
@@ -234,7 +241,13 @@ impl Group {
 
     fn run(&mut self, operation: Operation, deadline: Duration) -> Result<Reduced, Error> {
         self.check_usable()?;
-        let machine = Reduction::new(self.membership, self.sequence, operation, &self.pool)?;
+        let machine = match self.ahead.take() {
+            Some(ahead) => ahead
+                .machine
+                .complete(operation)
+                .map_err(|error| self.fail(error))?,
+            None => Reduction::new(self.membership, self.sequence, operation, &self.pool)?,
+        };
         let until = Instant::now().checked_add(deadline);
         self.is_running = true;
         self.transport.attend();
@@ -242,13 +255,13 @@ impl Group {
         self.transport.go_away();
         self.is_running = false;
         self.sequence += 1;
+        self.num_sent = 0;
         result.map_err(|error| self.fail(error))
     }
 
     fn drive(&mut self, mut machine: Reduction, until: Option<Instant>) -> Result<Reduced, Error> {
         let mut outputs = Vec::new();
         let mut tracker = StragglerTracker::new(&self.membership);
-        let mut num_sent = 0;
         let mut inputs: VecDeque<Input> = VecDeque::from([Input::Start]);
         for (from, frame) in self.early.drain(..) {
             inputs.push_back(Input::Frame { from, frame });
@@ -272,33 +285,39 @@ impl Group {
                     Next::TimedOut => Input::Deadline,
                 },
             };
-            if let Input::Frame { from, .. } = &input {
-                tracker.received(*from);
+            if let Input::Frame { from, frame } = &input {
+                tracker.received(*from, &frame.body);
             }
             machine.handle(input, &mut outputs);
-            for output in outputs.drain(..) {
-                match output {
-                    Output::Send { to, frame } => {
-                        if self.transmit(to, frame, WhenFull::Fail) == Err(PushError::Full) {
-                            let what = "it takes no more frames".to_owned();
-                            return Err(Error::Protocol { rank: to, what });
-                        }
-                        num_sent += 1;
-                        if let Some(on_sent) = &mut self.on_sent {
-                            self.transport.go_away();
-                            on_sent.tell(num_sent, to);
-                            self.transport.attend();
-                        }
-                    }
-                    Output::Done => {
-                        self.awaited = tracker.slowest();
-                        let whole = machine.finish();
-                        return Ok(whole.expect("a machine that is done has its result"));
-                    }
-                    Output::Failed(error) => return Err(error),
-                }
+            if self.carry_out(&mut outputs)? {
+                self.awaited = tracker.slowest();
+                return Ok(machine
+                    .finish()
+                    .expect("a machine that is done has its result"));
             }
         }
+    }
+
+    /// Does what a machine asks for, while the transport is attended; whether the machine is done.
+    fn carry_out(&mut self, outputs: &mut Vec<Output>) -> Result<bool, Error> {
+        for output in outputs.drain(..) {
+            let (to, frame) = match output {
+                Output::Send { to, frame } => (to, frame),
+                Output::Done => return Ok(true),
+                Output::Failed(error) => return Err(error),
+            };
+            if self.transmit(to, frame, WhenFull::Fail) == Err(PushError::Full) {
+                let what = "it takes no more frames".to_owned();
+                return Err(Error::Protocol { rank: to, what });
+            }
+            self.num_sent += 1;
+            if let Some(on_sent) = &mut self.on_sent {
+                self.transport.go_away();
+                on_sent.tell(self.num_sent, to);
+                self.transport.attend();
+            }
+        }
+        Ok(false)
     }
 
     /// Decides what an event is to the operation that runs: an input, or nothing yet.

@@ -1,6 +1,6 @@
 //! The sans-IO machine of one canonical all-reduce: who sends which piece when.
 //!
-//! The arena is cut into one chunk per rank, its owner, and each chunk into pieces.
+//! The arena is cut into stripes, and each stripe into one piece per rank, its owner.
 //!
 //! ```text
 //! New --Start--> Running --all pieces and notes are here--> Ended (Done)
@@ -21,6 +21,7 @@
 //! frames ([`crate::frame`]) and matches them to operations ([`crate::group`]).
 
 mod operation;
+mod own;
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -31,9 +32,9 @@ use muster_cluster::{RankId, Step};
 
 use crate::chunks::Chunks;
 use crate::error::{Error, LossReason};
-use crate::frame::{self, Assembly, Body, Frame, Part};
+use crate::frame::{Assembly, Body, Frame, Part};
 use crate::membership::Membership;
-use crate::values::{Pool, Subtree, Values};
+use crate::values::{Subtree, Values};
 
 pub(crate) use operation::holders;
 pub use operation::{MAX_NOTE_BYTES, Operation};
@@ -108,7 +109,9 @@ pub struct Reduction {
     leaves: Vec<(Run, RankId)>,
     mine: Vec<Subtree>,
     note: Bytes,
-    /// The pieces of this rank's chunk that are not summed yet.
+    /// By stripe: whether this rank's sums of it are on their way.
+    is_brought: Vec<bool>,
+    /// This rank's pieces, as far as they are not summed yet.
     sums: Vec<PieceSum>,
     /// Per owner, which totals have arrived.
     totals: Vec<Vec<bool>>,
@@ -135,91 +138,6 @@ enum NoteState {
 }
 
 impl Reduction {
-    /// Checks `operation` and sets up its machine as operation number `sequence` of `membership`.
-    /// The result's vector is taken from `pool`.
-    ///
-    /// # Errors
-    /// [`Error::Invalid`], which says what of the operation is impossible.
-    pub fn new(
-        membership: Membership,
-        sequence: u64,
-        operation: Operation,
-        pool: &Pool,
-    ) -> Result<Self, Error> {
-        let invalid = |what| Error::Invalid { what };
-        if let Some(what) = membership.problem() {
-            return Err(invalid(what));
-        }
-        let leaves = operation::leaves(&membership, &operation).map_err(invalid)?;
-        let Operation {
-            step,
-            num_shards,
-            num_elements,
-            holdings,
-            mine,
-            note,
-        } = operation;
-        let chunks = Chunks {
-            num_elements,
-            num_owners: membership.size,
-        };
-
-        // Alone with one sum, that sum is the result: nothing is sent, added or copied.
-        let whole = match mine.as_slice() {
-            [only] if membership.size == 1 && leaves.len() == 1 => Some(Arc::clone(&only.values)),
-            [] if num_elements == 0 => Some(Arc::default()),
-            _ => None,
-        };
-        let is_whole = whole.is_some();
-        let num_pieces = |owner| {
-            if is_whole {
-                0
-            } else {
-                chunks.num_pieces(owner)
-            }
-        };
-
-        let mut reduction = Self {
-            sums: Vec::new(),
-            totals: membership
-                .ranks()
-                .map(|owner| vec![false; num_pieces(owner)])
-                .collect(),
-            notes: membership
-                .ranks()
-                .map(|_| NoteState::Coming(Assembly::default()))
-                .collect(),
-            owed: vec![0; membership.len()],
-            vector: if is_whole {
-                Vec::new()
-            } else {
-                pool.take(num_elements)
-            },
-            note: note.into(),
-            phase: Phase::New,
-            membership,
-            sequence,
-            step,
-            num_shards,
-            chunks,
-            leaves,
-            mine,
-            whole,
-        };
-        for peer in membership.peers() {
-            let held = holdings.get(Membership::index(peer)).map_or(0, Vec::len);
-            reduction.owed[Membership::index(peer)] =
-                1 + held * num_pieces(membership.rank) + num_pieces(peer);
-        }
-        reduction.notes[Membership::index(membership.rank)] =
-            NoteState::Whole(reduction.note.to_vec());
-        for piece in 0..num_pieces(membership.rank) {
-            let sum = reduction.own_parts(piece);
-            reduction.sums.push(sum);
-        }
-        Ok(reduction)
-    }
-
     /// The one surface of the machine: takes an input, and appends the actions that follow.
     ///
     /// After `Done` or `Failed` every input is ignored.
@@ -228,7 +146,10 @@ impl Reduction {
             return;
         }
         let result = match input {
-            Input::Start => self.start(outputs),
+            Input::Start => {
+                self.start(outputs);
+                Ok(())
+            }
             Input::Frame { from, frame } => self.receive(from, frame, outputs),
             Input::Deadline => Err(Error::TimedOut {
                 waiting_for: self.waiting_for(),
@@ -271,45 +192,6 @@ impl Reduction {
         let notes = self.notes.into_iter().map(note).collect::<Option<_>>()?;
         let vector = self.whole.unwrap_or_else(|| Arc::new(self.vector));
         Some(Reduced { vector, notes })
-    }
-
-    fn start(&mut self, outputs: &mut Vec<Output>) -> Result<(), Error> {
-        if self.phase != Phase::New {
-            return Ok(());
-        }
-        self.phase = Phase::Running;
-        for part in frame::parts(&self.note) {
-            for to in self.membership.peers() {
-                outputs.push(self.send(to, Body::Note(part.clone())));
-            }
-        }
-        // First the first piece for every owner, so that all of them have work at once.
-        let most_pieces = self.totals.iter().map(Vec::len).max().unwrap_or(0);
-        for piece in 0..most_pieces {
-            for to in self.membership.peers() {
-                let Some(range) = self.piece(to, piece) else {
-                    continue;
-                };
-                for subtree in &self.mine {
-                    let values = Values::slice(&subtree.values, range.clone());
-                    let body = Body::Sum {
-                        piece: number(piece),
-                        subtree: subtree.run,
-                        values,
-                    };
-                    outputs.push(self.send(to, body));
-                }
-            }
-        }
-        for piece in 0..self.sums.len() {
-            // Frames that peers sent before the start may have completed a piece already.
-            if self.sums[piece].missing == 0
-                && !self.totals[Membership::index(self.membership.rank)][piece]
-            {
-                self.sum(piece, outputs);
-            }
-        }
-        Ok(())
     }
 
     fn receive(
@@ -473,22 +355,6 @@ impl Reduction {
         } else {
             self.chunks.piece(owner, piece)
         }
-    }
-
-    /// The parts of a piece that this rank holds itself.
-    fn own_parts(&self, piece: usize) -> PieceSum {
-        let mut parts = vec![None; self.leaves.len()];
-        let mut missing = parts.len();
-        if let Some(range) = self.piece(self.membership.rank, piece) {
-            for subtree in &self.mine {
-                let own = (subtree.run, self.membership.rank);
-                if let Ok(leaf) = self.leaves.binary_search(&own) {
-                    parts[leaf] = Some(Values::slice(&subtree.values, range.clone()));
-                    missing -= 1;
-                }
-            }
-        }
-        PieceSum { parts, missing }
     }
 
     fn send(&self, to: RankId, body: Body) -> Output {

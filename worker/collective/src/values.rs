@@ -128,6 +128,13 @@ impl Values {
         }
     }
 
+    /// The elements `range` of these, which hold them.
+    pub(crate) fn part(&self, range: Range<usize>) -> Self {
+        let mut part = self.clone();
+        part.range = self.range.start + range.start..self.range.start + range.end;
+        part
+    }
+
     /// `left + right`, in the memory of one of them that nobody else holds, if there is one.
     pub(crate) fn add(mut left: Values, mut right: Values) -> Values {
         if let Some(sum) = left.exclusive() {

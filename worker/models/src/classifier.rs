@@ -3,9 +3,9 @@
 
 use std::ops::Range;
 
-use muster_tensor::{Device, Tape, Tensor, Var, read_at_once};
+use muster_tensor::{Device, Tensor, Var, read_at_once};
 use muster_trainer::chain::{
-    Activations, Chain, Gradients, Kept, LateMetrics, Parameters, Section, Shard,
+    Activations, Chain, Gradients, Kept, LateMetrics, Parameters, Section, Shard, Tell,
 };
 use muster_trainer::job::Table;
 use muster_trainer::learner::LearnerError;
@@ -142,20 +142,23 @@ impl ClassifierLearner {
         parameters: &Parameters,
         shard: Shard<'_>,
         input: Tensor<2>,
+        tell: Tell<'_>,
         end: impl FnOnce(Var<2>) -> (Var<2>, Tensor<2>, R),
     ) -> (Gradients, R) {
-        let tape = Tape::default();
         let (layout, sections) = (self.network.layout(), self.network.sections());
         let pass = Pass::to_train(parameters, self.dropout(shard));
-        let mut pass = pass.recorded(&tape, layout, &sections[run.clone()]);
+        let mut pass = pass.recorded(layout, &sections[run.clone()]);
         let is_first = run.start == 0;
         let input = if is_first {
             input.into()
         } else {
-            tape.parameter(input)
+            pass.tape.parameter(input)
         };
         let (result, gradient, found) = end(self.network.forward(run, input.clone(), &mut pass));
-        let mut gradients = result.backward(gradient);
+        for (entry, values) in pass.buffers() {
+            tell(*entry, values);
+        }
+        let mut gradients = result.backward_telling(gradient, tell);
         let gradients = Gradients {
             input: if is_first {
                 None
@@ -196,7 +199,8 @@ impl Kept for Again<'_> {
     fn backward(self: Box<Self>, parameters: &Parameters, gradient: Tensor<2>) -> Gradients {
         let end = |activations| (activations, gradient, ());
         let (learner, run) = (self.learner, self.run);
-        let (gradients, ()) = learner.record(run, parameters, self.shard, self.input, end);
+        let (gradients, ()) =
+            learner.record(run, parameters, self.shard, self.input, &mut |_, _| {}, end);
         gradients
     }
 }
@@ -255,11 +259,12 @@ impl Chain for ClassifierLearner {
         parameters: &Parameters,
         shard: Shard<'a>,
         input: Option<Tensor<2>>,
+        tell: Tell<'_>,
     ) -> Result<(Gradients, LateMetrics<'a>), LearnerError> {
         let labels = &shard.batch.labels;
         let input = self.input(shard.batch, input)?;
         let run = first..self.network.sections().len();
-        let (gradients, measured) = self.record(run, parameters, shard, input, |logits| {
+        let (gradients, measured) = self.record(run, parameters, shard, input, tell, |logits| {
             let log_probabilities = logits.clone().log_softmax();
             let measured = Measured::of(&logits, &log_probabilities);
             (log_probabilities, self.targets(labels), measured)

@@ -1,6 +1,7 @@
 //! What networks are made of: parameters, which have a place in the layout, layers, sections, and the pass of samples
 //! through them.
 
+use std::cell::OnceCell;
 use std::fmt;
 use std::ops::Range;
 
@@ -165,7 +166,9 @@ impl<const D: usize> Parameter<D> {
 pub(crate) struct Pass<'a> {
     parameters: &'a Parameters,
     /// Those whose gradients are wanted, by the numbers of their entries.
-    recorded: Vec<(usize, Var<1>)>,
+    /// Each is put on the tape where it is first used.
+    recorded: Vec<(usize, OnceCell<Var<1>>)>,
+    pub(crate) tape: Tape,
     pub(crate) dropout: Dropout<'a>,
     /// The new values of buffers by the numbers of their entries; `None` where nothing is trained.
     buffers: Option<Vec<(usize, Tensor<1>)>>,
@@ -177,6 +180,7 @@ impl<'a> Pass<'a> {
         Self {
             parameters,
             recorded: Vec::new(),
+            tape: Tape::default(),
             dropout,
             buffers: Some(Vec::new()),
         }
@@ -191,13 +195,10 @@ impl<'a> Pass<'a> {
     }
 
     /// Records the operations with the parameters of these sections, whose gradients are wanted.
-    pub(crate) fn recorded(mut self, tape: &Tape, layout: &Layout, sections: &[Section]) -> Self {
+    pub(crate) fn recorded(mut self, layout: &Layout, sections: &[Section]) -> Self {
         let numbers = sections.iter().flat_map(|section| &section.entries);
         let wanted = numbers.filter(|&&number| layout.entries()[number].group != Group::Buffer);
-        let parameters = self.parameters;
-        self.recorded = wanted
-            .map(|&number| (number, tape.parameter(parameters.get(number))))
-            .collect();
+        self.recorded = wanted.map(|&number| (number, OnceCell::new())).collect();
         self
     }
 
@@ -206,16 +207,24 @@ impl<'a> Pass<'a> {
             .recorded
             .binary_search_by_key(&entry, |(number, _)| *number);
         match recorded {
-            Ok(place) => self.recorded[place].1.clone(),
+            Ok(place) => {
+                let record = || self.tape.named(entry, self.parameters.get(entry));
+                self.recorded[place].1.get_or_init(record).clone()
+            }
             Err(_) => self.parameters.get(entry).into(),
         }
+    }
+
+    /// The new values of buffers, by the numbers of their entries.
+    pub(crate) fn buffers(&self) -> &[(usize, Tensor<1>)] {
+        self.buffers.as_deref().unwrap_or_default()
     }
 
     /// What the pass contributes to entries: the gradients of parameters, and the new values of buffers.
     pub(crate) fn contributions(self, gradients: &mut Gradients) -> Vec<(usize, Contribution)> {
         let of_parameters = self.recorded.into_iter();
-        let of_parameters =
-            of_parameters.filter_map(|(number, values)| Some((number, gradients.take(&values)?)));
+        let of_parameters = of_parameters
+            .filter_map(|(number, values)| Some((number, gradients.take(values.get()?)?)));
         let of_buffers = self.buffers.into_iter().flatten();
         of_parameters
             .chain(of_buffers)

@@ -9,7 +9,7 @@ use std::ops::Range;
 use common::{batch, cnn, gpt, mlp, resnet, windows};
 use muster_models::{Computing, SampleShape, build_model, options};
 use muster_tensor::{Device, Tensor};
-use muster_trainer::chain::{Chain, Contributions, Parameters, Shard};
+use muster_trainer::chain::{self, Chain, Contributions, Parameters, Shard};
 use muster_trainer::job::Table;
 use muster_trainer::rng::ShardRng;
 use muster_trainer::{Arena, Batch, Learner, Metrics};
@@ -44,11 +44,50 @@ fn whole(learner: &mut dyn Learner, arena: &[f32], batch: &Batch, rng: &ShardRng
     } else {
         let mut out = vec![0.0; arena.len()];
         let metrics = learner.contribute(&arena, batch, rng, &mut out);
+        check_told(
+            learner.chain().expect("a chain"),
+            &arena,
+            Shard { batch, rng },
+            &out,
+        );
         (out, metrics.expect("a good batch"))
     };
     let evaluated = learner.evaluate(&arena, batch).expect("a good batch");
     let bits = out.into_iter().map(f32::to_bits).collect();
     (bits, metrics, evaluated)
+}
+
+/// What is told during the backward pass is final, is told once, and is all but the tables of tokens and places.
+fn check_told(chain: &dyn Chain, arena: &Arena, shard: Shard<'_>, expected: &[f32]) {
+    let bits = |values: &[f32]| {
+        values
+            .iter()
+            .map(|value| value.to_bits())
+            .collect::<Vec<_>>()
+    };
+    let mut told = Vec::new();
+    let mut tell = |at: usize, values: &[f32]| {
+        assert_eq!(bits(values), bits(&expected[at..][..values.len()]));
+        told.push(at..at + values.len());
+    };
+    chain::contribute(
+        chain,
+        arena,
+        shard,
+        &mut vec![0.0; expected.len()],
+        &mut tell,
+    )
+    .expect("a good batch");
+    told.sort_by_key(|range| range.start);
+    let entries = chain.layout().entries().iter();
+    let entries =
+        entries.filter(|entry| !entry.name.starts_with("wte") && !entry.name.starts_with("wpe"));
+    assert_eq!(
+        told,
+        entries
+            .map(muster_trainer::Entry::range)
+            .collect::<Vec<_>>()
+    );
 }
 
 fn cut(
@@ -70,7 +109,7 @@ fn cut(
         kept.push((run, of_run));
         rows = Some(sent(next));
     }
-    let finished = chain.finish(last.start, &parameters(last), shard, rows);
+    let finished = chain.finish(last.start, &parameters(last), shard, rows, &mut |_, _| {});
     let (mut gradients, metrics) = finished.expect("a good batch");
     let mut contributions = Contributions::new(chain.layout());
     for (run, kept) in kept.into_iter().rev() {

@@ -1,22 +1,27 @@
-//! The connections of a rank with the others of its world, as its engine uses them: over TCP, and where the
+//! The connections of a rank with the others of its world, as its engine uses them: among hosts, and where the
 //! ranks' devices are connected, among those.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use muster_cluster::ids::{Generation, History, RankId};
+use muster_cluster::ids::{Generation, History, RankId, ShardId};
 use muster_collective::tcp::{self, Token};
 use muster_collective::{Error, Group, Membership, Operation, Revoker};
 use muster_proto::v1;
 use muster_rank_engine::process::{self, StepSum, Summed};
-use muster_rank_engine::{Connector, Reduced, Trouble};
+use muster_rank_engine::{Connector, Held, Reduced, Trouble};
 use muster_trainer::Origin;
 
 use crate::devices::{self, Links};
 use crate::failpoints;
+use crate::life::switch;
 use crate::origin;
 use crate::shared::Shared;
+
+/// A shorter vector has too few stripes for one to leave early. Through shared memory nothing travels while the rank
+/// computes, and beginning ahead only costs a copy.
+const MIN_OVERLAPPED: usize = 1 << 18;
 
 /// What connects a rank with the others of one world.
 pub(crate) struct WorldConnector {
@@ -36,6 +41,8 @@ pub(crate) struct WorldConnector {
 #[derive(Debug)]
 pub(crate) struct WorldLinks {
     links: Links,
+    /// Reductions of so many elements, or more, begin during the backward pass.
+    overlaps_from: usize,
     timeout: Duration,
 }
 
@@ -77,6 +84,7 @@ impl Connector for WorldConnector {
 
     async fn connect(self, addresses: Vec<String>, has_state: bool) -> Result<WorldLinks, Trouble> {
         let generation = self.membership.generation.0;
+        let overlap = switch("MUSTER_OVERLAP")?;
         let mut group = tcp::connect(
             &self.listener,
             self.membership,
@@ -104,7 +112,14 @@ impl Connector for WorldConnector {
         if let Some(on_sent) = failpoints::behind_frames(&self.shared) {
             links.group().set_on_sent(on_sent);
         }
+        let group = links.group();
+        let has_network = group.counters().num_shared_links + 1 < group.world().size as usize;
         Ok(WorldLinks {
+            overlaps_from: match overlap {
+                Some(true) => 0,
+                None if has_network => MIN_OVERLAPPED,
+                Some(false) | None => usize::MAX,
+            },
             links,
             timeout: self.timeout,
         })
@@ -172,6 +187,30 @@ impl process::Links for WorldLinks {
         match devices::reduce(&mut self.links, &sum, self.timeout)? {
             Some(reduced) => Ok(reduced),
             None => self.reduce_on_host(sum),
+        }
+    }
+
+    fn begin_ahead(&mut self, sum: StepSum<'_>, last: ShardId) {
+        let num_elements = sum.held.num_elements();
+        if matches!(sum.held, Held::Host(_))
+            && num_elements >= self.overlaps_from
+            && sum.trainer.chain().is_ok()
+        {
+            let outline = Operation {
+                step: sum.step,
+                num_shards: sum.num_shards,
+                holdings: sum.holdings,
+                num_elements,
+                ..Operation::default()
+            };
+            self.links.group().set_pool(sum.pool.clone());
+            self.links.group().begin_ahead(&outline, last);
+        }
+    }
+
+    fn bring_ahead(&mut self, held: &Held, at: usize, values: &[f32]) {
+        if let Held::Host(sums) = held {
+            self.links.group().bring_ahead(&sums.subtrees(), at, values);
         }
     }
 

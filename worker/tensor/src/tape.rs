@@ -8,9 +8,15 @@ use crate::array::Array;
 /// Gives the gradients of an operation's inputs, from that of its result.
 type Step = Box<dyn FnOnce(Array, &mut Gradients) + Send>;
 
-/// The operations of a pass in their order. `None` is a leaf, whose gradient is wanted.
+enum Entry {
+    Step(Step),
+    /// Its gradient is wanted; perhaps at once, under this name.
+    Leaf(Option<usize>),
+}
+
+/// The operations of a pass in their order.
 #[derive(Clone, Default)]
-pub(crate) struct Tape(Arc<Mutex<Vec<Option<Step>>>>);
+pub(crate) struct Tape(Arc<Mutex<Vec<Entry>>>);
 
 impl fmt::Debug for Tape {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -30,7 +36,7 @@ pub(crate) struct Node {
 pub(crate) struct Gradients(Vec<Option<Array>>);
 
 impl Tape {
-    fn push(&self, step: Option<Step>) -> Node {
+    fn push(&self, step: Entry) -> Node {
         let mut steps = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         steps.push(step);
         Node {
@@ -39,27 +45,40 @@ impl Tape {
         }
     }
 
-    pub(crate) fn leaf(&self) -> Node {
-        self.push(None)
+    pub(crate) fn leaf(&self, name: Option<usize>) -> Node {
+        self.push(Entry::Leaf(name))
     }
 }
 
 impl Node {
     /// Records an operation that has this as an input.
     pub(crate) fn then(&self, step: impl FnOnce(Array, &mut Gradients) + Send + 'static) -> Node {
-        self.tape.push(Some(Box::new(step)))
+        self.tape.push(Entry::Step(Box::new(step)))
     }
 
     /// The gradients of all leaves, from that of this result. The tape is empty after it.
-    pub(crate) fn backward(&self, gradient: Array) -> Gradients {
+    pub(crate) fn backward(
+        &self,
+        gradient: Array,
+        mut tell: impl FnMut(usize, &Array),
+    ) -> Gradients {
         let mut steps = self.tape.0.lock().unwrap_or_else(PoisonError::into_inner);
         let steps = std::mem::take(&mut *steps);
         let mut gradients = Gradients(steps.iter().map(|_| None).collect());
         gradients.add(self, gradient);
         for (number, step) in steps.into_iter().enumerate().rev() {
-            let Some(step) = step else { continue };
-            if let Some(gradient) = gradients.0[number].take() {
-                step(gradient, &mut gradients);
+            let Some(gradient) = gradients.0[number].take() else {
+                continue;
+            };
+            match step {
+                Entry::Step(step) => step(gradient, &mut gradients),
+                // All that uses a leaf was recorded behind it.
+                Entry::Leaf(name) => {
+                    if let Some(name) = name {
+                        tell(name, &gradient);
+                    }
+                    gradients.0[number] = Some(gradient);
+                }
             }
         }
         gradients

@@ -130,6 +130,16 @@ impl<const D: usize> Tensor<D> {
         }
     }
 
+    /// The values, where they lie on the host row by row.
+    #[must_use]
+    pub fn as_slice(&self) -> Option<&[f32]> {
+        match &self.0 {
+            Kind::Host(array) => array.rows(),
+            #[cfg(feature = "cube")]
+            Kind::Device(_) => None,
+        }
+    }
+
     /// The same values in another shape.
     #[must_use]
     pub fn reshape<const E: usize>(self, shape: [usize; E]) -> Tensor<E> {

@@ -46,10 +46,20 @@ impl Tape {
     /// A parameter, whose gradient is wanted.
     #[must_use]
     pub fn parameter<const D: usize>(&self, values: Tensor<D>) -> Var<D> {
+        self.leaf(None, values)
+    }
+
+    /// A parameter whose gradient [`Var::backward_telling`] tells: the sooner, the later it is made.
+    #[must_use]
+    pub fn named(&self, name: usize, values: Tensor<1>) -> Var<1> {
+        self.leaf(Some(name), values)
+    }
+
+    fn leaf<const D: usize>(&self, name: Option<usize>, values: Tensor<D>) -> Var<D> {
         Var(match values.0 {
             Kind::Host(array) => VarKind::Host(Recorded {
                 array,
-                node: Some(self.0.leaf()),
+                node: Some(self.0.leaf(name)),
             }),
             #[cfg(feature = "cube")]
             Kind::Device(tensor) => VarKind::Device(tensor.autodiff().require_grad()),
@@ -225,10 +235,24 @@ impl Var<2> {
     /// Where this depends on no parameter.
     #[must_use]
     pub fn backward(self, gradient: Tensor<2>) -> Gradients {
+        self.backward_telling(gradient, &mut |_, _| {})
+    }
+
+    /// As [`Self::backward`]. On the host the gradient of each [named](Tape::named) parameter is told when it is whole.
+    ///
+    /// # Panics
+    /// Where this depends on no parameter.
+    #[must_use]
+    pub fn backward_telling(
+        self,
+        gradient: Tensor<2>,
+        tell: &mut dyn FnMut(usize, &Tensor<1>),
+    ) -> Gradients {
         match (self.0, gradient.0) {
             (VarKind::Host(own), Kind::Host(gradient)) => {
                 let node = own.node.expect("invariant: a network has parameters");
-                Gradients(GradientsKind::Host(node.backward(gradient)))
+                let tell = |name, whole: &Array| tell(name, &Tensor(Kind::Host(whole.clone())));
+                Gradients(GradientsKind::Host(node.backward(gradient, tell)))
             }
             #[cfg(feature = "cube")]
             (VarKind::Device(x), Kind::Device(gradient)) => {

@@ -67,6 +67,7 @@ pub trait Chain: Send + Sync {
         parameters: &Parameters,
         shard: Shard<'a>,
         input: Option<Tensor<2>>,
+        tell: Tell<'_>,
     ) -> Result<(Gradients, LateMetrics<'a>), LearnerError>;
 
     /// The activations of a run that ends before the last section, of which nothing is dropped out or recorded. Of a
@@ -94,6 +95,13 @@ pub trait Chain: Send + Sync {
         input: Option<Tensor<2>>,
     ) -> Result<Metrics, LearnerError>;
 }
+
+/// Is told the whole contribution to an entry, by its number, while the backward pass goes on: of any entries, and of
+/// each once at most.
+pub type Tell<'a> = &'a mut dyn FnMut(usize, &Tensor<1>);
+
+/// As [`Tell`], with the place in the arena at which the values begin.
+pub type TellPart<'a> = &'a mut dyn FnMut(usize, &[f32]);
 
 /// Replaces the first values of an entry, where it has others.
 pub type SavedValues = Box<dyn Fn(&Entry, &mut [f32])>;
@@ -282,16 +290,52 @@ impl Contributions {
 
 /// The contributions of a whole model to one shard.
 fn whole<'a>(
-    chain: &'a impl Chain,
+    chain: &'a dyn Chain,
     arena: &Arena,
     shard: Shard<'a>,
+    tell: Tell<'_>,
 ) -> Result<(Contributions, LateMetrics<'a>), LearnerError> {
     let layout = Chain::layout(chain);
     let parameters = Parameters::whole(arena, layout, Chain::device(chain))?;
-    let (gradients, metrics) = chain.finish(0, &parameters, shard, None)?;
+    let (gradients, metrics) = chain.finish(0, &parameters, shard, None, tell)?;
     let mut contributions = Contributions::new(layout);
     contributions.add(gradients.entries);
     Ok((contributions, metrics))
+}
+
+/// [`Learner::contribute`], which tells parts of the contribution as they become whole.
+///
+/// # Errors
+/// When the samples do not fit the model.
+pub fn contribute(
+    chain: &dyn Chain,
+    arena: &Arena,
+    shard: Shard<'_>,
+    out: &mut [f32],
+    tell: TellPart<'_>,
+) -> Result<Metrics, LearnerError> {
+    let layout = chain.layout();
+    if out.len() != layout.len() {
+        return Err(LearnerError(format!(
+            "the contribution has room for {} elements; the model's layout has {}",
+            out.len(),
+            layout.len()
+        )));
+    }
+    let mut tell = |entry: usize, values: &Tensor<1>| {
+        if let Some(values) = values.as_slice() {
+            tell(layout.entries()[entry].range().start, values);
+        }
+    };
+    let (contributions, metrics) = whole(chain, arena, shard, &mut tell)?;
+    for (entry, values) in contributions.sums(layout) {
+        let own = &mut out[entry.range()];
+        match values {
+            Some(values) => own.copy_from_slice(&values.into_vec()?),
+            None => own.fill(0.0),
+        }
+    }
+    metrics()
 }
 
 impl<C: Chain> Learner for C {
@@ -324,23 +368,7 @@ impl<C: Chain> Learner for C {
         rng: &ShardRng,
         out: &mut [f32],
     ) -> Result<Metrics, LearnerError> {
-        let layout = Chain::layout(self);
-        if out.len() != layout.len() {
-            return Err(LearnerError(format!(
-                "the contribution has room for {} elements; the model's layout has {}",
-                out.len(),
-                layout.len()
-            )));
-        }
-        let (contributions, metrics) = whole(self, arena, Shard { batch, rng })?;
-        for (entry, values) in contributions.sums(layout) {
-            let own = &mut out[entry.range()];
-            match values {
-                Some(values) => own.copy_from_slice(&values.into_vec()?),
-                None => own.fill(0.0),
-            }
-        }
-        metrics()
+        contribute(self, arena, Shard { batch, rng }, out, &mut |_, _| {})
     }
 
     fn contribute_on_device(
@@ -350,7 +378,7 @@ impl<C: Chain> Learner for C {
         rng: &ShardRng,
     ) -> Result<(Tensor<1>, Metrics), LearnerError> {
         let (layout, device) = (Chain::layout(self), Chain::device(self));
-        let (contributions, metrics) = whole(self, arena, Shard { batch, rng })?;
+        let (contributions, metrics) = whole(self, arena, Shard { batch, rng }, &mut |_, _| {})?;
         let parts = contributions
             .sums(layout)
             .map(|(entry, values)| values.unwrap_or_else(|| Tensor::zeros([entry.len()], device)));

@@ -134,7 +134,9 @@ impl<'a> Passage<'a> {
             self.kept.push(kept);
             return Ok(());
         }
-        let (gradients, metrics) = self.chain.finish(run.start, parameters, shard, input)?;
+        let (gradients, metrics) =
+            self.chain
+                .finish(run.start, parameters, shard, input, &mut |_, _| {})?;
         self.keep(gradients);
         self.metrics = metrics()?;
         Ok(())

@@ -9,6 +9,7 @@
 //! Nothing here knows how many ranks there are: a shard's contribution depends on the state, the
 //! step and the shard's number alone. Not here: the files of a checkpoint ([`crate::checkpoint`]).
 
+mod contribution;
 mod costs;
 mod divided;
 mod error;
@@ -19,7 +20,7 @@ mod state_transfer;
 mod update;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use muster_cluster::{ShardId, Step};
 
@@ -39,7 +40,6 @@ use crate::optimizer::{AnyOptimizer, Optimizer};
 use crate::optimizers::OptimizerSpec;
 use crate::permutation::{self, SampleOrder};
 use crate::recipe::{NotFinitePolicy, Recipe, StopSpec};
-use crate::rng::ShardRng;
 use crate::schedule::{self, ScheduleSpec};
 use crate::segments::Cut;
 use crate::trace;
@@ -238,58 +238,6 @@ impl Trainer {
     #[must_use]
     pub fn total_steps(&self) -> u64 {
         self.total_steps
-    }
-
-    /// Computes the contribution of one logical shard to the next step, and writes it into `out`.
-    /// Where the arena is on a device, `out` is replaced by a vector on that device.
-    ///
-    /// # Errors
-    /// When there is no such shard, `out` is not as long as the arena, or the learner refuses the
-    /// samples.
-    pub fn contribute(&mut self, shard: ShardId, out: &mut Vector) -> Result<ShardNote, Error> {
-        let (ids, batch, rng) = self.read(shard)?;
-        if !self.is_on_device() {
-            self.check_len(out.len())?;
-        }
-        let arena = self.arena.whole()?;
-        let metrics = if let (None, Vector::Host(out)) = (self.learner.device(), &mut *out) {
-            self.learner.contribute(arena, &batch, &rng, out)
-        } else {
-            let learner = &mut self.learner;
-            let vector = learner.contribute_on_device(arena, &batch, &rng);
-            vector.map(|(vector, metrics)| {
-                *out = Vector::Device(vector);
-                metrics
-            })
-        };
-        let metrics = metrics.map_err(|source| Error::Learner {
-            step: self.step,
-            shard,
-            source,
-        })?;
-        self.check_len(out.len())?;
-        Ok(ShardNote {
-            shard,
-            metrics,
-            digest: trace::shard_digest(&self.dataset, &ids),
-            not_finite: self.not_finite(out)?,
-        })
-    }
-
-    /// Reads a shard of the next step: the numbers of its samples, these, and its random numbers.
-    fn read(&mut self, shard: ShardId) -> Result<(Vec<u64>, Batch, ShardRng), Error> {
-        if shard.0 >= self.num_shards {
-            return Err(Error::NoSuchShard {
-                shard,
-                num_shards: self.num_shards,
-            });
-        }
-        let begun = Instant::now();
-        let ids = self.order.ids(self.step.0, shard);
-        let batch = self.dataset.batch(&ids);
-        self.reading += begun.elapsed();
-        let rng = ShardRng::new(self.seed, self.step.0, shard.0);
-        Ok((ids, batch, rng))
     }
 
     /// The rows of the data, counted from 0, that a shard of any step reads; none where there is no

@@ -10,7 +10,7 @@ use muster_cluster::partition::Model;
 use muster_cluster::{ShardId, Step};
 
 use crate::best::Standing;
-use crate::chain::Chain;
+use crate::chain::{Chain, TellPart};
 use crate::checkpoint::{CheckpointError, Files};
 use crate::learner::{Batch, Metrics};
 use crate::notes::ShardNote;
@@ -42,6 +42,14 @@ pub trait Training: std::fmt::Debug {
     /// The length of a contribution.
     fn num_elements(&self) -> usize;
     fn contribute(&mut self, shard: ShardId, out: &mut Vector) -> Result<ShardNote, Error>;
+    fn contribute_telling(
+        &mut self,
+        shard: ShardId,
+        out: &mut Vector,
+        _tell: TellPart<'_>,
+    ) -> Result<ShardNote, Error> {
+        self.contribute(shard, out)
+    }
     fn apply(&mut self, reduced: View<'_>, notes: &[ShardNote]) -> Result<StepReport, Error>;
     fn take_reading_time(&mut self) -> Duration;
     fn rows(&self, step: Step, shard: ShardId) -> Vec<u64>;
@@ -205,6 +213,7 @@ impl Training for Trainer {
         }
         moves {
             fn contribute(shard: ShardId, out: &mut Vector) -> Result<ShardNote, Error>;
+            fn contribute_telling(shard: ShardId, out: &mut Vector, tell: TellPart<'_>) -> Result<ShardNote, Error>;
             fn apply(reduced: View<'_>, notes: &[ShardNote]) -> Result<StepReport, Error>;
             fn take_reading_time() -> Duration;
             fn evaluate_chunk(chunk: u32) -> Result<Metrics, Error>;

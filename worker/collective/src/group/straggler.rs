@@ -5,12 +5,13 @@ use std::time::{Duration, Instant};
 
 use muster_cluster::RankId;
 
+use crate::frame::Body;
 use crate::membership::Membership;
 
 /// Tracks which ranks have begun one operation, and which one sent the last frame.
 #[derive(Debug)]
 pub(super) struct StragglerTracker {
-    /// By rank: whether nothing has come from that peer yet.
+    /// By rank: whether its note is still to come. Sums may come ahead of it.
     missing: Vec<bool>,
     num_missing: usize,
     /// When the last peer began.
@@ -34,9 +35,10 @@ impl StragglerTracker {
     }
 
     /// A frame of the operation has come from a peer.
-    pub(super) fn received(&mut self, from: RankId) {
+    pub(super) fn received(&mut self, from: RankId, body: &Body) {
         self.last = Some(from);
-        if let Some(missing) = self.missing.get_mut(Membership::index(from))
+        if matches!(body, Body::Note(_))
+            && let Some(missing) = self.missing.get_mut(Membership::index(from))
             && std::mem::take(missing)
         {
             self.num_missing -= 1;

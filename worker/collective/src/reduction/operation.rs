@@ -39,7 +39,7 @@ impl Operation {
     }
 }
 
-/// Checks an operation; the held subtrees with their holders, in tree order.
+/// Checks what all ranks say alike of an operation; the held subtrees with their holders, in tree order.
 pub(super) fn leaves(
     membership: &Membership,
     operation: &Operation,
@@ -48,6 +48,23 @@ pub(super) fn leaves(
         num_shards,
         num_elements,
         holdings,
+        ..
+    } = operation;
+    if num_elements.div_ceil(PIECE_ELEMENTS) > u32::MAX as usize {
+        return Err(format!(
+            "{num_elements} elements are more than pieces can be numbered for"
+        ));
+    }
+    if *num_shards == 0 && *num_elements == 0 && holdings.is_empty() {
+        return Ok(Vec::new());
+    }
+    holders(membership.size, *num_shards, holdings)
+}
+
+/// Checks what this rank brings, which is to be the sums of `held`.
+pub(super) fn check_own(operation: &Operation, held: &[Run]) -> Result<(), String> {
+    let Operation {
+        num_elements,
         mine,
         note,
         ..
@@ -58,18 +75,7 @@ pub(super) fn leaves(
             note.len()
         ));
     }
-    if num_elements.div_ceil(PIECE_ELEMENTS) > u32::MAX as usize {
-        return Err(format!(
-            "{num_elements} elements are more than pieces can be numbered for"
-        ));
-    }
-    if *num_shards == 0 && *num_elements == 0 && holdings.is_empty() && mine.is_empty() {
-        return Ok(Vec::new());
-    }
-    let leaves = holders(membership.size, *num_shards, holdings)?;
-    let mut held = holdings[Membership::index(membership.rank)].clone();
     let mut brought: Vec<Run> = mine.iter().map(|subtree| subtree.run).collect();
-    held.sort_unstable();
     brought.sort_unstable();
     if held != brought {
         return Err(format!(
@@ -86,7 +92,7 @@ pub(super) fn leaves(
             subtree.run
         ));
     }
-    Ok(leaves)
+    Ok(())
 }
 
 /// Checks what `size` ranks hold; the held subtrees with their holders, in tree order.

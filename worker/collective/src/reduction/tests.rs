@@ -7,6 +7,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::testing::{bits, tree_sum};
+use crate::values::Pool;
 
 fn world(rank: u32, size: u32) -> Membership {
     Membership {

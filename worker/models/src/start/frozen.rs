@@ -5,7 +5,7 @@ use std::ops::Range;
 
 use muster_tensor::{Device, Tensor};
 use muster_trainer::chain::{
-    Activations, Chain, Gradients, Kept, LateMetrics, Parameters, SavedValues, Section, Shard,
+    Activations, Chain, Gradients, Kept, LateMetrics, Parameters, SavedValues, Section, Shard, Tell,
 };
 use muster_trainer::data::listed;
 use muster_trainer::recipe::Recipe;
@@ -144,8 +144,16 @@ impl Chain for Started {
         parameters: &Parameters,
         shard: Shard<'a>,
         input: Option<Tensor<2>>,
+        tell: Tell<'_>,
     ) -> Result<(Gradients, LateMetrics<'a>), LearnerError> {
-        let (gradients, metrics) = self.inner().finish(first, parameters, shard, input)?;
+        let mut tell = |entry: usize, values: &Tensor<1>| {
+            if !self.is_frozen[entry] {
+                tell(entry, values);
+            }
+        };
+        let (gradients, metrics) = self
+            .inner()
+            .finish(first, parameters, shard, input, &mut tell)?;
         Ok((self.without_frozen(gradients), metrics))
     }
 

@@ -8,7 +8,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use muster_cluster::ids::{ProcessId, RankId, Step};
+use muster_cluster::ids::{ProcessId, RankId, ShardId, Step};
 use muster_cluster::state::FileRef;
 use muster_cluster::tree::Run;
 use muster_collective::{Error, Pool};
@@ -181,6 +181,12 @@ pub trait Links: fmt::Debug {
 
     /// Sums the contributions of all ranks to a step; returns the sum, and everyone's notes by rank.
     fn reduce(&mut self, sum: StepSum<'_>) -> impl Future<Output = Result<Summed, Error>>;
+
+    /// Begins the next [`Self::reduce`] where that pays, with a `sum` that lacks its note and the shard `last`.
+    fn begin_ahead(&mut self, _sum: StepSum<'_>, _last: ShardId) {}
+
+    /// A part of the contribution of that shard is whole, from element `at` on.
+    fn bring_ahead(&mut self, _held: &Held, _at: usize, _values: &[f32]) {}
 
     /// The rank that the last sum waited for longest, and how long.
     fn awaited(&mut self) -> Option<(RankId, Duration)>;

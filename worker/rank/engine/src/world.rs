@@ -15,7 +15,6 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use muster_cluster::ids::Step;
 use muster_cluster::job::JobSpec;
 use muster_cluster::tree;
 use muster_collective::{Error, Pool};
@@ -33,7 +32,7 @@ use crate::held::{Held, Reduced};
 use crate::machine::{Leaving, Next, RankMachine, Rules};
 use crate::meeting::Received;
 use crate::note::StepNote;
-use crate::process::{Connector as _, Links as _, Place, Process, Seam, StepSum, Summed, Task};
+use crate::process::{Connector as _, Links as _, Place, Process, Seam, StepSum, Task};
 use crate::segments::SegmentPlan;
 use crate::suspects;
 use crate::trouble::{Trouble, failed, trouble};
@@ -127,7 +126,8 @@ impl<P: Process> Work<P> {
         if may_compute {
             // The others connect meanwhile, and some of them wait for what is missing.
             let brings = world.first.get(world.plan.rank as usize);
-            self.contribute(brings.map_or(&[], Vec::as_slice)).await?;
+            self.contribute(brings.map_or(&[], Vec::as_slice), None)
+                .await?;
         }
         self.begin(Doing::Meets);
         loop {
@@ -252,7 +252,10 @@ impl<P: Process> Work<P> {
         let begun = self.process.now();
         match &world.arranged {
             Some(arranged) => self.sum_divided(links, arranged).await?,
-            None => self.contribute(&brings[rank as usize]).await?,
+            None => {
+                self.contribute(&brings[rank as usize], Some((links, world)))
+                    .await?;
+            }
         }
         let audit = self.audit(world);
         let mut hashes = [None; 2];
@@ -294,7 +297,8 @@ impl<P: Process> Work<P> {
             let notes = notes.map_err(|error| self.closed_by(world, &error))?;
             (Reduced::Host(Arc::default()), notes)
         } else {
-            self.reduce(links, world, step, note.encode()).await?
+            let reduced = links.reduce(self.step_sum(world, note.encode())).await;
+            reduced.map_err(|error| self.closed_by(world, &error))?
         };
         self.process.at(Place::Reduced).await;
         let mut notes = StepNote::merge(&notes).map_err(|error| failed(&error))?;
@@ -350,17 +354,11 @@ impl<P: Process> Work<P> {
         }
     }
 
-    /// The sum over all shards of a step, and everyone's notes.
-    async fn reduce(
-        &self,
-        links: &mut P::Links,
-        world: &WorldPlan,
-        step: Step,
-        note: Vec<u8>,
-    ) -> Result<Summed, Trouble> {
-        let num_shards = self.spec.num_shards;
+    /// The sum over all shards of the step that comes next.
+    fn step_sum(&self, world: &WorldPlan, note: Vec<u8>) -> StepSum<'_> {
+        let (step, num_shards) = (self.trainer.step(), self.spec.num_shards);
         let brings = world.brings(step.0).iter();
-        let sum = StepSum {
+        StepSum {
             step,
             num_shards,
             holdings: brings.map(|runs| tree::cover(num_shards, runs)).collect(),
@@ -368,9 +366,7 @@ impl<P: Process> Work<P> {
             pool: &self.pool,
             note,
             trainer: &*self.trainer,
-        };
-        let reduced = links.reduce(sum).await;
-        reduced.map_err(|error| self.closed_by(world, &error))
+        }
     }
 
     /// Makes the update, and keeps what made it for ranks that were not as fast.

@@ -15,6 +15,7 @@ use super::*;
 use crate::arena::{Arena, Group};
 use crate::checkpoint::{self, Content, Meta};
 use crate::learner::LearnerError;
+use crate::rng::ShardRng;
 use crate::vector::Vector;
 
 /// `label = features . weight + bias`, squared error; a buffer keeps the mean of the labels.

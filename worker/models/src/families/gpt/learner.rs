@@ -5,6 +5,7 @@ use std::ops::Range;
 use muster_tensor::{Device, Tensor};
 use muster_trainer::chain::{
     Activations, Chain, Contribution, Gradients, Kept, LateMetrics, Parameters, Section, Shard,
+    Tell,
 };
 use muster_trainer::learner::LearnerError;
 use muster_trainer::recipe::Recompute;
@@ -203,7 +204,7 @@ impl Kept for KeptRun<'_> {
         let learner = self.learner;
         let stack = learner.stack(&self.run, parameters, learner.dropout(self.shard));
         let gradient = learner.by_token(gradient);
-        let gradients = stack.backward(gradient, self.saved, self.tokens);
+        let gradients = stack.backward(gradient, self.saved, self.tokens, &mut |_, _| {});
         Gradients {
             input: gradients.input.map(|input| learner.by_sample(input)),
             ..gradients
@@ -292,6 +293,7 @@ impl Chain for GptLearner {
         parameters: &Parameters,
         shard: Shard<'a>,
         input: Option<Tensor<2>>,
+        tell: Tell<'_>,
     ) -> Result<(Gradients, LateMetrics<'a>), LearnerError> {
         let tokens = self.check(shard.batch)?;
         if tokens.is_empty() {
@@ -305,11 +307,14 @@ impl Chain for GptLearner {
         let (last, norm) = output.ln_f.forward(rows);
         let head = head::forward_and_backward(&last, &output.wte, labels, self.casts);
         let (gradient, last_norm) = output.ln_f.backward(head.activations, norm);
-        let mut gradients = stack.backward(gradient, saved, tokens);
-
         let last_norm = weights::entries_of_last_norm(&self.config)
             .into_iter()
             .zip(last_norm);
+        for (entry, values) in last_norm.clone() {
+            tell(entry, &values);
+        }
+        let mut gradients = stack.backward(gradient, saved, tokens, tell);
+
         let of_head = [(WTE, head.wte.flat())].into_iter().chain(last_norm);
         let of_head = of_head.map(|(entry, values)| (entry, Contribution::Values(values)));
         gradients.entries.extend(of_head);

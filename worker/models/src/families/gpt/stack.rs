@@ -2,7 +2,7 @@
 //! pass. Which activations stay in memory between the two is decided here.
 
 use muster_tensor::{Places, Tensor};
-use muster_trainer::chain::{Contribution, Gradients};
+use muster_trainer::chain::{Contribution, Gradients, Tell};
 use muster_trainer::recipe::Recompute;
 
 use super::attention::Attention;
@@ -94,6 +94,7 @@ impl Stack<'_> {
         mut gradient: Tensor<2>,
         saved: SavedRun,
         tokens: &[u32],
+        tell: Tell<'_>,
     ) -> Gradients {
         let mut entries = Vec::new();
         for ((number, block), saved) in self.blocks.iter().zip(saved.blocks).rev() {
@@ -105,8 +106,10 @@ impl Stack<'_> {
                 }
             };
             let (before, of_block) = block.backward(gradient, saved, self.attention);
-            let of_block = of_block.into_iter().map(Contribution::Values);
-            entries.extend(entries_of_block(*number).zip(of_block));
+            for (entry, values) in entries_of_block(*number).zip(of_block) {
+                tell(entry, &values);
+                entries.push((entry, Contribution::Values(values)));
+            }
             gradient = before;
         }
         let Some(tables) = &self.embeddings else {

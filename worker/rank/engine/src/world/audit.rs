@@ -32,7 +32,7 @@ impl<P: Process> Work<P> {
     /// Computes a shard's contribution, and gives its hash alone.
     pub(super) fn hash_again(&mut self, shard: u32) -> Result<Hash, Trouble> {
         self.process.tell(|control| control.check())?;
-        let (values, note) = self.compute(ShardId(shard))?;
+        let (values, note) = self.compute(ShardId(shard), None)?;
         let hash = audit::hash(&values, &note).map_err(|error| failed(&error))?;
         if let Vector::Host(values) = values {
             self.pool.give(values);

@@ -6,18 +6,22 @@ use muster_cluster::ids::ShardId;
 use muster_cluster::tree::{self, Run};
 use muster_trainer::{ShardNote, Vector};
 
-use super::Work;
+use super::{Work, WorldPlan};
 use crate::audit;
 use crate::control::Doing;
 use crate::machine::RankMachine;
-use crate::process::{Place, Process, Seam};
+use crate::process::{Links as _, Place, Process, Seam};
 use crate::trouble::{Trouble, failed, trouble};
 
 impl<P: Process> Work<P> {
     /// Computes those of these shards' contributions to the step that comes next that are not here yet.
     /// Between two shards it gives the meeting with the others, where one goes on, the part of the state that
-    /// this wants.
-    pub(super) async fn contribute(&mut self, brings: &[Run]) -> Result<(), Trouble> {
+    /// this wants. In a world that has met, the sum of the step may begin `ahead`, during the last shard.
+    pub(super) async fn contribute(
+        &mut self,
+        brings: &[Run],
+        mut ahead: Option<(&mut P::Links, &WorldPlan)>,
+    ) -> Result<(), Trouble> {
         if self.trainer.step().0 >= self.rules.total_steps {
             return Ok(());
         }
@@ -29,6 +33,7 @@ impl<P: Process> Work<P> {
         }
         let begun = self.process.now();
         let missing = tree::difference(brings, &self.held.shards());
+        let last = missing.last().map(|run| run.end - 1);
         for shard in missing.into_iter().flat_map(Run::shards) {
             let (step, now) = (self.trainer.step().0, self.process.now());
             let (may_begin, wanted) = self.process.tell(|control| {
@@ -42,7 +47,13 @@ impl<P: Process> Work<P> {
                 self.give_state(range)?;
             }
             self.process.at(Place::Compute(shard)).await;
-            let (values, note) = self.compute(ShardId(shard))?;
+            let links = ahead
+                .take_if(|_| last == Some(shard))
+                .map(|(links, world)| {
+                    links.begin_ahead(self.step_sum(world, Vec::new()), ShardId(shard));
+                    links
+                });
+            let (values, note) = self.compute(ShardId(shard), links)?;
             if self.audited_shard() == Some(shard) {
                 // Hashed here, before the contribution is added to a sum.
                 let hash = audit::hash(&values, &note).map_err(|error| failed(&error))?;
@@ -59,11 +70,20 @@ impl<P: Process> Work<P> {
     }
 
     /// Computes a shard's contribution to the step that comes next.
-    pub(super) fn compute(&mut self, shard: ShardId) -> Result<(Vector, ShardNote), Trouble> {
+    pub(super) fn compute(
+        &mut self,
+        shard: ShardId,
+        mut ahead: Option<&mut P::Links>,
+    ) -> Result<(Vector, ShardNote), Trouble> {
         let mut values = self.held.buffer();
+        let mut tell = |at, part: &[f32]| {
+            if let Some(links) = &mut ahead {
+                links.bring_ahead(&self.held, at, part);
+            }
+        };
         let note = self
             .trainer
-            .contribute(shard, &mut values)
+            .contribute_telling(shard, &mut values, &mut tell)
             .map_err(|error| trouble(&error))?;
         self.process.interfere(Seam::Contribution {
             step: self.trainer.step().0,

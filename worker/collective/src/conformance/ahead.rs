@@ -1,0 +1,81 @@
+//! Reductions that begin before the last shard is whole.
+
+use super::*;
+
+/// Three stripes of three ranks, and a little.
+const LEN: usize = 590_001;
+const NUM_SHARDS: u32 = 10;
+
+/// Brings so many parts of the last shard ahead, from its end; returns the operation.
+fn ahead(group: &mut Group, step: u64, num_parts: usize) -> Operation {
+    const PART: usize = 70_001;
+    let operation = operation(group, step, NUM_SHARDS, LEN);
+    let mut shards: Vec<u32> = operation
+        .mine
+        .iter()
+        .flat_map(|own| own.run.shards())
+        .collect();
+    let last = shards.remove(step as usize % shards.len());
+    let mut held = Accumulator::new(NUM_SHARDS, LEN, group.pool());
+    push(&mut held, shards);
+    group.begin_ahead(&operation, ShardId(last));
+    for (number, part) in shard_values(last, LEN)
+        .chunks(PART)
+        .enumerate()
+        .rev()
+        .take(num_parts)
+    {
+        group.bring_ahead(&held.subtrees(), number * PART, part);
+    }
+    operation
+}
+
+pub(super) fn what_any_ranks_bring_ahead_changes_no_bit(driver: Driver) {
+    let expected = tree_sum(Run::new(0, NUM_SHARDS), LEN);
+    on_ranks(driver(3, Generation(1)), |mut group| {
+        for (step, parts) in (0..).zip([[9, 9, 9], [0, 5, 9], [4, 0, 0], [8, 8, 1]]) {
+            let (num_parts, before) = (
+                parts[group.world().rank.0 as usize],
+                group.counters().frames_sent,
+            );
+            let operation = ahead(&mut group, step, num_parts);
+            assert!(
+                num_parts < 4 || group.counters().frames_sent > before,
+                "whole stripes leave at once"
+            );
+            let reduced = group
+                .all_reduce(operation, TIMEOUT)
+                .expect("all ranks are there");
+            assert_reduced(&group, step, &reduced, &expected);
+        }
+    });
+}
+
+pub(super) fn what_goes_wrong_ahead_is_told_by_the_operation(driver: Driver) {
+    on_ranks(driver(3, Generation(1)), |mut group| {
+        // All of its sums have left, and its note has not.
+        let operation = ahead(&mut group, 0, 9);
+        if group.world().rank == RankId(1) {
+            return group.sever();
+        }
+        let lost = group.all_reduce(operation, TIMEOUT).map(|_| ());
+        assert!(
+            matches!(
+                lost,
+                Err(Error::PeerLost {
+                    rank: RankId(1),
+                    ..
+                })
+            ),
+            "{lost:?}"
+        );
+    });
+    on_ranks(driver(2, Generation(1)), |mut group| {
+        ahead(&mut group, 0, 0);
+        if group.world().rank == RankId(1) {
+            group.bring_ahead(&[], LEN, &[0.0]);
+        }
+        let other = group.barrier(TIMEOUT);
+        assert!(matches!(other, Err(Error::Invalid { .. })), "{other:?}");
+    });
+}

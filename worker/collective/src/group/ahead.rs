@@ -1,0 +1,144 @@
+//! An all-reduce that begins while the rank still computes its last shard.
+//!
+//! Each stripe of that shard's contribution is added to the rank's other sums, and sent, as soon as it is whole. These
+//! are the frames that the operation would send anyway, so each rank chooses for itself, and the bits are the same. Its
+//! note comes only with the operation proper: until then no rank can end it.
+
+use std::collections::BTreeMap;
+use std::time::Instant;
+
+use muster_cluster::ShardId;
+use muster_cluster::tree::{self, Run};
+
+use super::Group;
+use crate::error::Error;
+use crate::frame::Body;
+use crate::reduction::{Input, Operation, Output, Reduction};
+use crate::values::{Subtree, Values};
+
+#[derive(Debug)]
+pub(super) struct Ahead {
+    pub(super) machine: Reduction,
+    last: Run,
+    /// The stripes of which a part is here, each with how many of its elements.
+    begun: BTreeMap<usize, (Vec<f32>, usize)>,
+}
+
+impl Group {
+    /// Begins the next [`Self::all_reduce`], of which this rank lacks the shard `last` alone; `mine` and `note` of
+    /// `outline` are not used. Nothing waits, and whatever goes wrong is told by that all-reduce.
+    pub fn begin_ahead(&mut self, outline: &Operation, last: ShardId) {
+        if self.membership.size == 1 || self.ahead.is_some() {
+            return;
+        }
+        let machine = Reduction::open(self.membership, self.sequence, outline, &self.pool);
+        let last = Run::new(last.0, last.0 + 1);
+        self.ahead = machine.ok().map(|machine| {
+            Box::new(Ahead {
+                machine,
+                last,
+                begun: BTreeMap::new(),
+            })
+        });
+    }
+
+    /// The elements of the last shard's contribution from `at` on are `values`; each is told once at most. `held` are
+    /// the sums of this rank's other shards.
+    pub fn bring_ahead(&mut self, held: &[Subtree], at: usize, values: &[f32]) {
+        let Some(mut ahead) = self.ahead.take().filter(|_| self.check_usable().is_ok()) else {
+            return;
+        };
+        let mut outputs = Vec::new();
+        self.transport.attend();
+        let brought = ahead
+            .bring(held, at, values, &mut outputs)
+            .and_then(|()| self.advance(&mut ahead.machine, &mut outputs));
+        self.transport.go_away();
+        match brought {
+            Ok(()) => self.ahead = Some(ahead),
+            Err(error) => drop(self.fail(error)),
+        }
+    }
+
+    /// Gives the machine the sums and totals that have come. Notes and losses wait for the operation.
+    fn advance(&mut self, machine: &mut Reduction, outputs: &mut Vec<Output>) -> Result<(), Error> {
+        loop {
+            self.carry_out(outputs)?;
+            self.transport
+                .take(&self.inbox, &mut self.arrived, Some(Instant::now()));
+            if self.arrived.is_empty() {
+                return Ok(());
+            }
+            while let Some(event) = self.arrived.pop_front() {
+                self.route(event)?;
+            }
+            for (from, frame) in std::mem::take(&mut self.early) {
+                match frame.body {
+                    Body::Note(_) => self.early.push_back((from, frame)),
+                    _ => machine.handle(Input::Frame { from, frame }, outputs),
+                }
+            }
+        }
+    }
+}
+
+impl Ahead {
+    fn bring(
+        &mut self,
+        held: &[Subtree],
+        mut at: usize,
+        mut values: &[f32],
+        outputs: &mut Vec<Output>,
+    ) -> Result<(), Error> {
+        let chunks = self.machine.chunks();
+        let is_whole = |sum: &Subtree| sum.values.len() == chunks.num_elements;
+        if at.saturating_add(values.len()) > chunks.num_elements || !held.iter().all(is_whole) {
+            let what = format!(
+                "values ahead that fit no vector of {} elements",
+                chunks.num_elements
+            );
+            return Err(Error::Invalid { what });
+        }
+        while !values.is_empty() {
+            let stripe = at / chunks.stripe_elements();
+            let range = chunks.stripe(stripe);
+            let (part, rest) = values.split_at(values.len().min(range.end - at));
+            let (mut own, num_here) = self
+                .begun
+                .remove(&stripe)
+                .unwrap_or_else(|| (vec![0.0; range.len()], 0));
+            own[at - range.start..][..part.len()].copy_from_slice(part);
+            if num_here + part.len() < range.len() {
+                self.begun.insert(stripe, (own, num_here + part.len()));
+            } else {
+                self.send(held, stripe, own, outputs)?;
+            }
+            (at, values) = (at + part.len(), rest);
+        }
+        Ok(())
+    }
+
+    fn send(
+        &mut self,
+        held: &[Subtree],
+        stripe: usize,
+        own: Vec<f32>,
+        outputs: &mut Vec<Output>,
+    ) -> Result<(), Error> {
+        let (range, mut own) = (self.machine.chunks().stripe(stripe), Some(Values::new(own)));
+        let mut leaf = |node: Run| match held.iter().find(|sum| sum.run == node) {
+            Some(sum) => Some(Values::slice(&sum.values, range.clone())),
+            None => own.take_if(|_| node == self.last),
+        };
+        let mut sums = Vec::new();
+        for run in self.machine.own_runs() {
+            let sum = tree::fold(run, &mut leaf, &mut Values::add);
+            let lacking = || Error::Invalid {
+                what: format!("this rank lacks more of {run} than its last shard"),
+            };
+            sums.push((run, sum.ok_or_else(lacking)?));
+        }
+        self.machine.bring(stripe, &sums, outputs);
+        Ok(())
+    }
+}

@@ -1,0 +1,196 @@
+//! How a reduction is set up, and how this rank's own sums enter it: all at its start, or some stripes ahead of it.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use muster_cluster::tree::Run;
+
+use super::{NoteState, Operation, Output, Phase, PieceSum, Reduction, number, operation};
+use crate::chunks::Chunks;
+use crate::error::Error;
+use crate::frame::{self, Assembly, Body};
+use crate::membership::Membership;
+use crate::values::{Pool, Values};
+
+fn invalid(what: String) -> Error {
+    Error::Invalid { what }
+}
+
+impl Reduction {
+    /// Checks `operation` and sets up its machine as operation number `sequence` of `membership`.
+    /// The result's vector is taken from `pool`.
+    ///
+    /// # Errors
+    /// [`Error::Invalid`], which says what of the operation is impossible.
+    pub fn new(
+        membership: Membership,
+        sequence: u64,
+        operation: Operation,
+        pool: &Pool,
+    ) -> Result<Self, Error> {
+        Self::open(membership, sequence, &operation, pool)?.with_own(operation)
+    }
+
+    /// As [`Self::new`], without this rank's sums and note: they come with [`Self::complete`], before the start.
+    pub(crate) fn open(
+        membership: Membership,
+        sequence: u64,
+        operation: &Operation,
+        pool: &Pool,
+    ) -> Result<Self, Error> {
+        if let Some(what) = membership.problem() {
+            return Err(invalid(what));
+        }
+        let leaves = operation::leaves(&membership, operation).map_err(invalid)?;
+        let chunks = Chunks {
+            num_elements: operation.num_elements,
+            num_owners: membership.size,
+        };
+        // Alone with one sum, that sum is the result: nothing is sent, added or copied.
+        let whole = match operation.mine.as_slice() {
+            [only] if membership.size == 1 && leaves.len() == 1 => Some(Arc::clone(&only.values)),
+            [] if chunks.num_elements == 0 => Some(Arc::default()),
+            _ => None,
+        };
+        let num_pieces = |owner| {
+            if whole.is_some() {
+                0
+            } else {
+                chunks.num_pieces(owner)
+            }
+        };
+        let num_own = num_pieces(membership.rank);
+        let mut owed = vec![0; membership.len()];
+        for peer in membership.peers() {
+            let at = Membership::index(peer);
+            owed[at] =
+                1 + operation.holdings.get(at).map_or(0, Vec::len) * num_own + num_pieces(peer);
+        }
+        let sum = |_| PieceSum {
+            parts: vec![None; leaves.len()],
+            missing: leaves.len(),
+        };
+        Ok(Self {
+            sums: (0..num_own).map(sum).collect(),
+            totals: membership
+                .ranks()
+                .map(|owner| vec![false; num_pieces(owner)])
+                .collect(),
+            notes: membership
+                .ranks()
+                .map(|_| NoteState::Coming(Assembly::default()))
+                .collect(),
+            vector: if whole.is_some() {
+                Vec::new()
+            } else {
+                pool.take(chunks.num_elements)
+            },
+            is_brought: vec![whole.is_some(); chunks.num_stripes()],
+            mine: Vec::new(),
+            note: Bytes::new(),
+            phase: Phase::New,
+            step: operation.step,
+            num_shards: operation.num_shards,
+            membership,
+            sequence,
+            chunks,
+            leaves,
+            owed,
+            whole,
+        })
+    }
+
+    /// Gives a machine that was opened the whole of its operation.
+    pub(crate) fn complete(self, operation: Operation) -> Result<Self, Error> {
+        let leaves = operation::leaves(&self.membership, &operation).map_err(invalid)?;
+        if (operation.step, operation.num_elements, &leaves)
+            != (self.step, self.chunks.num_elements, &self.leaves)
+        {
+            return Err(invalid("another operation was begun ahead".to_owned()));
+        }
+        self.with_own(operation)
+    }
+
+    fn with_own(mut self, operation: Operation) -> Result<Self, Error> {
+        operation::check_own(&operation, &self.own_runs()).map_err(invalid)?;
+        self.notes[Membership::index(self.membership.rank)] =
+            NoteState::Whole(operation.note.clone());
+        (self.mine, self.note) = (operation.mine, operation.note.into());
+        Ok(self)
+    }
+
+    pub(crate) fn chunks(&self) -> Chunks {
+        self.chunks
+    }
+
+    /// The subtrees that this rank holds, in tree order.
+    pub(crate) fn own_runs(&self) -> Vec<Run> {
+        let own = self
+            .leaves
+            .iter()
+            .filter(|(_, holder)| *holder == self.membership.rank);
+        own.map(|(run, _)| *run).collect()
+    }
+
+    pub(super) fn start(&mut self, outputs: &mut Vec<Output>) {
+        if self.phase != Phase::New {
+            return;
+        }
+        self.phase = Phase::Running;
+        for part in frame::parts(&self.note) {
+            for to in self.membership.peers() {
+                outputs.push(self.send(to, Body::Note(part.clone())));
+            }
+        }
+        for stripe in 0..self.is_brought.len() {
+            let sums = self.mine.iter().map(|own| {
+                (
+                    own.run,
+                    Values::slice(&own.values, self.chunks.stripe(stripe)),
+                )
+            });
+            self.bring(stripe, &sums.collect::<Vec<_>>(), outputs);
+        }
+    }
+
+    /// Sends a stripe of each of this rank's sums to the owners, unless that was done before.
+    pub(crate) fn bring(
+        &mut self,
+        stripe: usize,
+        sums: &[(Run, Values)],
+        outputs: &mut Vec<Output>,
+    ) {
+        if std::mem::replace(&mut self.is_brought[stripe], true) {
+            return;
+        }
+        let (own, first) = (self.membership.rank, self.chunks.stripe(stripe).start);
+        for to in self.membership.peers().chain([own]) {
+            let Some(range) = self.piece(to, stripe) else {
+                continue;
+            };
+            for (subtree, values) in sums {
+                let (subtree, values) = (
+                    *subtree,
+                    values.part(range.start - first..range.end - first),
+                );
+                if to != own {
+                    outputs.push(self.send(
+                        to,
+                        Body::Sum {
+                            piece: number(stripe),
+                            subtree,
+                            values,
+                        },
+                    ));
+                } else if let Ok(leaf) = self.leaves.binary_search(&(subtree, own)) {
+                    let sum = &mut self.sums[stripe];
+                    sum.parts[leaf] = Some(values);
+                    sum.missing -= 1;
+                    if sum.missing == 0 {
+                        self.sum(stripe, outputs);
+                    }
+                }
+            }
+        }
+    }
+}
