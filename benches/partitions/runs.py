@@ -35,10 +35,15 @@ class Run:
         return " ".join(end[name][:12] for name in ("arena_hash", "optimizer_hash", "trace"))
 
 
+def shaped(rules: list[str]) -> list[str]:
+    """What runs a command with a loopback of its own, under these rules of `tc`."""
+    script = 'ip link set lo up && echo "$0" | tc -batch - && exec "$@"'
+    return [*TCP, "unshare", "--net", "sh", "-c", script, "\n".join(rules)]
+
+
 def throttled(gbit: int) -> list[str]:
-    """What runs a command with a loopback of its own, over which all ranks together send at this rate."""
-    throttle = f"tc qdisc add dev lo root tbf rate {gbit}gbit burst 128kb latency 200ms"
-    return [*TCP, "unshare", "--net", "sh", "-c", f'ip link set lo up && {throttle} && exec "$@"', "sh"]
+    """All ranks together send at this rate."""
+    return shaped([f"qdisc add dev lo root tbf rate {gbit}gbit burst 128kb latency 200ms"])
 
 
 def settings(text: str) -> list[str]:

@@ -37,7 +37,10 @@ fn every_way_gives_the_same_bits_though_a_rank_dies_on_it() {
         let train = train
             .env("MUSTER_SHARED_MEMORY", shared)
             .env("MUSTER_OVERLAP", overlap);
-        let train = train.use_failpoints(&failpoints).start();
+        let train = train
+            .env("MUSTER_STREAMS", "3")
+            .use_failpoints(&failpoints)
+            .start();
         let held = hold.wait("a third frame", Duration::from_secs(60));
 
         let maps = std::fs::read_to_string(format!("/proc/{}/maps", held.point.pid)).unwrap();
@@ -61,8 +64,8 @@ fn every_way_gives_the_same_bits_though_a_rank_dies_on_it() {
 }
 
 #[test]
-fn a_switch_that_is_neither_on_nor_off_is_named() {
-    for name in ["MUSTER_SHARED_MEMORY", "MUSTER_OVERLAP"] {
+fn a_variable_that_makes_no_sense_is_named() {
+    for name in ["MUSTER_SHARED_MEMORY", "MUSTER_OVERLAP", "MUSTER_STREAMS"] {
         let sandbox = Sandbox::new(BINARY);
         let finished = sandbox
             .train("mlp.toml")
@@ -72,7 +75,7 @@ fn a_switch_that_is_neither_on_nor_off_is_named() {
             .finish();
         let said = format!("{:?} {}", finished.events, finished.stderr);
         assert!(
-            !finished.status.success() && said.contains(name) && said.contains("on or off"),
+            !finished.status.success() && said.contains(name) && said.contains("set it to"),
             "{said}"
         );
     }

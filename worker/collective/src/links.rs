@@ -51,11 +51,14 @@ const YIELD: Duration = Duration::from_micros(500);
 /// A write to a connection that has ended is an error, and no signal.
 pub(crate) const NO_SIGNAL: i32 = SendFlags::NOSIGNAL.bits().cast_signed();
 
-/// A socket that does not wait, and the memory that its two ranks share, if they do.
+/// The sockets between two ranks, which do not wait, and the memory that the two share, if they do.
 #[derive(Debug)]
 pub(crate) struct Connection {
-    pub(crate) socket: Socket,
+    /// One at least; one alone beside shared memory.
+    pub(crate) sockets: Vec<Socket>,
     pub(crate) slots: Option<Slots>,
+    /// No further socket is to come.
+    pub(crate) is_whole: bool,
 }
 
 /// The machine of a rank.

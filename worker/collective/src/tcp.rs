@@ -1,6 +1,6 @@
 //! The driver for ranks on hosts that reach each other by TCP.
 //!
-//! Every two ranks share one connection. The lower rank dials; the higher one has bound its
+//! Every two ranks share one connection, of one stream or several. The lower rank dials; the higher one has bound its
 //! [`Listener`] before it told anyone the address. Streams belong to one generation: a new
 //! generation connects and shakes hands anew, on the same port ([`handshake`]). Two ranks of one host
 //! share memory instead (`tcp/local.rs`). What an established connection does is in `links.rs`;
@@ -14,6 +14,7 @@ pub mod seal;
 use std::fmt;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
+use std::num::NonZero;
 use std::time::Duration;
 
 use socket2::{SockAddr, Socket, Type};
@@ -43,6 +44,7 @@ pub struct Listener {
     /// For ranks of the same host.
     local: Option<Socket>,
     addr: SocketAddr,
+    num_streams: Option<NonZero<u8>>,
     pub(crate) num_processors: usize,
 }
 
@@ -62,6 +64,7 @@ impl Listener {
                 .and_then(|name| listen(&name, local::KIND))
                 .ok(),
             num_processors: std::thread::available_parallelism().map_or(1, usize::from),
+            num_streams: None,
             socket,
             addr,
         })
@@ -72,6 +75,15 @@ impl Listener {
     pub fn without_shared_memory(self) -> Self {
         Self {
             local: None,
+            ..self
+        }
+    }
+
+    /// A listener whose rank opens so many TCP streams to each rank that it dials.
+    #[must_use]
+    pub fn with_streams(self, num_streams: NonZero<u8>) -> Self {
+        Self {
+            num_streams: Some(num_streams),
             ..self
         }
     }

@@ -15,9 +15,9 @@ use muster_trainer::Origin;
 
 use crate::devices::{self, Links};
 use crate::failpoints;
-use crate::life::switch;
 use crate::origin;
 use crate::shared::Shared;
+use crate::transport;
 
 /// A shorter vector has too few stripes for one to leave early. Through shared memory nothing travels while the rank
 /// computes, and beginning ahead only costs a copy.
@@ -84,7 +84,7 @@ impl Connector for WorldConnector {
 
     async fn connect(self, addresses: Vec<String>, has_state: bool) -> Result<WorldLinks, Trouble> {
         let generation = self.membership.generation.0;
-        let overlap = switch("MUSTER_OVERLAP")?;
+        let overlap = transport::overlap()?;
         let mut group = tcp::connect(
             &self.listener,
             self.membership,

@@ -43,6 +43,7 @@ mod records;
 mod resources;
 mod shared;
 mod traced;
+mod transport;
 mod validate;
 mod verify;
 

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use muster_cluster::device::NumericsClass;
-use muster_collective::tcp::{self, Token};
+use muster_collective::tcp::Token;
 use muster_proto::v1;
 use muster_rank_engine::Trouble;
 
@@ -19,6 +19,7 @@ use crate::rank_process::{Parts, RankProcess, run};
 use crate::resources::Heap;
 use crate::shared::Shared;
 use crate::traced;
+use crate::transport::listen;
 
 /// Runs a rank to its dismissal.
 pub(crate) fn live(
@@ -63,27 +64,6 @@ pub(crate) fn live(
         trainer,
     };
     run(muster_rank_engine::live(process, job, assignment, ready))
-}
-
-/// Where the other ranks reach this one.
-pub(crate) fn listen(host: IpAddr) -> Result<tcp::Listener, Trouble> {
-    let listener = tcp::Listener::bind(host).map_err(|error| cannot_listen(host, &error))?;
-    Ok(match switch("MUSTER_SHARED_MEMORY")? {
-        Some(false) => listener.without_shared_memory(),
-        Some(true) | None => listener,
-    })
-}
-
-/// Whether a variable of the environment is on or off; `None` where it is not set.
-pub(crate) fn switch(name: &str) -> Result<Option<bool>, Trouble> {
-    match &*std::env::var_os(name).unwrap_or_default().to_string_lossy() {
-        "" => Ok(None),
-        "on" | "1" | "true" => Ok(Some(true)),
-        "off" | "0" | "false" => Ok(Some(false)),
-        other => Err(Trouble::Failed(format!(
-            "{name} is {other:?} for this worker: set it to on or off, or not at all"
-        ))),
-    }
 }
 
 /// Why a rank cannot listen on `host`. The worker found this address when it began, or a person named it; where

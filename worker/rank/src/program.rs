@@ -21,8 +21,8 @@ use rustix::process::Signal;
 use v1::rank_report::Report;
 
 use crate::class::OWN_PROGRAM;
-use crate::life::listen;
 use crate::shared::Shared;
+use crate::transport::listen;
 
 /// A job has no steps that Muster knows of, and nothing to evaluate or to keep.
 const RULES: Rules = Rules {

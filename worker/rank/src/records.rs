@@ -46,12 +46,13 @@ pub(crate) fn start(
 
 fn send(records: &Receiver<ToBulk>, bulk: TcpStream) {
     let mut bulk = Some(bulk);
-    let (mut waiting, mut sent_at) = (Vec::new(), Instant::now());
+    // The first record goes at once: somebody waits to see that the job runs.
+    let (mut waiting, mut due) = (Vec::new(), Instant::now());
     loop {
         let next = if waiting.is_empty() {
             records.recv().map_err(|_| RecvTimeoutError::Disconnected)
         } else {
-            records.recv_timeout(TOGETHER.saturating_sub(sent_at.elapsed()))
+            records.recv_timeout(due.saturating_duration_since(Instant::now()))
         };
         let is_over = matches!(next, Err(RecvTimeoutError::Disconnected));
         match next {
@@ -66,7 +67,7 @@ fn send(records: &Receiver<ToBulk>, bulk: TcpStream) {
                     message: Some(v1::from_rank::Message::Record(record)),
                 };
                 waiting.extend(frame::encode(&message));
-                if sent_at.elapsed() < TOGETHER {
+                if Instant::now() < due {
                     continue;
                 }
             }
@@ -76,7 +77,7 @@ fn send(records: &Receiver<ToBulk>, bulk: TcpStream) {
             // A record that does not arrive is not acknowledged, and is sent again over the next connection.
             bulk = bulk.and_then(|mut stream| stream.write_all(&waiting).ok().map(|()| stream));
             waiting.clear();
-            sent_at = Instant::now();
+            due = Instant::now() + TOGETHER;
         }
         if is_over {
             return;

@@ -1,5 +1,7 @@
 //! Tests of shared memory alone, and the worlds that have it.
 
+use std::num::NonZero;
+
 use socket2::Socket;
 
 use super::tcp::{DETECT, hello_of, listen, listen_on_host, meet, world, world_of};
@@ -20,7 +22,8 @@ pub(super) fn shared_world(size: u32, generation: Generation) -> Vec<Group> {
     groups
 }
 
-/// The even ranks share memory, and all believe that their links' threads have processors of their own.
+/// The even ranks share memory, others have several streams, and all believe
+/// that their links' threads have processors of their own.
 pub(super) fn mixed_world(size: u32, generation: Generation) -> Vec<Group> {
     let listeners = (0..size).map(|rank| {
         let mut listener = if rank % 2 == 0 {
@@ -29,7 +32,7 @@ pub(super) fn mixed_world(size: u32, generation: Generation) -> Vec<Group> {
             listen()
         };
         listener.num_processors = 1000;
-        listener
+        listener.with_streams(NonZero::new(3 - rank as u8 % 2).expect("two or three"))
     });
     let groups = world_of(listeners.collect(), generation, DETECT);
     assert_eq!(
@@ -42,14 +45,15 @@ pub(super) fn mixed_world(size: u32, generation: Generation) -> Vec<Group> {
 /// Rank 1 of two, and what a scripted rank 0 has.
 fn with_raw_peer(detect: Duration) -> (Group, Socket, Writer) {
     let listener = listen_on_host();
-    let raw = local::dial(listener.addr(), &hello_of(0, 1, 2), 1).expect("it is on this host");
+    let (socket, slots) =
+        local::dial(listener.addr(), &hello_of(0, 1, 2), 1).expect("it is on this host");
     let group = meet(
         &listener,
         world(1, 2, Generation(1)),
         &[listener.addr(); 2],
         detect,
     );
-    (group, raw.socket, raw.slots.expect("memory").split().0)
+    (group, socket, slots.split().0)
 }
 
 fn message(byte: u8) -> Frame {

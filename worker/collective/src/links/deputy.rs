@@ -57,28 +57,30 @@ pub(super) fn serve(link: &Link) {
         }
         let has_wished = std::mem::take(&mut to_be_woken);
         if presence == Presence::Attending && !(link.works_beside && flow != Flow::Idle) {
-            deputy.wait(PollFlags::empty(), glance);
+            deputy.wait([None, None], glance);
             continue;
         }
-        let (mut flags, at_most) = match intake {
+        let (input, at_most) = match intake {
             _ if flow == Flow::Moved => continue,
             Intake::Moved => continue,
-            Intake::Idle(left) => (PollFlags::IN, left),
-            Intake::Full => (PollFlags::empty(), glance),
-            Intake::Over => (PollFlags::empty(), Duration::MAX),
+            Intake::Idle(left) => {
+                let mut input = lock(&link.input);
+                input.watched = Some(input.inlet.awaited());
+                (input.watched.map(|at| (at, PollFlags::IN)), left)
+            }
+            Intake::Full => (None, glance),
+            Intake::Over => (None, Duration::MAX),
         };
         if !has_wished && (presence == Presence::Asleep || flow == Flow::Blocked) {
             // What the peer did before it could see the wish wakes nobody: so look once more.
             to_be_woken = true;
             continue;
         }
-        if flow == Flow::Blocked {
-            flags |= lock(&link.outlet).ask_for_room();
-        }
+        let room = (flow == Flow::Blocked).then(|| lock(&link.outlet).ask_for_room());
         if presence == Presence::Asleep && intake != Intake::Full {
             link.is_resting.store(false, SeqCst);
         }
-        deputy.wait(flags, at_most);
+        deputy.wait([input, room], at_most);
     }
 }
 
@@ -120,7 +122,7 @@ impl Deputy<'_> {
         let is_closed = link.outbox.is_closed();
         let flow = link.send(&mut **outlet);
         if is_closed && flow == Flow::Idle && !std::mem::replace(&mut self.has_sent_all, true) {
-            let _ = link.socket.shutdown(Shutdown::Write);
+            link.shut(Shutdown::Write);
         }
         flow
     }
@@ -129,18 +131,19 @@ impl Deputy<'_> {
         alive_interval(self.link.common.detect).saturating_sub(self.said_alive.elapsed())
     }
 
-    /// Until the socket shows one of `flags`, this thread is woken, or something is due.
-    fn wait(&self, flags: PollFlags, at_most: Duration) {
-        let Link { alarm, socket, .. } = self.link;
-        let mut fds = [
-            PollFd::new(alarm, PollFlags::IN),
-            PollFd::new(socket, flags),
-        ];
-        // A socket shows its end to whoever does not ask, too.
-        let num_fds = if flags.is_empty() { 1 } else { 2 };
+    /// Until one of these sockets shows its flags, this thread is woken, or something is due.
+    fn wait(&self, awaited: [Option<(usize, PollFlags)>; 2], at_most: Duration) {
+        let Link { alarm, sockets, .. } = self.link;
+        let mut fds = vec![PollFd::new(alarm, PollFlags::IN)];
+        fds.extend(
+            awaited
+                .into_iter()
+                .flatten()
+                .map(|(at, flags)| PollFd::new(&sockets[at], flags)),
+        );
         let timeout = Timespec::try_from(at_most.min(self.until_alive())).ok();
         // A wait that is interrupted is a short one.
-        let _ = poll(&mut fds[..num_fds], timeout.as_ref());
+        let _ = poll(&mut fds, timeout.as_ref());
         if !fds[0].revents().is_empty() {
             let _ = rustix::io::read(alarm, &mut [0; 8]);
         }

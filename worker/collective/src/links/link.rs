@@ -23,7 +23,7 @@ use crate::queue::WhenFull;
 pub(super) struct Link {
     pub(super) peer: RankId,
     pub(super) common: Arc<Common>,
-    pub(super) socket: Arc<Socket>,
+    pub(super) sockets: Vec<Arc<Socket>>,
     pub(super) outbox: Outbox,
     pub(super) outlet: Mutex<Box<dyn Outlet>>,
     /// Whoever reads a frame puts it into the inbox under this lock, which keeps their order.
@@ -40,6 +40,8 @@ pub(super) struct Link {
 pub(super) struct Input {
     pub(super) inlet: Box<dyn Inlet>,
     pub(super) state: InputState,
+    /// The socket that the thread waits for. A rank that turns to another one must wake it.
+    pub(super) watched: Option<usize>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -56,16 +58,18 @@ impl Link {
         connection: Connection,
         common: &Arc<Common>,
     ) -> Result<Self, Error> {
-        let socket = Arc::new(connection.socket);
+        let sockets: Vec<_> = connection.sockets.into_iter().map(Arc::new).collect();
         let works_beside = connection.slots.is_none() && common.host.has_spare_processors();
         let (outlet, inlet) = if let Some(slots) = connection.slots {
-            shared::halves(&socket, slots, common.pool.clone())
+            shared::halves(&sockets[0], slots, common.pool.clone())
         } else {
-            socket
-                .set_tcp_nodelay(true)
-                .map_err(Error::system("set TCP_NODELAY"))?;
+            for socket in &sockets {
+                socket
+                    .set_tcp_nodelay(true)
+                    .map_err(Error::system("set TCP_NODELAY"))?;
+            }
             let alive = Frame::new(&common.membership, 0, Step::default(), Body::Alive);
-            stream::halves(&socket, alive, common.pool.clone())
+            stream::halves(&sockets, alive, common.pool.clone())
         };
         let alarm = eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK);
         Ok(Self {
@@ -76,10 +80,11 @@ impl Link {
             input: Mutex::new(Input {
                 inlet,
                 state: InputState::Open,
+                watched: None,
             }),
             is_resting: AtomicBool::new(true),
             peer,
-            socket,
+            sockets,
             works_beside,
         })
     }
@@ -98,9 +103,19 @@ impl Link {
 
     /// For the rank: as [`Self::receive`], unless the thread is doing so.
     pub(super) fn try_receive(&self) -> bool {
-        self.input
-            .try_lock()
-            .is_ok_and(|mut input| self.receive(&mut input))
+        let Ok(mut input) = self.input.try_lock() else {
+            return false;
+        };
+        let has_moved = self.receive(&mut input);
+        let awaited = input.inlet.awaited();
+        if input
+            .watched
+            .take_if(|watched| *watched != awaited)
+            .is_some()
+        {
+            self.wake();
+        }
+        has_moved
     }
 
     /// For the rank: sends what there is room for, and leaves the rest to the thread.
@@ -137,14 +152,16 @@ impl Link {
                 Err(ReadError::Closed(kind)) => self.lose(input, LossReason::Closed(kind)),
                 Err(ReadError::Refused(refusal)) => self.lose(input, LossReason::Garbage(refusal)),
             },
-            InputState::Ignored => match (&*self.socket).read(&mut [0; 4096]) {
-                Ok(1..) => {}
-                Err(error) if error.kind() == ErrorKind::WouldBlock => return false,
-                Ok(0) | Err(_) => {
-                    input.state = InputState::Over;
-                    self.cut();
+            InputState::Ignored => {
+                match (&*self.sockets[input.inlet.awaited()]).read(&mut [0; 4096]) {
+                    Ok(1..) => {}
+                    Err(error) if error.kind() == ErrorKind::WouldBlock => return false,
+                    Ok(0) | Err(_) => {
+                        input.state = InputState::Over;
+                        self.cut();
+                    }
                 }
-            },
+            }
             InputState::Over => return false,
         }
         true
@@ -177,9 +194,16 @@ impl Link {
 
     /// Ends the connection at once.
     pub(super) fn cut(&self) {
-        let _ = self.socket.shutdown(Shutdown::Both);
+        self.shut(Shutdown::Both);
         self.outbox.clear();
         self.wake();
+    }
+
+    pub(super) fn shut(&self, how: Shutdown) {
+        for socket in &self.sockets {
+            // It fails for one that has ended already.
+            let _ = socket.shutdown(how);
+        }
     }
 
     fn report(&self, event: Event) {

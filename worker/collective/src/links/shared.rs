@@ -69,11 +69,11 @@ impl Outlet for Sender {
         ring(&self.bell);
     }
 
-    fn ask_for_room(&mut self) -> PollFlags {
+    fn ask_for_room(&mut self) -> (usize, PollFlags) {
         if !std::mem::replace(&mut self.has_asked, true) {
             ring(&self.bell);
         }
-        PollFlags::IN
+        (0, PollFlags::IN)
     }
 }
 

@@ -1,4 +1,7 @@
-//! Frames as the bytes of a socket, with checksums.
+//! Frames as the bytes of sockets, with checksums.
+//!
+//! Behind each full piece both ends turn to the next stream. So frames keep their order, and the kernel has pieces
+//! under way on all streams.
 //!
 //! The sizes of the kernel's buffers are left to its autotuning, which reaches megabytes; an explicit size would be
 //! capped at 208 KiB by Linux's defaults and switch autotuning off.
@@ -23,29 +26,42 @@ const MAX_BATCH_FRAMES: usize = 64;
 /// Headers and notes are read through a buffer of this size; larger payloads go past it.
 const READ_BUFFER_BYTES: usize = 16 * 1024;
 
-pub(super) fn halves(socket: &Arc<Socket>, alive: Frame, pool: Pool) -> Halves {
+pub(super) fn halves(sockets: &[Arc<Socket>], alive: Frame, pool: Pool) -> Halves {
     let writer = Writer {
-        socket: Arc::clone(socket),
+        sockets: sockets.to_vec(),
+        turn: 0,
         batch: Vec::new(),
         num_written: 0,
         alive,
     };
-    let source = Source {
-        socket: Arc::clone(socket),
+    let sources = sockets.iter().cloned().map(|socket| Source {
+        socket,
         has_heard: false,
-    };
-    let reader = Reader {
-        input: BufReader::with_capacity(READ_BUFFER_BYTES, source),
-        reading: Reading::new(),
-        pool,
-    };
-    (Box::new(writer), Box::new(reader))
+    });
+    let inputs = sources
+        .map(|source| BufReader::with_capacity(READ_BUFFER_BYTES, source))
+        .collect();
+    (
+        Box::new(writer),
+        Box::new(Reader {
+            inputs,
+            turn: 0,
+            reading: Reading::new(),
+            pool,
+        }),
+    )
+}
+
+/// The stream that carries the frame behind this one.
+fn turn_behind(frame: &Frame, turn: usize, num_streams: usize) -> usize {
+    (turn + usize::from(frame.num_bytes() >= PART_BYTES)) % num_streams
 }
 
 #[derive(Debug)]
 struct Writer {
-    socket: Arc<Socket>,
-    /// The frames that are being written, with their headers.
+    sockets: Vec<Arc<Socket>>,
+    turn: usize,
+    /// The frames that are being written, with their headers; the last one alone may be a full piece.
     batch: Vec<([u8; HEADER_BYTES], Frame)>,
     num_written: usize,
     alive: Frame,
@@ -77,7 +93,7 @@ impl Writer {
             .collect();
         let mut rest = slices.as_mut_slice();
         IoSlice::advance_slices(&mut rest, self.num_written);
-        let len = self.socket.send_vectored_with_flags(rest, NO_SIGNAL)?;
+        let len = self.sockets[self.turn].send_vectored_with_flags(rest, NO_SIGNAL)?;
         self.num_written += len;
         IoSlice::advance_slices(&mut rest, len);
         Ok(rest.is_empty())
@@ -100,7 +116,9 @@ impl Outlet for Writer {
                 Ok(Flow::Blocked)
             }
             ended => {
-                self.batch.clear();
+                if let Some((_, last)) = self.batch.drain(..).next_back() {
+                    self.turn = turn_behind(&last, self.turn, self.sockets.len());
+                }
                 ended.map(|_| Flow::Moved)
             }
         }
@@ -113,14 +131,15 @@ impl Outlet for Writer {
         }
     }
 
-    fn ask_for_room(&mut self) -> PollFlags {
-        PollFlags::OUT
+    fn ask_for_room(&mut self) -> (usize, PollFlags) {
+        (self.turn, PollFlags::OUT)
     }
 }
 
 #[derive(Debug)]
 struct Reader {
-    input: BufReader<Source>,
+    inputs: Vec<BufReader<Source>>,
+    turn: usize,
     reading: Reading,
     pool: Pool,
 }
@@ -141,10 +160,19 @@ impl Read for Source {
 
 impl Inlet for Reader {
     fn receive(&mut self) -> Result<Option<Frame>, ReadError> {
-        self.reading.go_on(&mut self.input, &self.pool)
+        let frame = self
+            .reading
+            .go_on(&mut self.inputs[self.turn], &self.pool)?;
+        Ok(frame.inspect(|frame| self.turn = turn_behind(frame, self.turn, self.inputs.len())))
+    }
+
+    fn awaited(&self) -> usize {
+        self.turn
     }
 
     fn has_heard(&mut self) -> bool {
-        std::mem::take(&mut self.input.get_mut().has_heard)
+        self.inputs.iter_mut().fold(false, |any, input| {
+            any | std::mem::take(&mut input.get_mut().has_heard)
+        })
     }
 }

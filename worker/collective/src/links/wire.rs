@@ -25,14 +25,19 @@ pub(super) trait Outlet: fmt::Debug + Send {
     /// Gives the peer a sign of life, at the latest with the next [`Self::send`].
     fn say_alive(&mut self, outbox: &Outbox);
 
-    /// After [`Flow::Blocked`]: what the socket will show when there may be room.
-    fn ask_for_room(&mut self) -> PollFlags;
+    /// After [`Flow::Blocked`]: which of the sockets will show that there may be room, and how.
+    fn ask_for_room(&mut self) -> (usize, PollFlags);
 }
 
 /// The half that receives.
 pub(super) trait Inlet: fmt::Debug + Send {
     /// The next frame, if it is whole. The end comes behind all frames.
     fn receive(&mut self) -> Result<Option<Frame>, ReadError>;
+
+    /// The number of the socket that shows when more may be there.
+    fn awaited(&self) -> usize {
+        0
+    }
 
     /// Whether anything has come since the last call.
     fn has_heard(&mut self) -> bool;

@@ -7,7 +7,8 @@
 //! | bytes | what |
 //! |---|---|
 //! | 0 | kind: 1 hello, 2 welcome, 3 refused |
-//! | 1..4 | 0 |
+//! | 1, 2 | of a hello: the number of this stream from 0, and that of the last one between the two |
+//! | 3 | 0 |
 //! | 4..12, 12..20 | history, generation |
 //! | 20..24, 24..28, 28..32 | sender, receiver, world size |
 
@@ -41,6 +42,8 @@ pub(crate) struct Handshake {
     pub(crate) from: RankId,
     pub(crate) to: RankId,
     pub(crate) size: u32,
+    pub(crate) stream: u8,
+    pub(crate) last_stream: u8,
 }
 
 impl Handshake {
@@ -59,6 +62,8 @@ impl Handshake {
             from,
             to,
             size,
+            stream: 0,
+            last_stream: 0,
         }
     }
 
@@ -69,6 +74,7 @@ impl Handshake {
             Kind::Welcome => 2,
             Kind::Refused => 3,
         };
+        (body[1], body[2]) = (self.stream, self.last_stream);
         body[4..12].copy_from_slice(&self.history.0.to_le_bytes());
         body[12..20].copy_from_slice(&self.generation.0.to_le_bytes());
         for (at, number) in [(20, self.from.0), (24, self.to.0), (28, self.size)] {
@@ -88,7 +94,7 @@ impl Handshake {
         let u64_at =
             |at: usize| u64::from_le_bytes(body[at..at + 8].try_into().expect("a range of eight"));
         let kind = match body[0..4] {
-            [1, 0, 0, 0] => Kind::Hello,
+            [1, stream, last, 0] if stream <= last => Kind::Hello,
             [2, 0, 0, 0] => Kind::Welcome,
             [3, 0, 0, 0] => Kind::Refused,
             _ => return Err(Refusal::Field),
@@ -100,6 +106,8 @@ impl Handshake {
             from: RankId(u32_at(20)),
             to: RankId(u32_at(24)),
             size: u32_at(28),
+            stream: body[1],
+            last_stream: body[2],
         }))
     }
 

@@ -16,7 +16,6 @@ use rustix::net::{
 };
 use socket2::{Domain, SockAddr, Socket, Type};
 
-use crate::links::Connection;
 use crate::slots::Slots;
 
 /// A socket of packets heeds a filter, by which `muster chaos` cuts a link.
@@ -32,7 +31,7 @@ pub(crate) fn dial(
     addr: SocketAddr,
     hello: &[u8],
     num_neighbours: usize,
-) -> io::Result<Connection> {
+) -> io::Result<(Socket, Slots)> {
     let socket = Socket::new(Domain::UNIX, KIND, None)?;
     socket.set_nonblocking(true)?;
     socket.connect(&name(addr)?)?;
@@ -52,10 +51,7 @@ pub(crate) fn dial(
         &mut beside,
         SendFlags::NOSIGNAL,
     )?;
-    Ok(Connection {
-        socket,
-        slots: Some(slots),
-    })
+    Ok((socket, slots))
 }
 
 /// Reads from any socket; a file that comes with the bytes is put into `file`.

@@ -32,6 +32,10 @@ const TICK: Duration = Duration::from_millis(10);
 /// the same time; then the oldest is closed.
 const MAX_EXTRA_INCOMING: usize = 64;
 
+/// A rank has so many streams to other hosts, or one for each peer there: networks limit a single stream, or keep it to
+/// one of their paths.
+const MIN_STREAMS: usize = 4;
+
 /// Connects one rank with all peers of its world.
 #[derive(Debug)]
 pub(super) struct Connector<'a> {
@@ -69,6 +73,8 @@ struct Dial {
     /// For how long nothing has answered at its address.
     unanswered: Duration,
     may_share: bool,
+    /// Of the stream that is dialled now; one comes after the other.
+    hello: Handshake,
 }
 
 /// A dial on the same host has no `Connecting`.
@@ -84,7 +90,8 @@ enum DialState {
     },
     Connecting(Socket),
     Answering {
-        stream: Connection,
+        stream: Socket,
+        slots: Option<Slots>,
         received: Arrived,
     },
 }
@@ -121,13 +128,21 @@ impl Connector<'_> {
                 state: DialState::Waiting { until: now },
                 unanswered: Duration::ZERO,
                 may_share: self.listener.local.is_some(),
+                hello: Handshake {
+                    last_stream: self.num_streams(peer) - 1,
+                    ..self.handshake(Kind::Hello, peer)
+                },
             })
             .collect();
         loop {
             let missing: Vec<RankId> = self
                 .membership
                 .peers()
-                .filter(|peer| streams[Membership::index(*peer)].is_none())
+                .filter(|peer| {
+                    streams[Membership::index(*peer)]
+                        .as_ref()
+                        .is_none_or(|made| !made.is_whole)
+                })
                 .collect();
             if missing.is_empty() {
                 break;
@@ -140,12 +155,20 @@ impl Connector<'_> {
                 waiting_for.sort_unstable();
                 return Err(Error::TimedOut { waiting_for });
             }
+            self.wait(&incoming, &dials)?;
             self.accept(&mut incoming, counters);
             self.read_hellos(&mut incoming, streams, counters);
             dials.retain_mut(|dial| match self.advance(dial, counters) {
-                Some(stream) => {
-                    streams[Membership::index(dial.peer)] = Some(stream);
-                    false
+                Some((stream, slots)) => {
+                    let is_whole = keep(
+                        &mut streams[Membership::index(dial.peer)],
+                        &dial.hello,
+                        stream,
+                        slots,
+                    );
+                    dial.hello.stream += 1;
+                    (dial.may_share, dial.state) = (false, DialState::Waiting { until: now });
+                    !is_whole
                 }
                 None => true,
             });
@@ -164,9 +187,8 @@ impl Connector<'_> {
                 streams
                     .iter()
                     .flatten()
-                    .for_each(|s| self.send_alive(&s.socket));
+                    .for_each(|s| self.send_alive(&s.sockets[0]));
             }
-            self.wait(&incoming, &dials)?;
         }
         Ok(())
     }
@@ -189,6 +211,10 @@ impl Connector<'_> {
 
     /// Waits until a socket is ready, or for one tick.
     fn wait(&self, incoming: &VecDeque<Incoming>, dials: &[Dial]) -> Result<(), Error> {
+        let is_due = |dial: &Dial| matches!(dial.state, DialState::Waiting { until } if until <= Instant::now());
+        if dials.iter().any(is_due) {
+            return Ok(());
+        }
         let mut fds = vec![PollFd::new(&self.listener.socket, PollFlags::IN)];
         fds.extend(
             self.listener
@@ -204,7 +230,7 @@ impl Connector<'_> {
         fds.extend(dials.iter().filter_map(|dial| match &dial.state {
             DialState::Waiting { .. } => None,
             DialState::Connecting(stream) => Some(PollFd::new(stream, PollFlags::OUT)),
-            DialState::Answering { stream, .. } => Some(PollFd::new(&stream.socket, PollFlags::IN)),
+            DialState::Answering { stream, .. } => Some(PollFd::new(stream, PollFlags::IN)),
         }));
         let tick = Timespec {
             tv_sec: 0,
@@ -260,15 +286,20 @@ impl Connector<'_> {
                     Ok(()) if hello.from < self.membership.rank => {
                         // A rank dials again only after its last connection failed, so that the
                         // newest is the one to keep.
-                        if let Some(connection) = self.welcome(one, hello.from) {
-                            streams[Membership::index(hello.from)] = Some(connection);
+                        if let Some((stream, slots)) = self.welcome(one, hello.from) {
+                            keep(
+                                &mut streams[Membership::index(hello.from)],
+                                &hello,
+                                stream,
+                                slots,
+                            );
                         }
                         continue;
                     }
                     Ok(()) => Refusal::Sender,
                     Err(refusal) => {
                         // A rank of this job is told that it is refused, so that it tries again.
-                        self.send(&one.stream, Kind::Refused, hello.from);
+                        self.send(&one.stream, &self.handshake(Kind::Refused, hello.from));
                         refusal
                     }
                 },
@@ -278,19 +309,19 @@ impl Connector<'_> {
     }
 
     /// Where the memory cannot be mapped the connection is closed, and the peer dials the port.
-    fn welcome(&self, one: Incoming, peer: RankId) -> Option<Connection> {
+    fn welcome(&self, one: Incoming, peer: RankId) -> Option<(Socket, Option<Slots>)> {
         let slots = if one.is_local {
             Some(Slots::open(&one.received.memory?).ok()?)
         } else {
             None
         };
         let socket = one.stream;
-        self.send(&socket, Kind::Welcome, peer)
-            .then_some(Connection { socket, slots })
+        self.send(&socket, &self.handshake(Kind::Welcome, peer))
+            .then_some((socket, slots))
     }
 
     /// Takes a dial one step further; returns its stream once the peer has welcomed this rank.
-    fn advance(&self, dial: &mut Dial, counters: &mut Counters) -> Option<Connection> {
+    fn advance(&self, dial: &mut Dial, counters: &mut Counters) -> Option<(Socket, Option<Slots>)> {
         let again = DialState::Waiting {
             until: Instant::now() + TICK,
         };
@@ -300,13 +331,13 @@ impl Connector<'_> {
             }
             DialState::Waiting { .. } => {
                 let addr = self.peers[Membership::index(dial.peer)];
-                let hello =
-                    Handshake::new(Kind::Hello, &self.membership, dial.peer).encode(self.token);
+                let hello = dial.hello.encode(self.token);
                 if dial.may_share
-                    && let Ok(stream) = local::dial(addr, &hello, self.num_neighbours)
+                    && let Ok((stream, slots)) = local::dial(addr, &hello, self.num_neighbours)
                 {
                     dial.state = DialState::Answering {
                         stream,
+                        slots: Some(slots),
                         received: Arrived::default(),
                     };
                 } else if let Some(stream) = start_dial(addr) {
@@ -314,12 +345,10 @@ impl Connector<'_> {
                 }
             }
             DialState::Connecting(stream) => match (stream.take_error(), stream.peer_addr()) {
-                (Ok(None), Ok(_)) if self.send(&stream, Kind::Hello, dial.peer) => {
+                (Ok(None), Ok(_)) if self.send(&stream, &dial.hello) => {
                     dial.state = DialState::Answering {
-                        stream: Connection {
-                            socket: stream,
-                            slots: None,
-                        },
+                        stream,
+                        slots: None,
                         received: Arrived::default(),
                     };
                 }
@@ -330,14 +359,21 @@ impl Connector<'_> {
             },
             DialState::Answering {
                 stream,
+                slots,
                 mut received,
-            } => match self.read_handshake(&stream.socket, &mut received) {
-                Received::Partial => dial.state = DialState::Answering { stream, received },
+            } => match self.read_handshake(&stream, &mut received) {
+                Received::Partial => {
+                    dial.state = DialState::Answering {
+                        stream,
+                        slots,
+                        received,
+                    }
+                }
                 // The peer closed the connection: it may have refused, or left. Its port is dialled next.
                 Received::Refused(Refusal::Silent) => dial.may_share = false,
                 Received::Refused(refusal) => counters.refuse(refusal),
                 Received::Whole(answer) => match self.check(&answer, Kind::Welcome) {
-                    Ok(()) if answer.from == dial.peer => return Some(stream),
+                    Ok(()) if answer.from == dial.peer => return Some((stream, slots)),
                     Ok(()) => counters.refuse(Refusal::Sender),
                     // The peer counts its refusal, with the reason.
                     Err(_) if answer.kind == Kind::Refused => {}
@@ -346,6 +382,19 @@ impl Connector<'_> {
             },
         }
         None
+    }
+
+    fn handshake(&self, kind: Kind, to: RankId) -> Handshake {
+        Handshake::new(kind, &self.membership, to)
+    }
+
+    fn num_streams(&self, peer: RankId) -> u8 {
+        let num_distant = self.peers.len() - 1 - self.num_neighbours;
+        match self.listener.num_streams {
+            Some(given) => given.get(),
+            None if self.peers[Membership::index(peer)].ip() == self.listener.addr.ip() => 1,
+            None => MIN_STREAMS.div_ceil(num_distant.max(1)) as u8,
+        }
     }
 
     fn check(&self, handshake: &Handshake, expected: Kind) -> Result<(), Refusal> {
@@ -358,8 +407,8 @@ impl Connector<'_> {
     }
 
     /// Sends a handshake; whether all of it was written. It always fits an empty socket buffer.
-    fn send(&self, stream: &Socket, kind: Kind, to: RankId) -> bool {
-        let bytes = Handshake::new(kind, &self.membership, to).encode(self.token);
+    fn send(&self, stream: &Socket, handshake: &Handshake) -> bool {
+        let bytes = handshake.encode(self.token);
         matches!(
             stream.send_with_flags(&bytes, NO_SIGNAL),
             Ok(HANDSHAKE_BYTES)
@@ -401,6 +450,25 @@ impl Connector<'_> {
             }
         }
     }
+}
+
+/// Keeps the stream of `hello`, in the place of an earlier attempt; whether the connection is whole now.
+fn keep(
+    made: &mut Option<Connection>,
+    hello: &Handshake,
+    stream: Socket,
+    slots: Option<Slots>,
+) -> bool {
+    let mut sockets = made.take().map(|made| made.sockets).unwrap_or_default();
+    sockets.truncate(hello.stream.into());
+    sockets.push(stream);
+    let is_whole = slots.is_some() || sockets.len() > hello.last_stream.into();
+    *made = Some(Connection {
+        sockets,
+        slots,
+        is_whole,
+    });
+    is_whole
 }
 
 /// Begins to connect, without waiting.

@@ -1,0 +1,51 @@
+//! What the environment of a worker says about the ways between its ranks and others.
+
+use std::net::IpAddr;
+
+use muster_collective::tcp::Listener;
+use muster_rank_engine::Trouble;
+
+use crate::life::cannot_listen;
+
+/// Where the other ranks reach this one.
+pub(crate) fn listen(host: IpAddr) -> Result<Listener, Trouble> {
+    let mut listener = Listener::bind(host).map_err(|error| cannot_listen(host, &error))?;
+    if switch("MUSTER_SHARED_MEMORY")? == Some(false) {
+        listener = listener.without_shared_memory();
+    }
+    if let Some(number) = variable("MUSTER_STREAMS", "a number from 1 to 255", |text| {
+        text.parse().ok()
+    })? {
+        listener = listener.with_streams(number);
+    }
+    Ok(listener)
+}
+
+/// Whether reductions begin during the backward pass; `None` where the rank chooses.
+pub(crate) fn overlap() -> Result<Option<bool>, Trouble> {
+    switch("MUSTER_OVERLAP")
+}
+
+fn switch(name: &str) -> Result<Option<bool>, Trouble> {
+    variable(name, "on or off", |text| match text {
+        "on" | "1" | "true" => Some(true),
+        "off" | "0" | "false" => Some(false),
+        _ => None,
+    })
+}
+
+fn variable<T>(
+    name: &str,
+    expected: &str,
+    read: impl Fn(&str) -> Option<T>,
+) -> Result<Option<T>, Trouble> {
+    let Some(text) = std::env::var_os(name).filter(|text| !text.is_empty()) else {
+        return Ok(None);
+    };
+    let wrong = || {
+        Trouble::Failed(format!(
+            "{name} is {text:?} for this worker: set it to {expected}, or not at all"
+        ))
+    };
+    text.to_str().and_then(read).map(Some).ok_or_else(wrong)
+}
