@@ -22,7 +22,7 @@ LINKS = {"shared memory": [], "TCP on loopback": TCP, "TCP at 2 Gbit/s": throttl
 
 
 def throttled_streams() -> list[str]:
-    """Each direction of a stream gets one of 256 queues of 500 Mbit/s, by four bits of both ports; two may meet in one."""
+    """Each direction of a stream gets one of 256 queues of 500 Mbit/s, by four bits of both ports; two may share."""
     rules = ["qdisc add dev lo root handle 1: htb"]
     for queue in range(256):
         ports = f"match ip sport {queue // 16 * 2} 0x1e match ip dport {queue % 16 * 2} 0x1e"
