@@ -25,9 +25,11 @@ const MAX_SLOTS: usize = 8;
 const SLOTS_OF_A_RANK: usize = 32;
 const SLOT_BYTES: usize = HEADER_BYTES + PART_BYTES;
 
-/// Each side has so many words before the slots: the tickets of what it sends, and in another cache line its wish.
+/// Each side has so many words before the slots: the tickets of what it sends, in another cache line its wish, and
+/// in the last one a goodbye that found no slot.
 const SIDE_WORDS: usize = 32;
 const WISH_WORD: usize = 16;
+const GOODBYE_WORD: usize = SIDE_WORDS - HEADER_BYTES / size_of::<u64>();
 const HEAD_BYTES: usize = 2 * SIDE_WORDS * size_of::<u64>();
 
 /// The shared memory, as one of its two ranks has it.
@@ -102,6 +104,23 @@ impl Slots {
     pub(crate) fn take_wish(&self) -> bool {
         let wish = &self.words(1 - self.side)[WISH_WORD];
         wish.load(SeqCst) != 0 && wish.swap(0, SeqCst) != 0
+    }
+
+    /// Leaves a header for the other side to find when this one has gone.
+    pub(crate) fn leave_goodbye(&self, header: &[u8; HEADER_BYTES]) {
+        let words = &self.words(self.side)[GOODBYE_WORD..];
+        // The first word, which is never 0, says that the others are there.
+        for (word, bytes) in words.iter().zip(header.as_chunks().0).rev() {
+            word.store(u64::from_ne_bytes(*bytes), SeqCst);
+        }
+    }
+
+    /// What the other side, which has gone, has left; once.
+    pub(crate) fn take_goodbye(&self) -> Option<[u8; HEADER_BYTES]> {
+        let words = &self.words(1 - self.side)[GOODBYE_WORD..];
+        let taken: [u64; SIDE_WORDS - GOODBYE_WORD] =
+            std::array::from_fn(|at| words[at].swap(0, SeqCst));
+        (taken[0] != 0).then(|| bytemuck::cast(taken))
     }
 
     fn words(&self, side: usize) -> &[AtomicU64; SIDE_WORDS] {

@@ -6,7 +6,7 @@ use socket2::Socket;
 
 use super::tcp::{DETECT, hello_of, listen, listen_on_host, meet, world, world_of};
 use super::*;
-use crate::frame::{PART_BYTES, Part};
+use crate::frame::{Cause, PART_BYTES, Part};
 use crate::slots::Writer;
 use crate::tcp::local;
 
@@ -113,6 +113,33 @@ fn a_sender_that_waits_for_a_rank_that_stands_still_goes_on() {
         .send(RankId(0), vec![0; 80 << 20], TIMEOUT)
         .expect("what is sent to a rank that is lost is forgotten");
     assert_eq!(loss(&mut group), LossReason::Silent);
+}
+
+#[test]
+fn a_goodbye_that_finds_no_slot_is_left_beside_them() {
+    let (mut group, _socket, writer) = with_raw_peer(Duration::from_millis(100));
+    group
+        .send(RankId(0), vec![0; 9 * PART_BYTES], TIMEOUT)
+        .expect("queued");
+    assert_eq!(loss(&mut group), LossReason::Silent);
+    drop(group);
+    let header = writer.slots().take_goodbye().expect("a goodbye");
+    let goodbye = Frame::of_bare_header(&header).expect("a frame");
+    assert_eq!(goodbye.body, Body::Goodbye(Cause::Lost(RankId(0))));
+}
+
+#[test]
+fn a_goodbye_beside_the_slots_comes_behind_them_and_before_the_end() {
+    let (mut group, socket, mut writer) = with_raw_peer(DETECT);
+    let goodbye = Frame {
+        body: Body::Goodbye(Cause::Done),
+        ..message(0)
+    };
+    writer.slots().leave_goodbye(&goodbye.bare_header());
+    writer.write(&message(7).bare_header(), &[7]).expect("room");
+    drop((socket, writer));
+    assert_eq!(group.recv(RankId(0), TIMEOUT), Ok(vec![7]));
+    assert_eq!(loss(&mut group), LossReason::Left);
 }
 
 #[test]

@@ -93,6 +93,14 @@ impl Frame {
         decode(&header, payload)
     }
 
+    /// The frame that is this header alone, which has no checksum.
+    pub(crate) fn of_bare_header(header: &[u8; HEADER_BYTES]) -> Result<Frame, Refusal> {
+        match opening(header)? {
+            (_, 0) => decode(header, Payload::Bytes(Vec::new())),
+            _ => Err(Refusal::Length),
+        }
+    }
+
     /// Reads one frame from an input that waits.
     #[cfg(test)]
     pub(crate) fn read(input: &mut impl Read, pool: &Pool) -> Result<Frame, ReadError> {

@@ -16,6 +16,8 @@ use crate::membership::Membership;
 /// How often some thread of a rank that moves its frames itself looks whether it still does. To be told would cost
 /// every operation a call to the system for each link.
 const GLANCE: Duration = Duration::from_millis(4);
+/// Each thread looks at least so often, however many there are: for so long its peer may wait for room.
+const LONGEST_GLANCE: Duration = Duration::from_millis(16);
 
 struct Deputy<'a> {
     link: &'a Link,
@@ -28,8 +30,8 @@ struct Deputy<'a> {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Intake {
     Moved,
-    /// Nothing is there, and the peer is lost if that stays so for this time.
-    Idle(Duration),
+    /// Nothing is on this socket, and the peer is lost if that stays so for this time.
+    Idle(usize, Duration),
     /// The rank is busy, and its inbox has enough of this peer.
     Full,
     Over,
@@ -44,13 +46,16 @@ pub(super) fn serve(link: &Link) {
         said_alive: now,
         has_sent_all: false,
     };
-    let glance = GLANCE * (common.membership.size - 1);
+    let glance = LONGEST_GLANCE.min(GLANCE * (common.membership.size - 1));
     let mut to_be_woken = false;
     loop {
         // Before the presence is read: either this thread sees that the rank sleeps, or the rank sees this.
         link.is_resting.store(true, SeqCst);
         let presence = common.presence();
-        let intake = deputy.receive(to_be_woken);
+        let intake = deputy.receive(
+            to_be_woken,
+            presence != Presence::Attending || link.works_beside,
+        );
         let flow = deputy.send();
         if intake == Intake::Over && deputy.has_sent_all {
             return;
@@ -63,11 +68,7 @@ pub(super) fn serve(link: &Link) {
         let (input, at_most) = match intake {
             _ if flow == Flow::Moved => continue,
             Intake::Moved => continue,
-            Intake::Idle(left) => {
-                let mut input = lock(&link.input);
-                input.watched = Some(input.inlet.awaited());
-                (input.watched.map(|at| (at, PollFlags::IN)), left)
-            }
+            Intake::Idle(socket, left) => (Some((socket, PollFlags::IN)), left),
             Intake::Full => (None, glance),
             Intake::Over => (None, Duration::MAX),
         };
@@ -85,7 +86,7 @@ pub(super) fn serve(link: &Link) {
 }
 
 impl Deputy<'_> {
-    fn receive(&mut self, to_be_woken: bool) -> Intake {
+    fn receive(&mut self, to_be_woken: bool, will_watch: bool) -> Intake {
         let link = self.link;
         let mut input = lock(&link.input);
         // Before the socket is read, so that what came while this process was stopped is not missed.
@@ -108,7 +109,11 @@ impl Deputy<'_> {
                 link.lose(&mut input, LossReason::Silent);
                 Intake::Over
             }
-            left => Intake::Idle(left),
+            left => {
+                let socket = input.inlet.awaited();
+                input.watched = will_watch.then_some(socket);
+                Intake::Idle(socket, left)
+            }
         }
     }
 

@@ -8,7 +8,8 @@ use crate::frame::{Body, Frame};
 use crate::queue::{MAX_QUEUED, MAX_WAITING, PushError, WhenFull, time_left};
 
 /// Frames leave in the order in which they came, but that the totals of an operation pass its sums: a total is in a
-/// cache and takes memory of its own, and a sum is a part of a vector that is alive anyway.
+/// cache and takes memory of its own, and a sum is a part of a vector that is alive anyway. Its note
+/// passes both: it says when the rank was ready, so that a slow link is not taken for slow computing.
 #[derive(Debug, Default)]
 pub(super) struct Outbox {
     state: Mutex<State>,
@@ -46,6 +47,15 @@ impl Outbox {
         match frame.body {
             Body::Sum { .. } => sums.push_back(frame),
             Body::Total { .. } => frames.push_back(frame),
+            Body::Note(_) => {
+                let is_passed = |queued: &Frame| {
+                    queued.sequence == frame.sequence
+                        && matches!(queued.body, Body::Sum { .. } | Body::Total { .. })
+                };
+                frames.extend(sums.drain(..sums.partition_point(|sum| !is_passed(sum))));
+                let before = frames.iter().rposition(|queued| !is_passed(queued));
+                frames.insert(before.map_or(0, |at| at + 1), frame);
+            }
             _ => frames.extend(sums.drain(..).chain([frame])),
         }
         Ok(())
@@ -57,6 +67,15 @@ impl Outbox {
             self.room.notify_all();
         }
         state.frames.pop_front().or_else(|| state.sums.pop_front())
+    }
+
+    /// The goodbye that waits here.
+    pub(super) fn goodbye(&self) -> Option<Frame> {
+        lock(&self.state)
+            .frames
+            .back()
+            .filter(|last| matches!(last.body, Body::Goodbye(_)))
+            .cloned()
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -101,6 +120,7 @@ mod tests {
     use muster_cluster::{Generation, History, RankId, Step};
 
     use super::*;
+    use crate::frame::Part;
     use crate::values::Values;
 
     fn frame(sequence: u64, kind: char) -> Frame {
@@ -112,6 +132,11 @@ mod tests {
                 values,
             },
             't' => Body::Total { piece, values },
+            'n' => Body::Note(Part {
+                part: 0,
+                num_parts: 1,
+                bytes: Vec::new().into(),
+            }),
             _ => Body::Alive,
         };
         Frame {
@@ -143,6 +168,24 @@ mod tests {
         let outbox = filled("-sstt-st-");
         outbox.close();
         assert_eq!(left(&outbox), [0, 3, 4, 1, 2, 5, 7, 6, 8]);
+    }
+
+    #[test]
+    fn a_note_passes_what_its_operation_has_sent_ahead() {
+        let outbox = filled("s");
+        for kind in "ssnn".chars() {
+            outbox.push(frame(1, kind), WhenFull::Fail).expect("room");
+        }
+        let expected = [(0, 's'), (1, 'n'), (1, 'n'), (1, 's'), (1, 's')];
+        for (sequence, kind) in expected {
+            assert_eq!(outbox.pop(), Some(frame(sequence, kind)));
+        }
+        for kind in "stn".chars() {
+            outbox.push(frame(2, kind), WhenFull::Fail).expect("room");
+        }
+        for kind in "nts".chars() {
+            assert_eq!(outbox.pop(), Some(frame(2, kind)));
+        }
     }
 
     #[test]

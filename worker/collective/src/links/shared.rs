@@ -53,6 +53,10 @@ impl Outlet for Sender {
             return Ok(Flow::Idle);
         }
         if !self.writer.has_room() {
+            // A peer that stands still frees no slot, and would take an end without a goodbye for a death.
+            if let Some(goodbye) = outbox.goodbye() {
+                self.writer.slots().leave_goodbye(&goodbye.bare_header());
+            }
             return Ok(Flow::Blocked);
         }
         if let Some(frame) = outbox.pop() {
@@ -89,9 +93,17 @@ struct Receiver {
 impl Inlet for Receiver {
     fn receive(&mut self) -> Result<Option<Frame>, ReadError> {
         let Some(slot) = self.reader.read() else {
-            return self
-                .end
-                .map_or(Ok(None), |kind| Err(ReadError::Closed(kind)));
+            let Some(kind) = self.end else {
+                return Ok(None);
+            };
+            let goodbye = self
+                .reader
+                .slots()
+                .take_goodbye()
+                .ok_or(ReadError::Closed(kind))?;
+            return Frame::of_bare_header(&goodbye)
+                .map(Some)
+                .map_err(ReadError::Refused);
         };
         let frame = Frame::of_slot(slot, &self.pool).map_err(ReadError::Refused)?;
         // A slot that is kept goes back without a ring. But of a sender without room some slots are unread, so that

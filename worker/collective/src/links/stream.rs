@@ -37,6 +37,7 @@ pub(super) fn halves(sockets: &[Arc<Socket>], alive: Frame, pool: Pool) -> Halve
     let sources = sockets.iter().cloned().map(|socket| Source {
         socket,
         has_heard: false,
+        num_waiting: 0,
     });
     let inputs = sources
         .map(|source| BufReader::with_capacity(READ_BUFFER_BYTES, source))
@@ -148,13 +149,23 @@ struct Reader {
 struct Source {
     socket: Arc<Socket>,
     has_heard: bool,
+    /// Bytes in the kernel, when it was asked last.
+    num_waiting: u64,
+}
+
+impl Source {
+    /// Whether bytes have come that are not read yet.
+    fn has_grown(&mut self) -> bool {
+        let num_waiting = rustix::io::ioctl_fionread(&self.socket).unwrap_or(0);
+        std::mem::replace(&mut self.num_waiting, num_waiting) < num_waiting
+    }
 }
 
 impl Read for Source {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
         (&*self.socket)
             .read(into)
-            .inspect(|_| self.has_heard = true)
+            .inspect(|_| (self.has_heard, self.num_waiting) = (true, 0))
     }
 }
 
@@ -171,8 +182,47 @@ impl Inlet for Reader {
     }
 
     fn has_heard(&mut self) -> bool {
-        self.inputs.iter_mut().fold(false, |any, input| {
-            any | std::mem::take(&mut input.get_mut().has_heard)
-        })
+        let mut has_heard = false;
+        for (number, input) in self.inputs.iter_mut().enumerate() {
+            let source = input.get_mut();
+            // On a narrow link the streams whose turn it is not may take all of it for a while.
+            has_heard |=
+                std::mem::take(&mut source.has_heard) || number != self.turn && source.has_grown();
+        }
+        has_heard
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use muster_cluster::{Generation, History, RankId, Step};
+    use socket2::{Domain, Type};
+
+    use super::*;
+    use crate::frame::Body;
+
+    #[test]
+    fn bytes_on_a_stream_whose_turn_it_is_not_are_heard_once() {
+        let pair =
+            |_| Socket::pair(Domain::UNIX, Type::STREAM.nonblocking(), None).expect("sockets");
+        let (near, far): (Vec<_>, Vec<_>) = (0..2)
+            .map(pair)
+            .map(|(near, far)| (Arc::new(near), far))
+            .unzip();
+        let alive = Frame {
+            history: History(0),
+            generation: Generation(0),
+            from: RankId(0),
+            sequence: 0,
+            step: Step(0),
+            body: Body::Alive,
+        };
+        let (_, mut inlet) = halves(&near, alive, Pool::default());
+        for _ in 0..2 {
+            assert!(!inlet.has_heard());
+            far[1].send(b"MS").expect("room");
+            assert!(matches!(inlet.receive(), Ok(None)));
+            assert!(inlet.has_heard());
+        }
     }
 }

@@ -33,7 +33,11 @@ impl<P: Process> Work<P> {
         }
         let begun = self.process.now();
         let missing = tree::difference(brings, &self.held.shards());
-        let last = missing.last().map(|run| run.end - 1);
+        // Of an audited shard the very values that are hashed must be summed.
+        let last = missing
+            .last()
+            .map(|run| run.end - 1)
+            .filter(|last| self.audited_shard() != Some(*last));
         for shard in missing.into_iter().flat_map(Run::shards) {
             let (step, now) = (self.trainer.step().0, self.process.now());
             let (may_begin, wanted) = self.process.tell(|control| {
