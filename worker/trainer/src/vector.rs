@@ -91,6 +91,18 @@ impl From<Unreadable> for DeviceError {
 }
 
 impl Vector {
+    /// Calls `work` with these values as a tensor, which a model computes with as it is: no copy is made.
+    pub(crate) fn as_tensor<R>(&mut self, work: impl FnOnce(&Vector) -> R) -> R {
+        let Vector::Host(values) = self else {
+            return work(self);
+        };
+        let len = values.len();
+        let tensor = Tensor::new(std::mem::take(values), [len], &Device::Host);
+        let result = work(&Vector::Device(tensor.clone()));
+        *values = tensor.into_vec().expect("the host can always be read");
+        result
+    }
+
     /// The number of elements.
     #[must_use]
     pub fn len(&self) -> usize {

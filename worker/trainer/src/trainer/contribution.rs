@@ -34,11 +34,13 @@ impl Trainer {
         if !self.is_on_device() {
             self.check_len(out.len())?;
         }
-        let arena = self.arena.whole()?;
+        let arena = self.arena.whole_mut()?;
         let metrics = if let (None, Vector::Host(out)) = (self.learner.device(), &mut *out) {
             let (batch, rng) = (&batch, &rng);
             match self.learner.chain() {
-                Some(chain) => chain::contribute(chain, arena, Shard { batch, rng }, out, tell),
+                Some(chain) => arena.as_tensor(|arena| {
+                    chain::contribute(chain, arena, Shard { batch, rng }, out, tell)
+                }),
                 None => self.learner.contribute(arena, batch, rng, out),
             }
         } else {
