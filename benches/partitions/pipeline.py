@@ -3,7 +3,8 @@
 python benches/partitions/pipeline.py MUSTER [ROUNDS]
 
 Each round runs both, one after the other. The bubble is the part of the time from a step's first forward pass to its
-last backward pass in which a stage does not compute, in the mean of both stages.
+last backward pass in which a stage does not compute, in the mean of both stages. The formula is for processors of one
+speed, which those of a virtual machine are not: so each round has one more run, whose ranks keep swapping processors.
 """
 
 import os
@@ -11,12 +12,19 @@ import re
 import subprocess
 import sys
 import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
 from statistics import median
+from threading import Event, Thread
 
 from runs import ROOT, WARM, gpt, settings, train
 
 CONTEXT, BATCH, SHARDS = 128, 32, 16
 SIZES = (8, 4, 256, CONTEXT, BATCH, SHARDS, 8)
+LINE = "Muster {:.0f} and PyTorch {:.0f} tokens/s: {:.3f}; bubble {:.1%}, and {:.1%} when swapping"
+SWAP_S = 0.1
+LOG = "warn,muster_rank_engine=debug"
 
 
 def with_torch() -> float:
@@ -26,6 +34,40 @@ def with_torch() -> float:
         with subprocess.Popen(command, env={**shared, "RANK": "1"}):
             times = subprocess.check_output(command, env={**shared, "RANK": "0"}, text=True)
     return median(map(float, times.split()[WARM:]))
+
+
+def ranks_below(pid: str) -> Iterator[str]:
+    if Path(f"/proc/{pid}/cmdline").read_text().split("\0")[1:2] == ["rank"]:
+        yield pid
+        return
+    for children in Path(f"/proc/{pid}/task").glob("*/children"):
+        for child in children.read_text().split():
+            yield from ranks_below(child)
+
+
+@contextmanager
+def swapping_processors() -> Iterator[None]:
+    processors, ranks, done = sorted(os.sched_getaffinity(0))[:2], list[str](), Event()
+
+    def swap() -> None:
+        while not done.wait(SWAP_S):
+            processors.reverse()
+            with suppress(FileNotFoundError, ProcessLookupError):
+                if len(ranks) < 2:
+                    ranks[:] = ranks_below("self")
+                for rank, processor in zip(ranks, processors, strict=False):
+                    for task in Path(f"/proc/{rank}/task").iterdir():
+                        os.sched_setaffinity(int(task.name), [processor])
+
+    thread = Thread(target=swap)
+    thread.start()
+    try:
+        yield
+    finally:
+        done.set()
+        thread.join()
+    if len(ranks) != 2:
+        raise SystemExit(f"{len(ranks)} ranks were found, not 2")
 
 
 def bubble(log: str) -> float:
@@ -43,12 +85,14 @@ def main() -> None:
     job = gpt(*SIZES) + settings("workers.partition=stages")
     rounds = []
     for _ in range(int(sys.argv[2]) if len(sys.argv) > 2 else 5):
-        run = train(sys.argv[1:2], job, 2, log="warn,muster_rank_engine=debug")
+        run = train(sys.argv[1:2], job, 2, log=LOG)
         ours, theirs = (BATCH * CONTEXT * 1e3 / step_ms for step_ms in (run.step_ms(), with_torch()))
-        rounds.append((ours, theirs, ours / theirs, bubble(run.log)))
-        print("Muster {:.0f} and PyTorch {:.0f} tokens/s: {:.3f}; bubble {:.1%}".format(*rounds[-1]), flush=True)
+        with swapping_processors():
+            swapped = train(sys.argv[1:2], job, 2, log=LOG)
+        rounds.append((ours, theirs, ours / theirs, bubble(run.log), bubble(swapped.log)))
+        print(LINE.format(*rounds[-1]), flush=True)
     medians = map(median, zip(*rounds, strict=True))
-    print("medians: {:.0f} and {:.0f} tokens/s: {:.3f}; bubble {:.1%}".format(*medians))
+    print("medians:", LINE.format(*medians))
     print(f"the formula's bubble: {1 / (SHARDS + 1):.1%}")
 
 
