@@ -1,6 +1,6 @@
 //! The same job gives the same bits, however many workers run it and however many threads they
 //! have; another seed gives others. What the examples learn is tried where their models are
-//! (`worker/models/tests/digits.rs`), and by a whole run in `released.rs`.
+//! (`ml/models/tests/digits.rs`), and by a whole run in `released.rs`.
 
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
 
