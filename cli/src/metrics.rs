@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::Args;
+use muster_data::csv_cell;
 
 use crate::connect::ReadArguments;
 use crate::failure::{Failure, Outcome};
@@ -81,18 +82,9 @@ pub(crate) fn names(jobs: &[Steps]) -> Vec<&str> {
     names
 }
 
-/// A text as a cell: one that would be taken apart is quoted.
-fn cell(text: &str) -> String {
-    if text.contains([',', '"', '\n', '\r']) {
-        format!("\"{}\"", text.replace('"', "\"\""))
-    } else {
-        text.to_owned()
-    }
-}
-
 fn write_csv(mut to: impl Write, jobs: &[Steps]) -> io::Result<()> {
     let names = names(jobs);
-    let head: Vec<String> = names.iter().map(|name| cell(name)).collect();
+    let head: Vec<String> = names.iter().map(|name| csv_cell(name)).collect();
     let fixed = ["job", "step", "time"].map(str::to_owned);
     writeln!(to, "{}", [&fixed[..], &head].concat().join(","))?;
     for steps in jobs {

@@ -104,8 +104,7 @@ fn is_reachable(address: IpAddr) -> bool {
 
 /// 32 hex digits that nobody can guess.
 pub(crate) fn secret() -> Result<String, Failure> {
-    let bytes = muster_client::random_id()?;
-    Ok(bytes.iter().map(|byte| format!("{byte:02x}")).collect())
+    Ok(hex::encode(muster_client::random_id()?))
 }
 
 #[cfg(test)]

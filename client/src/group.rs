@@ -60,8 +60,7 @@ impl GroupStatus {
     /// The id of the group, in hex.
     #[must_use]
     pub fn cluster_id(&self) -> String {
-        let id = self.first_answer.cluster_id.iter();
-        id.map(|byte| format!("{byte:02x}")).collect()
+        hex::encode(&self.first_answer.cluster_id)
     }
 
     /// The leader's answer, or else the first one.

@@ -33,6 +33,7 @@ pub mod partition;
 pub mod plan;
 pub mod segments;
 pub mod state;
+pub mod text;
 pub mod tree;
 
 pub use chain::chain as error_chain;

@@ -6,6 +6,7 @@ use std::fs::{self, File};
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 
+use hex::FromHex;
 use muster_coordinator_core::consensus::ReplicaId;
 use serde::{Deserialize, Serialize};
 
@@ -96,10 +97,12 @@ impl Identity {
             serde_json::from_value(value).map_err(|error| damaged(error.to_string()))?;
         let founders = written.founders.into_iter();
         Ok(Some(Self {
-            cluster_id: from_hex(&written.cluster)
+            cluster_id: FromHex::from_hex(&written.cluster)
+                .ok()
                 .ok_or_else(|| damaged("cluster is no id".to_owned()))?,
             id: ReplicaId(written.member),
-            store_id: from_hex(&written.store)
+            store_id: FromHex::from_hex(&written.store)
+                .ok()
                 .ok_or_else(|| damaged("store is no id".to_owned()))?,
             founders: founders
                 .map(|(id, address)| (ReplicaId(id), address))
@@ -114,9 +117,9 @@ impl Identity {
         let founders = self.founders.iter();
         let written = IdentityFile {
             format: FORMAT,
-            cluster: to_hex(&self.cluster_id),
+            cluster: hex::encode(self.cluster_id),
             member: self.id.0,
-            store: to_hex(&self.store_id),
+            store: hex::encode(self.store_id),
             founders: founders
                 .map(|(id, address)| (id.0, address.clone()))
                 .collect(),
@@ -150,21 +153,6 @@ pub(crate) fn write_parts_durably<T>(
         File::open(folder)?.sync_all()?;
     }
     Ok(written)
-}
-
-pub(crate) fn to_hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
-}
-
-fn from_hex(text: &str) -> Option<[u8; 16]> {
-    let mut bytes = [0; 16];
-    if text.len() != 32 || !text.is_ascii() {
-        return None;
-    }
-    for (place, byte) in bytes.iter_mut().enumerate() {
-        *byte = u8::from_str_radix(&text[2 * place..2 * place + 2], 16).ok()?;
-    }
-    Some(bytes)
 }
 
 #[cfg(test)]

@@ -5,6 +5,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::SystemTime;
 
+use muster_cluster::text::counted;
 use muster_proto::leader::Route;
 use muster_proto::v1;
 use tokio::net::TcpListener;
@@ -112,14 +113,10 @@ pub async fn run(options: Options, shutdown: Shutdown) -> Result<(), Error> {
         libraries,
     };
     tracing::info!(
-        "the worker runs as {}, lends {} and {}, and is reached at {host}",
+        "worker {} offers {} and {} at {host}",
         options.name,
-        counted(
-            options.devices as usize,
-            "slot of its processors",
-            "slots of its processors"
-        ),
-        counted(lent.gpus.len(), "GPU", "GPUs"),
+        counted(options.devices.into(), "CPU slot"),
+        counted(lent.gpus.len() as u64, "GPU"),
     );
     let gpus = lent.gpus.into_iter().map(|(index, gpu)| (index, gpu.uuid));
     let machine = options.machine.clone();
@@ -226,7 +223,7 @@ async fn take_over(folder: &StateFolder, class: &v1::NumericsClass) -> io::Resul
         num_running: running().count(),
         class: &class.clone().into(),
     };
-    let ranks = counted(found.num_running, "rank", "ranks");
+    let ranks = counted(found.num_running as u64, "rank");
     let takeover = Takeover::decide(found);
     let since_epoch = SystemTime::now()
         .duration_since(SystemTime::UNIX_EPOCH)
@@ -262,15 +259,6 @@ async fn take_over(folder: &StateFolder, class: &v1::NumericsClass) -> io::Resul
         next_incarnation,
         adopted: Vec::new(),
     })
-}
-
-/// A number of things in words, such as "no rank", "1 rank" or "2 ranks".
-fn counted(number: usize, one: &str, many: &str) -> String {
-    match number {
-        0 => format!("no {one}"),
-        1 => format!("1 {one}"),
-        _ => format!("{number} {many}"),
-    }
 }
 
 /// How many processors each of `devices` ranks may use.

@@ -1,27 +1,6 @@
 //! Numbers, counts and names for messages.
 
-/// `1234567` as `1,234,567`.
-pub(crate) fn grouped(number: u64) -> String {
-    let digits = number.to_string();
-    let mut out = String::new();
-    for (at, digit) in digits.chars().enumerate() {
-        if at > 0 && (digits.len() - at).is_multiple_of(3) {
-            out.push(',');
-        }
-        out.push(digit);
-    }
-    out
-}
-
-/// `1 row`, `2 rows`.
-pub(crate) fn counted(number: u64, one: &str) -> String {
-    let ending = match (number, one) {
-        (1, _) => "",
-        (_, "class") => "es",
-        _ => "s",
-    };
-    format!("{} {one}{ending}", grouped(number))
-}
+pub(crate) use muster_cluster::text::{counted, grouped};
 
 /// Notes behind a summary, if there are any: `; one, two`.
 pub(crate) fn suffix(notes: &[String]) -> String {

@@ -20,6 +20,7 @@
 //! - The same file gives the same samples on every machine, in a memory that does not grow with it.
 
 pub mod cache;
+mod csv_cell;
 mod encoding;
 mod error;
 mod file_type;
@@ -37,6 +38,7 @@ pub mod table;
 mod testing;
 mod unpack;
 
+pub use csv_cell::csv_cell;
 pub use encoding::text_of;
 pub use error::{DataError, listed};
 pub use formats::{FORMATS, Format};

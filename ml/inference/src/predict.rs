@@ -72,10 +72,8 @@ impl Form {
     fn text(self, text: &str) -> String {
         if self.is_json {
             serde_json::Value::from(text).to_string()
-        } else if text.contains([',', '"', '\n', '\r']) {
-            format!("\"{}\"", text.replace('"', "\"\""))
         } else {
-            text.to_owned()
+            muster_data::csv_cell(text)
         }
     }
 

@@ -80,8 +80,7 @@ fn attribute_of(
 
 /// A UUID in the form of NVML and of `CUDA_VISIBLE_DEVICES`.
 fn uuid(uuid: &sys::CUuuid) -> String {
-    let bytes = uuid.bytes.iter().map(|byte| byte.to_ne_bytes()[0]);
-    let hex: String = bytes.map(|byte| format!("{byte:02x}")).collect();
+    let hex = hex::encode(uuid.bytes.map(|byte| byte.to_ne_bytes()[0]));
     let cut = [0..8, 8..12, 12..16, 16..20, 20..32];
     let parts: Vec<&str> = cut.into_iter().filter_map(|at| hex.get(at)).collect();
     format!("GPU-{}", parts.join("-"))

@@ -127,6 +127,5 @@ impl Coordinator {
 
 /// The first bytes of an id, in hex.
 fn short(id: &[u8]) -> String {
-    let bytes = id.iter().take(4);
-    bytes.map(|byte| format!("{byte:02x}")).collect()
+    hex::encode(&id[..id.len().min(4)])
 }

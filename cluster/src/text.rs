@@ -1,0 +1,39 @@
+//! Formats numbers and counts for messages.
+
+/// Formats `1234567` as `1,234,567`.
+#[must_use]
+pub fn grouped(number: u64) -> String {
+    let digits = number.to_string();
+    let mut out = String::new();
+    for (at, digit) in digits.chars().enumerate() {
+        if at > 0 && (digits.len() - at).is_multiple_of(3) {
+            out.push(',');
+        }
+        out.push(digit);
+    }
+    out
+}
+
+/// Formats a count with its noun: `1 row`, `2 rows`, `3 classes`.
+#[must_use]
+pub fn counted(number: u64, singular: &str) -> String {
+    let ending = match number {
+        1 => "",
+        _ if singular.ends_with('s') => "es",
+        _ => "s",
+    };
+    format!("{} {singular}{ending}", grouped(number))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn counts_have_digit_groups_and_plural_nouns() {
+        assert_eq!(counted(0, "rank"), "0 ranks");
+        assert_eq!(counted(1, "class"), "1 class");
+        assert_eq!(counted(999, "class"), "999 classes");
+        assert_eq!(counted(1_234_567, "row"), "1,234,567 rows");
+    }
+}
