@@ -25,5 +25,7 @@ mod types;
 
 pub use error::Error;
 pub use io::{Input, Output};
-pub use replica::{Options, Peer, Replica, Role, Status};
-pub use types::{Change, Entry, EntryKind, HardState, Mark, Membership, Recovered, ReplicaId};
+pub use replica::{Peer, Replica, Role, Status};
+pub use types::{
+    Change, Entry, EntryKind, HardState, Mark, Membership, Options, Recovered, ReplicaId,
+};

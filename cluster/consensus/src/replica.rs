@@ -22,7 +22,7 @@ use crate::check::{self, Refusal};
 use crate::error::Error;
 use crate::io::{Input, Output};
 use crate::log::{self, Log};
-use crate::types::{Entry, EntryKind, HardState, Mark, Membership, Recovered, ReplicaId};
+use crate::types::{Entry, EntryKind, HardState, Mark, Membership, Options, Recovered, ReplicaId};
 use proposing::QueuedProposals;
 use reads::PendingReads;
 pub use status::{Peer, Role, Status};
@@ -34,19 +34,6 @@ const MAX_UNCOMMITTED_BYTES: u64 = 64 << 20;
 const MAX_APPLY_BYTES: u64 = 4 << 20;
 /// Messages of entries that may be on their way to one peer.
 const MAX_INFLIGHT_MESSAGES: usize = 256;
-
-/// The identity and the timeouts of a replica.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Options {
-    /// The id of this replica.
-    pub id: ReplicaId,
-    /// The seed that election timeouts are drawn from.
-    pub seed: u64,
-    /// The lower bound of the election timeout, in ticks; the upper is twice that.
-    pub election_ticks: u32,
-    /// The time between two heartbeats of a leader, in ticks.
-    pub heartbeat_ticks: u32,
-}
 
 /// One member of the group that agrees on a log.
 pub struct Replica {

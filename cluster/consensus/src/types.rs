@@ -6,6 +6,19 @@ use std::collections::BTreeSet;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ReplicaId(pub u64);
 
+/// The identity and the timeouts of a replica.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Options {
+    /// The id of this replica.
+    pub id: ReplicaId,
+    /// The seed that election timeouts are drawn from.
+    pub seed: u64,
+    /// The lower bound of the election timeout, in ticks; the upper is twice that.
+    pub election_ticks: u32,
+    /// The time between two heartbeats of a leader, in ticks.
+    pub heartbeat_ticks: u32,
+}
+
 /// The promises that a replica must remember (Raft §5.2 and §5.4).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct HardState {

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 
-use crate::store::Error;
+use crate::error::Error;
 
 /// The mean of neighbouring values.
 #[derive(Clone, Copy, Debug, PartialEq)]

@@ -4,7 +4,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::chunks::{Chunks, Key, Point};
-use crate::store::Error;
+use crate::error::Error;
 
 /// How many points of a level are one of the next.
 const FACTOR: u64 = 4;

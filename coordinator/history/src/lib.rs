@@ -10,10 +10,12 @@
 
 mod chunks;
 mod curve;
+mod error;
 mod of_job;
 mod of_machine;
 mod owner;
 mod store;
 
+pub use error::Error;
 pub use of_machine::SECONDS_A_SAMPLE;
-pub use store::{Error, History};
+pub use store::History;

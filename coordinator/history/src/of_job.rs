@@ -10,8 +10,8 @@ use muster_proto::event::{Event, What};
 use muster_proto::v1::Mark;
 use serde::Deserialize;
 
+use crate::error::Error;
 use crate::owner::Owner;
-use crate::store::Error;
 
 /// How much of a file is read before what it adds is stored.
 const MAX_READ_BYTES: u64 = 8 << 20;

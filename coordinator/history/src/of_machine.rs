@@ -2,8 +2,8 @@
 
 use muster_proto::v1::MachineUse;
 
+use crate::error::Error;
 use crate::owner::Owner;
-use crate::store::Error;
 
 /// The time between two samples of a machine.
 pub const SECONDS_A_SAMPLE: u64 = 10;

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::chunks::Chunks;
 use crate::curve::Curve;
-use crate::store::Error;
+use crate::error::Error;
 
 /// The most curves of an owner: a program may name its metrics after anything.
 const MAX_CURVES: usize = 64;

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use muster_proto::v1::{CurvesReply, CurvesRequest, MachineUse, Mark};
@@ -11,6 +11,7 @@ use prost::Message as _;
 
 use crate::chunks::{self, Chunks, Key};
 use crate::curve::Curve;
+use crate::error::Error;
 use crate::of_machine::{SECONDS_A_SAMPLE, Sample};
 use crate::owner::{Facts, Owner};
 use crate::{of_job, of_machine};
@@ -26,35 +27,6 @@ const SYNC_EVERY_MS: u64 = 10_000;
 
 /// The samples of a machine that wait in memory, to be written together.
 const MAX_WAITING: usize = 30;
-
-/// Why there are no curves.
-#[derive(Debug, thiserror::Error)]
-pub enum Error {
-    /// The store cannot be read or written.
-    #[error("the history of jobs and machines cannot be used: {0}")]
-    Store(String),
-    /// The events of a job cannot be read.
-    #[error("{}: the events cannot be read", .path.display())]
-    Events {
-        /// Their file.
-        path: PathBuf,
-        /// The system's error.
-        #[source]
-        source: io::Error,
-    },
-    /// What is stored makes no sense.
-    #[error("the history is damaged")]
-    Damaged,
-}
-
-impl From<sled::Error> for Error {
-    fn from(error: sled::Error) -> Self {
-        match error {
-            sled::Error::Corruption { .. } => Self::Damaged,
-            other => Self::Store(other.to_string()),
-        }
-    }
-}
 
 /// The first byte of the keys of jobs, and of workers.
 const JOB: u8 = b'j';

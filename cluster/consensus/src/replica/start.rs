@@ -1,8 +1,7 @@
 //! Checks the options and the recovered log that a replica is to start with.
 
-use super::Options;
 use crate::error::Error;
-use crate::types::{Entry, EntryKind, HardState, Mark, Recovered, ReplicaId};
+use crate::types::{Entry, EntryKind, HardState, Mark, Options, Recovered, ReplicaId};
 use crate::{change, check};
 
 pub(super) fn check_options(options: &Options) -> Result<(), Error> {
