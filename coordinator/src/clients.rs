@@ -292,7 +292,7 @@ impl Clients for ClientsService {
         Ok(Response::new(v1::ListNodesReply {
             nodes,
             coordinator_pid: std::process::id(),
-            now_ms: crate::driver::wall_ms(),
+            now_ms: crate::system::wall_ms(),
             hooks_told_ms: self.told.get(),
         }))
     }

@@ -2,7 +2,7 @@
 //! clock, and executes the outputs. Decides nothing.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 
 use muster_coordinator_core::consensus::ReplicaId;
 use muster_coordinator_core::coordinator::{Stranger, TICK_MS};
@@ -21,6 +21,7 @@ use crate::peers::Peers;
 use crate::snapshots::{SnapshotError, Snapshotter};
 use crate::store::StoreError;
 use crate::store::thread::{StoreReport, StoreThread};
+use crate::system::{millis, wall_ms};
 
 mod execute;
 
@@ -444,14 +445,4 @@ impl Driver {
             tracing::info!("{}", self.last_leader_change.reason);
         }
     }
-}
-
-fn millis(time: Duration) -> u64 {
-    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
-}
-
-/// Milliseconds since the Unix epoch, by this machine's clock.
-pub(crate) fn wall_ms() -> u64 {
-    let wall = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
-    wall.map(millis).unwrap_or_default()
 }

@@ -40,6 +40,7 @@ mod replies;
 mod serve;
 mod snapshots;
 pub mod store;
+mod system;
 mod traces;
 mod workers;
 

@@ -51,7 +51,7 @@ async fn take(history: &Arc<History>, driver: &Handle, told: &ToldUntil) -> Resu
     let leadership = driver.leadership().borrow().clone();
     let samples = if leadership.is_leader {
         let nodes = driver.read(true, Coordinator::node_views);
-        samples(nodes.await?, crate::driver::wall_ms())
+        samples(nodes.await?, crate::system::wall_ms())
     } else {
         let Some(leader) = leadership.leader_address else {
             return Ok(());

@@ -22,6 +22,7 @@ use crate::event_files::EventFiles;
 use crate::hooks::{self, Hook};
 use crate::snapshots;
 use crate::store::thread::SyncStats;
+use crate::system::free_bytes;
 
 /// How long an operator waits for another leader. A client that knows several coordinators waits
 /// longer for the answer of one, so that it hears the outcome.
@@ -209,12 +210,6 @@ impl DiskUsage {
             free_bytes: free_bytes(&storage.data).unwrap_or_default(),
         }
     }
-}
-
-/// What is free on the disk under a folder; `None` where the system does not say.
-pub(crate) fn free_bytes(folder: &Path) -> Option<u64> {
-    let disk = rustix::fs::statvfs(folder).ok()?;
-    Some(disk.f_bavail.saturating_mul(disk.f_frsize))
 }
 
 /// The sum of the sizes of a folder's files. Those that cannot be read are left out.

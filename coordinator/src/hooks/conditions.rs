@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use muster_proto::v1;
 
-use super::{Message, When};
+use super::hook::{Message, When};
 
 /// So long a worker is silent before it counts as gone: one that is started anew is back by then.
 const GONE_MS: u64 = 30_000;

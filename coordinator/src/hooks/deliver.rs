@@ -12,7 +12,7 @@ use tokio::process::Command;
 use tokio::sync::Notify;
 use tokio::task::AbortHandle;
 
-use super::{Hook, Message};
+use super::hook::{Hook, Message};
 
 /// How long a hook may take.
 const TIMEOUT: Duration = Duration::from_secs(60);
