@@ -6,7 +6,8 @@ use muster_trainer::learner::LearnerError;
 use muster_trainer::recipe::Recipe;
 use muster_trainer::{Device, Learner};
 
-use crate::families::{Computing, SampleShape, family_of, section};
+use crate::families::{family_of, section};
+use crate::family::{Computing, SampleShape};
 use crate::jobs::check_known;
 use crate::limits;
 

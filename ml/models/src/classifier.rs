@@ -12,7 +12,7 @@ use muster_trainer::learner::LearnerError;
 use muster_trainer::{Batch, Entry, Inputs, Layout, Learner, Metrics};
 
 use crate::dropout::Dropout;
-use crate::families::{Computing, SampleShape};
+use crate::family::{Computing, SampleShape};
 use crate::network::{Network, Pass};
 
 /// A classifier trained by the cross entropy of its softmax.

@@ -8,8 +8,9 @@ use muster_trainer::job::{Decides, Error, JobDraft, Resolved, Schema, Table, Tab
 use muster_trainer::recipe::{self, Precision, Recipe, Recompute, judge_stop};
 use muster_trainer::{Submission, schedule};
 
-use crate::families::{self, Family, SampleShape, Takes, Unfit, family_of};
-use crate::limits::{self, Size};
+use crate::families::{self, family_of};
+use crate::family::{Family, SampleShape, Size, Takes, Unfit};
+use crate::limits;
 
 /// What a job file may say.
 #[must_use]

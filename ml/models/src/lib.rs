@@ -24,6 +24,7 @@ mod canary;
 mod classifier;
 mod dropout;
 pub mod families;
+mod family;
 mod init;
 pub mod jobs;
 pub mod limits;
@@ -34,6 +35,7 @@ pub mod start;
 
 pub use build::{build, build_model, tensors};
 pub use canary::{canary, canary_hex};
-pub use families::{Computing, FAMILIES, Family, SampleShape, Takes, options};
+pub use families::{FAMILIES, options};
+pub use family::{Computing, Family, SampleShape, Takes};
 pub use jobs::{check, rank_bytes, schema, understand};
 pub use smoke::{Checked, Twin, smoke, twins};

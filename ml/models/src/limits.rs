@@ -1,7 +1,8 @@
 //! How large a model may become, so that a job which cannot fit is refused at once; the only place that has
 //! such limits. They are about sense, not about a machine's memory: below them nothing overflows.
 
-use crate::families::{SampleShape, Unfit};
+pub use crate::family::Size;
+use crate::family::{SampleShape, Unfit};
 
 /// Parameters of a model: 32 GiB of f32, of which every rank has several times as much.
 const MAX_PARAMETERS: u64 = 1 << 33;
@@ -13,39 +14,6 @@ pub(crate) const MAX_WIDTH: u32 = 1 << 16;
 pub(crate) const MAX_LAYERS: usize = 16;
 /// Values of one sample.
 const MAX_FEATURES: usize = 1 << 24;
-
-/// How large a model becomes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Size {
-    /// The number of its parameters.
-    pub num_parameters: u64,
-    /// The values of its widest layer, for one sample.
-    pub widest: u64,
-}
-
-impl Size {
-    /// A model without layers: the samples alone.
-    pub(crate) fn of(samples: &SampleShape) -> Self {
-        Self {
-            num_parameters: 0,
-            widest: samples.num_features() as u64,
-        }
-    }
-
-    /// With a layer that has so many parameters and gives so many values.
-    pub(crate) fn and(self, num_parameters: u64, num_values: u64) -> Self {
-        Self {
-            num_parameters: self.num_parameters.saturating_add(num_parameters),
-            widest: self.widest.max(num_values),
-        }
-    }
-
-    /// With a linear layer and its biases.
-    pub(crate) fn and_linear(self, inputs: u64, outputs: u64) -> Self {
-        let weights = inputs.saturating_mul(outputs);
-        self.and(weights.saturating_add(outputs), outputs)
-    }
-}
 
 /// Refuses samples of which one alone is absurdly large.
 pub(crate) fn check_samples(samples: &SampleShape) -> Result<(), Unfit> {

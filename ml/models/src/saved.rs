@@ -7,7 +7,7 @@ use muster_trainer::checkpoint::{Named, SavedError, SavedModel, Stored};
 use muster_trainer::data::listed;
 use muster_trainer::{Entry, Layout};
 
-use crate::families::{Family, InPytorch};
+use crate::family::{Family, InPytorch};
 
 /// What `DistributedDataParallel`, `torch.compile` and language models put before names.
 const WRAPPERS: [&str; 3] = ["module", "_orig_mod", "transformer"];

@@ -8,28 +8,14 @@ use std::path::Path;
 use muster_trainer::chain::Chain;
 use muster_trainer::checkpoint::{SavedModel, Which};
 use muster_trainer::data::listed;
-use muster_trainer::job::{Decides, JobSpec, Key, Kind, Resolved, Table, TableError};
+use muster_trainer::job::{JobSpec, Resolved, Table, TableError};
 use muster_trainer::recipe::Recipe;
 use muster_trainer::{Dataset, Device, Learner, LearnerError, NotFinite};
 
 use self::frozen::Started;
-use crate::families::{Takes, family_of};
+use crate::families::family_of;
+use crate::family::Takes;
 use crate::saved::{Matched, inside};
-
-/// The keys of the section `[model]` that all families have.
-pub(crate) const KEYS: [Key; 4] = [
-    Key::of("from", Kind::Path, "\"model.safetensors\"")
-        .or_nothing()
-        .decides(Decides::Nothing)
-        .about("Start with the parameters of a file, Muster's or PyTorch's, or of the job of this name."),
-    Key::of("rename", Kind::Texts, "[\"0=fc1\", \"2=fc2\"]")
-        .or_nothing()
-        .about("Layers of that file, each with the name that is expected of it."),
-    Key::of("freeze", Kind::Texts, "[\"conv1\"]").or_nothing().about("Layers whose parameters stay as they are."),
-    Key::of("from_digest", Kind::Text, "\"\"")
-        .or_nothing()
-        .about("The hash of the parameters that the job starts with, as Muster wrote it down; not for people to write."),
-];
 
 /// Refuses what these keys must not be to each other.
 pub(crate) fn judge(resolved: &mut Resolved<'_>, data_digest: &str) {

@@ -7,8 +7,8 @@ use muster_trainer::learner::LearnerError;
 
 use crate::classifier::ClassifierLearner;
 use crate::dropout::DROPOUT;
-use crate::families::{self, Computing, SampleShape, Takes, Unfit};
-use crate::limits::{MAX_LAYERS, MAX_WIDTH, Size};
+use crate::family::{self, Computing, SampleShape, Size, Takes, Unfit};
+use crate::limits::{MAX_LAYERS, MAX_WIDTH};
 use crate::network::{Conv, Linear, Network, pixels_of, rows_of};
 
 /// The family's entry in the list.
@@ -25,7 +25,7 @@ const OPTIONS: [Key; 3] = [
     DROPOUT,
 ];
 
-impl families::Family for Family {
+impl family::Family for Family {
     fn name(&self) -> &'static str {
         "cnn"
     }

@@ -19,6 +19,7 @@
 
 mod attention;
 mod block;
+mod config;
 mod decoder;
 mod embedding;
 mod head;
@@ -32,11 +33,12 @@ use muster_trainer::job::{Key, Table, TableError};
 use muster_trainer::learner::LearnerError;
 use muster_trainer::{Entry, Learner};
 
+use self::config::GptConfig;
 use self::decoder::GptDecoder;
 use self::learner::GptLearner;
 use crate::dropout::DROPOUT;
-use crate::families::{self, Computing, Decoder, InPytorch, SampleShape, Takes, Unfit};
-use crate::limits::{MAX_WIDTH, Size};
+use crate::family::{self, Computing, Decoder, InPytorch, SampleShape, Size, Takes, Unfit};
+use crate::limits::MAX_WIDTH;
 
 /// The family's entry in the list.
 #[derive(Debug)]
@@ -63,7 +65,7 @@ const OPTIONS: [Key; 5] = [
     DROPOUT,
 ];
 
-impl families::Family for Family {
+impl family::Family for Family {
     fn name(&self) -> &'static str {
         "gpt"
     }
@@ -155,26 +157,4 @@ impl families::Family for Family {
         let dropout = options.value("model.dropout")?;
         Ok(Box::new(GptLearner::new(config, dropout, on)))
     }
-}
-
-impl GptConfig {
-    fn of(options: &Table, samples: &SampleShape) -> Result<Self, TableError> {
-        Ok(Self {
-            layers: options.value("model.layers")?,
-            heads: options.value("model.heads")?,
-            width: options.value("model.width")?,
-            context: options.value("model.context")?,
-            vocabulary: samples.num_classes,
-        })
-    }
-}
-
-/// The sizes of a model, each 1 or more; `heads` divides `width`.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct GptConfig {
-    pub(crate) layers: usize,
-    pub(crate) heads: usize,
-    pub(crate) width: usize,
-    pub(crate) context: usize,
-    pub(crate) vocabulary: usize,
 }

@@ -11,9 +11,9 @@ use muster_trainer::{Entry, Layout, Learner};
 
 use crate::classifier::ClassifierLearner;
 use crate::dropout::DROPOUT;
-use crate::families::{self, Computing, InPytorch, SampleShape, Takes, Unfit};
+use crate::family::{self, Computing, InPytorch, SampleShape, Size, Takes, Unfit};
 use crate::init;
-use crate::limits::{MAX_WIDTH, Size};
+use crate::limits::MAX_WIDTH;
 use crate::network::{Linear, Network, Pass, pixels_of};
 
 /// The family's entry in the list.
@@ -28,7 +28,7 @@ const OPTIONS: [Key; 2] = [
     DROPOUT,
 ];
 
-impl families::Family for Family {
+impl family::Family for Family {
     fn name(&self) -> &'static str {
         "lstm"
     }

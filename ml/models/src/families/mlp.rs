@@ -6,8 +6,8 @@ use muster_trainer::learner::LearnerError;
 
 use crate::classifier::ClassifierLearner;
 use crate::dropout::DROPOUT;
-use crate::families::{self, Computing, SampleShape, Takes, Unfit};
-use crate::limits::{MAX_LAYERS, MAX_WIDTH, Size};
+use crate::family::{self, Computing, SampleShape, Size, Takes, Unfit};
+use crate::limits::{MAX_LAYERS, MAX_WIDTH};
 use crate::network::{Linear, Network, pixels_of, rows_of};
 
 /// The family's entry in the list.
@@ -21,7 +21,7 @@ const OPTIONS: [Key; 2] = [
     DROPOUT,
 ];
 
-impl families::Family for Family {
+impl family::Family for Family {
     fn name(&self) -> &'static str {
         "mlp"
     }

@@ -7,9 +7,9 @@ use muster_trainer::learner::LearnerError;
 use muster_trainer::{Entry, Layout, Learner};
 
 use crate::classifier::ClassifierLearner;
-use crate::families::{self, Computing, InPytorch, SampleShape, Takes, Unfit};
+use crate::family::{self, Computing, InPytorch, SampleShape, Size, Takes, Unfit};
 use crate::init;
-use crate::limits::{MAX_WIDTH, Size};
+use crate::limits::MAX_WIDTH;
 use crate::network::{BatchNorm, Conv, Linear, Network, Pass, Shape, pixels_of};
 
 /// The family's entry in the list.
@@ -23,7 +23,7 @@ const OPTIONS: [Key; 1] = [
         .about("The channels of the first stage; each later one has twice as many."),
 ];
 
-impl families::Family for Family {
+impl family::Family for Family {
     fn name(&self) -> &'static str {
         "resnet"
     }

@@ -5,11 +5,11 @@ use muster_trainer::LearnerError;
 use muster_trainer::chain::Parameters;
 use muster_trainer::recipe::Precision;
 
-use super::GptConfig;
 use super::block::Block;
+use super::config::GptConfig;
 use super::ops::{Casts, gelu};
 use super::weights::{Embeddings, Output};
-use crate::families::Decoder;
+use crate::family::Decoder;
 
 pub(super) struct GptDecoder {
     tables: Embeddings,

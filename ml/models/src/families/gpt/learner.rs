@@ -11,15 +11,15 @@ use muster_trainer::learner::LearnerError;
 use muster_trainer::recipe::Recompute;
 use muster_trainer::{Batch, Entry, Inputs, Layout, Metrics};
 
-use super::GptConfig;
 use super::attention::Attention;
 use super::block::Block;
+use super::config::GptConfig;
 use super::head::{self, Measured};
 use super::ops::Casts;
 use super::stack::{SavedRun, Stack};
 use super::weights::{self, Embeddings, Output, WPE, WTE};
 use crate::dropout::Dropout;
-use crate::families::Computing;
+use crate::family::Computing;
 
 /// The number of windows that are evaluated at once. It bounds memory, however many an evaluation has.
 const WINDOWS_PER_EVALUATION: usize = 8;

@@ -140,7 +140,7 @@ mod tests {
     use muster_trainer::recipe::Precision;
     use muster_trainer::rng::ShardRng;
 
-    use super::super::GptConfig;
+    use super::super::config::GptConfig;
     use super::super::ops::Casts;
     use super::super::weights::{first_values, layout};
     use super::*;

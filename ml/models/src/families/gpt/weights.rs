@@ -8,8 +8,8 @@ use muster_trainer::chain::Parameters;
 use muster_trainer::rng::ParamRng;
 use muster_trainer::{Entry, Group, Layout};
 
-use super::GptConfig;
 use super::block::Block;
+use super::config::GptConfig;
 use super::ops::{Casts, Linear, Norm};
 
 /// The number of `wte.weight` in the layout: the embedding of each token, which also turns activations into logits.

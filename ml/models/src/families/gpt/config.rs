@@ -1,0 +1,27 @@
+//! The dimensions of a GPT model, read from the options of a job.
+
+use muster_trainer::job::{Table, TableError};
+
+use crate::family::SampleShape;
+
+/// The sizes of a model, each 1 or more; `heads` divides `width`.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct GptConfig {
+    pub(crate) layers: usize,
+    pub(crate) heads: usize,
+    pub(crate) width: usize,
+    pub(crate) context: usize,
+    pub(crate) vocabulary: usize,
+}
+
+impl GptConfig {
+    pub(super) fn of(options: &Table, samples: &SampleShape) -> Result<Self, TableError> {
+        Ok(Self {
+            layers: options.value("model.layers")?,
+            heads: options.value("model.heads")?,
+            width: options.value("model.width")?,
+            context: options.value("model.context")?,
+            vocabulary: samples.num_classes,
+        })
+    }
+}
