@@ -37,6 +37,14 @@ pub enum DataError {
         /// What the file is, what was expected, and what the user can do.
         fault: String,
     },
+    /// The label column cannot be determined or used, and setting `data.label` may fix that.
+    #[error("{}: {fault}", path.display())]
+    BadLabel {
+        /// The data file.
+        path: PathBuf,
+        /// A description of the problem that mentions `data.label`.
+        fault: String,
+    },
     /// A row is no sample.
     #[error("{}:{line}: {fault}", path.display())]
     BadRow {
@@ -78,6 +86,13 @@ pub enum DataError {
 pub(crate) type OutError<'a> = &'a dyn Fn(io::Error) -> DataError;
 
 impl DataError {
+    /// Whether inspection failed in a way that setting `data.label` may fix. This is true for the
+    /// errors of [`crate::look::find`] whose message mentions that key.
+    #[must_use]
+    pub fn concerns_label(&self) -> bool {
+        matches!(self, Self::BadLabel { .. })
+    }
+
     pub(crate) fn io(path: &Path, source: io::Error) -> Self {
         let path = path.to_owned();
         Self::Io { path, source }
@@ -86,6 +101,11 @@ impl DataError {
     pub(crate) fn unfit(path: &Path, fault: impl Into<String>) -> Self {
         let (path, fault) = (path.to_owned(), fault.into());
         Self::Unfit { path, fault }
+    }
+
+    pub(crate) fn label(path: &Path, fault: impl Into<String>) -> Self {
+        let (path, fault) = (path.to_owned(), fault.into());
+        Self::BadLabel { path, fault }
     }
 
     pub(crate) fn row(path: &Path, line: u64, fault: impl Into<String>) -> Self {

@@ -180,12 +180,13 @@ fn features(
 ) -> Result<Vec<usize>, DataError> {
     if !asked.columns.is_empty() {
         let names = dialect.names.as_deref();
-        let find = |name: &String| label::column(path, names, dialect.width, "data.columns", name);
+        let find = |name: &String| label::column(names, dialect.width, "data.columns", name);
         let mut fields = asked
             .columns
             .iter()
             .map(find)
-            .collect::<Result<Vec<_>, _>>()?;
+            .collect::<Result<Vec<_>, _>>()
+            .map_err(|fault| DataError::unfit(path, fault))?;
         fields.sort_unstable();
         fields.dedup();
         if fields.contains(&label) {
@@ -193,7 +194,7 @@ fn features(
                 "data.columns names {}, which is the label; leave it out, or name another label in data.label",
                 name_of(dialect, label)
             );
-            return Err(DataError::unfit(path, fault));
+            return Err(DataError::label(path, fault));
         }
         return Ok(fields);
     }

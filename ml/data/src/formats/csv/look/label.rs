@@ -45,7 +45,8 @@ impl Candidates {
         let has_order = dialect.separator != Separator::Objects;
         let last = dialect.last_filled.min(dialect.width.saturating_sub(2));
         if let Some(label) = &asked.label {
-            let first = vec![asked_for(path, names, dialect.width, label)?];
+            let place = asked_for(names, dialect.width, label);
+            let first = vec![place.map_err(|fault| DataError::label(path, fault))?];
             return Ok(Self {
                 first,
                 is_asked_for: true,
@@ -114,12 +115,11 @@ pub(super) fn alternative(
 
 /// The field of the column that the user named in the setting `key`.
 pub(super) fn column(
-    path: &Path,
     names: Option<&[String]>,
     width: usize,
     key: &str,
     name: &str,
-) -> Result<usize, DataError> {
+) -> Result<usize, String> {
     let names = names.unwrap_or_default();
     let mut same = (1..).zip(names).filter(|(_, known)| *known == name);
     if let (Some((first, _)), Some((second, _))) = (same.next(), same.next()) {
@@ -127,7 +127,7 @@ pub(super) fn column(
             "{key} names the column {}, and columns {first} and {second} are called so; give each a name of its own",
             quoted(name)
         );
-        return Err(DataError::unfit(path, fault));
+        return Err(fault);
     }
     let found = names.iter().position(|known| known == name).or_else(|| {
         let wanted = folded(name);
@@ -159,20 +159,15 @@ pub(super) fn column(
         "{key} names a column {}, which is not there; {known}",
         quoted(name)
     );
-    Err(DataError::unfit(path, fault))
+    Err(fault)
 }
 
-fn asked_for(
-    path: &Path,
-    names: Option<&[String]>,
-    width: usize,
-    label: &Label,
-) -> Result<usize, DataError> {
+fn asked_for(names: Option<&[String]>, width: usize, label: &Label) -> Result<usize, String> {
     match label {
         Label::First => Ok(0),
         Label::Last => Ok(width - 1),
-        Label::Number(number) => column(path, None, width, "data.label", &number.to_string()),
-        Label::Name(name) => column(path, names, width, "data.label", name),
+        Label::Number(number) => column(None, width, "data.label", &number.to_string()),
+        Label::Name(name) => column(names, width, "data.label", name),
     }
 }
 
@@ -210,14 +205,14 @@ pub(super) fn choose(
         if !candidates.has_order {
             let fault = "no key is called as a class mostly is; name the one with the classes in data.label, e.g. \
                          label = \"species\"";
-            return DataError::unfit(path, fault);
+            return DataError::label(path, fault);
         }
         let about = describe(&table.columns[last]);
         let fault = format!(
             "neither the last column ({about}) nor the first one looks like a class; name the column with \
              data.label, e.g. label = \"species\" or label = 5"
         );
-        DataError::unfit(path, fault)
+        DataError::label(path, fault)
     })
 }
 
@@ -290,22 +285,22 @@ pub(super) fn classes(
     asked: &DataHints,
 ) -> Result<Classes, DataError> {
     let mut values = column.in_order();
-    let unfit = |fault: String| DataError::unfit(path, fault);
+    let bad_label = |fault: String| DataError::label(path, fault);
     if values.len() > MAX_CLASSES || (column.texts == 0 && !column.is_whole) {
-        return Err(unfit(format!(
+        return Err(bad_label(format!(
             "the label has {}, and no classes; name the column with the classes in data.label, or make classes of \
              its ranges",
             describe(column)
         )));
     }
     if values.is_empty() {
-        return Err(unfit(
+        return Err(bad_label(
             "the label is empty in all rows; name the column with the classes in data.label"
                 .to_owned(),
         ));
     }
     if let [(only, value)] = values[..] {
-        return Err(unfit(format!(
+        return Err(bad_label(format!(
             "the label is {} in all {} rows: with one class there is nothing to learn; name the column with the \
              classes in data.label",
             quoted(only),
