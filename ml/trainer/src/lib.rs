@@ -44,6 +44,7 @@ pub mod recipe;
 pub mod rng;
 pub mod schedule;
 pub mod segments;
+mod snapshot;
 pub mod sums;
 pub mod trace;
 pub mod trainer;

@@ -15,6 +15,7 @@ mod divided;
 mod error;
 mod evaluations;
 mod optimizer_segments;
+mod parameters;
 mod snapshot;
 mod state_transfer;
 mod update;
@@ -25,11 +26,9 @@ use std::time::Duration;
 use muster_cluster::{ShardId, Step};
 
 pub use self::costs::Trial;
-use self::divided::Kept;
 pub use self::error::{Error, Extreme};
 use self::evaluations::Evaluations;
-pub use self::snapshot::{Head, Snapshot};
-use self::update::place_state;
+use self::parameters::{Kept, place_state};
 use crate::arena::Layout;
 use crate::checkpoint::Card;
 use crate::data::Dataset;
@@ -42,6 +41,8 @@ use crate::permutation::{self, SampleOrder};
 use crate::recipe::{NotFinitePolicy, Recipe, StopSpec};
 use crate::schedule::{self, ScheduleSpec};
 use crate::segments::Cut;
+use crate::snapshot::hex;
+pub use crate::snapshot::{Head, Snapshot};
 use crate::trace;
 use crate::vector::{DeviceError, Vector, View};
 
@@ -375,7 +376,7 @@ impl Trainer {
     /// The running hash of the samples that were read, per shard in shard order, in hex.
     #[must_use]
     pub fn trace(&self) -> String {
-        snapshot::hex(self.trace)
+        hex(self.trace)
     }
 
     /// The digest of the job's identity, in hex.

@@ -391,6 +391,14 @@ fn retired_descriptions(
     retired
 }
 
+impl Content {
+    /// The content of a published file, by its name.
+    #[must_use]
+    pub fn of_file(name: &str) -> Option<Self> {
+        parse(name).map(|(_, content)| content)
+    }
+}
+
 fn step_of(name: &str) -> Option<u64> {
     parse(name).map(|(step, _)| step)
 }

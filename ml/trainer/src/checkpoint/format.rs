@@ -26,7 +26,7 @@ use super::{Card, Content, File, Named, tensors};
 use crate::arena::{Entry, Group, Layout};
 use crate::best::Score;
 use crate::segments::{self, Cut};
-use crate::trainer::Snapshot;
+use crate::snapshot::Snapshot;
 
 pub(super) const VERSION: u32 = 1;
 pub(super) const METADATA_KEY: &str = "muster";

@@ -12,7 +12,7 @@ use super::format::{BEST, Header, METADATA_KEY, Piece, VERSION, pieces};
 use super::{CheckpointError, Content, Files};
 use crate::arena::Layout;
 use crate::segments::{self, Cut};
-use crate::trainer::Head;
+use crate::snapshot::Head;
 
 /// No job makes as many steps. Larger numbers are refused, so that counting steps cannot overflow.
 const MAX_STEP: u64 = 1 << 62;

@@ -16,7 +16,7 @@ use super::*;
 use crate::arena::{Group, Layout};
 use crate::optimizer::State;
 use crate::segments::{self, Cut};
-use crate::trainer::Snapshot;
+use crate::snapshot::Snapshot;
 
 const IDENTITY: &str = "00112233445566778899aabbccddeeff00112233445566778899aabbccddeeff";
 const VECTORS: [&str; 2] = ["exp_avg", "exp_avg_sq"];

@@ -1,10 +1,8 @@
 //! A state whose parameters are divided: a trainer keeps those of the segments whose optimizer's state it keeps, on the
 //! host. The model is computed section by section ([`crate::passage`]), with parameters that ranks give each other.
 
-use std::collections::BTreeMap;
-
+use super::parameters::Kept;
 use super::{Error, StepReport, Trainer};
-use crate::arena::Arena;
 use crate::chain::Chain;
 use crate::finite::NotFinite;
 use crate::learner::{Batch, Learner};
@@ -13,40 +11,6 @@ use crate::passage::ShardSamples;
 use crate::sums::SegmentSums;
 use crate::vector::DeviceError;
 use muster_cluster::ShardId;
-
-/// The parameters that a trainer keeps.
-#[derive(Debug)]
-pub(super) enum Kept {
-    /// All of them, where the model computes.
-    Whole(Arena),
-    /// Those of some segments, by their numbers.
-    Divided(BTreeMap<u32, Vec<f32>>),
-}
-
-impl Kept {
-    /// All parameters.
-    ///
-    /// # Errors
-    /// Where only some of them are here.
-    pub(super) fn whole(&self) -> Result<&Arena, DeviceError> {
-        match self {
-            Kept::Whole(arena) => Ok(arena),
-            Kept::Divided(_) => Err(not_whole()),
-        }
-    }
-
-    /// [`Self::whole`], to change them.
-    pub(super) fn whole_mut(&mut self) -> Result<&mut Arena, DeviceError> {
-        match self {
-            Kept::Whole(arena) => Ok(arena),
-            Kept::Divided(_) => Err(not_whole()),
-        }
-    }
-}
-
-fn not_whole() -> DeviceError {
-    DeviceError("only some of the parameters are here".to_owned())
-}
 
 impl Trainer {
     /// The model as a chain of sections.

@@ -4,7 +4,7 @@
 use std::borrow::Cow;
 use std::collections::BTreeSet;
 
-use super::divided::Kept;
+use super::parameters::Kept;
 use super::{Error, Head, Trainer};
 use crate::optimizer::digest;
 use crate::vector::DeviceError;

@@ -1,17 +1,12 @@
 //! The update of a step, where the state is: on the host or on a device.
 
-#[cfg(feature = "cube")]
-use crate::optimizer::DeviceOptimizer;
-use crate::optimizers::OptimizerSpec;
-
-use super::divided::Kept;
+use super::parameters::Kept;
 use super::{Error, Extreme, Trainer};
-use crate::arena::{Arena, Layout};
 use crate::clip;
 use crate::finite::{Fault, NotFinite, VectorFacts};
 use crate::learner::Inputs;
 use crate::notes::ShardNote;
-use crate::optimizer::{AnyOptimizer, Optimizer};
+use crate::optimizer::AnyOptimizer;
 use crate::sums::SegmentSums;
 use crate::vector::{Vector, View};
 
@@ -162,28 +157,4 @@ impl Trainer {
         let row = self.dataset.row(id);
         (value.abs() > EXTREME).then_some(Extreme { row, value })
     }
-}
-
-/// The arena and the optimizer of a job that has made no step, in the memory where its learner computes.
-pub(super) fn place_state(
-    device: Option<muster_tensor::Device>,
-    values: Vec<f32>,
-    spec: &OptimizerSpec,
-    layout: &Layout,
-) -> Result<(Arena, AnyOptimizer), Error> {
-    let Some(device) = device else {
-        let optimizer = AnyOptimizer::Host(Optimizer::new(spec, layout));
-        return Ok((Arena::Host(values), optimizer));
-    };
-    #[cfg(feature = "cube")]
-    {
-        let optimizer = AnyOptimizer::Device(DeviceOptimizer::new(spec, layout, &device));
-        let arena = crate::vector::to_device(values, &device);
-        Ok((Arena::Device(arena), optimizer))
-    }
-    #[cfg(not(feature = "cube"))]
-    Err(Error::Unfit(format!(
-        "the model computes on {device:?}, and this program was built without kernels for devices; \
-         build it with the feature \"cuda\""
-    )))
 }

@@ -1,0 +1,79 @@
+//! The kinds of files in a checkpoint, and their logical names.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use bytes::Bytes;
+use muster_cluster::segments::NUM_SEGMENTS;
+
+/// The bytes of a checkpoint's files, by their logical names.
+pub type Files = BTreeMap<String, Bytes>;
+
+/// The content of a checkpoint file. [`Display`](fmt::Display) gives the file's logical name.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Content {
+    /// The arena.
+    Params,
+    /// The optimizer's state.
+    Optimizer,
+    /// The segment of the optimizer's state with this number.
+    Segment(u32),
+    /// Of a divided model: what [`Content::Params`] says beside the arena.
+    Head,
+    /// Of a divided model: the parameters of this segment, and their optimizer's state.
+    Divided(u32),
+}
+
+impl Content {
+    /// The contents of all files of a checkpoint. `is_shared` tells whether ranks keep segments of the
+    /// optimizer's state, so that each segment has a file of its own.
+    #[must_use]
+    pub fn all(is_shared: bool) -> Vec<Self> {
+        let mut all = vec![Content::Params];
+        if is_shared {
+            all.extend((0..NUM_SEGMENTS).map(Content::Segment));
+        } else {
+            all.push(Content::Optimizer);
+        }
+        all
+    }
+
+    /// The contents of all files of a divided model's checkpoint.
+    #[must_use]
+    pub fn all_divided() -> Vec<Self> {
+        let segments = (0..NUM_SEGMENTS).map(Content::Divided);
+        std::iter::once(Content::Head).chain(segments).collect()
+    }
+
+    /// The content of the file with this logical name.
+    #[must_use]
+    pub fn of_logical(name: &str) -> Option<Self> {
+        match name {
+            "params" => Some(Content::Params),
+            "optimizer" => Some(Content::Optimizer),
+            "head" => Some(Content::Head),
+            _ => {
+                let (_, number) = name.split_once('.')?;
+                let segment = number
+                    .parse()
+                    .ok()
+                    .filter(|segment| *segment < NUM_SEGMENTS)?;
+                let mut contents =
+                    [Content::Segment(segment), Content::Divided(segment)].into_iter();
+                contents.find(|content| content.to_string() == name)
+            }
+        }
+    }
+}
+
+impl fmt::Display for Content {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Content::Params => f.write_str("params"),
+            Content::Optimizer => f.write_str("optimizer"),
+            Content::Segment(segment) => write!(f, "optimizer.{segment:02}"),
+            Content::Head => f.write_str("head"),
+            Content::Divided(segment) => write!(f, "segment.{segment:02}"),
+        }
+    }
+}
