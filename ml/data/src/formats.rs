@@ -16,12 +16,14 @@ use std::path::Path;
 
 use encoding_rs::Encoding;
 use muster_cluster::job::{Decides, JobDraft, Key};
+use serde::Serialize;
 
+use self::csv::{Fill, Label};
+use self::tokens::TokenType;
+use crate::conversion::{Conversion, Metadata};
 use crate::error::{DataError, OutError};
-use crate::hints::DataHints;
-use crate::look::{Found, Head};
-use crate::samples::Metadata;
-use crate::spec::DataSpec;
+use crate::findings::Found;
+use crate::head::Head;
 
 /// Every form that a job file may name. The first one is that of a job that names none. Where `muster data` is
 /// given a file alone, it takes the first form that the file may have; the last one takes any file.
@@ -45,7 +47,7 @@ pub struct Format {
     /// Finds out how a file is written, and what it holds.
     pub(crate) look: fn(&Head<'_>, &DataHints) -> Result<Found, DataError>,
     /// Writes the samples of a job to a file, as [`crate::samples`] describes them.
-    pub(crate) write: fn(&DataSpec, &File, OutError<'_>) -> Result<Metadata, DataError>,
+    pub(crate) write: fn(&Conversion<'_>, &File, OutError<'_>) -> Result<Metadata, DataError>,
 }
 
 /// The name of a key in the section `[data]`, and why its value is refused.
@@ -93,3 +95,44 @@ impl PartialEq for Format {
 }
 
 impl Eq for Format {}
+
+/// What a job says of its data, each value only where it says something.
+///
+/// The JSON of hints is a part of the names of kept findings: a new field is left out where it says nothing.
+#[derive(Clone, Debug, PartialEq, Serialize)]
+pub struct DataHints {
+    /// What the file is taken for.
+    #[serde(skip)]
+    pub format: &'static Format,
+    /// The column with the classes.
+    pub label: Option<Label>,
+    /// The columns with features, by name or number; empty for all others.
+    pub columns: Vec<String>,
+    /// What takes the place of missing values.
+    pub missing: Option<Fill>,
+    /// Whether features are to have mean 0 and deviation 1.
+    pub standardize: bool,
+    /// How ids of tokens are written.
+    pub token_type: Option<TokenType>,
+    /// The number of values in one sample.
+    pub num_features: Option<usize>,
+    /// The number of classes; of tokens, the vocabulary.
+    pub num_classes: Option<u32>,
+}
+
+impl DataHints {
+    /// Nothing but the format.
+    #[must_use]
+    pub fn of(format: &'static Format) -> Self {
+        Self {
+            format,
+            label: None,
+            columns: Vec::new(),
+            missing: None,
+            standardize: false,
+            token_type: None,
+            num_features: None,
+            num_classes: None,
+        }
+    }
+}

@@ -5,52 +5,8 @@ use std::path::Path;
 
 use muster_cluster::job::draft::Value;
 use muster_cluster::job::{Decides, Error, JobDraft, Key, Resolved, Schema, Section, Table};
-use serde::Serialize;
 
-use crate::formats::csv::{Fill, Label};
-use crate::formats::tokens::TokenType;
-use crate::formats::{FORMATS, Format, Refusal};
-
-/// What a job says of its data, each value only where it says something.
-///
-/// The JSON of hints is a part of the names of kept findings: a new field is left out where it says nothing.
-#[derive(Clone, Debug, PartialEq, Serialize)]
-pub struct DataHints {
-    /// What the file is taken for.
-    #[serde(skip)]
-    pub format: &'static Format,
-    /// The column with the classes.
-    pub label: Option<Label>,
-    /// The columns with features, by name or number; empty for all others.
-    pub columns: Vec<String>,
-    /// What takes the place of missing values.
-    pub missing: Option<Fill>,
-    /// Whether features are to have mean 0 and deviation 1.
-    pub standardize: bool,
-    /// How ids of tokens are written.
-    pub token_type: Option<TokenType>,
-    /// The number of values in one sample.
-    pub num_features: Option<usize>,
-    /// The number of classes; of tokens, the vocabulary.
-    pub num_classes: Option<u32>,
-}
-
-impl DataHints {
-    /// Nothing but the format.
-    #[must_use]
-    pub fn of(format: &'static Format) -> Self {
-        Self {
-            format,
-            label: None,
-            columns: Vec::new(),
-            missing: None,
-            standardize: false,
-            token_type: None,
-            num_features: None,
-            num_classes: None,
-        }
-    }
-}
+use crate::formats::{DataHints, FORMATS, Format, Refusal};
 
 /// The hints of a job file.
 ///

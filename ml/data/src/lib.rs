@@ -20,12 +20,16 @@
 //! - The same file gives the same samples on every machine, in a memory that does not grow with it.
 
 pub mod cache;
+mod conversion;
 mod csv_cell;
 mod encoding;
 mod error;
 mod file_type;
+mod findings;
 pub mod formats;
+mod head;
 mod hints;
+mod holdout;
 mod humanize;
 pub mod look;
 pub mod permutation;
@@ -41,8 +45,7 @@ mod unpack;
 pub use csv_cell::csv_cell;
 pub use encoding::text_of;
 pub use error::{DataError, listed};
-pub use formats::{FORMATS, Format};
-pub use hints::DataHints;
+pub use formats::{DataHints, FORMATS, Format};
 pub use samples::{Samples, check_file};
 pub use spec::DataSpec;
 pub use unpack::{Listener, digest_file, listen};

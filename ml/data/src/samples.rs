@@ -12,38 +12,18 @@ use std::io::{self, Seek as _, SeekFrom, Write as _};
 use std::ops::Range;
 use std::sync::Arc;
 
-use serde::{Deserialize, Serialize};
-
 use crate::cache::{Cache, Entry};
+use crate::conversion::{Conversion, Metadata};
 use crate::digest_file;
 use crate::error::{DataError, OutError};
 use crate::formats::csv::Preparation;
-use crate::permutation::Permutation;
+use crate::holdout::Holdout;
 use crate::spec::DataSpec;
 use crate::table::Facts;
 use crate::unpack::FileStamp;
 
 /// The last bytes of every file of samples. Another format needs other bytes.
 const MAGIC: &[u8; 8] = b"muster 1";
-
-/// The key of the permutation that decides which rows are held out. It does not depend on the seed, so
-/// that runs on one file can be compared. (Holding out every fifth row would not do: rows often follow
-/// a rhythm, which for the digits has a period of ten.)
-const HOLDOUT_KEY: u64 = 0x6d75_7374_6572_0001;
-
-/// Metadata of the samples, stored as JSON at the end of the file.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-#[serde(default)]
-pub(crate) struct Metadata {
-    /// The number of a table's rows, or of tokens.
-    pub(crate) number: u64,
-    /// The size of a token, in bytes; 0 for a table.
-    pub(crate) width: usize,
-    pub(crate) facts: Facts,
-    pub(crate) preparation: Option<Preparation>,
-    /// The classes that no training row has.
-    pub(crate) absent: Vec<u32>,
-}
 
 /// The samples of a job: rows of a table, or windows of tokens. The methods count both as rows.
 #[derive(Clone, Debug)]
@@ -56,7 +36,7 @@ pub struct Samples {
 }
 
 /// The number of values in one sample of that shape.
-pub(crate) fn num_features(shape: &[u32]) -> usize {
+fn num_features(shape: &[u32]) -> usize {
     shape.iter().fold(1, |product: usize, &size| {
         product.saturating_mul(size as usize)
     })
@@ -279,7 +259,15 @@ fn write(spec: &DataSpec, file: &File, cache_error: OutError<'_>) -> Result<(), 
     let path = &spec.source;
     let stamp = FileStamp::of(path)?;
     check_file(spec)?;
-    let metadata = (spec.format.write)(spec, file, cache_error)?;
+    let conversion = Conversion {
+        source: path,
+        reading: &spec.reading,
+        num_features: num_features(&spec.shape),
+        num_classes: spec.num_classes,
+        scale: spec.scale,
+        holdout: spec.holdout,
+    };
+    let metadata = (spec.format.write)(&conversion, file, cache_error)?;
     // The file may have been written to while it was read.
     if FileStamp::of(path)? != stamp {
         return Err(DataError::unfit(
@@ -314,31 +302,6 @@ fn read_metadata(entry: &Entry, spec: &DataSpec) -> Option<Metadata> {
     };
     let bytes = metadata.number.checked_mul(width as u64)?;
     (bytes == start as u64).then_some(metadata)
-}
-
-/// Decides which rows are held out.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Holdout {
-    permutation: Option<Permutation>,
-    number: u64,
-}
-
-impl Holdout {
-    pub(crate) fn of(num_rows: u64, holdout: f64) -> Self {
-        Self {
-            permutation: (num_rows > 0).then(|| Permutation::new(HOLDOUT_KEY, num_rows)),
-            number: (num_rows as f64 * holdout).round() as u64,
-        }
-    }
-
-    pub(crate) fn num_held_out(&self) -> u64 {
-        self.number
-    }
-
-    pub(crate) fn holds_out(&self, row: u64) -> bool {
-        self.permutation
-            .is_some_and(|permutation| permutation.at(row) < self.number)
-    }
 }
 
 /// The numbers of the training rows, followed by those of the rows held out, each in ascending order.

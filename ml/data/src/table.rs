@@ -10,7 +10,7 @@ use std::os::unix::fs::FileExt as _;
 
 use serde::{Deserialize, Serialize};
 
-use crate::samples::Holdout;
+use crate::holdout::Holdout;
 
 /// The names of a table's classes, and the means and deviations of its features.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]

@@ -7,6 +7,7 @@
 mod cell;
 mod look;
 mod new_rows;
+mod options;
 mod preparation;
 mod reading;
 mod records;
@@ -14,12 +15,12 @@ mod write;
 
 use muster_cluster::job::draft::Value;
 use muster_cluster::job::{JobDraft, Key, Kind};
-use serde::{Deserialize, Serialize};
 
-use super::{Format, Refusal, hint};
-use crate::hints::DataHints;
+use self::options::Options;
+use super::{DataHints, Format, Refusal, hint};
 
 pub use self::new_rows::{NewRows, Row};
+pub use self::options::{Fill, Label};
 pub use self::preparation::{Field, MAX_PREPARED, Preparation};
 
 /// Its line in the list.
@@ -30,7 +31,7 @@ pub static FORMAT: Format = Format {
     has_tokens: false,
     fits: look::fits,
     hints,
-    look: look::find,
+    look: |head, hints| look::find(head, &options(hints)),
     write: write::write,
 };
 
@@ -57,29 +58,15 @@ const KEYS: [Key; 7] = [
         .about("Features are divided by this."),
 ];
 
-/// Where the classes of a table are.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub enum Label {
-    /// In the first column.
-    First,
-    /// In the last column.
-    Last,
-    /// In this one, from 1.
-    Number(usize),
-    /// In the column of this name.
-    Name(String),
-}
-
-/// What takes the place of missing values.
-#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum Fill {
-    /// The mean of the feature over the training part.
-    Mean,
-    /// This number.
-    Value(f64),
-    /// Rows that lack anything are left out.
-    Drop,
+fn options(hints: &DataHints) -> Options<'_> {
+    Options {
+        label: hints.label.as_ref(),
+        columns: &hints.columns,
+        missing: hints.missing,
+        standardize: hints.standardize,
+        num_features: hints.num_features,
+        num_classes: hints.num_classes,
+    }
 }
 
 fn hints(draft: &JobDraft, hints: &mut DataHints) -> Vec<Refusal> {

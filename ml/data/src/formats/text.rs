@@ -7,15 +7,14 @@ use std::path::Path;
 use muster_cluster::job::Key;
 use serde::{Deserialize, Serialize};
 
-use super::Format;
+use super::{DataHints, Format};
+use crate::conversion::{Conversion, Metadata};
 use crate::encoding::{self, Decoded, TextFault, detect_encoding};
 use crate::error::{DataError, OutError};
 use crate::file_type::{binary, container, pictures};
-use crate::hints::DataHints;
+use crate::findings::Found;
+use crate::head::Head;
 use crate::humanize::{counted, suffix};
-use crate::look::{Found, Head};
-use crate::samples::Metadata;
-use crate::spec::DataSpec;
 use crate::unpack::{self, read_up_to};
 
 /// Its line in the list.
@@ -102,10 +101,14 @@ fn length_of(path: &Path) -> Result<u64, DataError> {
 ///
 /// # Errors
 /// When it is not of the encoding that the job says, and when the system refuses.
-fn write(spec: &DataSpec, out: &File, out_error: OutError<'_>) -> Result<Metadata, DataError> {
-    let path = &spec.source;
+fn write(
+    settings: &Conversion<'_>,
+    out: &File,
+    out_error: OutError<'_>,
+) -> Result<Metadata, DataError> {
+    let path = settings.source;
     let reading: Reading =
-        crate::reading::of_text(&spec.reading).map_err(|fault| DataError::unfit(path, fault))?;
+        crate::reading::of_text(settings.reading).map_err(|fault| DataError::unfit(path, fault))?;
     let mut out = BufWriter::with_capacity(1 << 20, out);
     let number = match reading.encoding.as_deref() {
         // Bytes that are not valid UTF-8 are tokens, too.

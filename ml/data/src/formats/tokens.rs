@@ -4,14 +4,15 @@
 
 mod header;
 mod look;
+mod reading;
 mod write;
 
 use muster_cluster::job::draft::Value;
 use muster_cluster::job::{JobDraft, Key};
-use serde::{Deserialize, Serialize};
 
-use super::{Format, Refusal, hint};
-use crate::hints::DataHints;
+use super::{DataHints, Format, Refusal, hint};
+
+pub use self::reading::TokenType;
 
 /// Its line in the list.
 pub static FORMAT: Format = Format {
@@ -22,7 +23,7 @@ pub static FORMAT: Format = Format {
     // Any bytes may be ids.
     fits: |_, _| true,
     hints,
-    look: look::find,
+    look: |head, hints| look::find(head, hints.token_type, hints.num_classes),
     write: write::write,
 };
 
@@ -44,74 +45,6 @@ const KEYS: [Key; 2] = [
     ))
     .about("\"u16\", \"u32\", \"i32\" or \"i64\", little-endian; default: found in the file."),
 ];
-
-/// The type of tokens' ids in a file, little-endian.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum TokenType {
-    /// Two bytes.
-    #[default]
-    U16,
-    /// Four bytes.
-    U32,
-    /// Four bytes with a sign.
-    I32,
-    /// Eight bytes with a sign.
-    I64,
-}
-
-impl TokenType {
-    /// All of them.
-    pub const ALL: [Self; 4] = [Self::U16, Self::U32, Self::I32, Self::I64];
-
-    /// Its name in a job file.
-    #[must_use]
-    pub const fn name(self) -> &'static str {
-        match self {
-            Self::U16 => "u16",
-            Self::U32 => "u32",
-            Self::I32 => "i32",
-            Self::I64 => "i64",
-        }
-    }
-
-    /// Bytes of one id.
-    #[must_use]
-    pub fn width(self) -> usize {
-        match self {
-            Self::U16 => 2,
-            Self::U32 | Self::I32 => 4,
-            Self::I64 => 8,
-        }
-    }
-}
-
-/// How ids are written, where they are not the plain form: u16 without a header. The job carries it as text
-/// (`data.reading`), and it is part of the job's identity.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-struct Reading {
-    /// The type of the ids; a header takes precedence.
-    #[serde(skip_serializing_if = "is_u16")]
-    token_type: TokenType,
-}
-
-#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde asks for it")]
-fn is_u16(token_type: &TokenType) -> bool {
-    *token_type == TokenType::U16
-}
-
-/// The id in `bytes`, which are as many as an id of this type has.
-fn read_id(token_type: TokenType, bytes: &[u8]) -> i64 {
-    let mut whole = [0; 8];
-    whole[..bytes.len()].copy_from_slice(bytes);
-    let value = i64::from_le_bytes(whole);
-    if token_type == TokenType::I32 {
-        i64::from(value as i32)
-    } else {
-        value
-    }
-}
 
 fn hints(draft: &JobDraft, hints: &mut DataHints) -> Vec<Refusal> {
     if let Some(Value::Text(name)) = draft.value("data.token_type") {

@@ -16,19 +16,16 @@ use self::columns::{MAX_CLASSES, Profile, Table};
 use self::dialect::Dialect;
 use self::faults::{fault_of_feature, fault_of_features, fault_of_label, fault_of_width};
 use self::label::{Candidates, Classes};
-use super::reading::{Reading, Separator};
+use super::options::{Fill, Options};
+use super::reading::{MAX_READING, Reading, Separator};
 use crate::encoding::encoding_of;
 use crate::error::{DataError, quoted};
-use crate::hints::DataHints;
+use crate::findings::{Column, Found, Role};
+use crate::head::Head;
 use crate::humanize::{counted, grouped, printable, rounded, suffix};
-use crate::look::{Column, Found, Head, Role};
 
 /// Features are learnt at very different speeds where their largest values differ by more than this factor.
 const MAX_RATIO: f64 = 1000.0;
-
-/// The longest text of a reading, in bytes. The text of a job, which contains it with quotes escaped as two
-/// bytes, has 1 MiB at most.
-pub(super) const MAX_READING: usize = 1 << 19;
 
 /// Whether a text may be a table.
 pub(super) fn fits(path: &Path, encoding: Option<&'static Encoding>) -> bool {
@@ -40,7 +37,7 @@ pub(super) fn fits(path: &Path, encoding: Option<&'static Encoding>) -> bool {
 }
 
 /// Inspects a table.
-pub(super) fn find(head: &Head<'_>, asked: &DataHints) -> Result<Found, DataError> {
+pub(super) fn find(head: &Head<'_>, options: &Options<'_>) -> Result<Found, DataError> {
     let path = head.path;
     if let Some(fault) = unsupported::type_of(head.bytes) {
         return Err(DataError::unfit(path, fault));
@@ -55,11 +52,11 @@ pub(super) fn find(head: &Head<'_>, asked: &DataHints) -> Result<Found, DataErro
         } else {
             0
         },
-        standardize: asked.standardize,
+        standardize: options.standardize,
         ..Reading::default()
     };
-    let candidates = Candidates::of(path, &dialect, asked)?;
-    let fault_of_width = |found: usize| fault_of_width(&dialect, asked, found);
+    let candidates = Candidates::of(path, &dialect, options)?;
+    let fault_of_width = |found: usize| fault_of_width(&dialect, options, found);
     let table = columns::read(
         path,
         &dialect,
@@ -74,26 +71,26 @@ pub(super) fn find(head: &Head<'_>, asked: &DataHints) -> Result<Found, DataErro
         let is_kept = |at: usize| candidates.include(at) || mixed.contains(&at);
         table = columns::read(path, &dialect, &reading, is_kept, fault_of_width)?;
     }
-    let label = label::choose(path, &table, &candidates, asked)?;
-    let classes = label::classes(path, &table.columns[label], asked)?;
+    let label = label::choose(path, &table, &candidates, options)?;
+    let classes = label::classes(path, &table.columns[label], options)?;
     let mut left_out = Vec::new();
-    let features = features(path, &dialect, &table, label, asked, &mut left_out)?;
+    let features = features(path, &dialect, &table, label, options, &mut left_out)?;
     let used = features.iter().copied().chain([label]);
     reading.decimal_comma = table.has_decimal_commas(path, used)?;
     let notes = [notes_of_dialect(&dialect, head.packing, &reading), left_out].concat();
-    let mut fault = fault_of_label(&table.columns[label], asked).or_else(|| {
+    let mut fault = fault_of_label(&table.columns[label], options).or_else(|| {
         let mut faults = features
             .iter()
-            .map(|&at| fault_of_feature(&dialect, &table, at, label, asked));
+            .map(|&at| fault_of_feature(&dialect, &table, at, label, options));
         faults.find_map(|fault| fault)
     });
     let is_used = |at: usize| at == label || features.binary_search(&at).is_ok();
     let has_missing = (0..dialect.width).any(|at| is_used(at) && table.columns[at].missing > 0);
-    reading.missing = asked.missing.filter(|_| has_missing);
+    reading.missing = options.missing.filter(|_| has_missing);
     reading.texts = texts(&table, &features);
     let of_texts: usize = reading.texts.values().map(Vec::len).sum();
     let num_features = features.len() - reading.texts.len() + of_texts;
-    if let Some(expected) = asked.num_features
+    if let Some(expected) = options.num_features
         && expected != num_features
     {
         fault.get_or_insert((
@@ -116,8 +113,8 @@ pub(super) fn find(head: &Head<'_>, asked: &DataHints) -> Result<Found, DataErro
                     data.columns, or shorten them";
         fault.get_or_insert((0, what.to_owned()));
     }
-    let mut warnings = warnings(&dialect, &table, &features, asked);
-    warnings.extend(label::alternative(&table, &candidates, label, asked));
+    let mut warnings = warnings(&dialect, &table, &features, options);
+    warnings.extend(label::alternative(&table, &candidates, label, options));
     Ok(Found {
         reading,
         num_features,
@@ -135,9 +132,9 @@ pub(super) fn find(head: &Head<'_>, asked: &DataHints) -> Result<Found, DataErro
 
 /// The features that are none. A few texts among numbers are mistakes, and for a person to mend.
 fn unfit(dialect: &Dialect, table: &Table, features: &[usize], label: usize) -> Vec<usize> {
-    let filled = DataHints {
-        missing: Some(super::Fill::Mean),
-        ..DataHints::of(&super::FORMAT)
+    let filled = Options {
+        missing: Some(Fill::Mean),
+        ..Options::default()
     };
     let is_unfit = |at: &usize| {
         let column = &table.columns[*at];
@@ -175,13 +172,13 @@ fn features(
     dialect: &Dialect,
     table: &Table,
     label: usize,
-    asked: &DataHints,
+    options: &Options<'_>,
     notes: &mut Vec<String>,
 ) -> Result<Vec<usize>, DataError> {
-    if !asked.columns.is_empty() {
+    if !options.columns.is_empty() {
         let names = dialect.names.as_deref();
         let find = |name: &String| label::column(names, dialect.width, "data.columns", name);
-        let mut fields = asked
+        let mut fields = options
             .columns
             .iter()
             .map(find)
@@ -205,7 +202,7 @@ fn features(
         .copied()
         .filter(|at| table.columns[*at].is_empty())
         .collect();
-    if asked.num_features != Some(fields.len()) && empty.len() < fields.len() {
+    if options.num_features != Some(fields.len()) && empty.len() < fields.len() {
         fields.retain(|at| empty.binary_search(at).is_err());
         let named = empty.iter().filter(|at| {
             dialect
@@ -230,7 +227,7 @@ fn features(
     }
     if let [first, _, ..] = fields[..]
         && is_index(dialect, table, first)
-        && asked.num_features != Some(fields.len())
+        && options.num_features != Some(fields.len())
     {
         fields.remove(0);
         let does = if table.columns[first].counts_rows {
@@ -353,7 +350,7 @@ fn warnings(
     dialect: &Dialect,
     table: &Table,
     features: &[usize],
-    asked: &DataHints,
+    options: &Options<'_>,
 ) -> Vec<String> {
     let size = |at: &usize| {
         let column = &table.columns[*at];
@@ -365,7 +362,7 @@ fn warnings(
     let (smallest, largest) = (sizes.iter().min_by(by_size), sizes.iter().max_by(by_size));
     match (smallest, largest) {
         (Some((small, first)), Some((large, second)))
-            if large / small > MAX_RATIO && !asked.standardize =>
+            if large / small > MAX_RATIO && !options.standardize =>
         {
             vec![format!(
                 "{} goes up to {} and {} to {}, and the larger one drowns the other; data.standardize = true gives \

@@ -8,8 +8,8 @@ use std::fmt;
 use std::path::Path;
 
 use self::places::Places;
-use super::Fill;
 use super::cell::{Cell, cell, class_name, composed, may_be_thousands, number};
+use super::options::Fill;
 use super::preparation::Preparation;
 use super::reading::Separator;
 use super::records::{Record, Records};

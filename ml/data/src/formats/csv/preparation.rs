@@ -5,12 +5,11 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
-use super::Fill;
 use super::cell::{folded, number};
-use super::look::MAX_READING;
-use super::reading::Reading;
+use super::options::Fill;
+use super::reading::{MAX_READING, Reading};
 use crate::error::{DataError, listed, quoted};
-use crate::look::{Found, Role};
+use crate::findings::{Found, Role};
 
 /// Of a table with more features none is kept: the head of a model's file is limited.
 pub const MAX_PREPARED: usize = 1 << 18;

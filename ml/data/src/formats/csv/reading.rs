@@ -4,7 +4,11 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::Fill;
+use super::options::Fill;
+
+/// The longest text of a reading, in bytes. The text of a job, which contains it with quotes escaped as two
+/// bytes, has 1 MiB at most.
+pub(super) const MAX_READING: usize = 1 << 19;
 
 /// How a table's text becomes samples. It has the results of the look and the hints of the job, where they
 /// differ from the plain form. The job carries it as text (`data.reading`), and it is part of the job's

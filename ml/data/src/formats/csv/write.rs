@@ -6,16 +6,16 @@ use std::fs::File;
 use std::io::{BufWriter, Write as _};
 use std::path::Path;
 
-use super::Fill;
 use super::cell::{Cell, cell, class_name, composed};
 use super::look::dialect;
+use super::options::Fill;
 use super::preparation::{Field, MAX_PREPARED, Preparation};
 use super::reading::{Reading, Separator};
 use super::records::{Record, Records};
+use crate::conversion::{Conversion, Metadata};
 use crate::encoding::{self, Decoded, Lines};
 use crate::error::{DataError, OutError, quoted};
-use crate::samples::{Holdout, Metadata};
-use crate::spec::DataSpec;
+use crate::holdout::Holdout;
 use crate::table::{Facts, RowFile, Statistics};
 use crate::unpack;
 
@@ -33,14 +33,14 @@ pub(super) fn records(path: &Path, reading: &Reading) -> Result<Records, DataErr
 /// # Errors
 /// When a row is no sample, with its line; and when the system refuses.
 pub(super) fn write(
-    spec: &DataSpec,
+    settings: &Conversion<'_>,
     out: &File,
     out_error: OutError<'_>,
 ) -> Result<Metadata, DataError> {
-    let path = &spec.source;
+    let path = settings.source;
     let reading: Reading =
-        crate::reading::of_text(&spec.reading).map_err(|fault| DataError::unfit(path, fault))?;
-    let mut rows = RowReader::new(spec, &reading);
+        crate::reading::of_text(settings.reading).map_err(|fault| DataError::unfit(path, fault))?;
+    let mut rows = RowReader::new(settings, &reading);
     let mut records = records(path, &reading)?;
     let mut record = Record::default();
     let mut writer = BufWriter::with_capacity(1 << 20, out);
@@ -62,10 +62,10 @@ pub(super) fn write(
         classes: reading.classes.clone(),
         ..Facts::default()
     };
-    let holdout = Holdout::of(num_rows, spec.holdout);
+    let holdout = Holdout::of(num_rows, settings.holdout);
     let row_file = RowFile::new(out, rows.num_features, num_rows);
     let absent = row_file
-        .absent_classes(&holdout, spec.num_classes)
+        .absent_classes(&holdout, settings.num_classes)
         .map_err(out_error)?;
     let mut statistics = Statistics::default();
     if reading.missing == Some(Fill::Mean) || reading.standardize {
@@ -100,7 +100,7 @@ enum FeatureField {
 /// Turns the fields of rows into samples.
 struct RowReader<'a> {
     reading: &'a Reading,
-    spec: &'a DataSpec,
+    settings: &'a Conversion<'a>,
     num_features: usize,
     width: usize,
     label: usize,
@@ -112,9 +112,9 @@ struct RowReader<'a> {
 }
 
 impl<'a> RowReader<'a> {
-    fn new(spec: &'a DataSpec, reading: &'a Reading) -> Self {
+    fn new(settings: &'a Conversion<'a>, reading: &'a Reading) -> Self {
         // A product that is too large for any file is refused with the first row.
-        let num_features = crate::samples::num_features(&spec.shape);
+        let num_features = settings.num_features;
         let width = reading.width.unwrap_or(num_features.saturating_add(1));
         let label = reading.label.unwrap_or(width.saturating_sub(1));
         let classes = reading
@@ -125,7 +125,7 @@ impl<'a> RowReader<'a> {
             .collect();
         Self {
             reading,
-            spec,
+            settings,
             num_features,
             width,
             label,
@@ -182,7 +182,7 @@ impl<'a> RowReader<'a> {
     /// What was made of the rows, once they are read.
     fn preparation(&self, (means, deviations): Statistics) -> Preparation {
         // Names decide no sample, so that a reading has none.
-        let path = &self.spec.source;
+        let path = self.settings.source;
         let encoding = encoding::named(path, self.reading.encoding.as_deref().unwrap_or("utf-8"));
         let dialect = encoding.and_then(|encoding| dialect::find(path, encoding));
         let names = dialect
@@ -202,7 +202,7 @@ impl<'a> RowReader<'a> {
             columns: places.map(field).collect(),
             label: field(self.label),
             width: self.width,
-            scale: self.spec.scale,
+            scale: self.settings.scale,
             missing: self.reading.missing,
             means,
             deviations,
@@ -241,7 +241,7 @@ impl<'a> RowReader<'a> {
                         Cell::Text(_) => return Err(no_number(*field, text)),
                     };
                     // A feature is used as f32, and must be finite as such.
-                    let feature = (value / self.spec.scale) as f32;
+                    let feature = (value / self.settings.scale) as f32;
                     if !feature.is_finite() {
                         return Err(no_number(*field, text));
                     }
@@ -298,7 +298,7 @@ impl<'a> RowReader<'a> {
             };
         }
         if self.classes.is_empty() {
-            let last = self.spec.num_classes.saturating_sub(1);
+            let last = self.settings.num_classes.saturating_sub(1);
             return match found {
                 Cell::Number(value)
                     if value >= 0.0 && value <= f64::from(last) && value.fract() == 0.0 =>

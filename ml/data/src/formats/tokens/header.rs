@@ -1,6 +1,6 @@
 //! The headers that programs write before token ids: those of NumPy's `.npy` files, and of llm.c's files.
 
-use super::TokenType;
+use super::reading::TokenType;
 
 /// llm.c's files begin with this number, a version and the number of tokens. The header has 256 numbers
 /// of four bytes.

@@ -3,12 +3,12 @@
 use std::path::Path;
 
 use super::header::Header;
-use super::{Reading, TokenType, read_id};
+use super::reading::{Reading, TokenType, read_id};
 use crate::error::DataError;
 use crate::file_type::{binary, container};
-use crate::hints::DataHints;
+use crate::findings::Found;
+use crate::head::Head;
 use crate::humanize::{counted, grouped, suffix};
-use crate::look::{Found, Head};
 use crate::unpack::{self, read_up_to};
 
 /// The type of a file with these first bytes, with advice for the user. `None` where they may be ids.
@@ -39,19 +39,23 @@ struct IdStats {
 }
 
 /// Inspects a file of ids.
-pub(super) fn find(head: &Head<'_>, asked: &DataHints) -> Result<Found, DataError> {
+pub(super) fn find(
+    head: &Head<'_>,
+    token_type: Option<TokenType>,
+    vocabulary: Option<u32>,
+) -> Result<Found, DataError> {
     let path = head.path;
     if let Some(fault) = unsupported(head.bytes) {
         return Err(DataError::unfit(path, fault));
     }
     let header = Header::of(head.bytes);
-    let vocabulary = asked.num_classes.map(i64::from);
-    let (token_type, ids) = match (header, asked.token_type) {
+    let vocabulary = vocabulary.map(i64::from);
+    let (token_type, ids) = match (header, token_type) {
         (Some(header), _) => (
             header.token_type,
             scan_ids(path, header.token_type, header.length)?,
         ),
-        (None, Some(asked)) => (asked, scan_ids(path, asked, 0)?),
+        (None, Some(given)) => (given, scan_ids(path, given, 0)?),
         (None, None) => infer_type(path, vocabulary)?,
     };
     // The type of a file with a header is read from the header again by every rank.

@@ -4,10 +4,9 @@ use std::fs::File;
 use std::io::{self, BufWriter, Write as _};
 
 use super::header::Header;
-use super::{Reading, TokenType, read_id};
+use super::reading::{Reading, TokenType, read_id};
+use crate::conversion::{Conversion, Metadata};
 use crate::error::{DataError, OutError};
-use crate::samples::Metadata;
-use crate::spec::DataSpec;
 use crate::unpack::{self, read_up_to};
 
 /// Writes the tokens of a file.
@@ -15,14 +14,14 @@ use crate::unpack::{self, read_up_to};
 /// # Errors
 /// When a token is out of range, with its place; and when the system refuses.
 pub(super) fn write(
-    spec: &DataSpec,
+    settings: &Conversion<'_>,
     out: &File,
     out_error: OutError<'_>,
 ) -> Result<Metadata, DataError> {
-    let reading: Reading = crate::reading::of_text(&spec.reading)
-        .map_err(|fault| DataError::unfit(&spec.source, fault))?;
+    let reading: Reading = crate::reading::of_text(settings.reading)
+        .map_err(|fault| DataError::unfit(settings.source, fault))?;
     let mut out = BufWriter::with_capacity(1 << 20, out);
-    let (number, width) = write_ids(spec, reading.token_type, &mut out, out_error)?;
+    let (number, width) = write_ids(settings, reading.token_type, &mut out, out_error)?;
     out.flush().map_err(out_error)?;
     Ok(Metadata {
         number,
@@ -34,12 +33,12 @@ pub(super) fn write(
 /// Writes ids with two bytes each where the vocabulary allows, and with four otherwise. Returns their number, and
 /// the bytes of each.
 fn write_ids(
-    spec: &DataSpec,
+    settings: &Conversion<'_>,
     token_type: TokenType,
     out: &mut dyn io::Write,
     out_error: OutError<'_>,
 ) -> Result<(u64, usize), DataError> {
-    let path = &spec.source;
+    let path = settings.source;
     let io_error = |error| DataError::io(path, error);
     let mut bytes = unpack::open(path)?.bytes;
     let mut chunk = vec![0; 1 << 16];
@@ -49,21 +48,23 @@ fn write_ids(
     let token_type = header.map_or(token_type, |header| header.token_type);
     let mut start = header.map_or(0, |header| header.length);
     let bad = |byte: u64, fault: String| DataError::BadToken {
-        path: path.clone(),
+        path: path.to_owned(),
         byte,
         fault,
     };
     let width = token_type.width();
-    let narrow = spec.num_classes <= 1 << 16;
+    let narrow = settings.num_classes <= 1 << 16;
     let (mut number, mut place) = (0_u64, start as u64);
     while length > 0 {
         let ids = chunk[start.min(length)..length].chunks_exact(width);
         let rest = ids.remainder().len();
         for id in ids {
             let id = read_id(token_type, id);
-            let known = u32::try_from(id).ok().filter(|id| *id < spec.num_classes);
+            let known = u32::try_from(id)
+                .ok()
+                .filter(|id| *id < settings.num_classes);
             let Some(known) = known else {
-                let last = spec.num_classes.saturating_sub(1);
+                let last = settings.num_classes.saturating_sub(1);
                 let fault = format!(
                     "token {number} is {id}, expected 0 to {last}; mend data.vocabulary, data.token_type, or \
                      the file"

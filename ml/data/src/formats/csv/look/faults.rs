@@ -4,14 +4,13 @@ use super::columns::{MAX_TEXTS, Profile, Table};
 use super::dialect::Dialect;
 use super::{is_index, name_of};
 use crate::error::quoted;
-use crate::formats::csv::Fill;
 use crate::formats::csv::cell::number;
+use crate::formats::csv::options::{Fill, Options};
 use crate::formats::csv::write::{fault_of_missing, fault_of_missing_label};
-use crate::hints::DataHints;
 use crate::humanize::{counted, grouped};
 
-pub(super) fn fault_of_width(dialect: &Dialect, asked: &DataHints, found: usize) -> String {
-    match asked.num_features {
+pub(super) fn fault_of_width(dialect: &Dialect, options: &Options<'_>, found: usize) -> String {
+    match options.num_features {
         Some(features) if features + 1 == dialect.width => {
             format!(
                 "{found} fields, expected {features} features and a label; mend the row, or data.shape"
@@ -28,13 +27,13 @@ pub(super) fn fault_of_width(dialect: &Dialect, asked: &DataHints, found: usize)
 }
 
 /// The fault of a label that is missing in some rows, with the first such line.
-pub(super) fn fault_of_label(column: &Profile, asked: &DataHints) -> Option<(u64, String)> {
+pub(super) fn fault_of_label(column: &Profile, options: &Options<'_>) -> Option<(u64, String)> {
     let (line, text) = column.first_missing.as_ref()?;
-    let other = match &asked.label {
+    let other = match options.label {
         Some(_) => "",
         None => "; or name the column with the classes in data.label",
     };
-    (asked.missing != Some(Fill::Drop))
+    (options.missing != Some(Fill::Drop))
         .then(|| (*line, format!("{}{other}", fault_of_missing_label(text))))
 }
 
@@ -45,7 +44,7 @@ pub(super) fn fault_of_feature(
     table: &Table,
     at: usize,
     label: usize,
-    asked: &DataHints,
+    options: &Options<'_>,
 ) -> Option<(u64, String)> {
     let column = &table.columns[at];
     let name = name_of(dialect, at);
@@ -91,7 +90,7 @@ pub(super) fn fault_of_feature(
         let number = grouped(different as u64);
         return Some((0, fault_of_texts(dialect, table, at, label, &number)));
     }
-    if asked.missing.is_none()
+    if options.missing.is_none()
         && let Some((line, text)) = &column.first_missing
     {
         return Some((*line, fault_of_missing(at, text)));

@@ -6,10 +6,9 @@ use std::path::Path;
 use super::columns::{MAX_CLASSES, Profile, Table};
 use super::dialect::Dialect;
 use crate::error::{DataError, quoted};
-use crate::formats::csv::Label;
 use crate::formats::csv::cell::{self, folded};
+use crate::formats::csv::options::{Label, Options};
 use crate::formats::csv::reading::Separator;
-use crate::hints::DataHints;
 
 /// Names that the column with the classes usually has.
 const NAMES: [&str; 9] = [
@@ -40,11 +39,15 @@ pub(super) struct Candidates {
 }
 
 impl Candidates {
-    pub(super) fn of(path: &Path, dialect: &Dialect, asked: &DataHints) -> Result<Self, DataError> {
+    pub(super) fn of(
+        path: &Path,
+        dialect: &Dialect,
+        options: &Options<'_>,
+    ) -> Result<Self, DataError> {
         let names = dialect.names.as_deref();
         let has_order = dialect.separator != Separator::Objects;
         let last = dialect.last_filled.min(dialect.width.saturating_sub(2));
-        if let Some(label) = &asked.label {
+        if let Some(label) = options.label {
             let place = asked_for(names, dialect.width, label);
             let first = vec![place.map_err(|fault| DataError::label(path, fault))?];
             return Ok(Self {
@@ -90,14 +93,14 @@ pub(super) fn alternative(
     table: &Table,
     candidates: &Candidates,
     label: usize,
-    asked: &DataHints,
+    options: &Options<'_>,
 ) -> Option<String> {
     let first = &table.columns[0];
     let is_by_order = !candidates.first.contains(&label) && label > 0;
     // At most as many classes as there are letters.
     let is_one = (2..=26).contains(&first.values.len())
         && first.numbers == 0
-        && may_be_label(first, table.rows, asked);
+        && may_be_label(first, table.rows, options);
     (is_by_order && is_one).then(|| {
         let values = first.in_order();
         let shown: Vec<String> = values
@@ -176,7 +179,7 @@ pub(super) fn choose(
     path: &Path,
     table: &Table,
     candidates: &Candidates,
-    asked: &DataHints,
+    options: &Options<'_>,
 ) -> Result<usize, DataError> {
     if let (true, [only]) = (candidates.is_asked_for, &candidates.first[..]) {
         return Ok(*only);
@@ -190,7 +193,7 @@ pub(super) fn choose(
         .unwrap_or(0);
     // Where the job gives the number of classes, the first column must have exactly that many, and the
     // last one must not be a class that all rows have.
-    let may_be_first = asked.num_classes.is_none_or(|expected| {
+    let may_be_first = options.num_classes.is_none_or(|expected| {
         let column = &table.columns[last];
         let is_class = column.values.len() == 1 && is_plain(column, expected);
         table.columns[0].values.len() == expected as usize && !(is_class && column.highest > 0.0)
@@ -200,7 +203,7 @@ pub(super) fn choose(
         .flatten();
     let by_order = by_order.filter(|_| candidates.has_order);
     let mut found = candidates.first.iter().copied().chain(by_order);
-    let found = found.find(|at| may_be_label(&table.columns[*at], table.rows, asked));
+    let found = found.find(|at| may_be_label(&table.columns[*at], table.rows, options));
     found.ok_or_else(|| {
         if !candidates.has_order {
             let fault = "no key is called as a class mostly is; name the one with the classes in data.label, e.g. \
@@ -227,12 +230,12 @@ fn describe(column: &Profile) -> String {
 }
 
 /// Whether a column may hold classes: it has few values, and most of them in several rows.
-fn may_be_label(column: &Profile, rows: u64, asked: &DataHints) -> bool {
+fn may_be_label(column: &Profile, rows: u64, options: &Options<'_>) -> bool {
     let number = column.values.len();
     if !(2..=MAX_CLASSES).contains(&number) || (column.texts == 0 && !column.is_whole) {
         return false;
     }
-    match asked.num_classes {
+    match options.num_classes {
         Some(expected) => {
             number == expected as usize
                 || is_plain(column, expected)
@@ -282,7 +285,7 @@ pub(super) struct Classes {
 pub(super) fn classes(
     path: &Path,
     column: &Profile,
-    asked: &DataHints,
+    options: &Options<'_>,
 ) -> Result<Classes, DataError> {
     let mut values = column.in_order();
     let bad_label = |fault: String| DataError::label(path, fault);
@@ -318,7 +321,7 @@ pub(super) fn classes(
         // Numbers are in their own order, and not in that of the rows.
         values.sort_by(|(a, _), (b, _)| as_number(a).total_cmp(&as_number(b)));
         let from_zero = values.len() as f64 == column.highest + 1.0 && column.lowest == 0.0;
-        let plain = match asked.num_classes {
+        let plain = match options.num_classes {
             Some(number) => is_plain(column, number).then_some(number),
             None => from_zero.then_some(values.len() as u32),
         };
@@ -331,7 +334,7 @@ pub(super) fn classes(
         }
     }
     let number = values.len();
-    if let Some(expected) = asked.num_classes
+    if let Some(expected) = options.num_classes
         && expected as usize != number
     {
         let (rare, value) = values
@@ -350,7 +353,7 @@ pub(super) fn classes(
         );
         return Err(DataError::row(path, value.line, fault));
     }
-    if asked.num_classes.is_none()
+    if options.num_classes.is_none()
         && let Some((odd, line, others)) = odd_one_out(column, &values)
     {
         let fault = format!(
@@ -360,7 +363,7 @@ pub(super) fn classes(
         );
         return Err(DataError::row(path, line, fault));
     }
-    if asked.num_classes.is_none()
+    if options.num_classes.is_none()
         && let Some((a, b)) = spelled_alike(&values)
     {
         let fault = format!(

@@ -26,7 +26,7 @@ pub(super) struct Places {
 
 pub(super) fn find(path: &Path, wanted: &Preparation) -> Result<(Reading, Places), DataError> {
     let unfit = |fault| DataError::unfit(path, fault);
-    if let Some(fault) = unsupported::type_of(&crate::look::beginning(path)?.0) {
+    if let Some(fault) = unsupported::type_of(&crate::head::beginning(path)?.0) {
         return Err(unfit(fault));
     }
     let encoding = encoding_of(path)?;

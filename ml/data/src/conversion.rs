@@ -1,0 +1,33 @@
+//! The input and the result of converting a data file to cached samples, which every format does.
+
+use std::path::Path;
+
+use serde::{Deserialize, Serialize};
+
+use crate::formats::csv::Preparation;
+use crate::table::Facts;
+
+/// The job settings that a format needs to convert a file. See [`crate::DataSpec`] for the fields.
+pub(crate) struct Conversion<'a> {
+    pub(crate) source: &'a Path,
+    pub(crate) reading: &'a str,
+    /// The product of the sample's dimensions.
+    pub(crate) num_features: usize,
+    pub(crate) num_classes: u32,
+    pub(crate) scale: f64,
+    pub(crate) holdout: f64,
+}
+
+/// Metadata of the samples, stored as JSON at the end of the file.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Metadata {
+    /// The number of a table's rows, or of tokens.
+    pub(crate) number: u64,
+    /// The size of a token, in bytes; 0 for a table.
+    pub(crate) width: usize,
+    pub(crate) facts: Facts,
+    pub(crate) preparation: Option<Preparation>,
+    /// The classes that no training row has.
+    pub(crate) absent: Vec<u32>,
+}
