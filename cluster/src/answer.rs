@@ -211,7 +211,7 @@ pub enum Refusal {
 }
 
 /// Changes as a part of a sentence.
-pub(crate) fn list(changes: &[Change]) -> String {
+fn list(changes: &[Change]) -> String {
     changes
         .iter()
         .map(ToString::to_string)

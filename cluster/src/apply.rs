@@ -1,16 +1,16 @@
 //! How a command changes the state. Total and deterministic: the same commands in the same order
 //! give the same state on every replica, and a refusal is an answer, not an error.
 
+mod stored_text;
 mod submit;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use crate::answer::list;
+use self::stored_text::{STOPPED_WHILE_QUEUED, with_changes};
 use crate::command::{Command, Stamped};
 use crate::device::{Device, NumericsClass};
 use crate::ids::{Generation, JobName, ProcessId, RequestId, WorkerName};
-use crate::job::Change;
 use crate::state::{
     ClusterState, Job, LedgerEntry, Manifest, Outcome, Phase, Poison, Seat, StopWhy, World,
 };
@@ -162,7 +162,7 @@ impl ClusterState {
                 how: outcome.kind.as_str(),
             }),
             Phase::Queued => {
-                let outcome = job.rest(why.into(), "it had no world".to_owned());
+                let outcome = job.rest(why.into(), STOPPED_WHILE_QUEUED.to_owned());
                 job.end(outcome);
                 self.open.remove(name);
                 Ok(Effect::Stopping {
@@ -376,14 +376,6 @@ impl ClusterState {
         let first = world.ranks.first()?;
         let node = self.nodes.get(&first.seat.worker)?;
         node.class_on(first.seat.device)
-    }
-}
-
-/// The reason for a world, with the settings that changed before it.
-fn with_changes(reason: String, changes: &[Change]) -> String {
-    match changes {
-        [] => reason,
-        changes => format!("{reason}; {}", list(changes)),
     }
 }
 

@@ -1,0 +1,72 @@
+//! Sentences that `apply` writes into the replicated state. They are a stored format.
+//!
+//! A replica generates them again whenever it replays the log. The reason for a world is hashed
+//! into the ledger, so a different wording would give an existing job a different ledger hash.
+//! Never change them; a new wording needs a new version of the rules. Nothing here uses a
+//! `Display` implementation, so that error messages can be reworded freely.
+
+use crate::job::Change;
+use crate::job::table::Entry;
+
+/// The outcome's reason for a job that was stopped while it was queued.
+pub(super) const STOPPED_WHILE_QUEUED: &str = "it had no world";
+
+/// Appends the settings that changed since the previous world to the reason for a new one.
+pub(super) fn with_changes(reason: String, changes: &[Change]) -> String {
+    if changes.is_empty() {
+        return reason;
+    }
+    let changes: Vec<String> = changes.iter().map(describe).collect();
+    format!("{reason}; {}", changes.join(", "))
+}
+
+fn describe(change: &Change) -> String {
+    fn value(entry: Option<&Entry>) -> &str {
+        entry.map_or("not set", |entry| &entry.text)
+    }
+    match change.key.as_str() {
+        "data.digest" => "the data file changed since the job began".to_owned(),
+        "model.from_digest" => {
+            "the model of model.from is another one than when the job began".to_owned()
+        }
+        "data.reading" => "the data file is read in another way now".to_owned(),
+        key => {
+            let (old, new) = (value(change.old.as_ref()), value(change.new.as_ref()));
+            format!("{key} was {old} and is {new} now")
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::job::Decides;
+
+    #[test]
+    fn hashed_sentences_match_the_released_wording() {
+        let entry = |text: &str| Entry {
+            text: text.to_owned(),
+            decides: Decides::Steps,
+        };
+        let change = |key: &str, old: Option<&str>, new: Option<&str>| Change {
+            key: key.to_owned(),
+            old: old.map(entry),
+            new: new.map(entry),
+        };
+        let changes = [
+            change("data.digest", Some("a"), Some("b")),
+            change("data.reading", Some("a"), Some("b")),
+            change("model.from_digest", Some("a"), Some("b")),
+            change("train.epochs", Some("2"), None),
+            change("train.steps", None, Some("9")),
+        ];
+        assert_eq!(with_changes("r".to_owned(), &[]), "r");
+        assert_eq!(
+            with_changes("r".to_owned(), &changes),
+            "r; the data file changed since the job began, the data file is read in another way \
+             now, the model of model.from is another one than when the job began, train.epochs \
+             was 2 and is not set now, train.steps was not set and is 9 now"
+        );
+        assert_eq!(STOPPED_WHILE_QUEUED, "it had no world");
+    }
+}
