@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::command::Command;
 use crate::ids::{Incarnation, JobName, ProcessId, Step, WorkerName};
-use crate::state::{ClusterState, Job, Outcome, OutcomeKind, Phase};
+use crate::state::{ClusterState, Job, Outcome, Phase};
 
 mod balance;
 mod devices;
@@ -334,7 +334,7 @@ fn end_of(job: &Job, observed_world: Option<&ObservedWorld>, why: &str) -> Optio
             Some(_) => last_failure(why, num_fruitless),
             None => format!("{num_fruitless} worlds in a row applied no step; the last: {why}"),
         };
-        job.rest(OutcomeKind::Failed, reason)
+        job.failed(reason, observed_world.and_then(|seen| seen.program_failure))
     })
 }
 

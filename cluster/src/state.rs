@@ -18,7 +18,7 @@ use crate::segments::NUM_SEGMENTS;
 
 pub use ledger::LedgerEntry;
 pub use manifest::{FileRef, Found, Manifest};
-pub use outcome::{Outcome, OutcomeKind, StopWhy};
+pub use outcome::{Outcome, OutcomeKind, ProgramFailure, StopWhy};
 pub use world::{Finish, Heal, Part, Placement, Poison, Seat, World};
 
 /// Everything that survives the loss of a coordinator.
@@ -172,6 +172,16 @@ impl Job {
             trace: text(|manifest| &manifest.trace),
             metrics: BTreeMap::new(),
             peak_memory_bytes: Vec::new(),
+            program_failure: None,
+        }
+    }
+
+    /// Returns the outcome of a failed job, with the program failure that caused it if there is one.
+    #[must_use]
+    pub fn failed(&self, reason: String, program_failure: Option<ProgramFailure>) -> Outcome {
+        Outcome {
+            program_failure,
+            ..self.rest(OutcomeKind::Failed, reason)
         }
     }
 

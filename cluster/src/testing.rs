@@ -171,6 +171,7 @@ pub(crate) fn outcome(kind: OutcomeKind, step: u64) -> Outcome {
         optimizer_hash: String::new(),
         trace: String::new(),
         peak_memory_bytes: Vec::new(),
+        program_failure: None,
         metrics: BTreeMap::new(),
     }
 }

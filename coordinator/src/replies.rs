@@ -37,6 +37,7 @@ pub(crate) fn event_summary(what: &What) -> Option<String> {
             rank,
             worker,
             reason,
+            ..
         } => format!(
             "there is no checkpoint of step {step}, since rank {rank} on {worker} cannot write its files: {reason}"
         ),

@@ -13,7 +13,10 @@ use std::path::PathBuf;
 
 use muster_cluster::Device;
 use muster_cluster::command::{Command, Stamped, Submission};
-use muster_cluster::ids::{Generation, History, Incarnation, JobName, ProcessId, Step, WorkerName};
+use muster_cluster::ids::{
+    Generation, History, Incarnation, JobName, ProcessId, RankId, Step, WorkerName,
+};
+use muster_cluster::state::ProgramFailure;
 use muster_cluster::state::{FileRef, Found, Manifest, Outcome, OutcomeKind, Seat, StopWhy};
 use prost::Message;
 
@@ -349,6 +352,10 @@ pub fn finish(job: &JobName, generation: Generation, outcome: &Outcome) -> v1::F
         trace: outcome.trace.clone(),
         metrics: outcome.metrics.clone(),
         peak_memory_bytes: outcome.peak_memory_bytes.clone(),
+        program_failure: outcome.program_failure.map(|failure| v1::ProgramFailure {
+            rank: failure.rank.0,
+            exit_code: failure.exit_code.into(),
+        }),
     }
 }
 
@@ -378,6 +385,9 @@ pub fn outcome(message: v1::Finish) -> Result<Outcome, BadMessage> {
         trace: message.trace,
         metrics: message.metrics,
         peak_memory_bytes: message.peak_memory_bytes,
+        program_failure: message
+            .program_failure
+            .and_then(|failure| ProgramFailure::new(RankId(failure.rank), failure.exit_code)),
     })
 }
 

@@ -158,6 +158,9 @@ pub enum What {
         worker: String,
         /// Which file, and what the system said.
         reason: String,
+        /// Whether the disk was full or a quota was exceeded.
+        #[serde(skip_serializing_if = "std::ops::Not::not", default)]
+        out_of_space: bool,
     },
     /// A rank was lost.
     Lost {
@@ -211,6 +214,12 @@ pub enum What {
         reason: String,
         /// Where its last checkpoint is; empty where there is none.
         path: String,
+        /// The rank whose program failed first, if that failure ended the job.
+        #[serde(skip_serializing_if = "Option::is_none", default)]
+        failed_rank: Option<u32>,
+        /// The exit code of that program, or 128 plus the number of the signal that terminated it.
+        #[serde(skip_serializing_if = "Option::is_none", default)]
+        exit_code: Option<u8>,
     },
 }
 

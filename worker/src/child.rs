@@ -12,7 +12,7 @@ use std::time::{Duration, SystemTime};
 use muster_proto::{convert, v1};
 use muster_telemetry::{Attribute, Part, Span, Trace};
 use muster_worker_core::agent::place;
-use rustix::process::{Pid, kill_process};
+use rustix::process::{Pid, Signal, kill_process};
 use tokio::process::{Child, Command};
 use tokio::sync::watch;
 use tokio::time::MissedTickBehavior;
@@ -32,9 +32,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The exit of a process that an earlier daemon started: only its parent learns its exit code.
 const EXIT_CODE_UNKNOWN: &str = "it ended, and the daemon that started it is no more";
 const ENDED_UNSEEN: &str = "it ended while its worker's daemon was away";
-
-/// The exit of a process that was killed, by this daemon or by anything else.
-const KILLED: &str = "signal 9";
 
 /// How the processes of ranks are started.
 #[derive(Clone, Debug)]
@@ -107,16 +104,13 @@ impl RankProcess {
         }
     }
 
-    /// Waits for the end of the process; returns how it ended, in words.
-    async fn ended(&mut self) -> String {
+    /// Waits for the process to exit. Returns `None` if its status is unknown.
+    async fn ended(&mut self) -> Option<io::Result<ExitStatus>> {
         match self {
-            RankProcess::Child(child) => {
-                let status = child.wait().await;
-                status.map_or_else(|error| error.to_string(), describe)
-            }
+            RankProcess::Child(child) => Some(child.wait().await),
             RankProcess::Adopted(handle) => {
                 handle.ended().await;
-                EXIT_CODE_UNKNOWN.to_owned()
+                None
             }
         }
     }
@@ -129,7 +123,7 @@ pub(crate) async fn run(
     token: String,
     cuda: Option<u32>,
     launch: LaunchOptions,
-) -> String {
+) -> Exit {
     let key = supervisor.key.borrow().clone();
     let exit = match spawn(&key, &token, cuda, &launch) {
         Ok((child, tail)) => {
@@ -144,21 +138,22 @@ pub(crate) async fn run(
             ..Exit::default()
         },
     };
-    let reason = exit.reason.clone();
-    supervisor.report_exit(key, exit);
-    reason
+    supervisor.report_exit(key, exit.clone());
+    exit
 }
 
 /// Tells a collector of the process that `run` runs, once it has ended.
 pub(crate) async fn traced(
-    run: impl Future<Output = String>,
+    run: impl Future<Output = Exit>,
     key: v1::RankKey,
     trace: Option<Trace>,
 ) {
     let begin = SystemTime::now();
-    let reason = run.await;
+    let Exit {
+        reason, exit_code, ..
+    } = run.await;
     let Some(trace) = trace else { return };
-    let is_failed = reason != describe(ExitStatus::default());
+    let is_failed = exit_code != Some(0);
     trace.tell(Span {
         part: Part::Process(key.process),
         within: Part::Job,
@@ -282,7 +277,7 @@ impl Supervisor {
         polls.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut detector = OomDetector::begin();
         let (mut is_killed, mut is_leaving) = (false, false);
-        let reason = loop {
+        let waited = loop {
             tokio::select! {
                 biased;
                 () = self.kill.cancelled(), if !is_killed => {
@@ -293,7 +288,7 @@ impl Supervisor {
                     is_leaving = true;
                     process.leave();
                 }
-                reason = process.ended() => break reason,
+                waited = process.ended() => break waited,
                 _ = polls.tick() => {
                     process.pid().into_iter().for_each(|pid| detector.sample(pid));
                     self.send_new_lines(&mut tail);
@@ -301,13 +296,28 @@ impl Supervisor {
             }
         };
         let log_tail = self.finish(&mut tail);
-        let by_another = !is_killed && (reason == KILLED || reason == EXIT_CODE_UNKNOWN);
+        let (reason, status, may_be_killed) = match waited {
+            Some(Ok(status)) => (
+                describe(status),
+                Some(status),
+                status.signal() == Some(Signal::KILL.as_raw()),
+            ),
+            Some(Err(error)) => (error.to_string(), None, false),
+            None => (EXIT_CODE_UNKNOWN.to_owned(), None, true),
+        };
+        let by_another = !is_killed && may_be_killed;
         let oom_kill = by_another.then(|| detector.oom_kill()).flatten();
         let (reason, repeats) = oom_kill.map_or((reason, String::new()), |oom_kill| {
             (oom_kill.reason, oom_kill.repeats)
         });
         Exit {
             reason,
+            signal: status
+                .and_then(|status| status.signal())
+                .map(i32::unsigned_abs),
+            exit_code: status
+                .and_then(|status| status.code())
+                .map(i32::unsigned_abs),
             log_tail,
             repeats,
         }
@@ -353,6 +363,8 @@ impl Supervisor {
             reason: exit.reason,
             log_tail: exit.log_tail,
             repeats: exit.repeats,
+            signal: exit.signal.unwrap_or(0),
+            exit_code: exit.exit_code.unwrap_or(0),
         }));
     }
 }

@@ -332,6 +332,8 @@ impl Hub {
                         exited.reason
                     );
                     let exit = Exit {
+                        signal: Some(exited.signal).filter(|signal| *signal > 0),
+                        exit_code: Some(exited.exit_code).filter(|code| *code > 0),
                         reason: exited.reason.clone(),
                         log_tail: exited.log_tail.clone(),
                         repeats: exited.repeats.clone(),

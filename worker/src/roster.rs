@@ -34,6 +34,10 @@ pub(crate) struct Entry {
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Exit {
     pub(crate) reason: String,
+    /// The signal that terminated the process, if that is known.
+    pub(crate) signal: Option<u32>,
+    /// The exit code of the process, if that is known.
+    pub(crate) exit_code: Option<u32>,
     pub(crate) log_tail: String,
     /// Why another process in its place would end in the same way, and what to do; empty where it
     /// need not.
@@ -71,6 +75,8 @@ impl Entry {
             "pid": self.process.map(|process| process.pid),
             "started": self.process.map(|process| process.started),
             "exited": exited.map(|exit| &exit.reason),
+            "signal": exited.and_then(|exit| exit.signal),
+            "exit_code": exited.and_then(|exit| exit.exit_code),
             "log_tail": exited.map(|exit| &exit.log_tail),
             "repeats": exited.map(|exit| &exit.repeats),
         });
@@ -88,6 +94,8 @@ impl Entry {
         let process = small("pid").zip(line["started"].as_u64());
         let exited = text("exited").map(|reason| Exit {
             reason,
+            signal: small("signal"),
+            exit_code: small("exit_code"),
             log_tail: text("log_tail").unwrap_or_default(),
             repeats: text("repeats").unwrap_or_default(),
         });
@@ -263,6 +271,8 @@ mod tests {
         };
         roster.told(&told);
         let exit = Exit {
+            signal: Some(9),
+            exit_code: None,
             reason: "signal 9".to_owned(),
             log_tail: "a\nb".to_owned(),
             repeats: "raise the limit".to_owned(),

@@ -83,11 +83,13 @@ impl Wanted<'_> {
             ..DataHints::of(format)
         };
         let look = |hints: &DataHints| {
-            look::find(self.data, hints).map_err(|error| match Failure::from(error) {
-                failure if failure.text.contains("data.label") => {
-                    Failure::bad_input(format!("{} (here: --label COLUMN)", failure.text))
+            look::find(self.data, hints).map_err(|error| {
+                let concerns_label = error.concerns_label();
+                let mut failure = Failure::from(error);
+                if concerns_label {
+                    failure.text += " (here: --label COLUMN)";
                 }
-                failure => failure,
+                failure
             })
         };
         let mut found = look(&hints)?;

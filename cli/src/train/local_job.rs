@@ -155,10 +155,10 @@ impl LocalJob<'_> {
             }
         }
         if let Some(output) = run.output.take() {
-            let reason = run.failure().map(str::to_owned);
+            let failure = run.failure();
             // Behind the end of all workers, every line of their ranks is at the coordinator.
             tokio::select! {
-                () = supervisor.end_workers() => output.finish(reason.as_deref()).await,
+                () = supervisor.end_workers() => output.finish(failure).await,
                 () = signals.immediate() => return outcome,
             }
             if let Some((event, json)) = run.last.take() {

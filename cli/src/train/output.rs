@@ -17,6 +17,13 @@ const MAX_LINES: usize = 100;
 /// How the traceback of a Python program begins.
 const TRACEBACK: &str = "Traceback (most recent call last)";
 
+/// A failed job. Both fields are set if its program caused the failure.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct JobFailure {
+    pub(super) rank: Option<u32>,
+    pub(super) exit_code: Option<u8>,
+}
+
 /// The output of a job's ranks.
 pub(super) struct Output {
     lines: Arc<Mutex<Lines>>,
@@ -76,9 +83,9 @@ impl Output {
         self.follower = Some((task, client.clone(), job.to_owned()));
     }
 
-    /// Prints the rest, which is known by now. Of a job of several ranks that failed for a `reason`, the error of the rank
-    /// that this names is told again, or else of the first one: others may only say that a rank was gone.
-    pub(super) async fn finish(mut self, reason: Option<&str>) {
+    /// Prints the remaining output. If a job with several ranks failed, repeats the traceback of
+    /// the rank that failed first, or else of the lowest rank: others may only report a lost peer.
+    pub(super) async fn finish(mut self, failure: Option<JobFailure>) {
         let Some((task, client, job)) = self.follower.take() else {
             return;
         };
@@ -90,21 +97,17 @@ impl Output {
             lock(&self.lines).print(&line);
         }
         let lines = lock(&self.lines);
-        let Some(reason) = reason.filter(|_| lines.has_many_ranks) else {
+        let Some(failure) = failure.filter(|_| lines.has_many_ranks) else {
             return;
         };
-        let named = rank_of(reason).and_then(|rank| lines.errors.get_key_value(&rank));
+        let named = failure
+            .rank
+            .and_then(|rank| lines.errors.get_key_value(&rank));
         if let Some((rank, error)) = named.or_else(|| lines.errors.first_key_value()) {
             eprint_line(&format!("the error of rank {rank}:"));
             error.lines.iter().for_each(|line| eprint_line(line));
         }
     }
-}
-
-/// The rank that a reason begins with, such as "rank 1: its program ended with exit code 1".
-fn rank_of(reason: &str) -> Option<u32> {
-    let (rank, _) = reason.strip_prefix("rank ")?.split_once(':')?;
-    rank.parse().ok()
 }
 
 fn request(job: &str, from: u64, follow: bool) -> v1::LogsRequest {

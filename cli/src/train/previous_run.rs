@@ -16,7 +16,6 @@ use std::io::{self, BufRead as _, BufReader};
 use std::path::{Path, PathBuf};
 
 use muster_proto::event::{Event, What};
-use rustix::io::Errno;
 
 use crate::failure::Failure;
 
@@ -150,13 +149,7 @@ impl PreviousRun {
 
     /// How to free the disk space of this run, where a checkpoint of the newer one failed for want
     /// of it.
-    pub(super) fn disk_space_hint(&self, reason: &str) -> Option<String> {
-        // The text of a system's error ends with its number.
-        let is_it =
-            |errno: &Errno| reason.contains(&format!("(os error {})", errno.raw_os_error()));
-        if ![Errno::NOSPC, Errno::DQUOT].iter().any(is_it) {
-            return None;
-        }
+    pub(super) fn disk_space_hint(&self) -> Option<String> {
         let aside = self.aside();
         let checkpoints = self.checkpoints_of(&aside).into_iter();
         let places = std::iter::once(aside).chain(checkpoints);
@@ -400,18 +393,16 @@ mod tests {
         let (old, event) = case.checkpoint("0000000a", 1);
         case.run("first", &[STEP, &event]);
         let previous = PreviousRun::set_aside(&case.folder).unwrap().unwrap();
-        let reason = |errno: Errno| format!("could not write x: {}", io::Error::from(errno));
-        let hint = previous.disk_space_hint(&reason(Errno::NOSPC)).unwrap();
+        let hint = previous.disk_space_hint().unwrap();
         let places = [&case.folder.join(ASIDE), &old].map(|place| place.display().to_string());
         assert!(
             hint.ends_with(&format!("remove {}", places.join(" and "))),
             "{hint}"
         );
-        assert_eq!(previous.disk_space_hint(&reason(Errno::ACCESS)), None);
         // A user who follows the hint has nothing more to remove, and nothing that could be
         // restored.
         fs::remove_dir_all(case.folder.join(ASIDE)).unwrap();
-        assert_eq!(previous.disk_space_hint(&reason(Errno::NOSPC)), None);
+        assert_eq!(previous.disk_space_hint(), None);
         case.run("second", &[STEP]);
         previous.restore().unwrap();
         assert_eq!(case.present(), "second");

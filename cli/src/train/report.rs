@@ -233,6 +233,7 @@ fn describe(what: &What) -> Option<String> {
             rank,
             worker,
             reason,
+            ..
         } => Some(format!(
             "step {step}: no checkpoint, since rank {rank} on {worker} cannot write its files: {reason}"
         )),

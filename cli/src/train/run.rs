@@ -8,12 +8,11 @@ use std::time::Duration;
 
 use muster_client::local_clusters::announce;
 use muster_client::{Client, Events, Options, json};
-use muster_program::last_words::exit_code_in;
 use muster_proto::event::{Event, What};
 use muster_proto::v1;
 use tokio::task::JoinHandle;
 
-use super::output::Output;
+use super::output::{JobFailure, Output};
 use super::previous_run::PreviousRun;
 use super::report::Reporter;
 use crate::failure::{Failure, INTERRUPTED, Outcome};
@@ -178,7 +177,7 @@ impl Run<'_> {
                     match event.what {
                         What::Step { .. } => self.has_stepped = true,
                         What::Checkpoint { path, .. } => self.remove_previous(path),
-                        What::Unwritten { reason, .. } => self.hint_at_disk_space(&reason),
+                        What::Unwritten { out_of_space: true, .. } => self.hint_at_disk_space(),
                         What::Finished { state, path, .. } => {
                             self.remove_previous(path);
                             return Ok(Some((state, followed.asked_to_stop)));
@@ -221,9 +220,9 @@ impl Run<'_> {
 
     /// Says how to free disk space where a checkpoint could not be written for want of it: the run
     /// that this one replaces takes some, and is removed only when there is a checkpoint.
-    fn hint_at_disk_space(&self, reason: &str) {
+    fn hint_at_disk_space(&self) {
         let previous = self.previous.as_ref().filter(|_| self.has_stepped);
-        if let Some(text) = previous.and_then(|previous| previous.disk_space_hint(reason)) {
+        if let Some(text) = previous.and_then(PreviousRun::disk_space_hint) {
             self.reporter.say(&text);
         }
     }
@@ -234,18 +233,26 @@ impl Run<'_> {
         ExitCode::from(INTERRUPTED)
     }
 
-    /// Why a program failed whose end is not told yet.
-    pub(super) fn failure(&self) -> Option<&str> {
+    /// Returns the failure of the job, if its last event is still to be reported.
+    pub(super) fn failure(&self) -> Option<JobFailure> {
         let (event, _) = self.last.as_ref()?;
         match &event.what {
-            What::Finished { state, reason, .. } if state == "failed" => Some(reason),
+            What::Finished {
+                state,
+                failed_rank,
+                exit_code,
+                ..
+            } if state == "failed" => Some(JobFailure {
+                rank: *failed_rank,
+                exit_code: *exit_code,
+            }),
             _ => None,
         }
     }
 
-    /// That of the program which failed, or else what the end of a job is for all commands.
+    /// Returns the exit code of the program that failed, or else the code for the job's state.
     fn exit_code(&self, state: &str) -> ExitCode {
-        let of_program = self.failure().and_then(exit_code_in);
+        let of_program = self.failure().and_then(|failure| failure.exit_code);
         // A batch script would queue the run again.
         let of_program = of_program.filter(|code| *code != INTERRUPTED);
         of_program.map_or_else(|| exit_code_of(state), ExitCode::from)

@@ -17,7 +17,7 @@ use super::rank_status::{RankStatus, RunningJob};
 use super::{Closing, balance, finish, poison, segments};
 use crate::command::Command;
 use crate::ids::{ProcessId, Step};
-use crate::state::{Phase, Poison, World};
+use crate::state::{Phase, Poison, ProgramFailure, World};
 
 /// The decision about a running world.
 pub(super) enum Verdict {
@@ -46,7 +46,7 @@ pub(super) fn judge(running: &RunningJob<'_>) -> Verdict {
         return Verdict::FallBack(reason.clone(), running.job.poison.clone());
     }
     let statuses = running.statuses(world);
-    let Some(reason) = why_broken(&statuses) else {
+    let Some(reason) = why_broken(&statuses, running.program_failure()) else {
         return match why_reconfigured(running, world, &statuses) {
             Some(reason) => Verdict::Close(Closing::BehindStep(reason), None),
             None => Verdict::Lives,
@@ -117,7 +117,7 @@ fn lost_segment(running: &RunningJob<'_>, survivors: &[Survivor<'_>], step: Step
 }
 
 /// Why a world cannot go on, if so. A lost rank explains more than the ranks that noticed the loss.
-fn why_broken(statuses: &[RankStatus<'_>]) -> Option<String> {
+fn why_broken(statuses: &[RankStatus<'_>], failure: Option<ProgramFailure>) -> Option<String> {
     let ranks = || statuses.iter().enumerate();
     let gone = ranks().find_map(|(rank, status)| match status {
         RankStatus::Gone(how) => Some(format!("rank {rank} is gone: {how}")),
@@ -129,6 +129,10 @@ fn why_broken(statuses: &[RankStatus<'_>]) -> Option<String> {
             _ => None,
         })
     };
+    let failed = || match statuses.get(failure?.rank.0 as usize)? {
+        RankStatus::Closed(closed) => Some(closed.why.clone()),
+        _ => None,
+    };
     let closed = || {
         let closed = ranks().filter_map(|(_, status)| match status {
             RankStatus::Closed(closed) => Some(closed),
@@ -139,7 +143,7 @@ fn why_broken(statuses: &[RankStatus<'_>]) -> Option<String> {
         let first = closed.min_by_key(|closed| (closed.lost.is_empty(), closed.why.len()));
         first.map(|closed| closed.why.clone())
     };
-    gone.or_else(missed).or_else(closed)
+    gone.or_else(missed).or_else(failed).or_else(closed)
 }
 
 /// How the ranks that have not closed yet are to do so: behind the step, if all others closed that

@@ -11,7 +11,7 @@ use super::{Closed, balance, last_failure, poison};
 use crate::command::Command;
 use crate::ids::{ProcessId, RankId, Step};
 use crate::job::spec::Redundancy;
-use crate::state::{OutcomeKind, Phase, Placement, Seat, World};
+use crate::state::{Phase, Placement, Seat, World};
 use crate::tree::Run;
 
 /// A state of this size crosses between machines in some tenths of a second.
@@ -132,10 +132,11 @@ impl<'a> NextWorld<'a> {
     /// Ends a job whose ranks began anew as often as they may.
     fn fail(&self, num_worlds: u32) -> Verdict {
         let reason = last_failure(&self.reason, num_worlds);
+        let program_failure = self.running.program_failure();
         Verdict::Heal(Command::Finish {
             job: self.running.name.clone(),
             generation: self.running.job.generation,
-            outcome: self.running.job.rest(OutcomeKind::Failed, reason),
+            outcome: self.running.job.failed(reason, program_failure),
         })
     }
 

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Speed, Timeouts};
 use crate::ids::{Generation, Incarnation, ProcessId, RankId, Step, WorkerName};
-use crate::state::{Heal, Placement, Seat, World};
+use crate::state::{Heal, Placement, ProgramFailure, Seat, World};
 use crate::tree::Run;
 
 /// The leader's observations of one world.
@@ -39,6 +39,9 @@ pub struct ObservedWorld {
     pub speed: Speed,
     /// The last lines that were printed by the process that ended last.
     pub last_words: String,
+    /// The first program failure in this world. Failures that follow the loss of a rank are its
+    /// consequences, and do not count.
+    pub program_failure: Option<ProgramFailure>,
     /// The samples of shards that are suspected to kill ranks, once a rank has named them.
     pub suspect: Option<Suspect>,
     /// Of a divided model: the shards of each rank's field, once the ranks have told them.
@@ -126,6 +129,13 @@ impl Failures {
 }
 
 impl ObservedWorld {
+    /// Records the exit code of a rank's program; 0 means that the program did not fail.
+    pub fn record_program_exit(&mut self, rank: RankId, exit_code: u32) {
+        if self.program_failure.is_none() && self.gone.is_empty() {
+            self.program_failure = ProgramFailure::new(rank, exit_code);
+        }
+    }
+
     /// Notes that a process which waited to enter a world has ended. Told twice, it counts once.
     pub fn standby_gone(&mut self, process: ProcessId, seat: &Seat, how: String, now_ms: u64) {
         let last = self.standbys.insert(process, Standby::Gone(how));

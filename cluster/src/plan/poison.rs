@@ -4,7 +4,7 @@
 use super::rank_status::{RankStatus, RunningJob};
 use super::{MAX_POISONED_WORLDS, ObservedWorld};
 use crate::ids::Step;
-use crate::state::{Job, Outcome, OutcomeKind, Poison, World};
+use crate::state::{Job, Outcome, Poison, World};
 use crate::tree::{self, Run};
 
 /// The shards that are suspected to kill, once `world` has lost ranks at `step`, if any are. `held`
@@ -75,7 +75,7 @@ pub(super) fn end(
         samples.unwrap_or_default(),
         words.unwrap_or_default(),
     );
-    Some(job.rest(OutcomeKind::Failed, reason))
+    Some(job.failed(reason, observed_world.and_then(|seen| seen.program_failure)))
 }
 
 /// The samples that the suspected shards begin with, as a part of a sentence; empty where they are

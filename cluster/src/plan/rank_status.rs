@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use super::{Closed, Observed, ObservedWorld, Standby, Timeouts, distrust};
 use crate::ids::{JobName, ProcessId, RankId, WorkerName};
-use crate::state::{ClusterState, Job, Placement, Seat, World};
+use crate::state::{ClusterState, Job, Placement, ProgramFailure, Seat, World};
 
 /// A job that has a world, with all that its next decision follows from.
 pub(super) struct RunningJob<'a> {
@@ -41,6 +41,11 @@ enum Presence {
 }
 
 impl<'a> RunningJob<'a> {
+    /// Returns the first program failure in the job's current world.
+    pub(super) fn program_failure(&self) -> Option<ProgramFailure> {
+        self.observed_world?.program_failure
+    }
+
     /// The fewest ranks that have room for the job's model, as far as that is known.
     pub(super) fn fewest_ranks(&self) -> usize {
         let fewest = self.observed_world.map_or(0, |seen| seen.fewest_ranks);

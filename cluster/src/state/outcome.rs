@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::ids::Step;
+use crate::ids::{RankId, Step};
 
 /// How a job ended.
 #[derive(Clone, Debug, PartialEq)]
@@ -23,6 +23,26 @@ pub struct Outcome {
     pub metrics: BTreeMap<String, f64>,
     /// The most resident memory of each rank that was there at the end, by rank; 0 where not known.
     pub peak_memory_bytes: Vec<u64>,
+    /// Set if the job failed because its program did.
+    pub program_failure: Option<ProgramFailure>,
+}
+
+/// The failure of a user's program on one rank.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ProgramFailure {
+    /// The rank that ran the program.
+    pub rank: RankId,
+    /// The exit code, or 128 plus the number of the signal that terminated the program.
+    pub exit_code: u8,
+}
+
+impl ProgramFailure {
+    /// Returns `None` unless `exit_code` is in `1..=255`.
+    #[must_use]
+    pub fn new(rank: RankId, exit_code: u32) -> Option<Self> {
+        let exit_code = u8::try_from(exit_code).ok().filter(|code| *code > 0)?;
+        Some(Self { rank, exit_code })
+    }
 }
 
 impl From<StopWhy> for OutcomeKind {

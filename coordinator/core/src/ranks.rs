@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use muster_cluster::ids::{Generation, History, ProcessId, RankId, Step};
 use muster_cluster::plan::{Closed, ObservedWorld, Standby};
 use muster_cluster::segments::{NUM_SEGMENTS, optimizer_hash};
-use muster_cluster::state::{FileRef, Job, Manifest, World};
+use muster_cluster::state::{FileRef, Job, Manifest, ProgramFailure, World};
 use muster_cluster::tree::Run;
 use muster_proto::convert::{self, BadMessage};
 use muster_proto::v1;
@@ -36,6 +36,8 @@ pub struct WorldWatch {
     pub done: BTreeMap<ProcessId, v1::Done>,
     /// Why the job cannot go on anywhere, as a rank says; `None` while it can.
     pub failed: Option<String>,
+    /// The program failure that `failed` describes, if any.
+    pub failed_program: Option<ProgramFailure>,
     /// The checkpoint that the world should have started from, and what is wrong with it.
     pub damaged: Option<(History, Step, String)>,
     /// How fast its ranks are.
@@ -83,6 +85,7 @@ impl WorldWatch {
             following: self.following,
             parts: self.parts,
             failed: self.failed,
+            failed_program: self.failed_program,
             paces: self.paces.follow(world),
             possibly_unable: self.possibly_unable,
             ..Self::default()
@@ -235,6 +238,8 @@ impl WorldWatch {
         now_ms: u64,
     ) -> Result<(), BadMessage> {
         let holdings = closed.holdings.unwrap_or_default();
+        self.watch
+            .record_program_exit(rank, closed.program_exit_code);
         let closed = Closed {
             why: format!("rank {rank}: {}", closed.reason),
             paused: closed.paused,

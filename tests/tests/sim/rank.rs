@@ -94,7 +94,9 @@ async fn run(process: RankProcess, assignment: v1::Assignment, address: String, 
     let how = match process.tell(|control| control.conclude(lived)) {
         Ending::Dismissed => "dismissed".to_owned(),
         Ending::Useless => "exit code 1".to_owned(),
-        Ending::Fault(what) => format!("exit code 1; its log ends with: {what}"),
+        Ending::Fault { message, exit_code } => {
+            format!("exit code {exit_code}; its log ends with: {message}")
+        }
         Ending::Reported => {
             let dismissed = process.wait(|control| control.is_dismissed().then_some(()));
             dismissed.await;

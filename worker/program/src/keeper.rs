@@ -66,6 +66,20 @@ pub enum Ending {
     NotStarted(String),
 }
 
+impl Ending {
+    /// Returns the exit code as a shell reports it: 128 plus the number for a signal. Returns 0 if
+    /// the program did not start.
+    #[must_use]
+    pub fn exit_code(&self) -> u8 {
+        let code = match self {
+            Ending::Code(code) => *code,
+            Ending::Signal(signal) => signal.saturating_add(128),
+            Ending::NotStarted(_) => 0,
+        };
+        u8::try_from(code).unwrap_or(1)
+    }
+}
+
 impl From<ExitStatus> for Ending {
     fn from(status: ExitStatus) -> Self {
         match status.code() {

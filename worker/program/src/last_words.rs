@@ -12,33 +12,18 @@ const MAX_BYTES: u64 = 256 << 10;
 /// The longest sentence of an error that is kept.
 const MAX_CHARS: usize = 400;
 
-const ENDED_WITH: &str = "its program ended with exit code ";
-const ENDED_BY: &str = "its program was ended by signal ";
-
 /// How a program ended, with the error that its log names last, if there is one.
 #[must_use]
 pub fn describe(ending: &Ending, log: &str) -> String {
     let how = match ending {
         Ending::NotStarted(reason) => return reason.clone(),
-        Ending::Code(code) => format!("{ENDED_WITH}{code}"),
-        Ending::Signal(signal) => return format!("{ENDED_BY}{signal}"),
+        Ending::Code(code) => format!("its program ended with exit code {code}"),
+        Ending::Signal(signal) => return format!("its program was ended by signal {signal}"),
     };
     match error_of(log) {
         Some(error) => format!("{how}: {error}"),
         None => how,
     }
-}
-
-/// The exit code that tells of the program whose end such a text describes; as shells do, 128 and the number for a signal.
-#[must_use]
-pub fn exit_code_in(text: &str) -> Option<u8> {
-    let number = |behind: &str| -> Option<u8> {
-        let (_, rest) = text.split_once(behind)?;
-        let end = rest.find(|one: char| !one.is_ascii_digit());
-        rest[..end.unwrap_or(rest.len())].parse().ok()
-    };
-    let code = number(ENDED_WITH).filter(|code| *code > 0);
-    code.or_else(|| number(ENDED_BY)?.checked_add(128))
 }
 
 /// The end of what this process and its program have printed: the file that standard error goes to, from `start` on.
@@ -139,9 +124,7 @@ mod tests {
             describe(&Ending::Signal(9), log),
             "its program was ended by signal 9"
         );
-        let code = |ending| exit_code_in(&format!("rank 1: {}", describe(&ending, log)));
-        assert_eq!(code(Ending::Code(3)), Some(3));
-        assert_eq!(code(Ending::Signal(9)), Some(137));
-        assert_eq!(exit_code_in("no worker has room"), None);
+        assert_eq!(Ending::Code(3).exit_code(), 3);
+        assert_eq!(Ending::Signal(9).exit_code(), 137);
     }
 }

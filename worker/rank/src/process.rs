@@ -34,6 +34,11 @@ use crate::shared::Shared;
 pub fn rank_main(build: Build, heap: Heap, canary: fn() -> String) -> ExitCode {
     match start(build, heap, canary) {
         Ok(Ending::Dismissed) => ExitCode::SUCCESS,
+        // The worker reports the exit, together with the last line of the log.
+        Ok(Ending::Fault { message, exit_code }) => {
+            let _ = writeln!(io::stderr(), "error: {message}");
+            ExitCode::from(exit_code)
+        }
         Ok(_) => ExitCode::FAILURE,
         Err(error) => {
             // The log may be gone with the worker.
@@ -120,8 +125,6 @@ fn run_rank(
     records::start(&shared, records, bulk, daemon.clone())?;
     let lived = live(&shared, &assignment, (build, heap), class, host);
     match shared.tell(|control| control.conclude(lived)) {
-        // Its worker reports how it ended, and the last line of its log with it.
-        Ending::Fault(message) => anyhow::bail!(message),
         Ending::Reported => {
             shared.wait(|control| control.is_dismissed().then_some(()));
             Ok(Ending::Reported)

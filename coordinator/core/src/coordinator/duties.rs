@@ -340,7 +340,7 @@ fn outcome_of(job: &Job, watch: &WorldWatch, world: &World) -> Option<Outcome> {
             });
         }
     };
-    Some(job.rest(OutcomeKind::Failed, reason))
+    Some(job.failed(reason, watch.failed_program))
 }
 
 fn done_outcome(job: &Job, done: v1::Done, peak_memory_bytes: Vec<u64>) -> Outcome {
@@ -358,5 +358,6 @@ fn done_outcome(job: &Job, done: v1::Done, peak_memory_bytes: Vec<u64>) -> Outco
         trace: done.trace,
         metrics: done.metrics.into_iter().collect(),
         peak_memory_bytes,
+        program_failure: None,
     }
 }

@@ -148,6 +148,8 @@ impl Coordinator {
                 .latest_manifest()
                 .map(|manifest| manifest.folder.clone())
                 .unwrap_or_default(),
+            failed_rank: outcome.program_failure.map(|failure| failure.rank.0),
+            exit_code: outcome.program_failure.map(|failure| failure.exit_code),
         }
     }
 }

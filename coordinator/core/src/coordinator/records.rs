@@ -158,6 +158,7 @@ impl Coordinator {
             worker,
             step: unwritten.step,
             reason: unwritten.reason,
+            out_of_space: unwritten.out_of_space,
         };
         self.observations.push(Seen::Unwritten(unwritten));
     }
@@ -285,6 +286,7 @@ impl Coordinator {
                     worker,
                     step,
                     reason,
+                    out_of_space,
                 }) => key.map(|key| {
                     let rank = key.rank;
                     let what = What::Unwritten {
@@ -292,6 +294,7 @@ impl Coordinator {
                         rank,
                         worker,
                         reason,
+                        out_of_space,
                     };
                     (key, time, what)
                 }),

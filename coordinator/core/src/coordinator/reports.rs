@@ -6,6 +6,7 @@
 use muster_cluster::apply::Refusal;
 use muster_cluster::ids::{Generation, History, JobName, ProcessId, RankId, Step, WorkerName};
 use muster_cluster::plan::Suspect;
+use muster_cluster::state::ProgramFailure;
 use muster_proto::{convert, v1};
 use v1::from_worker::Message as From;
 use v1::rank_report::Report;
@@ -232,9 +233,10 @@ impl Coordinator {
             }
             // A process that failed takes part in no later world of the history either.
             Report::Failed(failed) => {
-                watch
-                    .failed
-                    .get_or_insert(format!("rank {rank}: {}{workers}", failed.message));
+                if watch.failed.is_none() {
+                    watch.failed = Some(format!("rank {rank}: {}{workers}", failed.message));
+                    watch.failed_program = ProgramFailure::new(rank, failed.program_exit_code);
+                }
             }
             _ if !is_current => self.num_stale_reports += 1,
             Report::SuspectSamples(samples) => {
@@ -329,7 +331,7 @@ impl Coordinator {
             .lines()
             .rev()
             .find(|line| !line.trim().is_empty());
-        let reason = match last_line.filter(|_| !exited.reason.starts_with("signal")) {
+        let reason = match last_line.filter(|_| exited.signal == 0) {
             Some(line) => format!("{}; its log ends with: {line}", exited.reason),
             None => exited.reason,
         };
@@ -341,7 +343,16 @@ impl Coordinator {
             self.watch(&job).watch.last_words = exited.log_tail;
         }
         match role {
-            ProcessRole::Rank(rank) => self.rank_gone(&job, &worker, rank, key, reason),
+            ProcessRole::Rank(rank) => {
+                // Lower codes are failures of the rank itself.
+                let exit_code = Some(exited.exit_code).filter(|code| *code > 128);
+                let watch = &mut self.watch(&job).watch;
+                if watch.gone.is_empty() {
+                    // A lost rank explains more than the programs that failed because of it.
+                    watch.program_failure = ProgramFailure::new(rank, exit_code.unwrap_or(0));
+                }
+                self.rank_gone(&job, &worker, rank, key, reason);
+            }
             ProcessRole::Standby => self.standby_gone(&job, ProcessId(key.process), reason, now),
         }
     }

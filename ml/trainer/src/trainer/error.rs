@@ -48,6 +48,16 @@ pub enum Error {
     /// The process that computes is gone, or its machine cannot go on; another rank may.
     #[error("{0}")]
     Gone(String),
+    /// The user's program exited with an error, or was terminated by a signal.
+    #[error("{message}")]
+    Program {
+        /// How the program ended, with the last error in its log.
+        message: String,
+        /// The exit code, or 128 plus the number of the signal.
+        exit_code: u8,
+        /// Whether a signal terminated the program, in which case another rank may succeed.
+        was_killed: bool,
+    },
     /// No such logical shard.
     #[error("there is no logical shard {shard}; the job has {num_shards}")]
     NoSuchShard {

@@ -160,10 +160,10 @@ impl Process {
             Err(error) => return gone(format!("the keeper of its program is gone: {error}")),
         };
         let log = log_since(self.log_start).unwrap_or_default();
-        let what = describe(&ending, &log);
-        match ending {
-            Ending::Signal(_) => gone(what),
-            Ending::Code(_) | Ending::NotStarted(_) => Error::Unfit(what),
+        Error::Program {
+            message: describe(&ending, &log),
+            exit_code: ending.exit_code(),
+            was_killed: matches!(ending, Ending::Signal(_)),
         }
     }
 

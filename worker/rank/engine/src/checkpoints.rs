@@ -131,7 +131,7 @@ impl Writing {
                 reason,
                 "a checkpoint cannot be written and is left out"
             );
-            tell_unwritten(process, step, reason);
+            tell_unwritten(process, step, reason, &error);
             if self.purpose == Purpose::Alone {
                 let again_at = process.now() + FIRST_PAUSE;
                 process.wait_until(again_at, |_| None::<()>).await;
@@ -169,7 +169,7 @@ impl Writing {
                 let what = format!(
                     "{reason}; it is the last one of the run, which keeps its state and tries again {how_long}"
                 );
-                tell_unwritten(process, step, what);
+                tell_unwritten(process, step, what, &error);
                 told = Some(reason.clone());
             }
             let again_at = process.now() + pause;
@@ -224,8 +224,17 @@ impl Writing {
     }
 }
 
-fn tell_unwritten<P: Process>(process: &P, step: u64, reason: String) {
-    let unwritten = v1::CheckpointUnwritten { step, reason };
+fn tell_unwritten<P: Process>(process: &P, step: u64, reason: String, error: &CheckpointError) {
+    use std::io::ErrorKind::{QuotaExceeded, StorageFull};
+    let out_of_space = matches!(
+        error,
+        CheckpointError::Io { source, .. } if matches!(source.kind(), StorageFull | QuotaExceeded)
+    );
+    let unwritten = v1::CheckpointUnwritten {
+        step,
+        reason,
+        out_of_space,
+    };
     process.tell(|control| control.mention(Report::CheckpointUnwritten(unwritten)));
 }
 

@@ -86,7 +86,12 @@ pub enum Ending {
     /// It is of no use any more.
     Useless,
     /// It cannot go on. Its worker reports how it ended, and the last line of its log with it.
-    Fault(String),
+    Fault {
+        /// The last line of its log.
+        message: String,
+        /// The code to exit with.
+        exit_code: u8,
+    },
     /// It has said why it cannot go on, and waits for its dismissal.
     Reported,
 }
@@ -366,7 +371,20 @@ impl<L> Control<L> {
         let report = match lived {
             Ok(()) => return Ending::Dismissed,
             Err(Trouble::Closed) => return Ending::Useless,
-            Err(Trouble::Fault(message)) => return Ending::Fault(message),
+            Err(Trouble::Fault(message)) => {
+                let exit_code = 1;
+                return Ending::Fault { message, exit_code };
+            }
+            Err(Trouble::Program {
+                message,
+                exit_code,
+                was_killed,
+            }) => {
+                return match was_killed {
+                    true => Ending::Fault { message, exit_code },
+                    false => self.end_the_job(message, Vec::new(), exit_code),
+                };
+            }
             Err(Trouble::Unable(reason)) => {
                 tracing::error!(reason, "this machine cannot run a rank of the job");
                 Report::Unable(v1::Unable { reason })
@@ -383,16 +401,22 @@ impl<L> Control<L> {
                     reason,
                 })
             }
-            Err(Trouble::Failed(message)) => return self.end_the_job(message, Vec::new()),
-            Err(Trouble::Undecided { message, ranks }) => return self.end_the_job(message, ranks),
+            Err(Trouble::Failed(message)) => return self.end_the_job(message, Vec::new(), 0),
+            Err(Trouble::Undecided { message, ranks }) => {
+                return self.end_the_job(message, ranks, 0);
+            }
         };
         self.report(report);
         Ending::Reported
     }
 
-    fn end_the_job(&mut self, message: String, ranks: Vec<u32>) -> Ending {
+    fn end_the_job(&mut self, message: String, ranks: Vec<u32>, exit_code: u8) -> Ending {
         tracing::error!(reason = message, "the job cannot go on");
-        self.machine.failed(v1::Failed { message, ranks });
+        self.machine.failed(v1::Failed {
+            message,
+            ranks,
+            program_exit_code: exit_code.into(),
+        });
         Ending::Reported
     }
 

@@ -23,6 +23,16 @@ pub enum Trouble {
     Unable(String),
     /// The job cannot go on anywhere.
     Failed(String),
+    /// The user's program failed. If a signal terminated it, only this process is lost; otherwise
+    /// the job fails.
+    Program {
+        /// How the program ended, with the last error in its log.
+        message: String,
+        /// The exit code, or 128 plus the number of the signal.
+        exit_code: u8,
+        /// Whether a signal terminated the program.
+        was_killed: bool,
+    },
     /// The job cannot go on anywhere, since ranks have different results, and nobody can tell whose are
     /// right.
     Undecided {
@@ -38,12 +48,29 @@ pub enum Trouble {
 pub fn trouble(error: &TrainerError) -> Trouble {
     match error {
         TrainerError::Gone(what) => Trouble::Fault(what.clone()),
+        TrainerError::Program {
+            message,
+            exit_code,
+            was_killed,
+        } => Trouble::Program {
+            message: message.clone(),
+            exit_code: *exit_code,
+            was_killed: *was_killed,
+        },
         error => failed(error),
     }
 }
 
 /// The trouble behind an error with which the job can go on nowhere.
 #[must_use]
-pub fn failed(error: &dyn std::error::Error) -> Trouble {
-    Trouble::Failed(error_chain(error))
+pub fn failed(error: &(dyn std::error::Error + 'static)) -> Trouble {
+    let message = error_chain(error);
+    match error.downcast_ref() {
+        Some(TrainerError::Program { exit_code, .. }) => Trouble::Program {
+            message,
+            exit_code: *exit_code,
+            was_killed: false,
+        },
+        _ => Trouble::Failed(message),
+    }
 }

@@ -241,6 +241,7 @@ impl Runner<'_> {
                             let failed = v1::Failed {
                                 message: reason,
                                 ranks: Vec::new(),
+                                program_exit_code: ending.exit_code().into(),
                             };
                             self.shared
                                 .tell(|control| control.report(Report::Failed(failed)));
@@ -250,6 +251,7 @@ impl Runner<'_> {
                     }
                     let cause = Cause {
                         reason,
+                        program_exit_code: ending.exit_code(),
                         ..Cause::default()
                     };
                     self.close(generation, cause);

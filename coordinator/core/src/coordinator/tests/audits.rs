@@ -73,6 +73,7 @@ fn where_nobody_can_tell_who_is_wrong_the_job_ends_and_names_the_workers_of_both
     let (mut bench, [(a, rank_a), _]) = running();
     bench.step(&rank_a, 1);
     let failed = v1::Failed {
+        program_exit_code: 0,
         message: "two ranks have different results".to_owned(),
         ranks: vec![0, 1, 7],
     };

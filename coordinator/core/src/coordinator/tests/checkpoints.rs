@@ -101,6 +101,7 @@ fn a_checkpoint_that_a_rank_cannot_write_is_told_and_the_job_goes_on_to_the_next
     let unwritten = v1::CheckpointUnwritten {
         step: 1,
         reason: "no room".to_owned(),
+        out_of_space: true,
     };
     bench.report(*session, key, Report::CheckpointUnwritten(unwritten));
     let told = bench.events.last().map(|event| event.what.clone());
@@ -109,6 +110,7 @@ fn a_checkpoint_that_a_rank_cannot_write_is_told_and_the_job_goes_on_to_the_next
         rank: 1,
         worker: "b".to_owned(),
         reason: "no room".to_owned(),
+        out_of_space: true,
     };
     assert_eq!(told, Some(expected));
     bench.checkpoint(&ranks, 2);

@@ -15,6 +15,8 @@ pub struct Cause {
     pub reason: String,
     /// Whether all ranks close the world behind the same step, because they were told to.
     pub paused: bool,
+    /// The exit code of the rank's program, if its failure is the cause; otherwise 0.
+    pub program_exit_code: u8,
 }
 
 impl RankMachine {
@@ -53,6 +55,7 @@ impl RankMachine {
             reason: cause.reason,
             holdings: Some(self.holdings.message()),
             paused: cause.paused,
+            program_exit_code: cause.program_exit_code.into(),
         });
     }
 
