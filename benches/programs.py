@@ -1,9 +1,9 @@
-"""Compares a loop of muster.Run with DistributedDataParallel: three models, two ranks, one shard and one thread a rank.
+"""Compare a muster.Run loop with DistributedDataParallel on three models: two ranks, one shard and thread per rank.
 
 PYTHONPATH=python python benches/programs.py MUSTER [ROUNDS]
 
-Each round runs both, one after the other, for every model. Printed are the medians of a step in milliseconds, and how
-many samples Muster trains on where the other trains on one: the median of the ratios of all rounds.
+Each round runs both systems in turn for every model. Prints median step times in milliseconds, and Muster's throughput
+relative to DDP as the median of the per-round ratios.
 """
 
 import statistics
@@ -18,10 +18,10 @@ from torch import Tensor, nn
 from torch.utils.data import TensorDataset
 
 BATCH = {"mlp": 128, "cnn": 64, "gpt": 8}
-STEPS, WARM = 60, 15
+STEPS, WARM_UP_STEPS = 60, 15
 
 
-def model_of(name: str) -> nn.Module:
+def build_model(name: str) -> nn.Module:
     if name == "mlp":
         return nn.Sequential(
             nn.Flatten(), nn.Linear(784, 512), nn.ReLU(), nn.Linear(512, 512), nn.ReLU(), nn.Linear(512, 10)
@@ -36,20 +36,20 @@ def model_of(name: str) -> nn.Module:
     )
 
 
-def data_of(name: str) -> TensorDataset:
+def build_dataset(name: str) -> TensorDataset:
     number = BATCH[name] * 8
     if name == "gpt":
         return TensorDataset(torch.randint(256, (number, 64)), torch.randint(256, (number, 64)))
     return TensorDataset(torch.randn(number, 1, 28, 28), torch.randint(10, (number,)))
 
 
-def loss_of(model: Callable[[Tensor], Tensor], samples: Tensor, labels: Tensor) -> Tensor:
+def compute_loss(model: Callable[[Tensor], Tensor], samples: Tensor, labels: Tensor) -> Tensor:
     scores = model(samples)
     return F.cross_entropy(scores.reshape(-1, scores.shape[-1]), labels.reshape(-1))
 
 
-def tell(times: list[float]) -> None:
-    steps = [after - before for before, after in zip(times[WARM:], times[WARM + 1 :], strict=False)]
+def report_step_time(times: list[float]) -> None:
+    steps = [after - before for before, after in zip(times[WARM_UP_STEPS:], times[WARM_UP_STEPS + 1 :], strict=False)]
     print("step", statistics.median(steps) * 1e3, flush=True)
 
 
@@ -57,15 +57,15 @@ def with_muster(name: str) -> None:
     import muster
 
     torch.manual_seed(0)
-    model, data = model_of(name), data_of(name)
+    model, data = build_model(name), build_dataset(name)
     optimizer = torch.optim.AdamW(model.parameters(), 1e-3)
     run, times = muster.Run(model, optimizer), []
     for step in run.steps(data, BATCH[name], STEPS / 8):
         for samples, labels in step:
-            loss_of(model, samples, labels).backward()
+            compute_loss(model, samples, labels).backward()
         optimizer.step()
         times.append(time.perf_counter())
-    tell(times)
+    report_step_time(times)
 
 
 def with_ddp(name: str) -> None:
@@ -75,17 +75,17 @@ def with_ddp(name: str) -> None:
     torch.manual_seed(0)
     dist.init_process_group("gloo")
     rank, size = dist.get_rank(), dist.get_world_size()
-    data, model = data_of(name), DistributedDataParallel(model_of(name))
+    data, model = build_dataset(name), DistributedDataParallel(build_model(name))
     optimizer, times = torch.optim.AdamW(model.parameters(), 1e-3), []
     part = BATCH[name] // size
     for _ in range(STEPS):
         order = torch.randperm(len(data))[: BATCH[name]][rank * part : (rank + 1) * part]
         samples, labels = (tensor[order] for tensor in data.tensors)
         optimizer.zero_grad()
-        loss_of(model, samples, labels).backward()
+        compute_loss(model, samples, labels).backward()
         optimizer.step()
         times.append(time.perf_counter())
-    tell(times)
+    report_step_time(times)
     dist.destroy_process_group()
 
 
@@ -100,9 +100,9 @@ def main() -> None:
     muster, rounds = sys.argv[1], int(sys.argv[2]) if len(sys.argv) > 2 else 3
     for name in BATCH:
         both = [(measure(muster, name, "ddp"), measure(muster, name, "muster")) for _ in range(rounds)]
-        ddp, own = (statistics.median(times) for times in zip(*both, strict=True))
-        ratio = statistics.median(ddp / own for ddp, own in both)
-        print(f"{name}: DDP {ddp:.1f} ms, Muster {own:.1f} ms, ratio {ratio:.2f}", flush=True)
+        ddp, ours = (statistics.median(times) for times in zip(*both, strict=True))
+        ratio = statistics.median(ddp / ours for ddp, ours in both)
+        print(f"{name}: DDP {ddp:.1f} ms, Muster {ours:.1f} ms, ratio {ratio:.2f}", flush=True)
 
 
 if __name__ == "__main__":

@@ -1,9 +1,9 @@
-"""Measures what a step of muster.Run costs beside the program's own work: a program that computes nothing.
+"""Measure the per-step overhead of muster.Run, using a program that computes nothing.
 
 PYTHONPATH=python python benches/protocol.py MUSTER [RANKS]
 
-Printed is the median of a step in milliseconds: a contribution of a few values is told and summed, its mean is taken,
-and the next step is asked for.
+Prints the median step time in milliseconds. A step sends a gradient of a few values, all-reduces it, receives the mean,
+and requests the next step.
 """
 
 import statistics
@@ -11,11 +11,11 @@ import subprocess
 import sys
 import time
 
-STEPS, WARM = 20_000, 2_000
+STEPS, WARM_UP_STEPS = 20_000, 2_000
 
 
 def program() -> None:
-    from muster._rank import COMPUTE, UPDATE, Done, host
+    from muster._rank import COMPUTE, UPDATE, ShardResult, create_host
 
     tensors = [["weight", [16]], ["rest", [16]]]
     hello = {
@@ -26,24 +26,24 @@ def program() -> None:
         "num_with_gradient": 1,
         "num_samples": 8,
     }
-    rank = host(hello, 1, 16, 48)
+    rank = create_host(hello, 1, 16, 48)
     answer, step, times = rank.ask(0, None), 0, [time.perf_counter()]
-    while answer.what == COMPUTE:
-        while answer.what == COMPUTE:
-            answer = rank.ask(step, Done(answer.shard, 1, bytes(32)))
-        assert answer.what == UPDATE, answer
+    while answer.action == COMPUTE:
+        while answer.action == COMPUTE:
+            answer = rank.ask(step, ShardResult(answer.shard, 1, bytes(32)))
+        assert answer.action == UPDATE, answer
         step += 1
         answer = rank.ask(step, None)
         times.append(time.perf_counter())
-    steps = [after - before for before, after in zip(times[WARM:], times[WARM + 1 :], strict=False)]
-    print("a step:", round(statistics.median(steps) * 1e3, 3), flush=True)
+    steps = [after - before for before, after in zip(times[WARM_UP_STEPS:], times[WARM_UP_STEPS + 1 :], strict=False)]
+    print("ms per step:", round(statistics.median(steps) * 1e3, 3), flush=True)
 
 
 def main() -> None:
     muster, ranks = sys.argv[1], sys.argv[2] if len(sys.argv) > 2 else "1"
     command = [muster, "run", "--nproc", ranks, "--shards", ranks, "--fresh", "--", sys.executable, __file__]
     output = subprocess.run([*command, "program"], capture_output=True, text=True, check=True).stdout
-    print(*(line for line in output.splitlines() if "a step:" in line), sep="\n")
+    print(*(line for line in output.splitlines() if "ms per step:" in line), sep="\n")
 
 
 if __name__ == "__main__":

@@ -1,9 +1,9 @@
-"""How long ranks of PyTorch need until they make steps again when one is killed, and how many restarts fail.
+"""Measure how long PyTorch ranks take to resume training after one is killed, and how many restarts fail.
 
 python benches/restarts.py target/release/muster 100
 
-The Python that runs this needs torch. Each of two ranks makes steps of 20 ms; one of them is killed 50 to 400 ms after
-the last restart.
+Run this with a Python that has torch. Two ranks run steps of 20 ms, and one of them is killed 50 to 400 ms after each
+restart.
 """
 
 import os
@@ -29,7 +29,7 @@ while True:
 
 
 def main(muster: str, num_kills: int) -> None:
-    chance = random.Random(1)
+    rng = random.Random(1)
     gaps: list[float] = []
     with tempfile.TemporaryDirectory() as folder:
         (Path(folder) / "steps.py").write_text(PROGRAM)
@@ -46,18 +46,18 @@ def main(muster: str, num_kills: int) -> None:
             rank, program, now = found[1], int(found[2]), float(found[3])
             if killed and program not in old:
                 gaps.append(now - killed)
-                killed, due, programs = 0.0, now + chance.uniform(0.05, 0.4), {}
+                killed, due, programs = 0.0, now + rng.uniform(0.05, 0.4), {}
                 if len(gaps) == num_kills:
                     break
             programs[rank] = program
             if not killed and now > due and len(programs) == 2:
                 old, killed = set(programs.values()), time.time()
-                os.kill(programs[chance.choice("01")], signal.SIGKILL)
+                os.kill(programs[rng.choice("01")], signal.SIGKILL)
         run.send_signal(signal.SIGINT)
         run.communicate()
     gaps.sort()
-    print(f"{len(gaps)} of {num_kills} restarts; until the next step: median {gaps[len(gaps) // 2]:.2f} s,", end=" ")
-    print(f"at most {gaps[-1]:.2f} s")
+    print(f"{len(gaps)} of {num_kills} restarts; time to the next step: median {gaps[len(gaps) // 2]:.2f} s,", end=" ")
+    print(f"max {gaps[-1]:.2f} s")
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""From the command `muster train` to its first step, and to its end, for the digits on one core and on two.
+"""Measure the time from starting `muster train` to its first step and to its exit, for digits on one and two cores.
 
 python benches/start.py MUSTER [ROUNDS]
 """
@@ -18,21 +18,21 @@ def seconds(muster: str, job: str, ranks: int) -> tuple[float, float]:
     with tempfile.TemporaryDirectory() as state:
         options = ["--json", "--state", state, "--workers", str(ranks), "--threads", "1"]
         command = [muster, "train", str(ROOT / "examples" / job), *options]
-        begun = time.monotonic()
+        started_at = time.monotonic()
         with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL) as run:
             steps = [time.monotonic() for line in run.stdout or () if json.loads(line)["event"] == "step"]
         if run.returncode:
-            raise SystemExit(f"{' '.join(command)} has failed")
-        return steps[0] - begun, time.monotonic() - begun
+            raise SystemExit(f"{' '.join(command)} failed")
+        return steps[0] - started_at, time.monotonic() - started_at
 
 
 def main(muster: str, num_rounds: str = "9") -> None:
-    ways = [(job, ranks) for job in ("digits/job.toml", "digits/mlp.toml") for ranks in (1, 2)]
-    rounds = [[seconds(muster, *way) for way in ways] for _ in range(int(num_rounds))]
-    print("| job | ranks | to the first step | to the end |\n|---|---|---|---|")
-    for (job, ranks), times in zip(ways, zip(*rounds, strict=True), strict=True):
-        first, whole = map(median, zip(*times, strict=True))
-        print(f"| `{job}` | {ranks} | {first:.2f} s | {whole:.1f} s |")
+    variants = [(job, ranks) for job in ("digits/job.toml", "digits/mlp.toml") for ranks in (1, 2)]
+    rounds = [[seconds(muster, *variant) for variant in variants] for _ in range(int(num_rounds))]
+    print("| job | ranks | time to first step | total time |\n|---|---|---|---|")
+    for (job, ranks), times in zip(variants, zip(*rounds, strict=True), strict=True):
+        first, total = map(median, zip(*times, strict=True))
+        print(f"| `{job}` | {ranks} | {first:.2f} s | {total:.1f} s |")
 
 
 if __name__ == "__main__":

@@ -1,8 +1,8 @@
-"""How long a program of muster.Run stands still when that of the other rank is killed.
+"""Measure how long a muster.Run program stalls when the program on the other rank is killed.
 
 PYTHONPATH=python python benches/survivors.py MUSTER [ROUNDS]
 
-Printed is the longest step of the survivor around the kill, in seconds, for each round.
+For each round, prints the surviving rank's longest step around the kill, in seconds.
 """
 
 import os

@@ -1,10 +1,11 @@
-"""`muster init`, `train` and `predict` without an edit, beside two models of scikit-learn with their defaults.
+"""Compare the accuracy of an unedited `muster init`, `train` and `predict` with two default scikit-learn models.
 
 python benches/models/accuracy.py MUSTER DATA...
 
-DATA is iris, wine, fashion (Debian's dataset-fashion-mnist), or a file of the Titanic's passengers (data-raw/train.csv
-in R's package titanic). Each of five rounds holds a fifth of the rows back from all three; of Fashion-MNIST its
-test images, and the others are shuffled. Muster's own held-out rows, by which it stops, are a part of the rest.
+DATA is iris, wine, fashion (Debian's dataset-fashion-mnist), or the Titanic passenger file (data-raw/train.csv in the
+R package titanic). Each of five rounds withholds a fifth of the rows from all three models as a test set. Fashion-MNIST
+uses its own test set, and its training set is shuffled. Muster takes its validation set for early stopping from the
+training rows.
 """
 
 import gzip
@@ -46,10 +47,10 @@ def split(data: str, seed: int) -> list[pd.DataFrame]:
 def accuracies(program: str, train: pd.DataFrame, test: pd.DataFrame, seed: int) -> list[float]:
     with tempfile.TemporaryDirectory() as folder:
 
-        def muster(*words: str) -> bytes:
+        def muster(*arguments: str) -> bytes:
             environment = {**os.environ, "MUSTER_STATE": folder, "MUSTER_CACHE": f"{folder}/cache"}
             return subprocess.run(
-                [program, *words], cwd=folder, env=environment, capture_output=True, check=True
+                [program, *arguments], cwd=folder, env=environment, capture_output=True, check=True
             ).stdout
 
         train.to_csv(f"{folder}/data.csv", index=False)
@@ -59,7 +60,7 @@ def accuracies(program: str, train: pd.DataFrame, test: pd.DataFrame, seed: int)
         label = job["label"]
         test.drop(columns=label).to_csv(f"{folder}/new.csv", index=False)
         predictions = [pd.read_csv(io.BytesIO(muster("predict", "data", "new.csv")))["class"].to_numpy()]
-    # The others get the same columns, prepared in the same way.
+    # Give the scikit-learn models the same columns with the same preprocessing.
     features = pd.concat([train, test])[job.get("columns", train.columns.drop(label))]
     known, new = np.split(pd.get_dummies(features).to_numpy(np.float32) / job.get("scale", 1), [len(train)])
     scaler = StandardScaler() if job.get("standardize") else "passthrough"

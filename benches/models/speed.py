@@ -1,8 +1,9 @@
-"""`muster predict` on a million rows, and `muster sample` beside the same model in PyTorch, in turns.
+"""Measure `muster predict` on a million rows, and compare `muster sample` with the same model in PyTorch.
 
 python benches/models/speed.py MUSTER [ROUNDS]
 
-Needs GNU time. Both sides keep keys and values, draw each token, and are timed from the first token to the last.
+Requires GNU time. The two samplers run alternately. Both use a KV cache, sample each token, and are timed from the
+first token to the last.
 """
 
 import gzip
@@ -26,15 +27,15 @@ TOKENS = 256
 
 def train(example: str, settings: str) -> None:
     options = [f"--set={one}" for one in f"name=a train.steps=2 schedule.warmup_steps=1 {settings}".split()]
-    for words in (
+    for arguments in (
         ["train", str(EXAMPLES / example), "--fresh", *options],
         ["export", "a", "a.safetensors", "--pytorch"],
     ):
-        subprocess.run([MUSTER, *words], capture_output=True, check=True)
+        subprocess.run([MUSTER, *arguments], capture_output=True, check=True)
 
 
 def predict() -> None:
-    print("| rows | rows a second | peak memory |\n|---|---|---|")
+    print("| rows | rows/s | peak memory |\n|---|---|---|")
     train("digits/mlp.toml", "")
     lines = gzip.decompress((EXAMPLES / "digits/digits.csv.gz").read_bytes()).splitlines(keepends=True)
     for rows in (100_000, 1_000_000):
@@ -65,7 +66,7 @@ def theirs(model: torch.nn.Module, threads: int) -> float:
 
 
 def sample() -> None:
-    print("| layers, width | threads | Muster, tokens a second | PyTorch | ratio |\n|---|---|---|---|---|")
+    print("| layers, width | threads | Muster, tokens/s | PyTorch | ratio |\n|---|---|---|---|---|")
     load = runpy.run_path(str(EXAMPLES / "pytorch/exported.py"))["load"]
     for layers, heads, width in ((3, 4, 96), (12, 12, 768)):
         sizes = f"model.layers={layers} model.heads={heads} model.width={width} model.context={TOKENS}"

@@ -1,9 +1,9 @@
-"""A GPT of 76 million parameters on four workers of 1 GB each, whose ranks are killed in every part of a step.
+"""Train a 76M-parameter GPT on four workers with 1 GB each, while killing ranks in every phase of a step.
 
 python benches/partitions/capped.py MUSTER KILLS PARTITION...
 
-Needs root, and control groups that bound memory below this process's own. Prints the memory that was planned and
-taken, and fails unless each step is made once and the bits are those of one rank without a bound.
+Requires root, and a memory cgroup under which this process can create children. Prints the planned and peak memory.
+Fails unless each step is applied exactly once and the results are bitwise identical to one rank with no memory limit.
 """
 
 import contextlib
@@ -23,28 +23,31 @@ from pathlib import Path
 from runs import Run, gpt, settings, train
 
 LIMIT, RANKS = 1_000_000_000, 4
-# The ranks' failpoints; `reduce` is where they tell each other that their sums are whole.
-PLACES = ("sum", "reduce", "gather", "compute", "reduced")
+# The ranks' failpoints. At `reduce`, the ranks confirm to each other that their sums are complete.
+FAILPOINTS = ("sum", "reduce", "gather", "compute", "reduced")
 
 
 class Killer(socketserver.ThreadingTCPServer):
-    """Kills a rank in each step from the third on: behind a step all segments have two holders again."""
+    """A failpoint server that kills one rank per step from the third step on.
+
+    After each step, every segment is held by two ranks again.
+    """
 
     daemon_threads = True
 
     def __init__(self, num_kills: int) -> None:
-        super().__init__(("127.0.0.1", 0), Points)
+        super().__init__(("127.0.0.1", 0), FailpointHandler)
         self.num_kills, self.from_step, self.lock = num_kills, 2, threading.Lock()
         self.kills: Counter[str] = Counter()
         self.peak = 0
 
-    def reached(self, rank: int, step: int, pid: int, place: str) -> None:
-        kind, _, shard = place.partition(" ")
+    def reached(self, rank: int, step: int, pid: int, failpoint: str) -> None:
+        kind, _, shard = failpoint.partition(" ")
         with self.lock:
             done = self.kills.total()
             is_due = done < self.num_kills and step >= self.from_step and rank == done % RANKS
-            # A stage has all shards, and is killed with some of them on their way.
-            if is_due and kind == PLACES[done % len(PLACES)] and (not shard or int(shard) >= rank):
+            # A pipeline stage processes every shard, so kill it while some of them are in flight.
+            if is_due and kind == FAILPOINTS[done % len(FAILPOINTS)] and (not shard or int(shard) >= rank):
                 sizes = dict(re.findall(r"(\w+):\s+(\d+) kB", Path(f"/proc/{pid}/status").read_text()))
                 self.peak = max(self.peak, 1024 * (int(sizes["VmHWM"]) - int(sizes["RssFile"])))
                 os.kill(pid, signal.SIGKILL)
@@ -52,22 +55,24 @@ class Killer(socketserver.ThreadingTCPServer):
                 self.from_step = step + (2 if kind == "reduced" else 1)
 
 
-class Points(socketserver.StreamRequestHandler):
+class FailpointHandler(socketserver.StreamRequestHandler):
     server: Killer
 
     def handle(self) -> None:
         with contextlib.suppress(ConnectionError):
             for line in self.rfile:
-                _, rank, _, step, pid, place = line.decode().strip().split("\t")
-                self.server.reached(int(rank), int(step), int(pid), place)
+                _, rank, _, step, pid, failpoint = line.decode().strip().split("\t")
+                self.server.reached(int(rank), int(step), int(pid), failpoint)
                 self.wfile.write(b"1")
 
 
 @contextlib.contextmanager
-def group(number: int) -> Iterator[Path]:
-    own = dict(line.split(":", 2)[1:] for line in Path("/proc/self/cgroup").read_text().splitlines())
-    above, limit = (f"/memory{own['memory']}", "memory.limit_in_bytes") if "memory" in own else (own[""], "memory.max")
-    folder = Path(f"/sys/fs/cgroup{above}/muster-{os.getpid()}-{number}")
+def memory_cgroup(number: int) -> Iterator[Path]:
+    cgroups = dict(line.split(":", 2)[1:] for line in Path("/proc/self/cgroup").read_text().splitlines())
+    parent, limit = (
+        (f"/memory{cgroups['memory']}", "memory.limit_in_bytes") if "memory" in cgroups else (cgroups[""], "memory.max")
+    )
+    folder = Path(f"/sys/fs/cgroup{parent}/muster-{os.getpid()}-{number}")
     folder.mkdir()
     try:
         (folder / limit).write_text(str(LIMIT))
@@ -90,7 +95,7 @@ def capped(muster: str, job: list[str], killer: Killer) -> Run:
         assert ready
         address = env["MUSTER_COORDINATOR"] = json.loads(ready.readline())["addr"]
         for number in range(RANKS):
-            enter = f'echo $$ > {stack.enter_context(group(number))}/cgroup.procs && exec "$@"'
+            enter = f'echo $$ > {stack.enter_context(memory_cgroup(number))}/cgroup.procs && exec "$@"'
             options = ["--name", f"w{number}", "--state", f"{state}/w{number}", "--devices", "1", "--threads", "1"]
             start("sh", "-c", enter, "sh", muster, "worker", "--join", address, *options)
         subprocess.run([muster, "submit", *job], env=env, check=True, capture_output=True)
@@ -101,26 +106,28 @@ def capped(muster: str, job: list[str], killer: Killer) -> Run:
 
 def main() -> None:
     muster, num_kills = sys.argv[1], int(sys.argv[2])
-    steps = num_kills + num_kills // len(PLACES) + 4
+    steps = num_kills + num_kills // len(FAILPOINTS) + 4
     job = gpt(24, 8, 512, 32, RANKS, RANKS, steps)
-    whole = train([muster], job, 1, threads=2)
-    print(f"one rank: {whole.bits()}, {whole.events[-1]['peak_memory_bytes'][0] / 1e6:.0f} MB", flush=True)
+    baseline = train([muster], job, 1, threads=2)
+    print(f"one rank: {baseline.hashes()}, {baseline.events[-1]['peak_memory_bytes'][0] / 1e6:.0f} MB", flush=True)
     for partition in sys.argv[3:]:
         with Killer(num_kills) as killer:
             threading.Thread(target=killer.serve_forever, daemon=True).start()
             more = f"workers.partition={partition} workers.max={RANKS} checkpoint.every_steps={steps // 2}"
             run = capped(muster, job + settings(more), killer)
             killer.shutdown()
-        end, told = run.events[-1], run.of_kind("partition")
+        end, plans = run.events[-1], run.of_kind("partition")
         if end["state"] != "completed":
             raise SystemExit(end["reason"])
-        planned, peak = max(max(one["need_bytes"]) for one in told), max(killer.peak, *end["peak_memory_bytes"])
-        names = " or ".join(sorted({one["name"] for one in told}))
-        print(f"{names}: {run.bits()}, {end['steps_run']} of {steps} steps run")
+        planned, peak = max(max(one["need_bytes"]) for one in plans), max(killer.peak, *end["peak_memory_bytes"])
+        names = " or ".join(sorted({one["name"] for one in plans}))
+        print(f"{names}: {run.hashes()}, {end['steps_run']} of {steps} steps run")
         print(f"  killed at {dict(killer.kills)}; {len(run.of_kind('lost'))} ranks lost")
         print(f"  planned {planned / 1e6:.0f} MB, peak {peak / 1e6:.0f} MB: {peak / planned:.2f}", flush=True)
-        if run.bits() != whole.bits() or [step["step"] for step in run.of_kind("step")] != list(range(1, steps + 1)):
-            raise SystemExit("steps were lost, or the bits differ")
+        if run.hashes() != baseline.hashes() or [step["step"] for step in run.of_kind("step")] != list(
+            range(1, steps + 1)
+        ):
+            raise SystemExit("steps were lost, or the results are not bitwise identical")
 
 
 if __name__ == "__main__":

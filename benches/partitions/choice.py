@@ -1,10 +1,10 @@
-"""What `workers.partition = "auto"` chooses, beside every partition that a job can ask for.
+"""Compare the choice made by `workers.partition = "auto"` with every partitioning that a job can request.
 
 python benches/partitions/choice.py MUSTER [ROUNDS]
 
-Needs root: a slow link is the loopback of a network namespace, throttled by `tc`. Each round runs all partitions, one
-after the other, and begins with another one. Printed are the medians of a step in milliseconds, and the median of the
-rounds' ratios to the partition beside which that is worst.
+Requires root: the slow link is the loopback interface of a network namespace, throttled with `tc`. Each round runs all
+partitionings in turn, starting with a different one. Prints median step times in milliseconds, and the median per-round
+ratio of "auto" to the partitioning that it compares worst with.
 """
 
 import sys
@@ -31,21 +31,21 @@ CLUSTERS: dict[str, tuple[int, list[str]]] = {
 
 
 def compare(muster: list[str], model: list[str], ranks: int, num_rounds: int) -> str:
-    ways = {name: f"workers.partition={name}" for name in ("auto", "whole", "segments")}
+    variants = {name: f"workers.partition={name}" for name in ("auto", "whole", "segments")}
     for stages in (stages for stages in range(1, ranks + 1) if ranks % stages == 0):
-        ways[f"stages={stages}"] = f"workers.partition=stages workers.stages={stages}"
-    runs: dict[str, list[Run]] = {name: [] for name in ways}
-    order = deque(ways.items())
+        variants[f"stages={stages}"] = f"workers.partition=stages workers.stages={stages}"
+    runs: dict[str, list[Run]] = {name: [] for name in variants}
+    order = deque(variants.items())
     for _ in range(num_rounds):
         order.rotate()
-        for name, way in order:
-            runs[name].append(train(muster, model + settings(f"workers.redundancy=shadow {way}"), ranks))
-    if len({run.bits() for of_way in runs.values() for run in of_way}) != 1:
-        raise SystemExit("the partitions end in different bits")
-    times = {name: median(run.step_ms() for run in of_way) for name, of_way in runs.items()}
+        for name, variant in order:
+            runs[name].append(train(muster, model + settings(f"workers.redundancy=shadow {variant}"), ranks))
+    if len({run.hashes() for variant_runs in runs.values() for run in variant_runs}) != 1:
+        raise SystemExit("the partitionings do not give bitwise-identical results")
+    times = {name: median(run.step_ms() for run in variant_runs) for name, variant_runs in runs.items()}
     auto = times.pop("auto")
-    told = [run.of_kind("partition")[0] for run in runs["auto"]]
-    chosen, expected = " or ".join(sorted({one["name"] for one in told})), median(one["step_ms"] for one in told)
+    plans = [run.of_kind("partition")[0] for run in runs["auto"]]
+    chosen, expected = " or ".join(sorted({one["name"] for one in plans})), median(one["step_ms"] for one in plans)
     others = ", ".join(f"{name} {time:.0f}" for name, time in times.items())
     ratio = max(
         median(ours.step_ms() / other.step_ms() for ours, other in zip(runs["auto"], runs[name], strict=True))
@@ -55,10 +55,10 @@ def compare(muster: list[str], model: list[str], ranks: int, num_rounds: int) ->
 
 
 def main() -> None:
-    print("| model | cluster | chosen | expected | took | by hand | beside the best |\n|---|---|---|---|---|---|---|")
+    print("| model | cluster | chosen | predicted | measured | manual | ratio to best |\n|---|---|---|---|---|---|---|")
     for name, model in MODELS.items():
-        for cluster, (ranks, before) in CLUSTERS.items():
-            row = compare([*before, sys.argv[1]], model, ranks, int(sys.argv[2]) if len(sys.argv) > 2 else 3)
+        for cluster, (ranks, prefix) in CLUSTERS.items():
+            row = compare([*prefix, sys.argv[1]], model, ranks, int(sys.argv[2]) if len(sys.argv) > 2 else 3)
             print(f"| {name} | {cluster} | {row} |", flush=True)
 
 

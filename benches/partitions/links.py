@@ -1,8 +1,8 @@
-"""Steps of a whole model on two ranks: without and with overlap, and over one stream and four.
+"""Measure data-parallel step time on two ranks, with and without communication overlap, and with one or four streams.
 
 python benches/partitions/links.py MUSTER [ROUNDS]
 
-Needs root, as choice.py does. Printed are the medians of a step in milliseconds, and the median of the rounds' ratios.
+Requires root, like choice.py. Prints median step times in milliseconds, and the median of the per-round ratios.
 """
 
 import sys
@@ -22,7 +22,10 @@ LINKS = {"shared memory": [], "TCP on loopback": TCP, "TCP at 2 Gbit/s": throttl
 
 
 def throttled_streams() -> list[str]:
-    """Each direction of a stream gets one of 256 queues of 500 Mbit/s, by four bits of both ports; two may share."""
+    """Return a command prefix that limits each direction of each stream to 500 Mbit/s.
+
+    Four bits of each port select one of 256 queues, so two streams may share a queue.
+    """
     rules = ["qdisc add dev lo root handle 1: htb"]
     for queue in range(256):
         ports = f"match ip sport {queue // 16 * 2} 0x1e match ip dport {queue % 16 * 2} 0x1e"
@@ -35,19 +38,19 @@ def throttled_streams() -> list[str]:
 
 def compare(muster: list[str], model: list[str], variable: str, values: tuple[str, str], num_rounds: int) -> str:
     rounds = [[train(["env", f"{variable}={value}", *muster], model, 2) for value in values] for _ in range(num_rounds)]
-    if len({run.bits() for runs in rounds for run in runs}) != 1:
-        raise SystemExit(f"the bits depend on {variable}")
-    first, second = (median(runs[way].step_ms() for runs in rounds) for way in (0, 1))
+    if len({run.hashes() for runs in rounds for run in runs}) != 1:
+        raise SystemExit(f"the results depend on {variable}")
+    first, second = (median(runs[variant].step_ms() for runs in rounds) for variant in (0, 1))
     ratio = median(runs[0].step_ms() / runs[1].step_ms() for runs in rounds)
     return f"{first:.0f}, {second:.0f} ({ratio:.2f})"
 
 
 def main(muster: str, num_rounds: str = "5") -> None:
-    rows = [(link, before, "MUSTER_OVERLAP", ("off", "on")) for link, before in LINKS.items()]
-    rows.append(("TCP at 0.5 Gbit/s a stream", throttled_streams(), "MUSTER_STREAMS", ("1", "4")))
-    print(f"| link | compared | {' | '.join(MODELS)} |\n|---|---|---|---|")
-    for link, before, variable, values in rows:
-        cells = [compare([*before, muster], model, variable, values, int(num_rounds)) for model in MODELS.values()]
+    rows = [(link, prefix, "MUSTER_OVERLAP", ("off", "on")) for link, prefix in LINKS.items()]
+    rows.append(("TCP at 0.5 Gbit/s per stream", throttled_streams(), "MUSTER_STREAMS", ("1", "4")))
+    print(f"| link | setting | {' | '.join(MODELS)} |\n|---|---|---|---|")
+    for link, prefix, variable, values in rows:
+        cells = [compare([*prefix, muster], model, variable, values, int(num_rounds)) for model in MODELS.values()]
         print(f"| {link} | `{variable}` {', '.join(values)} | {' | '.join(cells)} |", flush=True)
 
 

@@ -1,4 +1,4 @@
-"""Runs of `muster train`, for the measurements of this folder."""
+"""Helpers that run `muster train` for the benchmarks in this directory."""
 
 import json
 import os
@@ -11,8 +11,8 @@ from pathlib import Path
 from typing import Any
 
 ROOT = Path(__file__).resolve().parents[2]
-# So many steps of a run do not count: they wait for fresh memory.
-WARM = 2
+# The first steps of a run are ignored, because they wait for newly allocated memory.
+WARM_UP_STEPS = 2
 TCP = ["env", "MUSTER_SHARED_MEMORY=off"]
 
 Event = dict[str, Any]
@@ -21,28 +21,28 @@ Event = dict[str, Any]
 @dataclass
 class Run:
     events: list[Event]
-    # What its ranks have logged.
+    # The combined log output of the ranks.
     log: str = ""
 
     def of_kind(self, kind: str) -> list[Event]:
         return [event for event in self.events if event["event"] == kind]
 
     def step_ms(self) -> float:
-        return float(statistics.median(step["wall_ms"] for step in self.of_kind("step")[WARM:]))
+        return float(statistics.median(step["wall_ms"] for step in self.of_kind("step")[WARM_UP_STEPS:]))
 
-    def bits(self) -> str:
+    def hashes(self) -> str:
         end = self.of_kind("finished")[-1]
         return " ".join(end[name][:12] for name in ("arena_hash", "optimizer_hash", "trace"))
 
 
 def shaped(rules: list[str]) -> list[str]:
-    """What runs a command with a loopback of its own, under these rules of `tc`."""
+    """Return a command prefix that runs a command on a private loopback interface with these `tc` rules."""
     script = 'ip link set lo up && echo "$0" | tc -batch - && exec "$@"'
     return [*TCP, "unshare", "--net", "sh", "-c", script, "\n".join(rules)]
 
 
 def throttled(gbit: int) -> list[str]:
-    """All ranks together send at this rate."""
+    """Return a command prefix that limits the combined traffic of all ranks to ``gbit`` Gbit/s."""
     return shaped([f"qdisc add dev lo root tbf rate {gbit}gbit burst 128kb latency 200ms"])
 
 

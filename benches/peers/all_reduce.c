@@ -1,13 +1,14 @@
-/* mpirun all_reduce KIB TIMES [KIB TIMES ...]: prints the mean milliseconds of an all-reduce of each size. */
+/* Usage: mpirun all_reduce KIB TIMES [KIB TIMES ...]
+ * Prints the mean time of an all-reduce of each size, in milliseconds. */
 #include <mpi.h>
 #include <stdio.h>
 #include <stdlib.h>
 
-static double mean_ms(const float *own, float *sum, int count, int times) {
-    double begun = MPI_Wtime();
+static double mean_ms(const float *input, float *sum, int count, int times) {
+    double started_at = MPI_Wtime();
     for (int time = 0; time < times; time++)
-        MPI_Allreduce(own, sum, count, MPI_FLOAT, MPI_SUM, MPI_COMM_WORLD);
-    return (MPI_Wtime() - begun) * 1e3 / times;
+        MPI_Allreduce(input, sum, count, MPI_FLOAT, MPI_SUM, MPI_COMM_WORLD);
+    return (MPI_Wtime() - started_at) * 1e3 / times;
 }
 
 int main(int argc, char **argv) {
@@ -16,16 +17,16 @@ int main(int argc, char **argv) {
     MPI_Comm_rank(MPI_COMM_WORLD, &rank);
     for (int at = 1; at + 1 < argc; at += 2) {
         int count = atoi(argv[at]) * 256, times = atoi(argv[at + 1]);
-        float *own = malloc(count * sizeof *own), *sum = malloc(count * sizeof *sum);
-        if (!own || !sum)
+        float *input = malloc(count * sizeof *input), *sum = malloc(count * sizeof *sum);
+        if (!input || !sum)
             MPI_Abort(MPI_COMM_WORLD, 1);
         for (int element = 0; element < count; element++)
-            own[element] = 1;
-        mean_ms(own, sum, count, times / 2);
-        double ms = mean_ms(own, sum, count, times);
+            input[element] = 1;
+        mean_ms(input, sum, count, times / 2);
+        double ms = mean_ms(input, sum, count, times);
         if (rank == 0)
             printf("%f\n", ms);
-        free(own);
+        free(input);
         free(sum);
     }
     return MPI_Finalize();

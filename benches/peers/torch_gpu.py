@@ -1,19 +1,19 @@
 #!/usr/bin/env python3
-"""PyTorch's time for a training step of GPT-2 and ResNet-18, to set beside Muster's.
+"""Measure PyTorch's training step time for GPT-2 and ResNet-18, for comparison with Muster.
 
-The same models as Muster's families `gpt` and `resnet`, on synthetic data that is on the device from
-the start, with AdamW: forward, backward, clipping by the global norm, update. Prints one JSON line a
-configuration. Needs torch alone.
+The models match Muster's `gpt` and `resnet` families, and train with AdamW on synthetic data that is
+already on the device. A step is the forward pass, backward pass, global-norm clipping and update.
+Prints one JSON line per configuration. Requires only torch.
 
     torch_gpu.py --model gpt2 --batch 16 --precision bf16 --mode compile
     torch_gpu.py --model resnet18 --batch 512 --precision f32 --mode eager
-    torchrun --nproc-per-node 8 torch_gpu.py --model gpt2 --batch 16       (DDP; the batch is a rank's)
+    torchrun --nproc-per-node 8 torch_gpu.py --model gpt2 --batch 16       (DDP; --batch is per rank)
     torch_gpu.py --device cpu --model gpt2 --layers 2 --heads 2 --width 64 --context 64 \\
         --vocabulary 256 --batch 2 --steps 3
 
-bf16 is autocast with f32 parameters; f32 is without TF32 unless --tf32 is given. --all runs eager and
-compiled in both precisions. step_ms is the median of the steps behind --warmup, with the device
-waited for at the end of each; samples are windows or images, and throughput counts all ranks.
+bf16 uses autocast with f32 parameters. f32 disables TF32 unless --tf32 is given. --all runs eager and
+compiled modes in both precisions. step_ms is the median of the steps after --warmup, synchronizing the
+device after each. A sample is a token window or an image, and throughput is summed over all ranks.
 """
 
 import argparse
@@ -62,12 +62,12 @@ class Gpt(nn.Module):
             elif name.endswith("bias"):
                 nn.init.zeros_(parameter)
 
-    def forward(self, tokens, following):
+    def forward(self, tokens, targets):
         x = self.wte(tokens) + self.wpe.weight
         for block in self.blocks:
             x = block(x)
         logits = F.linear(self.ln_f(x), self.wte.weight)
-        return F.cross_entropy(logits.flatten(0, 1).float(), following.flatten())
+        return F.cross_entropy(logits.flatten(0, 1).float(), targets.flatten())
 
 
 def conv(inputs, outputs, size, stride=1):
@@ -102,7 +102,7 @@ class Resnet(nn.Module):
 
 
 def build(options, device):
-    """The model, its samples, and how many tokens or images a sample is."""
+    """Return the model, its input batch, and the number of tokens or images per sample."""
     torch.manual_seed(options.rank)
     if options.model == "gpt2":
         tokens = torch.randint(options.vocabulary, (options.batch, options.context + 1), device=device)
@@ -138,7 +138,7 @@ def measure(options, device, mode, precision):
         torch.cuda.reset_peak_memory_stats(device)
     times, losses = [], []
     for _ in range(options.warmup + options.steps):
-        begun = time.perf_counter()
+        started_at = time.perf_counter()
         with autocast:
             loss = step_model(*data)
         loss.backward()
@@ -147,7 +147,7 @@ def measure(options, device, mode, precision):
         optimizer.zero_grad(set_to_none=True)
         if is_cuda:
             torch.cuda.synchronize(device)
-        times.append((time.perf_counter() - begun) * 1e3)
+        times.append((time.perf_counter() - started_at) * 1e3)
         losses.append(loss.detach())
     step_ms = statistics.median(times[options.warmup :])
     unit = "tokens_per_s" if options.model == "gpt2" else "images_per_s"
@@ -175,13 +175,13 @@ def main():
     parser.add_argument("--model", choices=["gpt2", "resnet18"], default="gpt2")
     parser.add_argument("--mode", choices=["eager", "compile"], default="eager")
     parser.add_argument("--precision", choices=["bf16", "f32"], default="bf16")
-    parser.add_argument("--all", action="store_true", help="both modes in both precisions")
+    parser.add_argument("--all", action="store_true", help="run both modes in both precisions")
     parser.add_argument("--device", choices=["cuda", "cpu"], default="cuda")
-    parser.add_argument("--batch", type=int, default=8, help="windows or images of a step and rank")
+    parser.add_argument("--batch", type=int, default=8, help="token windows or images per step and rank")
     parser.add_argument("--steps", type=int, default=30)
     parser.add_argument("--warmup", type=int, default=5)
     parser.add_argument("--tf32", action="store_true")
-    parser.add_argument("--channels-last", action="store_true", help="ResNet's images and kernels")
+    parser.add_argument("--channels-last", action="store_true", help="use the channels-last memory format for ResNet")
     sizes = {"layers": 12, "heads": 12, "width": 768, "context": 1024, "vocabulary": 50304, "resnet-width": 64}
     for name, default in sizes.items():
         parser.add_argument(f"--{name}", type=int, default=default)
@@ -190,7 +190,7 @@ def main():
     device = torch.device("cpu")
     if options.device == "cuda":
         if not torch.cuda.is_available():
-            parser.error("there is no CUDA device here; add --device cpu and small sizes")
+            parser.error("no CUDA device is available; use --device cpu with small sizes")
         device = torch.device("cuda", int(os.environ.get("LOCAL_RANK", 0)))
         torch.cuda.set_device(device)
     torch.backends.cuda.matmul.allow_tf32 = options.tf32

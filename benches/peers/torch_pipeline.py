@@ -1,9 +1,9 @@
-"""A GPT in the stages of torch.distributed.pipelining (1F1B, gloo), to set beside Muster's.
+"""Train a two-stage GPT with torch.distributed.pipelining (1F1B, gloo), for comparison with Muster.
 
 RANK=0 python torch_pipeline.py STORE LAYERS HEADS WIDTH CONTEXT BATCH SHARDS STEPS
 
-The model is Muster's family `gpt` over bytes, with AdamW and one thread a rank. STORE is a file at which ranks meet.
-The first rank prints the milliseconds of each step.
+The model matches Muster's `gpt` family with byte tokens, and trains with AdamW and one thread per rank. STORE is the
+rendezvous file. Rank 0 prints the time of each step in milliseconds.
 """
 
 import os
@@ -20,8 +20,8 @@ from torch_gpu import Block
 VOCABULARY = 256
 
 
-class Half(nn.Module):
-    """The embedding and the first blocks, or the other blocks and the head. Both have the table of tokens."""
+class Stage(nn.Module):
+    """One stage: the embedding and the first blocks, or the remaining blocks and the head. Both hold the tied table."""
 
     def __init__(self, is_first: bool, layers: int, heads: int, width: int, context: int) -> None:
         super().__init__()
@@ -36,8 +36,8 @@ class Half(nn.Module):
         return F.linear(self.ln_f(self.blocks(x)), self.wte)
 
 
-def loss_of(logits: Tensor, following: Tensor) -> Tensor:
-    return F.cross_entropy(logits.flatten(0, 1), following.flatten())
+def compute_loss(logits: Tensor, targets: Tensor) -> Tensor:
+    return F.cross_entropy(logits.flatten(0, 1), targets.flatten())
 
 
 def main() -> None:
@@ -47,20 +47,20 @@ def main() -> None:
     torch.manual_seed(0)
     dist.init_process_group("gloo", init_method=f"file://{sys.argv[1]}", rank=rank, world_size=2)
     tokens = torch.randint(VOCABULARY, (batch, context + 1))
-    half = Half(rank == 0, layers, heads, width, context)
-    schedule = Schedule1F1B(PipelineStage(half, rank, 2, torch.device("cpu")), shards, loss_fn=loss_of)
-    optimizer = torch.optim.AdamW(half.parameters(), fused=True)
+    stage = Stage(rank == 0, layers, heads, width, context)
+    schedule = Schedule1F1B(PipelineStage(stage, rank, 2, torch.device("cpu")), shards, loss_fn=compute_loss)
+    optimizer = torch.optim.AdamW(stage.parameters(), fused=True)
     for _ in range(steps):
-        begun = time.perf_counter()
+        started_at = time.perf_counter()
         optimizer.zero_grad()
         if rank == 0:
             schedule.step(tokens[:, :-1].contiguous())
         else:
             schedule.step(target=tokens[:, 1:].contiguous())
-        dist.all_reduce(half.wte.grad)
+        dist.all_reduce(stage.wte.grad)
         optimizer.step()
         if rank == 0:
-            print((time.perf_counter() - begun) * 1e3, flush=True)
+            print((time.perf_counter() - started_at) * 1e3, flush=True)
     dist.destroy_process_group()
 
 

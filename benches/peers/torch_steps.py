@@ -1,4 +1,4 @@
-"""Prints the milliseconds of each step under DistributedDataParallel over gloo, with one thread a rank.
+"""Print the time of each step in milliseconds for DistributedDataParallel over gloo, with one thread per rank.
 
 python benches/peers/torch_steps.py mlp|cnn|gpt RANKS BATCH STEPS
 """
@@ -39,18 +39,18 @@ def train(rank: int, store: str, family: str, ranks: int, batch: int, steps: int
     torch.set_num_threads(1)
     dist.init_process_group("gloo", f"file://{store}", rank=rank, world_size=ranks)
     model = nn.parallel.DistributedDataParallel(build(family))
-    optimizer, own = torch.optim.AdamW(model.parameters()), batch // ranks
+    optimizer, local_batch = torch.optim.AdamW(model.parameters()), batch // ranks
     for _ in range(steps):
         if family == "gpt":
-            samples, labels = torch.randint(26, (own, 128)), torch.randint(26, (own * 128,))
+            samples, labels = torch.randint(26, (local_batch, 128)), torch.randint(26, (local_batch * 128,))
         else:
-            samples, labels = torch.rand(own, 1, 28, 28), torch.randint(10, (own,))
-        begun = time.perf_counter()
+            samples, labels = torch.rand(local_batch, 1, 28, 28), torch.randint(10, (local_batch,))
+        started_at = time.perf_counter()
         optimizer.zero_grad()
         F.cross_entropy(model(samples), labels).backward()
         optimizer.step()
         if rank == 0:
-            print((time.perf_counter() - begun) * 1e3, flush=True)
+            print((time.perf_counter() - started_at) * 1e3, flush=True)
     dist.destroy_process_group()
 
 

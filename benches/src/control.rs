@@ -1,8 +1,9 @@
-//! What a group of three coordinators does on this machine, beside etcd 3.4 where that is installed:
-//! the same load over the same kind of connection, in rounds that alternate.
+//! Control plane benchmarks: three coordinators on this machine, compared with etcd 3.4 if it is
+//! installed. Both systems get the same load over the same kind of connection, in alternating
+//! rounds.
 //!
-//! A group's processes are in `group`, the clients of both systems in `system`, and each
-//! measurement in the file of its name.
+//! `group` manages the processes, and `system` has the clients of both systems. Each benchmark is
+//! in the module of the same name.
 
 use std::future::Future;
 use std::path::Path;
@@ -18,7 +19,7 @@ mod submit;
 mod system;
 mod workers;
 
-/// A measurement, which prints one table.
+/// A benchmark that prints one table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Table {
     Commits,
@@ -40,16 +41,17 @@ const TABLES: [(&str, Table); 7] = [
     ("pages", Table::Pages),
 ];
 
-/// The tables that the command line asks for.
+/// The tables selected on the command line.
 #[derive(Debug)]
 pub(crate) struct Selection {
     tables: Vec<Table>,
-    /// How often or how much is measured; the table's default where it is not given.
+    /// The number of repetitions or the size of the load. `None` selects the table's default.
     number: Option<usize>,
 }
 
 impl Selection {
-    /// All tables where none is named; `None` where the arguments make no sense.
+    /// Selects the named table, or all tables if none is named. Returns `None` if the arguments are
+    /// invalid.
     pub(crate) fn parse(arguments: &[&str]) -> Option<Self> {
         let (tables, number) = match arguments {
             [] => (TABLES.map(|(_, table)| table).to_vec(), None),
@@ -67,7 +69,7 @@ impl Selection {
     }
 }
 
-/// Makes the measurements one after another, and prints each table when it is complete.
+/// Runs the selected benchmarks in order and returns their tables.
 pub(crate) fn run(muster: &Path, selection: &Selection) -> Result<String, String> {
     let runtime = tokio::runtime::Runtime::new().map_err(|error| error.to_string())?;
     runtime.block_on(async {
@@ -91,7 +93,7 @@ pub(crate) fn run(muster: &Path, selection: &Selection) -> Result<String, String
     })
 }
 
-/// A measurement that is interrupted is dropped, and its processes end with it.
+/// Runs a benchmark until it finishes or Ctrl-C is pressed. Dropping it kills its processes.
 async fn or_interrupted(
     measured: impl Future<Output = Result<String, String>>,
 ) -> Result<String, String> {

@@ -1,7 +1,8 @@
-//! What deaths cost: a job whose ranks are killed again and again, against the same job undisturbed.
+//! The cost of failures: a job whose ranks are killed repeatedly, compared with the same job
+//! without kills.
 //!
-//! Published figures of torchft beside it: 300 L40S GPUs, a kill every 15 s on average with steps of
-//! 11 to 15 s: 30.2 % of the steps committed, 13.4 % training efficiency (its authors' own run).
+//! For reference, the authors of torchft report 30.2 % of steps committed and 13.4 % training
+//! efficiency on 300 L40S GPUs, with a kill every 15 s on average and steps of 11 to 15 s.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -11,10 +12,10 @@ use serde_json::Value;
 
 use crate::run::{Rng, Run, Waited, median, number};
 
-/// The mean time between two kills, in undisturbed step times.
+/// The mean time between kills, in multiples of the baseline step time.
 const STEPS_PER_KILL: f64 = 1.5;
 
-/// A job whose steps take this long on four ranks and two processors.
+/// A workload, named after its step time on four ranks and two cores.
 pub(crate) struct Load {
     name: &'static str,
     channels: &'static str,
@@ -58,20 +59,22 @@ fn arguments(load: &Load, steps: u64) -> Vec<String> {
 
 /// The result of one run.
 struct Outcome {
-    /// From the first applied step to the last, in seconds.
+    /// The time from the first applied step to the last, in seconds.
     wall_s: f64,
-    /// The median of a step, in seconds.
+    /// The median step time, in seconds.
     step_s: f64,
     num_kills: u32,
     num_worlds: usize,
     steps_run: u64,
-    bits: [String; 3],
+    hashes: [String; 3],
 }
 
-/// Measures all loads, or the one named `only`, each without and with kills; returns the table.
+/// Measures every workload, or only the one named `only`, with and without kills. Returns the
+/// table.
 pub(crate) fn run(muster: &Path, steps: u64, only: Option<&str>) -> Result<String, String> {
     let mut lines = vec![
-        "| steps of | undisturbed | disturbed | kills | worlds | steps run | efficiency | same bits |"
+        "| step time | baseline | with kills | kills | worlds | steps run | efficiency | \
+         bitwise identical |"
             .to_owned(),
         "|---|---|---|---|---|---|---|---|".to_owned(),
     ];
@@ -82,28 +85,28 @@ pub(crate) fn run(muster: &Path, steps: u64, only: Option<&str>) -> Result<Strin
     if loads.is_empty() {
         let names: Vec<&str> = LOADS.iter().map(|load| load.name).collect();
         let names = names.join("\" or \"");
-        return Err(format!("the steps of a load are \"{names}\""));
+        return Err(format!("unknown step time; expected \"{names}\""));
     }
     for load in loads {
-        let calm = train(muster, load, steps, None)?;
-        eprintln!("undisturbed: a step takes {:.3} s", calm.step_s);
-        let mean = Duration::from_secs_f64(STEPS_PER_KILL * calm.step_s);
-        let wild = train(muster, load, steps, Some(mean))?;
-        // An undisturbed run before and one after the kills, so that other load of the machine
-        // affects both alike.
-        let again = train(muster, load, steps, None)?;
-        eprintln!("undisturbed: a step takes {:.3} s", again.step_s);
-        let calm_s = f64::midpoint(calm.wall_s, again.wall_s);
+        let baseline = train(muster, load, steps, None)?;
+        eprintln!("baseline: {:.3} s per step", baseline.step_s);
+        let mean = Duration::from_secs_f64(STEPS_PER_KILL * baseline.step_s);
+        let with_kills = train(muster, load, steps, Some(mean))?;
+        // Run the baseline both before and after the kills, so that background load affects both
+        // sides equally.
+        let baseline_after = train(muster, load, steps, None)?;
+        eprintln!("baseline: {:.3} s per step", baseline_after.step_s);
+        let baseline_s = f64::midpoint(baseline.wall_s, baseline_after.wall_s);
         lines.push(format!(
             "| {:.2} s | {:.1} s | {:.1} s | {} | {} | {} of {steps} | **{:.3}** | {} |",
-            calm.step_s,
-            calm_s,
-            wild.wall_s,
-            wild.num_kills,
-            wild.num_worlds,
-            wild.steps_run,
-            calm_s / wild.wall_s,
-            if calm.bits == wild.bits && again.bits == wild.bits {
+            baseline.step_s,
+            baseline_s,
+            with_kills.wall_s,
+            with_kills.num_kills,
+            with_kills.num_worlds,
+            with_kills.steps_run,
+            baseline_s / with_kills.wall_s,
+            if baseline.hashes == with_kills.hashes && baseline_after.hashes == with_kills.hashes {
                 "yes"
             } else {
                 "NO"
@@ -112,15 +115,16 @@ pub(crate) fn run(muster: &Path, steps: u64, only: Option<&str>) -> Result<Strin
     }
     lines.push(String::new());
     lines.push(format!(
-        "Four ranks with two spares share {} processors, one thread a rank; kills come every \
-         {STEPS_PER_KILL} undisturbed step times on average (exponential, seed 1), each at a rank \
-         of the newest world. Efficiency: wall_undisturbed / wall_disturbed, from the first step \
-         applied to the last; undisturbed is the mean of a run before and one behind it.",
+        "Four ranks and two spares share {} CPUs, with one thread per rank. A rank of the \
+         current world is killed every {STEPS_PER_KILL} baseline step times on average \
+         (exponential distribution, seed 1). Efficiency is the baseline wall time divided by \
+         the wall time with kills, from the first applied step to the last. The baseline is \
+         the mean of one run before and one after the run with kills.",
         std::thread::available_parallelism().map_or(0, std::num::NonZero::get)
     ));
     lines.push(
-        "Published by torchft of its own: 300 GPUs, a kill every 15 s, steps of 11 to 15 s: 30.2 % \
-         of the steps committed, training efficiency 0.134."
+        "Published torchft results: with 300 GPUs, a kill every 15 s and steps of 11 to 15 \
+         s, 30.2 % of steps were committed and training efficiency was 0.134."
             .to_owned(),
     );
     Ok(lines.join("\n"))
@@ -161,7 +165,7 @@ fn train(
     outcome(&events, num_kills)
 }
 
-/// Kills a process; `false` where it had ended.
+/// Kills a process. Returns `false` if it has already exited.
 pub(crate) fn kill(pid: u32) -> bool {
     let pid = i32::try_from(pid).ok().and_then(Pid::from_raw);
     pid.is_some_and(|pid| kill_process(pid, Signal::KILL).is_ok())
@@ -175,7 +179,7 @@ fn outcome(events: &[Value], num_kills: u32) -> Result<Outcome, String> {
     }
     let finished = of_kind("finished")
         .next_back()
-        .ok_or("the job has no end")?;
+        .ok_or("the job has no `finished` event")?;
     let text = |name: &str| finished[name].as_str().unwrap_or_default().to_owned();
     let (first, last) = (
         times.first().copied().unwrap_or(f64::NAN),
@@ -187,12 +191,12 @@ fn outcome(events: &[Value], num_kills: u32) -> Result<Outcome, String> {
         num_kills,
         num_worlds: of_kind("generation").count(),
         steps_run: finished["steps_run"].as_u64().unwrap_or_default(),
-        bits: ["arena_hash", "optimizer_hash", "trace"].map(text),
+        hashes: ["arena_hash", "optimizer_hash", "trace"].map(text),
     })
 }
 
-/// Measures how long the survivors of a death stand still: many kills of one rank of four in a job
-/// whose steps take milliseconds, so that the missing shards' computation hardly counts.
+/// Measures how long the surviving ranks stall after a failure. Repeatedly kills one of four ranks
+/// in a job whose steps take milliseconds, so that recomputing the missing shards is negligible.
 pub(crate) fn pause(muster: &Path, num_kills: usize) -> Result<String, String> {
     let mut arguments = vec!["--workers".to_owned(), "4".to_owned()];
     for set in ["train.steps=1000000", "workers.min=1", "workers.spares=1"] {
@@ -201,14 +205,14 @@ pub(crate) fn pause(muster: &Path, num_kills: usize) -> Result<String, String> {
     let mut run = Run::start(muster, "mlp.toml", &arguments)?;
     let mut rng = Rng(1);
     let mut pauses: Vec<f64> = Vec::new();
-    let mut calm: Vec<f64> = Vec::new();
+    let mut baseline: Vec<f64> = Vec::new();
     let mut last_step = None;
     let mut next_kill = None;
     let mut size = 0;
     let mut killed = None;
     while pauses.len() < num_kills {
         match run.wait(next_kill)? {
-            Waited::Ended => return Err("the job ended before it was killed enough".to_owned()),
+            Waited::Ended => return Err("the job finished before all kills were done".to_owned()),
             Waited::TimedOut => {
                 next_kill = None;
                 if let Some(pid) = rng.pick(&run.pids())
@@ -229,9 +233,10 @@ pub(crate) fn pause(muster: &Path, num_kills: usize) -> Result<String, String> {
                         killed = None;
                     }
                     Some(_) => {}
-                    None => calm.push(gap),
+                    None => baseline.push(gap),
                 }
-                // The next kill comes when the world is whole again and has run for a while.
+                // Schedule the next kill once the world is back at full size, with a delay to let
+                // it run.
                 if size == 4 && next_kill.is_none() && killed.is_none() {
                     let wait =
                         Duration::from_millis(300) + rng.exponential(Duration::from_millis(200));
@@ -242,11 +247,11 @@ pub(crate) fn pause(muster: &Path, num_kills: usize) -> Result<String, String> {
         }
     }
     run.end();
-    let step = median(calm.iter().copied());
+    let step = median(baseline.iter().copied());
     let worst = pauses.iter().copied().fold(0.0, f64::max);
     Ok(format!(
-        "{num_kills} kills, one rank of four each: between the step before and the step after it, \
-         median {:.0} ms, worst {:.0} ms; an undisturbed step of this job takes {:.1} ms.",
+        "{num_kills} kills of one of four ranks. Pause between the steps before and after a \
+         kill: median {:.0} ms, worst {:.0} ms. A normal step of this job takes {:.1} ms.",
         1000.0 * median(pauses.iter().copied()),
         1000.0 * worst,
         1000.0 * step

@@ -1,5 +1,5 @@
-//! How long it takes from `muster worker --join` to the first step with the new rank, and how long the
-//! others stand still meanwhile: around the copy of the state, and around the new world.
+//! Elastic scale-up: the time from `muster worker --join` to the first step with the new rank, and
+//! how long the other ranks stall during the state transfer and the switch to the new world.
 
 use std::io::{BufRead as _, BufReader};
 use std::path::{Path, PathBuf};
@@ -13,16 +13,16 @@ use crate::run::{median, number};
 
 const JOB: &str = "digits-mlp";
 
-/// How many steps are measured before the worker joins, and after the first step with it.
+/// The number of steps measured before the worker joins, and again after it has joined.
 const STEPS_AROUND: usize = 20;
 
-/// The longest time for one wait.
+/// The timeout of each wait.
 const DEADLINE: Duration = Duration::from_secs(300);
 
-/// Values of the state per parameter: AdamW keeps two beside it.
+/// State values per parameter: the parameter and its two AdamW moments.
 const VALUES_PER_PARAMETER: f64 = 3.0;
 
-/// A coordinator and its workers, which end when this is dropped.
+/// A coordinator and its workers, which are terminated on drop.
 struct Cluster {
     muster: PathBuf,
     state: PathBuf,
@@ -33,7 +33,7 @@ struct Cluster {
 impl Drop for Cluster {
     fn drop(&mut self) {
         for child in self.children.iter_mut().rev() {
-            // Ranks end with their worker.
+            // Ranks exit with their worker.
             let pid = rustix::process::Pid::from_child(child);
             let _ = rustix::process::kill_process(pid, rustix::process::Signal::TERM);
             let _ = child.wait();
@@ -62,7 +62,7 @@ impl Cluster {
             children: vec![coordinator],
         };
         let mut line = String::new();
-        BufReader::new(stdout.ok_or("the coordinator has no output")?)
+        BufReader::new(stdout.ok_or("cannot read the coordinator's output")?)
             .read_line(&mut line)
             .map_err(|error| error.to_string())?;
         let ready: Value = serde_json::from_str(&line).map_err(|error| error.to_string())?;
@@ -70,7 +70,7 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// Starts a worker with one device; returns the time, in seconds since the epoch.
+    /// Starts a worker with one device. Returns the start time in seconds since the Unix epoch.
     fn join(&mut self, name: &str) -> Result<f64, String> {
         let began = now_s()?;
         let worker = Command::new(&self.muster)
@@ -85,7 +85,7 @@ impl Cluster {
         Ok(began)
     }
 
-    fn ask(&self, arguments: &[&str]) -> Result<String, String> {
+    fn run_cli(&self, arguments: &[&str]) -> Result<String, String> {
         let output = Command::new(&self.muster)
             .args(arguments)
             .args(["--coordinator", &self.address])
@@ -95,12 +95,12 @@ impl Cluster {
         if output.status.success() {
             Ok(String::from_utf8_lossy(&output.stdout).into_owned())
         } else {
-            let said = String::from_utf8_lossy(&output.stderr);
-            Err(format!("{arguments:?}: {said}"))
+            let error_output = String::from_utf8_lossy(&output.stderr);
+            Err(format!("{arguments:?}: {error_output}"))
         }
     }
 
-    /// Follows the events of the job until the cluster ends.
+    /// Streams the job's events until the cluster stops.
     fn follow(&mut self) -> Result<Followed, String> {
         let mut child = Command::new(&self.muster)
             .args([
@@ -116,7 +116,10 @@ impl Cluster {
             .stderr(Stdio::null())
             .spawn()
             .map_err(|error| error.to_string())?;
-        let lines = child.stdout.take().ok_or("the events have no output")?;
+        let lines = child
+            .stdout
+            .take()
+            .ok_or("cannot read the output of `muster logs`")?;
         self.children.push(child);
         let (sender, events) = channel();
         std::thread::spawn(move || {
@@ -131,14 +134,14 @@ impl Cluster {
     }
 }
 
-/// The events of a job: those so far, and the channel of the next ones.
+/// A job's events: those received so far, and a channel for the rest.
 struct Followed {
     events: Receiver<Value>,
     known: Vec<Value>,
 }
 
 impl Followed {
-    /// Waits until the newest world has this size and has made `num_steps` steps.
+    /// Waits until the latest world has `world_size` ranks and has run `num_steps` steps.
     fn wait_for(&mut self, world_size: u64, num_steps: usize) -> Result<(), String> {
         let until = Instant::now() + DEADLINE;
         loop {
@@ -151,7 +154,9 @@ impl Followed {
             }
             let left = until.saturating_duration_since(Instant::now());
             let event = self.events.recv_timeout(left);
-            let event = event.map_err(|_| format!("no {num_steps} steps with {world_size} ranks"));
+            let event = event.map_err(|_| {
+                format!("timed out waiting for {num_steps} steps with {world_size} ranks")
+            });
             self.known.push(event?);
         }
     }
@@ -164,7 +169,8 @@ fn now_s() -> Result<f64, String> {
         .map_err(|error| error.to_string())
 }
 
-/// The time at which each step of a generation was applied, in seconds since the epoch.
+/// Returns the time at which each step of a generation was applied, in seconds since the Unix
+/// epoch.
 fn steps_of(events: &[Value], generation: &Value) -> Result<Vec<f64>, String> {
     let steps = events
         .iter()
@@ -180,9 +186,9 @@ fn longest(gaps: impl Iterator<Item = f64>) -> f64 {
     gaps.fold(0.0, f64::max)
 }
 
-/// Measures one join to a job of two ranks whose state has this size.
+/// Measures one worker joining a two-rank job that has `megabytes` of training state.
 pub(crate) fn run(muster: &Path, megabytes: u64) -> Result<String, String> {
-    // Two hidden layers of this width between 64 inputs and 10 classes.
+    // Solve for the width of two hidden layers between 64 inputs and 10 classes.
     let parameters = megabytes as f64 * 1e6 / 4.0 / VALUES_PER_PARAMETER;
     let width = (parameters + 37.0 * 37.0).sqrt() - 37.0;
     let hidden = format!("model.hidden=[{width:.0}, {width:.0}]");
@@ -202,45 +208,58 @@ pub(crate) fn run(muster: &Path, megabytes: u64) -> Result<String, String> {
     ] {
         arguments.extend(["--set", set]);
     }
-    cluster.ask(&arguments)?;
-    let mut told = cluster.follow()?;
-    told.wait_for(2, STEPS_AROUND)?;
+    cluster.run_cli(&arguments)?;
+    let mut followed = cluster.follow()?;
+    followed.wait_for(2, STEPS_AROUND)?;
     let joined = cluster.join("c")?;
-    told.wait_for(3, STEPS_AROUND)?;
-    let events = told.known;
+    followed.wait_for(3, STEPS_AROUND)?;
+    let events = followed.known;
     let world = |size: u64| {
         let mut worlds = events.iter().filter(|event| event["event"] == "generation");
         let last = worlds.rfind(|world| world["world_size"] == size);
         last.map(|world| world["generation"].clone())
     };
-    let old = steps_of(&events, &world(2).ok_or("no world of two ranks")?)?;
-    let new = steps_of(&events, &world(3).ok_or("no world of three ranks")?)?;
+    let old = steps_of(
+        &events,
+        &world(2).ok_or("the job never ran with two ranks")?,
+    )?;
+    let new = steps_of(
+        &events,
+        &world(3).ok_or("the job never ran with three ranks")?,
+    )?;
     let (before, meanwhile): (Vec<f64>, Vec<f64>) = old.iter().partition(|time| **time < joined);
     let (Some(last), Some(first)) = (old.last(), new.first()) else {
-        return Err("no steps".to_owned());
+        return Err("no steps were recorded before or after the join".to_owned());
     };
     Ok([
         format!(
-            "state of {megabytes} MB (AdamW, {width:.0} wide), two ranks, a third one joins; s"
+            "A third rank joins two, with {megabytes} MB of state (AdamW, width \
+             {width:.0}). Times in seconds."
         ),
         "| | |".to_owned(),
         "|---|---|".to_owned(),
         format!(
-            "| median step of two ranks | {:.3} |",
+            "| median step with two ranks | {:.3} |",
             median(gaps(&before))
         ),
         format!(
-            "| median step while the third one prepares and follows | {:.3} |",
+            "| median step while the third rank starts and catches up | {:.3} |",
             median(gaps(&meanwhile))
         ),
-        format!("| longest step then | {:.3} |", longest(gaps(&meanwhile))),
         format!(
-            "| from the last step of two to the first of three | {:.3} |",
+            "| longest step in that period | {:.3} |",
+            longest(gaps(&meanwhile))
+        ),
+        format!(
+            "| from the last step with two ranks to the first with three | {:.3} |",
             first - last
         ),
-        format!("| median step of three ranks | {:.3} |", median(gaps(&new))),
         format!(
-            "| from `muster worker --join` to the first step of three | {:.3} |",
+            "| median step with three ranks | {:.3} |",
+            median(gaps(&new))
+        ),
+        format!(
+            "| from `muster worker --join` to the first step with three ranks | {:.3} |",
             first - joined
         ),
     ]

@@ -1,12 +1,17 @@
-//! Measurements of the built binary, printed as tables.
+//! Benchmarks of the `muster` binary, printed as Markdown tables.
 //!
-//! `cargo run --release -p muster-bench -- overhead` says where the time of a step goes, `-- faults`
-//! what deaths cost, `-- pause` how long the survivors of one stand still, `-- join` how long a new
-//! rank takes to enter, `-- memory` what a rank needs where the optimizer's state is shared, and
-//! `-- control` what a group of coordinators does, beside etcd where that is installed.
-//! `-- peers` sets reductions beside Open MPI, and steps beside PyTorch.
-//! Timings are proportions and ratios, from interleaved runs where a run is short, so that a slow
-//! minute of the machine hits all of them.
+//! Run one with `cargo run --release -p muster-bench -- NAME`:
+//!
+//! - `overhead`: the breakdown of step time.
+//! - `faults`: the cost of repeated rank failures.
+//! - `pause`: how long the surviving ranks stall after a failure.
+//! - `join`: how long a new rank takes to join.
+//! - `memory`: memory per rank with sharded optimizer state.
+//! - `control`: the coordinator group, compared with etcd if it is installed.
+//! - `peers`: all-reduce compared with Open MPI, and step time compared with PyTorch.
+//!
+//! Timings are reported as proportions and ratios. Short runs are interleaved, so that a temporary
+//! slowdown of the machine affects all variants equally.
 
 mod control;
 mod faults;
@@ -43,7 +48,7 @@ fn main() -> ExitCode {
     }
 }
 
-/// Makes the measurement that the arguments name; `None` where they make no sense.
+/// Runs the benchmark that the arguments select. Returns `None` if they are invalid.
 fn measure(arguments: &[&str]) -> Option<Result<String, String>> {
     let (which, rest) = arguments.split_first()?;
     let number = |default: u64| match rest.first() {
@@ -79,15 +84,15 @@ fn measure(arguments: &[&str]) -> Option<Result<String, String>> {
     })
 }
 
-/// The path of the `muster` binary, which is beside this one.
+/// Returns the path of the `muster` binary, which must be in the same directory as this one.
 fn muster() -> Result<PathBuf, String> {
-    let own = std::env::current_exe().map_err(|error| error.to_string())?;
-    let muster = own.with_file_name("muster");
+    let bench_exe = std::env::current_exe().map_err(|error| error.to_string())?;
+    let muster = bench_exe.with_file_name("muster");
     if muster.exists() {
         Ok(muster)
     } else {
         Err(format!(
-            "{} is not there; build it first: cargo build --release -p muster",
+            "{} does not exist; build it first: cargo build --release -p muster",
             muster.display()
         ))
     }

@@ -1,5 +1,5 @@
-//! How much memory `workers.redundancy` and `workers.partition` save: the peak of the ranks of one job with each of
-//! their values, and whether all runs end in the same bits.
+//! Memory savings from `workers.redundancy` and `workers.partition`: the peak memory per rank for
+//! each setting, with hashes that show whether the results are bitwise identical.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use crate::run::{Run, Waited};
 
-/// Seventeen million parameters: with Adam's two vectors, 204 MB of state.
+/// A model with 17 million parameters, or 204 MB of state including Adam's two moments.
 const SET: [&str; 8] = [
     "model.hidden=[1536, 1536, 1536, 1536, 1536, 1536, 1536, 1536]",
     "train.global_batch_size=32",
@@ -20,10 +20,11 @@ const SET: [&str; 8] = [
     "optimizer.kind=adamw",
 ];
 
-/// Measures a world of four ranks; returns the table.
+/// Measures a job with four ranks and returns the table.
 pub(crate) fn run(muster: &Path) -> Result<String, String> {
     let mut lines = vec![
-        "| redundancy | partition | largest rank | mean of the ranks | parameters | optimizer |"
+        "| redundancy | partition | largest rank | mean per rank | parameter hash | \
+         optimizer hash |"
             .to_owned(),
         "|---|---|---|---|---|---|".to_owned(),
     ];
@@ -50,14 +51,15 @@ pub(crate) fn run(muster: &Path) -> Result<String, String> {
     }
     lines.push(String::new());
     lines.push(
-        "Four ranks, 17 million parameters, AdamW: 204 MB of state, 68 MB of them parameters; peak \
-         resident memory (VmHWM) of each rank's process, checkpoints included."
+        "Four ranks, 17 million parameters, AdamW: 204 MB of state, of which 68 MB are \
+         parameters. Figures are the peak resident memory (VmHWM) of each rank process, \
+         including checkpointing."
             .to_owned(),
     );
     Ok(lines.join("\n"))
 }
 
-/// The peak memory of each rank's process in MB, and the job's `finished` event.
+/// Returns the peak memory of each rank process in MB, and the job's `finished` event.
 fn peaks_of(muster: &Path, redundancy: &str, partition: &str) -> Result<(Vec<f64>, Value), String> {
     let mut arguments = vec!["--workers".to_owned(), "4".to_owned()];
     let redundancy = format!("workers.redundancy={redundancy}");
@@ -67,7 +69,7 @@ fn peaks_of(muster: &Path, redundancy: &str, partition: &str) -> Result<(Vec<f64
     }
     let mut run = Run::start(muster, "mlp.toml", &arguments)?;
     let mut peaks = BTreeMap::new();
-    // The last checkpoint's event comes while the ranks are still there.
+    // The last checkpoint event arrives while the ranks are still running.
     while let Waited::Event(_) = run.wait(None)? {
         for pid in run.pids() {
             if let Some(peak) = peak_mb(pid) {
@@ -78,7 +80,7 @@ fn peaks_of(muster: &Path, redundancy: &str, partition: &str) -> Result<(Vec<f64
     let events = run.finish()?;
     let mut ends = events.into_iter().rev();
     let end = ends.find(|event| event["event"] == "finished");
-    let end = end.ok_or("the job has no end")?;
+    let end = end.ok_or("the job has no `finished` event")?;
     Ok((peaks.into_values().collect(), end))
 }
 

@@ -1,14 +1,14 @@
-//! Where the time of a step goes: the gradients, the reduction, the update, and the rest, which the
-//! protocol takes (records, orders, checkpoints' snapshots).
+//! The breakdown of step time into gradient computation, all-reduce, optimizer update, and protocol
+//! overhead (step records, orders to ranks, checkpoint snapshots).
 
 use std::path::Path;
 
 use crate::run::{Run, median, number};
 
-/// The first steps of a run fill caches and pools.
+/// The number of initial steps that are ignored, because they fill caches and buffer pools.
 const WARM_UP_STEPS: usize = 50;
 
-/// One way to run the job.
+/// One configuration of the job.
 struct Variant {
     name: &'static str,
     workers: &'static str,
@@ -25,7 +25,7 @@ const VARIANTS: [Variant; 2] = [
     },
 ];
 
-/// Milliseconds of a step, by part.
+/// The duration of a step and of its phases, in milliseconds.
 #[derive(Clone, Copy)]
 struct Step {
     wall: f64,
@@ -34,7 +34,7 @@ struct Step {
     update: f64,
 }
 
-/// Runs the digits job in each variant, in turns, and prints medians over all steps.
+/// Runs the variants of the digits job alternately, and returns a table of medians over all steps.
 pub(crate) fn run(muster: &Path, rounds: usize) -> Result<String, String> {
     let mut steps: Vec<Vec<Step>> = VARIANTS.iter().map(|_| Vec::new()).collect();
     for round in 0..rounds {
@@ -44,7 +44,9 @@ pub(crate) fn run(muster: &Path, rounds: usize) -> Result<String, String> {
         }
     }
     let mut lines = vec![
-        "| a step of digits | median | contribute | reduce | update | protocol | outside contribute |".to_owned(),
+        "| digits | median step | gradients | all-reduce | update | protocol | total except \
+         gradients |"
+            .to_owned(),
         "|---|---|---|---|---|---|---|".to_owned(),
     ];
     for (variant, steps) in VARIANTS.iter().zip(&steps) {
@@ -62,16 +64,17 @@ pub(crate) fn run(muster: &Path, rounds: usize) -> Result<String, String> {
             share(|step| step.wall - step.contribute),
         ));
     }
-    let processors = std::thread::available_parallelism().map_or(0, std::num::NonZero::get);
+    let num_cpus = std::thread::available_parallelism().map_or(0, std::num::NonZero::get);
     lines.push(String::new());
     lines.push(format!(
-        "{} steps a row, medians over {rounds} interleaved runs, on {processors} processors; one thread a rank.",
+        "{} steps per row, medians over {rounds} interleaved runs on {num_cpus} CPUs, one \
+         thread per rank.",
         steps.first().map_or(0, Vec::len)
     ));
     Ok(lines.join("\n"))
 }
 
-/// Trains once, and returns the steps after the warm-up.
+/// Trains once and returns the steps after the warm-up.
 fn train(muster: &Path, variant: &Variant) -> Result<Vec<Step>, String> {
     let arguments = ["--workers", variant.workers].map(str::to_owned);
     let mut steps = Vec::new();

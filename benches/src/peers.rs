@@ -1,4 +1,5 @@
-//! Muster beside the peers that are installed, in turns. A ratio is the median of the rounds' ratios.
+//! Comparisons with other frameworks (Open MPI, PyTorch), if they are installed. Runs alternate,
+//! and each reported ratio is the median of the per-round ratios.
 
 mod reductions;
 mod steps;
@@ -8,10 +9,10 @@ use std::process::{Command, Stdio};
 pub(crate) use self::reductions::{RANK, rank};
 use crate::run::median;
 
-/// The programs of the peers.
+/// The directory with the benchmark programs for the other frameworks.
 const FOLDER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/peers");
 
-/// Both tables, or the one that is named; `None` where there is no such table.
+/// Returns both tables, or only the one named `only`. Returns `None` if that name is unknown.
 pub(crate) fn run(num_rounds: usize, only: Option<&str>) -> Option<Result<String, String>> {
     let steps = || steps::run(&crate::muster()?, num_rounds);
     match only {
@@ -24,22 +25,22 @@ pub(crate) fn run(num_rounds: usize, only: Option<&str>) -> Option<Result<String
     }
 }
 
-fn text(error: impl std::fmt::Display) -> String {
+fn error_string(error: impl std::fmt::Display) -> String {
     format!("{error}")
 }
 
-fn numbers(printed: &str) -> Result<Vec<f64>, String> {
-    printed
+fn numbers(output: &str) -> Result<Vec<f64>, String> {
+    output
         .split_whitespace()
         .map(|word| {
             word.parse()
-                .map_err(|_| format!("{printed:?} are no numbers"))
+                .map_err(|_| format!("expected numbers, got {output:?}"))
         })
         .collect()
 }
 
-/// The numbers that a program prints.
-fn printed(command: &mut Command) -> Result<Vec<f64>, String> {
+/// Runs a command and parses its output as numbers.
+fn run_and_parse(command: &mut Command) -> Result<Vec<f64>, String> {
     let output = command
         .stdin(Stdio::null())
         .output()
@@ -53,8 +54,8 @@ fn printed(command: &mut Command) -> Result<Vec<f64>, String> {
     }
 }
 
-/// The median of some milliseconds, in three digits.
-fn time(rounds: &[f64]) -> String {
+/// Formats the median of times in milliseconds with three significant digits.
+fn format_median_ms(rounds: &[f64]) -> String {
     let ms = median(rounds.iter().copied());
     format!(
         "{ms:.digits$}",
@@ -62,13 +63,13 @@ fn time(rounds: &[f64]) -> String {
     )
 }
 
-/// A peer's time, and how many times as fast Muster is.
-fn beside(ours: &[f64], theirs: &[f64]) -> String {
+/// Formats the other framework's time, followed by Muster's speedup over it.
+fn format_comparison(ours: &[f64], theirs: &[f64]) -> String {
     match theirs {
         [] => "not installed".to_owned(),
         _ => format!(
             "{} ({:.2})",
-            time(theirs),
+            format_median_ms(theirs),
             median(theirs.iter().zip(ours).map(|(theirs, ours)| theirs / ours))
         ),
     }

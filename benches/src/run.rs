@@ -1,5 +1,5 @@
-//! One `muster train --json` in a state folder of its own: its events, and its processes, which a
-//! measurement may kill.
+//! A run of `muster train --json` in a temporary state directory. Provides the run's events and the
+//! process ids of its ranks, so that a benchmark can kill them.
 
 use std::io::{BufRead as _, BufReader};
 use std::path::{Path, PathBuf};
@@ -10,18 +10,18 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
-/// A run that is under way.
+/// A run in progress.
 pub(crate) struct Run {
     child: Child,
     lines: Receiver<String>,
     state: PathBuf,
-    /// By rank of the newest world: its process id, once an event has told it.
+    /// The process id of each rank in the latest world, once an event has reported it.
     pids: Vec<Option<u32>>,
     /// All events so far.
     pub(crate) events: Vec<Value>,
 }
 
-/// The result of a wait for an event.
+/// The result of waiting for an event.
 pub(crate) enum Waited {
     Event(Value),
     TimedOut,
@@ -29,7 +29,7 @@ pub(crate) enum Waited {
 }
 
 impl Run {
-    /// Starts a job of `examples/digits`, or one at an absolute path, with these further arguments.
+    /// Starts a job with extra `arguments`. A relative `job` path is resolved in `examples/digits`.
     pub(crate) fn start(muster: &Path, job: &str, arguments: &[String]) -> Result<Self, String> {
         static RUN: AtomicU32 = AtomicU32::new(0);
         let number = RUN.fetch_add(1, Ordering::Relaxed);
@@ -47,7 +47,10 @@ impl Run {
             .stderr(Stdio::inherit())
             .spawn()
             .map_err(|error| format!("{}: {error}", muster.display()))?;
-        let stdout = child.stdout.take().ok_or("the run has no output")?;
+        let stdout = child
+            .stdout
+            .take()
+            .ok_or("cannot read the output of `muster train`")?;
         let (sender, lines) = channel();
         std::thread::spawn(move || {
             for line in BufReader::new(stdout).lines().map_while(Result::ok) {
@@ -65,7 +68,7 @@ impl Run {
         })
     }
 
-    /// The next event, if one comes before `until`.
+    /// Waits for the next event, at most until `until`.
     pub(crate) fn wait(&mut self, until: Option<Instant>) -> Result<Waited, String> {
         let line = match until {
             None => self
@@ -104,20 +107,20 @@ impl Run {
         Ok(Waited::Event(event))
     }
 
-    /// The process ids of the newest world's ranks, as far as events have told them.
+    /// Returns the rank process ids reported so far for the latest world.
     pub(crate) fn pids(&self) -> Vec<u32> {
         self.pids.iter().flatten().copied().collect()
     }
 
-    /// Waits for the end, and removes the state folder of a run that succeeded; returns all events.
+    /// Waits for the run to finish and returns all events. Removes the state directory on success.
     pub(crate) fn finish(mut self) -> Result<Vec<Value>, String> {
         while let Waited::Event(_) = self.wait(None)? {}
         let status = self.child.wait().map_err(|error| error.to_string())?;
         let state = self.state.display();
-        // The state folder of a failed run stays, since it may help to find out why.
+        // Keep the state directory of a failed run for debugging.
         if !status.success() {
             return Err(format!(
-                "the run ended with {status}; its state is in {state}"
+                "the run failed with {status}; its state is in {state}"
             ));
         }
         std::fs::remove_dir_all(&self.state).map_err(|error| format!("{state}: {error}"))?;
@@ -126,20 +129,20 @@ impl Run {
 }
 
 impl Run {
-    /// Kills a run that would not end by itself.
+    /// Kills a run that would not finish by itself.
     pub(crate) fn end(mut self) {
-        // The other processes of the run end with the first one.
+        // The run's other processes exit with the root process.
         let _ = self.child.kill();
         let _ = self.child.wait();
         let _ = std::fs::remove_dir_all(&self.state);
     }
 }
 
-/// A random number generator with its seed: the high bits of a linear congruential one (Knuth, MMIX).
+/// A seeded linear congruential generator (Knuth's MMIX constants) that uses only the high bits.
 pub(crate) struct Rng(pub(crate) u64);
 
 impl Rng {
-    /// Uniform in `0.0..1.0`.
+    /// Returns a uniform sample from `0.0..1.0`.
     pub(crate) fn uniform(&mut self) -> f64 {
         self.0 = self
             .0
@@ -148,26 +151,26 @@ impl Rng {
         (self.0 >> 11) as f64 / (1u64 << 53) as f64
     }
 
-    /// A time from an exponential distribution with this mean.
+    /// Samples a duration from an exponential distribution with this mean.
     pub(crate) fn exponential(&mut self, mean: Duration) -> Duration {
         mean.mul_f64(-(1.0 - self.uniform()).ln())
     }
 
-    /// One element of `from`, each with the same probability.
+    /// Picks an element of `from` uniformly at random.
     pub(crate) fn pick<T: Copy>(&mut self, from: &[T]) -> Option<T> {
         let index = (self.uniform() * from.len() as f64) as usize;
         from.get(index).copied()
     }
 }
 
-/// The number in an event's field.
+/// Returns a numeric field of an event.
 pub(crate) fn number(event: &Value, name: &str) -> Result<f64, String> {
     event[name]
         .as_f64()
-        .ok_or_else(|| format!("no {name} in {event}"))
+        .ok_or_else(|| format!("missing numeric field {name} in {event}"))
 }
 
-/// The median; of an even number of values the upper one of the two in the middle.
+/// Returns the median. For an even count, returns the greater of the two middle values.
 pub(crate) fn median(values: impl Iterator<Item = f64>) -> f64 {
     let mut values: Vec<f64> = values.collect();
     values.sort_by(f64::total_cmp);

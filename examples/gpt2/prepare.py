@@ -1,19 +1,19 @@
 #!/usr/bin/env python3
-"""Turns a text into tokens for a job with data.format = "tokens". Plain Python, no packages.
+"""Tokenize a text file for a job with data.format = "tokens". Needs only the standard library.
 
     prepare.py train TEXT --vocabulary 4096       trains a tokenizer and writes both files below
-    prepare.py encode TEXT                        encodes with the tokenizer that is there
+    prepare.py encode TEXT                        encodes with an existing tokenizer
     prepare.py decode TOKENS                      prints the text of a token file
 
-    --tokenizer tokenizer.json   the merges, in the order in which they were learnt
+    --tokenizer tokenizer.json   the merges, in the order they were learned
     --out train.tokens           token ids, each a little-endian u16
 
-The tokenizer is a byte-level BPE as GPT-2's (Sennrich et al. 2016, Radford et al. 2019): the text is
-cut into pieces (a word with the space before it, a number, a run of marks, white space), the bytes of
-a piece are its first tokens, and the pair that is most frequent in the training text is merged again
-and again. Ids 0 to 255 are the bytes; each merge adds one; the last id of the vocabulary is
-<|endoftext|>, which --documents puts behind every blank-line-separated document. Any text can be
-encoded, and decodes to itself.
+The tokenizer is a byte-level BPE like GPT-2's (Sennrich et al. 2016, Radford et al. 2019). The text is
+split into pieces (a word with its leading space, a number, a run of punctuation, whitespace). Each
+piece starts as a sequence of bytes, and the most frequent pair in the training text is merged
+repeatedly. Ids 0 to 255 are the bytes, and each merge adds one id. The last id in the vocabulary is
+<|endoftext|>, which --documents appends to each document (documents are separated by blank lines).
+Any text can be encoded, and decoding restores it.
 """
 import argparse
 import bz2
@@ -29,7 +29,7 @@ import zlib
 from array import array
 from collections.abc import Iterable, Iterator, Sequence
 
-# GPT-2's pattern with the classes that the standard library knows: letters, digits, other marks.
+# GPT-2's pattern, using the character classes that `re` supports: letters, digits and the rest.
 PIECE = re.compile(r"'(?:[sdmt]|ll|ve|re)| ?[^\W\d_]+| ?\d+| ?(?:[^\s\w]|_)+|\s+(?!\S)|\s+")
 END = "<|endoftext|>"
 Pair = tuple[int, int]
@@ -40,7 +40,7 @@ def pieces(text: str) -> Iterator[bytes]:
 
 
 def train(text: str, vocabulary: int) -> list[Pair]:
-    """The merges, each a pair of ids, in order."""
+    """Learn the merges, and return them in order as pairs of ids."""
     counts = collections.Counter(pieces(text))
     words = [list(piece) for piece in counts]
     weights = list(counts.values())
@@ -50,8 +50,8 @@ def train(text: str, vocabulary: int) -> list[Pair]:
         for pair in zip(word, word[1:]):
             pairs[pair] += weights[number]
             where[pair].add(number)
-    # The most frequent pair first; of equally frequent ones the lowest ids, so that a text always
-    # leads to the same tokenizer. Entries whose count has changed are left behind and skipped.
+    # Take the most frequent pair first, and break ties by lowest ids so that training is
+    # deterministic. Stale entries stay in the heap and are skipped when popped.
     heap = [(-count, pair) for pair, count in pairs.items()]
     heapq.heapify(heap)
     merges = []
@@ -108,11 +108,11 @@ class Tokenizer:
             with open(path) as file:
                 fields = json.load(file)
         except (OSError, ValueError) as error:
-            sys.exit(f"{path}: {error}; prepare.py train writes a tokenizer")
+            sys.exit(f"{path}: {error}; run `prepare.py train` to create a tokenizer")
         return Tokenizer(fields["merges"], fields["vocabulary"])
 
     def piece(self, piece: bytes) -> list[int]:
-        """The tokens of a piece: merges in the order in which they were learnt."""
+        """Tokenize one piece by applying the merges in the order they were learned."""
         if piece in self.known:
             return self.known[piece]
         word = list(piece)
@@ -137,13 +137,13 @@ class Tokenizer:
 
 
 def read_text(path: str) -> str:
-    """The text of a file as people have it: packed or not, in UTF-8, UTF-16 or a code page of Windows."""
+    """Read a text file that may be compressed, in UTF-8, UTF-16 or Windows-1252."""
     try:
         with open(path, "rb") as file:
             data = file.read()
-        for start, unpack in ((b"\x1f\x8b", gzip.decompress), (b"BZh", bz2.decompress), (b"\xfd7zXZ", lzma.decompress)):
+        for start, decompress in ((b"\x1f\x8b", gzip.decompress), (b"BZh", bz2.decompress), (b"\xfd7zXZ", lzma.decompress)):
             if data.startswith(start):
-                data = unpack(data)
+                data = decompress(data)
     except (OSError, EOFError, ValueError, lzma.LZMAError, zlib.error) as error:
         sys.exit(f"{path}: {error}")
     if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
@@ -156,18 +156,18 @@ def read_text(path: str) -> str:
         return data.decode(encoding)
     except UnicodeDecodeError as error:
         if encoding != "utf-8-sig" or sum(byte < 32 and byte not in b"\t\n\v\f\r\x1b" for byte in data[:65536]) > 9:
-            sys.exit(f"{path}: byte {error.start} is no {encoding}, and the file no text; expected a text in UTF-8")
-        place = error.start
-    # Bytes that are no UTF-8 become characters of their own, which are the same bytes again as tokens.
+            sys.exit(f"{path}: byte {error.start} is not valid {encoding}, and the file does not look like text; expected UTF-8 text")
+        offset = error.start
+    # Invalid UTF-8 bytes decode to surrogates, which the tokenizer turns back into the same bytes.
     text = data.decode(encoding, errors="surrogateescape")
     if len(re.findall("[^\x00-\x7f\udc80-\udcff]", text)) > len(re.findall("[\udc80-\udcff]", text)):
-        print(f"{path}: byte {place} is no UTF-8, which the rest of the text is; it is kept as it is", file=sys.stderr)
+        print(f"{path}: byte {offset} is invalid in this otherwise UTF-8 text; keeping it unchanged", file=sys.stderr)
         return text
     try:
         text = data.decode("cp1252")
     except UnicodeDecodeError as error:
-        sys.exit(f"{path}: byte {error.start} is neither UTF-8 nor Windows' western code page; save the file as UTF-8")
-    print(f"{path}: this is no UTF-8, and is read as Windows-1252; save it as UTF-8 if letters come out wrong", file=sys.stderr)
+        sys.exit(f"{path}: byte {error.start} is neither UTF-8 nor Windows-1252; save the file as UTF-8")
+    print(f"{path}: not valid UTF-8, reading it as Windows-1252; save it as UTF-8 if characters look wrong", file=sys.stderr)
     return text
 
 
@@ -178,10 +178,10 @@ def main() -> None:
     parser.add_argument("--vocabulary", type=int, default=4096, help="257 to 65536")
     parser.add_argument("--tokenizer", default="tokenizer.json")
     parser.add_argument("--out", default="train.tokens")
-    parser.add_argument("--documents", action="store_true", help="blank lines part documents")
+    parser.add_argument("--documents", action="store_true", help="treat blank lines as document separators")
     options = parser.parse_args()
     if not 257 <= options.vocabulary <= 65536:
-        parser.error("--vocabulary must be 257 to 65536: ids are 16 bits, and the bytes need 256")
+        parser.error("--vocabulary must be between 257 and 65536: ids are 16 bits, and 256 are reserved for bytes")
     if options.act == "decode":
         tokens = array("H")
         with open(options.source, "rb") as file:
@@ -201,14 +201,14 @@ def main() -> None:
         tokens.extend(tokenizer.encode(document))
         if options.documents:
             tokens.append(tokenizer.vocabulary - 1)
-    number, most = len(tokens), max(tokens, default=0)
+    number, highest_id = len(tokens), max(tokens, default=0)
     if sys.byteorder == "big":
         tokens.byteswap()
     with open(options.out, "wb") as file:
         tokens.tofile(file)
     size = len(text.encode(errors="surrogateescape"))
-    print(f"{options.out}: {number} tokens of {size} bytes, {size / max(number, 1):.2f} bytes each, "
-          f"the highest {most}; the job needs vocabulary = {tokenizer.vocabulary}")
+    print(f"{options.out}: {number} tokens from {size} bytes, {size / max(number, 1):.2f} bytes per token, "
+          f"highest id {highest_id}; set vocabulary = {tokenizer.vocabulary} in the job")
 
 
 main()

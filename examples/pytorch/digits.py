@@ -1,9 +1,9 @@
-"""A convolutional network that learns to read digits: 1,797 images of 8x8 pixels.
+"""Train a convolutional network to classify 1,797 handwritten digits of 8x8 pixels.
 
-python digits.py                                       in this process
-muster run --nproc 2 --shards 8 -- python digits.py    on two ranks, to the same bits
+python digits.py                                       in a single process
+muster run --nproc 2 --shards 8 -- python digits.py    on two ranks, with bitwise-identical results
 
-Behind its name, a file for the weights may follow: python digits.py digits.safetensors
+To save the weights, pass a file name: python digits.py digits.safetensors
 """
 
 import gzip
@@ -34,18 +34,18 @@ def measure(batch: list[torch.Tensor]) -> dict[str, torch.Tensor]:
     return {"accuracy": (model(images).argmax(1) == labels).float().mean()}
 
 
-run = muster.Run(model, optimizer, schedule)  # what outlives the death of a process
-run.evaluate(test, measure, every=50)  # by all ranks together
-for step in run.steps(train, batch_size=64, epochs=10):  # 64 samples over all ranks
-    for images, labels in step:  # those that this rank computes
+run = muster.Run(model, optimizer, schedule)  # state that survives a process crash
+run.evaluate(test, measure, every=50)  # distributed across all ranks
+for step in run.steps(train, batch_size=64, epochs=10):  # 64 samples across all ranks
+    for images, labels in step:  # this rank's micro-batches
         loss = F.cross_entropy(model(images), labels)
         loss.backward()
         run.log(loss=loss)
-    nn.utils.clip_grad_norm_(model.parameters(), 1.0)  # gradients are the mean over all 64
+    nn.utils.clip_grad_norm_(model.parameters(), 1.0)  # gradients are averaged over all 64 samples
     optimizer.step()
     schedule.step()
 
 if len(sys.argv) > 1:
     run.export(sys.argv[1])
 if run.is_first:
-    print(f"{run.evaluation['accuracy']:.2%} of the held-out digits are read")
+    print(f"validation accuracy: {run.evaluation['accuracy']:.2%}")

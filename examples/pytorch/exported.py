@@ -1,4 +1,4 @@
-"""Every family as a module of PyTorch, which takes a file of `muster export --pytorch` as it is.
+"""PyTorch modules for each model family, which load the output of `muster export --pytorch` without conversion.
 
 model, card = load("model.safetensors")
 logits = model(samples)
@@ -17,7 +17,7 @@ from safetensors.numpy import load_file
 from torch import Tensor, nn
 
 Card = dict[str, Any]
-# The keys and values of the tokens so far, by block.
+# The KV cache: the keys and values of the previous tokens, by block index.
 Past = dict[int, tuple[Tensor, Tensor]]
 
 
@@ -104,7 +104,7 @@ class Gpt(nn.Module):
         self.ln_f = nn.LayerNorm(width)
 
     def forward(self, tokens: Tensor, past: Past) -> Tensor:
-        """The logits behind each of the next tokens of one text; `past` is empty at its beginning."""
+        """Return the logits after each of ``tokens``, which continue one sequence. ``past`` starts out empty."""
         start = past[0][0].shape[1] if past else 0
         rows = self.wte(tokens) + self.wpe.weight[start : start + len(tokens)]
         for block in self.h:

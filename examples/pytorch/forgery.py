@@ -1,4 +1,4 @@
-"""Two networks with an optimizer each: one draws digits, the other tells them from real ones.
+"""Train a GAN with two models and two optimizers: a generator draws digits, and a discriminator spots the fakes.
 
 muster run --nproc 2 --shards 4 -- python forgery.py
 """
@@ -18,35 +18,36 @@ torch.manual_seed(0)
 with gzip.open(Path(__file__).parent / "../digits/digits.csv.gz", "rt") as table:
     images = torch.tensor([[float(value) for value in line.split(",")[:-1]] for line in table]) / 8 - 1
 
-forger = nn.Sequential(nn.Linear(NOISE, 128), nn.ReLU(), nn.Linear(128, 64), nn.Tanh())
-judge = nn.Sequential(nn.Linear(64, 128), nn.LeakyReLU(0.2), nn.Linear(128, 1))
-of_forger = torch.optim.Adam(forger.parameters(), 1e-3, betas=(0.5, 0.999))
-of_judge = torch.optim.Adam(judge.parameters(), 1e-3, betas=(0.5, 0.999))
+generator = nn.Sequential(nn.Linear(NOISE, 128), nn.ReLU(), nn.Linear(128, 64), nn.Tanh())
+discriminator = nn.Sequential(nn.Linear(64, 128), nn.LeakyReLU(0.2), nn.Linear(128, 1))
+generator_optimizer = torch.optim.Adam(generator.parameters(), 1e-3, betas=(0.5, 0.999))
+discriminator_optimizer = torch.optim.Adam(discriminator.parameters(), 1e-3, betas=(0.5, 0.999))
 
 
-def verdict(drawn: torch.Tensor, is_real: float) -> torch.Tensor:
-    """How wrong the judge is about images that are all real, or all drawn."""
-    says = judge(drawn)
-    return F.binary_cross_entropy_with_logits(says, torch.full_like(says, is_real))
+def discriminator_loss(batch: torch.Tensor, is_real: float) -> torch.Tensor:
+    """Return the discriminator's loss on a batch of images that are all real or all generated."""
+    logits = discriminator(batch)
+    return F.binary_cross_entropy_with_logits(logits, torch.full_like(logits, is_real))
 
 
-run = muster.Run(forger, judge, of_forger, of_judge)
+run = muster.Run(generator, discriminator, generator_optimizer, discriminator_optimizer)
 for step in run.steps(TensorDataset(images), batch_size=64, epochs=20):
     for (real,) in step:
-        drawn = forger(torch.randn(len(real), NOISE))
-        # The forger follows how the judge is to be misled, and the judge nothing of that.
-        for parameter in judge.parameters():
+        fake = generator(torch.randn(len(real), NOISE))
+        # Freeze the discriminator, so that the generator's loss produces gradients only for the
+        # generator.
+        for parameter in discriminator.parameters():
             parameter.requires_grad_(False)
-        fooled = verdict(drawn, 1.0)
-        fooled.backward()
-        for parameter in judge.parameters():
+        g_loss = discriminator_loss(fake, 1.0)
+        g_loss.backward()
+        for parameter in discriminator.parameters():
             parameter.requires_grad_(True)
-        caught = verdict(real, 1.0) + verdict(drawn.detach(), 0.0)
-        caught.backward()
-        run.log(forger=fooled, judge=caught)
-    of_forger.step()
-    of_judge.step()
+        d_loss = discriminator_loss(real, 1.0) + discriminator_loss(fake.detach(), 0.0)
+        d_loss.backward()
+        run.log(generator=g_loss, discriminator=d_loss)
+    generator_optimizer.step()
+    discriminator_optimizer.step()
 
 if run.is_first:
-    for row in forger(torch.randn(1, NOISE)).reshape(8, 8):
+    for row in generator(torch.randn(1, NOISE)).reshape(8, 8):
         print("".join(" .:*#"[min(4, int((float(value) + 1) * 2.5))] * 2 for value in row))

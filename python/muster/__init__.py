@@ -1,4 +1,4 @@
-"""Training whose steps are never lost, for any PyTorch loop.
+"""Fault-tolerant training for any PyTorch loop.
 
     run = muster.Run(model, optimizer, schedule)
     for step in run.steps(dataset, batch_size=64, epochs=10):
@@ -7,17 +7,17 @@
         optimizer.step()
         schedule.step()
 
-Plain ``python train.py`` trains in this process. ``muster run --nproc 4 --shards 8 -- python train.py`` trains on four,
-to the same bits, and goes on at the same step when any of them is killed.
+``python train.py`` trains in a single process. ``muster run --nproc 4 --shards 8 -- python train.py`` trains on four
+ranks with bitwise-identical results. If any rank is killed, training continues from the same step.
 """
 
 import os
 
-from muster._random import seed_if_none_did
+from muster._random import seed_if_unseeded
 from muster._run import Run, Step
 
 __all__ = ["Run", "Step"]
 
-# NVIDIA's library looks at it once. Without it some of its sums have other bits each time.
+# cuBLAS reads this once, at initialization. Without it, some reductions are nondeterministic.
 os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")
-seed_if_none_did()
+seed_if_unseeded()

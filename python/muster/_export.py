@@ -1,6 +1,6 @@
-"""Weights as a .safetensors file: the length of a header, the header in JSON, and the values of all tensors.
+"""A writer for .safetensors files, which hold a header length, a JSON header, and the data of all tensors.
 
-The format is at https://github.com/huggingface/safetensors#format.
+See https://github.com/huggingface/safetensors#format for the format.
 """
 
 import json
@@ -13,7 +13,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
-# What the format calls the types of PyTorch, by their names: an older PyTorch has fewer.
+# Safetensors names of PyTorch dtypes. The keys are strings, because older PyTorch versions do not
+# have all of these dtypes.
 _TYPES = {
     "float64": "F64",
     "float32": "F32",
@@ -37,39 +38,39 @@ _TYPES = {
 def _type(name: str, value: Any) -> str:
     kind = str(value.dtype).removeprefix("torch.") if isinstance(value, Tensor) else type(value).__name__
     if kind not in _TYPES or value.layout != torch.strided:
-        of_layout = f" of {value.layout}" if isinstance(value, Tensor) else ""
+        layout_note = f" with layout {value.layout}" if isinstance(value, Tensor) else ""
         raise TypeError(
-            f"{name} is {kind}{of_layout}, and a .safetensors file has dense tensors of numbers alone;"
-            " write this model with torch.save(model.state_dict(), path)"
+            f"{name} is {kind}{layout_note}, but .safetensors files can only hold dense numeric tensors;"
+            " save this model with torch.save(model.state_dict(), path)"
         )
     return _TYPES[kind]
 
 
 def write(path: str | os.PathLike[str], tensors: Mapping[str, Any]) -> None:
-    """Writes all tensors, or nothing: whoever reads the file while it is written has the one before.
+    """Write the tensors atomically: a concurrent reader sees the previous file until the new one is complete.
 
-    Tensors that share their values are written once for each name, so that a strict ``load_state_dict`` takes them.
+    Tied tensors are written once per name, so that ``load_state_dict`` accepts the file with ``strict=True``.
     """
     header: dict[str, Any] = {"__metadata__": {"format": "pt"}}
     types = {name: _type(name, tensor) for name, tensor in tensors.items()}
-    # The widest first: then each begins at a multiple of its own width.
+    # Write the widest dtypes first, so that every tensor is aligned to its element size.
     names = sorted(tensors, key=lambda name: -tensors[name].element_size())
     end = 0
     for name in names:
         start, end = end, end + tensors[name].numel() * tensors[name].element_size()
         header[name] = {"dtype": types[name], "shape": list(tensors[name].shape), "data_offsets": [start, end]}
-    text = json.dumps(header, separators=(",", ":")).encode()
-    text += b" " * (-len(text) % 8)
+    encoded = json.dumps(header, separators=(",", ":")).encode()
+    encoded += b" " * (-len(encoded) % 8)
     path = Path(path)
-    part = path.with_name(f"{path.name}.{os.getpid()}.part")
+    temporary = path.with_name(f"{path.name}.{os.getpid()}.part")
     try:
-        with part.open("wb") as file:
-            file.write(struct.pack("<Q", len(text)) + text)
+        with temporary.open("wb") as file:
+            file.write(struct.pack("<Q", len(encoded)) + encoded)
             for name in names:
                 values = tensors[name].detach().cpu().resolve_conj().resolve_neg().contiguous()
                 file.write(values.reshape(-1).view(torch.uint8).numpy().data)
             file.flush()
             os.fsync(file.fileno())
-        part.replace(path)
+        temporary.replace(path)
     finally:
-        part.unlink(missing_ok=True)
+        temporary.unlink(missing_ok=True)

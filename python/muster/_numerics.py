@@ -1,4 +1,4 @@
-"""What decides a program's bits beside its own text: PyTorch, and what it makes of a processor or a GPU."""
+"""A fingerprint of what affects a program's results besides its code: the PyTorch build and the CPU or GPU."""
 
 import hashlib
 
@@ -7,7 +7,10 @@ import torch.nn.functional as F
 
 
 def numerics(device: torch.device) -> str:
-    """Names the version, with a digest of a few results. Ranks whose names differ would end in other bits."""
+    """Return the PyTorch version and a digest of a few test results.
+
+    Ranks with different fingerprints would not produce bitwise-identical results.
+    """
     values = (torch.arange(64 * 64, device=device).remainder(97) - 48).reshape(64, 64) / 31
     images = values.reshape(4, 4, 16, 16)
     results = [

@@ -1,4 +1,4 @@
-"""Random numbers that are the same wherever a program runs, and however often it was started again."""
+"""Seeding that keeps random numbers the same on every rank and across restarts."""
 
 import hashlib
 import random
@@ -8,7 +8,7 @@ import torch
 
 
 def seed(key: int) -> None:
-    """Begins anew whatever most programs draw from."""
+    """Seed the global generators of PyTorch, ``random`` and, if it is imported, NumPy."""
     torch.default_generator.manual_seed(key)
     if torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
         torch.cuda.manual_seed_all(key)
@@ -17,14 +17,14 @@ def seed(key: int) -> None:
         sys.modules["numpy"].random.seed(key % (1 << 32))
 
 
-def seed_for(*place: int) -> None:
-    """Begins anew with numbers that belong to a place alone."""
-    digest = hashlib.sha256(repr(place).encode()).digest()
+def seed_for(*keys: int) -> None:
+    """Seed the global generators from a hash of the given integers."""
+    digest = hashlib.sha256(repr(keys).encode()).digest()
     seed(int.from_bytes(digest[:8], "little") >> 2)
 
 
-def seed_if_none_did() -> None:
-    """Lets a program that never seeds begin with the same weights, and files in the same order, on every rank."""
-    # PyTorch begins with 53 random bits; a seed that somebody chose is shorter.
+def seed_if_unseeded() -> None:
+    """Seed with 0 if the program has not seeded, so that all ranks get the same initial weights and file order."""
+    # PyTorch's default seed has 53 random bits. A seed chosen by the user is assumed to fit in 32.
     if torch.initial_seed() >= 1 << 32:
         seed(0)

@@ -1,4 +1,4 @@
-"""A small job with everything that could give other bits: batch norm, dropout, momentum, a schedule, random numbers."""
+"""A small job with many potential sources of divergence: batch norm, dropout, momentum, a scheduler, random numbers."""
 
 import hashlib
 import os
@@ -18,14 +18,14 @@ targets = (inputs.mean((1, 2, 3)) > 0).long()
 
 
 class Augmented(Dataset[tuple[Tensor, Tensor]]):
-    """Images that are other ones each time."""
+    """Randomly augmented images."""
 
     def __len__(self) -> int:
         return len(inputs)
 
     def __getitem__(self, number: int) -> tuple[Tensor, Tensor]:
-        turned = inputs[number].rot90(random.randrange(4), (1, 2)) * np.random.uniform(0.9, 1.1)
-        return turned + 0.1 * torch.randn(1), targets[number]
+        rotated = inputs[number].rot90(random.randrange(4), (1, 2)) * np.random.uniform(0.9, 1.1)
+        return rotated + 0.1 * torch.randn(1), targets[number]
 
 
 model = nn.Sequential(nn.Conv2d(1, 4, 3), nn.BatchNorm2d(4), nn.ReLU(), nn.Flatten(), nn.Dropout(0.3), nn.Linear(64, 2))
@@ -37,7 +37,7 @@ schedule = torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer, factor=0.7, pat
 def measure(batch: list[Tensor]) -> dict[str, Tensor]:
     images, labels = (one.to(device) for one in batch)
     scores = model(images)
-    return {"held-out loss": F.cross_entropy(scores, labels), "right": (scores.argmax(1) == labels).float().mean()}
+    return {"validation loss": F.cross_entropy(scores, labels), "accuracy": (scores.argmax(1) == labels).float().mean()}
 
 
 run = muster.Run(model, optimizer, schedule, seed=5, shards=4)
@@ -49,12 +49,13 @@ for step in run.steps(Augmented(), batch_size=16, epochs=5, workers=int(os.envir
         loss.backward()
         run.log(loss=loss)
         if run.step == 12:
-            print("half way", os.getpid(), flush=True)
+            print("halfway", os.getpid(), flush=True)
     optimizer.step()
-    schedule.step(run.means["loss"] + run.evaluation.get("held-out loss", 0))
+    schedule.step(run.means["loss"] + run.evaluation.get("validation loss", 0))
 
-kept = [value for parameter in model.parameters() for _, value in sorted(optimizer.state[parameter].items())]
-state = [*model.parameters(), *model.buffers(), *kept]
+optimizer_state = [value for parameter in model.parameters() for _, value in sorted(optimizer.state[parameter].items())]
+state = [*model.parameters(), *model.buffers(), *optimizer_state]
 digest = hashlib.sha256(b"".join(torch.as_tensor(one).detach().cpu().numpy().tobytes() for one in state))
 digest.update(repr((run.means, run.evaluation)).encode())
+# test_run.py and scripts/gpu-check.sh match the "bits" prefix.
 print("bits", digest.hexdigest(), optimizer.param_groups[0]["lr"], run.means, run.evaluation, flush=True)

@@ -1,4 +1,4 @@
-"""Models go from Muster to PyTorch and back, and predict the same. MUSTER names the program."""
+"""Tests that models moved between Muster and PyTorch give the same predictions. Set MUSTER to the binary's path."""
 
 import json
 import os
@@ -17,16 +17,16 @@ import torch
 from torch import Tensor, nn
 
 ROOT = Path(__file__).resolve().parents[2]
-PROGRAM = os.environ.get("MUSTER", "")
+MUSTER = os.environ.get("MUSTER", "")
 DIGITS = np.loadtxt(ROOT / "examples/digits/digits.csv.gz", delimiter=",")[:300]
 IMAGES = torch.tensor(DIGITS[:, :64] / 16).float().view(-1, 1, 8, 8)
 TABLE = "data.source=digits.csv data.shape=[1,8,8] data.scale=16"
-# A step that moves no parameter.
-STILL = "train.steps=1 optimizer.kind=sgd optimizer.learning_rate=1e-30"
+# Settings for a single step that leaves every parameter unchanged.
+NO_OP_STEP = "train.steps=1 optimizer.kind=sgd optimizer.learning_rate=1e-30"
 
 
-@unittest.skipUnless(PROGRAM and find_spec("safetensors"), "needs MUSTER, and the package safetensors")
-class Models(unittest.TestCase):
+@unittest.skipUnless(MUSTER and find_spec("safetensors"), "requires MUSTER and the safetensors package")
+class ModelExchangeTest(unittest.TestCase):
     def setUp(self) -> None:
         folder = tempfile.TemporaryDirectory()
         self.addCleanup(folder.cleanup)
@@ -36,20 +36,20 @@ class Models(unittest.TestCase):
         (self.folder / "job.toml").touch()
         torch.manual_seed(0)
 
-    def command(self, *words: str) -> str:
+    def command(self, *arguments: str) -> str:
         environment = {**os.environ, "MUSTER_STATE": str(self.folder / "state")}
-        done = subprocess.run(words, cwd=self.folder, env=environment, capture_output=True, text=True, check=False)
+        done = subprocess.run(arguments, cwd=self.folder, env=environment, capture_output=True, text=True, check=False)
         self.assertEqual(done.returncode, 0, done.stderr)
         return done.stdout
 
     def muster(self, line: str) -> list[Any]:
-        return [json.loads(one) for one in self.command(PROGRAM, *line.split(), "--json").splitlines()]
+        return [json.loads(one) for one in self.command(MUSTER, *line.split(), "--json").splitlines()]
 
     def train(self, settings: str) -> None:
         self.muster("train job.toml --workers 1 --fresh --set name=a --set " + " --set ".join(settings.split()))
 
     def exported(self) -> Any:
-        self.command(PROGRAM, "export", "a", "model.safetensors", "--pytorch")
+        self.command(MUSTER, "export", "a", "model.safetensors", "--pytorch")
         return self.example["load"](str(self.folder / "model.safetensors"))
 
     def save(self, tensors: dict[str, Tensor]) -> None:
@@ -69,21 +69,21 @@ class Models(unittest.TestCase):
         theirs = model(tokens[:-1], {}).softmax(1)[2:].gather(1, tokens[3:, None])[:, 0]
         torch.testing.assert_close(torch.tensor([row["probability"] for row in rows]), theirs, rtol=0, atol=1e-5)
 
-    def test_classifiers_predict_as_pytorch_does(self) -> None:
+    def test_classifier_predictions_match_pytorch(self) -> None:
         for family in ["mlp model.hidden=[64,64]", "cnn", "lstm", "resnet model.width=4"]:
             with self.subTest(family):
                 self.train(f"model.family={family} {TABLE} train.steps=60 optimizer.learning_rate=0.01")
                 self.check_predictions(self.exported()[0])
 
-    def test_a_job_starts_from_what_pytorch_wrote(self) -> None:
+    def test_job_starts_from_pytorch_weights(self) -> None:
         plain = nn.Sequential(nn.Flatten(), nn.Linear(64, 64), nn.ReLU(), nn.Linear(64, 10))
         for model, family in [(plain, "mlp model.rename=1=fc1,3=fc2"), (self.example["Lstm"]([8, 8], 64, 10), "lstm")]:
             with self.subTest(family):
                 self.save({f"module.{name}": values for name, values in model.half().state_dict().items()})
-                self.train(f"model.family={family} model.from=theirs.safetensors {TABLE} {STILL}")
+                self.train(f"model.family={family} model.from=theirs.safetensors {TABLE} {NO_OP_STEP}")
                 self.check_predictions(model.float())
 
-    def test_a_gpt_writes_as_pytorch_does_and_is_taken_back_in_gpt2s_layout(self) -> None:
+    def test_gpt_matches_pytorch_and_imports_the_gpt2_layout(self) -> None:
         (self.folder / "text").symlink_to(ROOT / "examples/gpt2/genesis.txt")
         job = "model.family=gpt model.layers=2 model.heads=2 model.width=32 model.context=32 data.source=text"
         self.train(f"{job} train.steps=60 optimizer.learning_rate=0.01")
@@ -92,12 +92,12 @@ class Models(unittest.TestCase):
         self.save(
             {f"transformer.{name}": one.t() if ".c_" in name else one for name, one in model.state_dict().items()}
         )
-        self.train(f"{job} model.from=theirs.safetensors {STILL}")
+        self.train(f"{job} model.from=theirs.safetensors {NO_OP_STEP}")
         self.check_text(model)
 
-    def test_the_script_of_the_manual_predicts_the_same(self) -> None:
+    def test_documented_script_gives_the_same_predictions(self) -> None:
         self.train("model.family=mlp data.source=digits.csv data.standardize=true train.steps=30")
-        self.command(PROGRAM, "export", "a", "model.safetensors")
+        self.command(MUSTER, "export", "a", "model.safetensors")
         np.savetxt(self.folder / "new.csv", DIGITS[:, :64], "%d", ",", header="pixels")
         script = re.findall(r"```python\n(.*?)```", (ROOT / "docs/models.md").read_text(), re.DOTALL)[0]
         ours = [row["class"] for row in self.muster("predict a digits.csv")]

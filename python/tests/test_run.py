@@ -1,6 +1,6 @@
-"""The package against a real rank: the same bits alone and on two ranks, one of which is killed; and what is refused.
+"""Tests that results are bitwise identical in one process and on real ranks that are killed, and tests of misuse.
 
-MUSTER names the program; without it only what needs no rank is tested.
+Set MUSTER to the path of the binary. Without it, the tests that need a rank are skipped.
 """
 
 import os
@@ -20,18 +20,18 @@ from torch import nn
 from torch.utils.data import IterableDataset, TensorDataset
 
 JOB = Path(__file__).parent / "job.py"
-PROGRAM = os.environ.get("MUSTER")
+MUSTER = os.environ.get("MUSTER")
 
 
-def bits(output: str) -> set[str]:
+def state_hashes(output: str) -> set[str]:
     return set(re.findall(r"bits (\w+)", output))
 
 
-@unittest.skipUnless(PROGRAM, "MUSTER does not name the program")
-class OnRanks(unittest.TestCase):
+@unittest.skipUnless(MUSTER, "MUSTER is not set")
+class RankTest(unittest.TestCase):
     def run_job(self, *options: str, workers: int = 0, kill: bool = False) -> str:
         with tempfile.TemporaryDirectory() as state:
-            command = [PROGRAM, "run", "--detect-ms", "10000", "--state", state, *options]
+            command = [MUSTER, "run", "--detect-ms", "10000", "--state", state, *options]
             environment = {**os.environ, "WORKERS": str(workers), "PYTHONPATH": str(Path(muster.__file__).parents[1])}
             run = subprocess.Popen(
                 [*map(str, command), "--", sys.executable, str(JOB)],
@@ -44,8 +44,8 @@ class OnRanks(unittest.TestCase):
             lines = []
             for line in run.stdout:
                 lines.append(line)
-                # The job says its number in the middle of a step.
-                if kill and (found := re.search(r"half way (\d+)", line)):
+                # The job prints its process id in the middle of a step.
+                if kill and (found := re.search(r"halfway (\d+)", line)):
                     os.kill(int(found[1]), signal.SIGKILL)
                     kill = False
             output = "".join(lines)
@@ -53,23 +53,23 @@ class OnRanks(unittest.TestCase):
             self.assertEqual(run.wait(), 0, output)
             return output
 
-    def test_a_killed_program_goes_on_and_all_end_in_the_bits_of_one_alone(self) -> None:
-        with ThreadPoolExecutor() as together:
-            one = together.submit(self.run_job, "--shards", "4", kill=True)
-            two = together.submit(self.run_job, "--nproc", "2", "--shards", "4", workers=2, kill=True)
-            alone = subprocess.run([sys.executable, str(JOB)], capture_output=True, text=True, check=True)
-        expected = bits(alone.stdout)
+    def test_killed_program_resumes_and_matches_a_single_process(self) -> None:
+        with ThreadPoolExecutor() as pool:
+            one = pool.submit(self.run_job, "--shards", "4", kill=True)
+            two = pool.submit(self.run_job, "--nproc", "2", "--shards", "4", workers=2, kill=True)
+            single_process = subprocess.run([sys.executable, str(JOB)], capture_output=True, text=True, check=True)
+        expected = state_hashes(single_process.stdout)
         self.assertEqual(len(expected), 1)
-        self.assertEqual(bits(one.result()), expected)
-        self.assertEqual(bits(two.result()), expected)
+        self.assertEqual(state_hashes(one.result()), expected)
+        self.assertEqual(state_hashes(two.result()), expected)
 
 
-class Refused(unittest.TestCase):
+class MisuseTest(unittest.TestCase):
     def setUp(self) -> None:
         self.model = nn.Linear(2, 1)
         self.optimizer = torch.optim.SGD(self.model.parameters(), 0.1)
 
-    def test_data_that_cannot_be_indexed_is_refused_by_name(self) -> None:
+    def test_iterable_dataset_is_rejected_by_name(self) -> None:
         class Stream(IterableDataset[int]):
             def __iter__(self) -> Iterator[int]:
                 return iter(range(3))
@@ -77,23 +77,23 @@ class Refused(unittest.TestCase):
         with self.assertRaisesRegex(TypeError, "Stream"):
             next(muster.Run(self.model, self.optimizer).steps(Stream(), 2, 1))
 
-    def test_a_batch_that_cannot_be_cut_is_refused_with_one_that_can(self) -> None:
+    def test_indivisible_batch_size_is_rejected_with_a_suggestion(self) -> None:
         data = TensorDataset(torch.zeros(8, 2))
-        with self.assertRaisesRegex(SystemExit, "nearest that can is 8"):
+        with self.assertRaisesRegex(SystemExit, "nearest valid batch size is 8"):
             next(muster.Run(self.model, self.optimizer, shards=4).steps(data, 7, 1))
 
-    def test_what_has_no_state_and_what_is_no_model_are_refused(self) -> None:
+    def test_invalid_parts_are_rejected(self) -> None:
         with self.assertRaisesRegex(TypeError, "int has no state_dict"):
             muster.Run(self.model, self.optimizer, 3)
         with self.assertRaisesRegex(TypeError, "a model and its optimizer"):
             muster.Run(self.optimizer)
         other = torch.optim.SGD(nn.Linear(2, 1).parameters(), 0.1)
-        with self.assertRaisesRegex(TypeError, "of no model"):
+        with self.assertRaisesRegex(TypeError, "not in any model"):
             muster.Run(self.model, other)
 
-    def test_a_loop_that_is_left_early_is_told(self) -> None:
+    def test_leaving_the_inner_loop_early_is_an_error(self) -> None:
         data = TensorDataset(torch.zeros(8, 2))
-        with self.assertRaisesRegex(RuntimeError, "to its end"):
+        with self.assertRaisesRegex(RuntimeError, "must run to completion"):
             for step in muster.Run(self.model, self.optimizer, shards=2).steps(data, 4, 1):
                 next(iter(step))
 

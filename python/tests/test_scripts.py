@@ -1,4 +1,4 @@
-"""Scripts for torchrun, as `muster run` starts them: forks of an interpreter that has imported torch."""
+"""Tests of torchrun-style scripts, which `muster run` forks from an interpreter that has already imported torch."""
 
 import os
 import subprocess
@@ -7,7 +7,7 @@ import tempfile
 import unittest
 from pathlib import Path
 
-PROGRAM = os.environ.get("MUSTER")
+MUSTER = os.environ.get("MUSTER")
 
 SCRIPT = """
 import torch
@@ -18,14 +18,14 @@ print(torch.get_num_threads())
 """
 
 
-@unittest.skipUnless(PROGRAM, "MUSTER does not name the program")
-class AScript(unittest.TestCase):
-    def test_it_has_the_threads_it_was_given_and_loses_nothing_it_wrote(self) -> None:
+@unittest.skipUnless(MUSTER, "MUSTER is not set")
+class ScriptTest(unittest.TestCase):
+    def test_script_uses_the_given_thread_count_and_flushes_files_on_exit(self) -> None:
         with tempfile.TemporaryDirectory() as folder:
             (Path(folder) / "x.py").write_text(SCRIPT)
             options = ["--threads", "1", "--state", f"{folder}/state"]
-            command = [str(PROGRAM), "run", *options, "--", sys.executable, "x.py"]
-            # Without it PyTorch takes as many as there are processors.
+            command = [str(MUSTER), "run", *options, "--", sys.executable, "x.py"]
+            # Without this variable, PyTorch defaults to one thread per core.
             environment = {name: value for name, value in os.environ.items() if name != "OMP_NUM_THREADS"}
             run = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True)
             self.assertEqual((run.returncode, run.stdout.strip()), (0, "1"), run.stderr)

@@ -1,4 +1,4 @@
-"""What optimizers and schedulers keep comes back as it was, and nothing else is read."""
+"""Tests that optimizer and scheduler state round-trips, and that loading rejects any other type."""
 
 from __future__ import annotations
 
@@ -12,15 +12,15 @@ from torch import nn, optim
 
 
 def step(model: nn.Module, optimizer: optim.Optimizer, schedule: optim.lr_scheduler.LRScheduler, value: float) -> None:
-    """An update by gradients that are all the same."""
+    """Run one update with every gradient element set to ``value``."""
     for parameter in model.parameters():
         parameter.grad = torch.full_like(parameter, value)
     optimizer.step()
     schedule.step()
 
 
-class States(unittest.TestCase):
-    def test_every_optimizer_goes_on_with_another_ones_state(self) -> None:
+class StateTest(unittest.TestCase):
+    def test_every_optimizer_resumes_from_saved_state(self) -> None:
         kinds: list[Callable[..., optim.Optimizer]] = [
             optim.SGD,
             lambda parameters, rate: optim.SGD(parameters, rate, momentum=0.9),
@@ -35,12 +35,12 @@ class States(unittest.TestCase):
             schedules = [optim.lr_scheduler.MultiStepLR(one, [2, 4]) for one in optimizers]
             states = [State(parts) for parts in zip(models, optimizers, schedules, strict=True)]
             memory = torch.zeros(states[0].length)
-            states[0].place(memory, has_state=False)
+            states[0].attach(memory, has_state=False)
 
             for _ in range(3):
                 step(models[0], optimizers[0], schedules[0], 0.5)
-                states[0].give()
-            states[1].place(memory.clone(), has_state=True)
+                states[0].save()
+            states[1].attach(memory.clone(), has_state=True)
             for parts in zip(models, optimizers, schedules, strict=True):
                 step(*parts, 0.25)
                 step(*parts, -0.125)
@@ -48,7 +48,7 @@ class States(unittest.TestCase):
                 self.assertTrue(torch.equal(one, other), kind)
             self.assertEqual(schedules[0].get_last_lr(), schedules[1].get_last_lr())
 
-    def test_a_state_that_would_run_code_is_refused(self) -> None:
+    def test_state_that_would_execute_code_is_rejected(self) -> None:
         class Other:
             value = print
 
@@ -60,6 +60,6 @@ class States(unittest.TestCase):
 
         model = nn.Linear(1, 1)
         state = State([model, optim.SGD(model.parameters(), 0.1), Other()])
-        state.place(torch.zeros(state.length), has_state=False)
-        with self.assertRaisesRegex(pickle.UnpicklingError, "print is no part of a state"):
-            state.take()
+        state.attach(torch.zeros(state.length), has_state=False)
+        with self.assertRaisesRegex(pickle.UnpicklingError, "print is not allowed in training state"):
+            state.load()

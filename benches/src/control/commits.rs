@@ -1,4 +1,4 @@
-//! Durable commands a second through the leader, by how many are in flight.
+//! Throughput of durable commands through the leader, by number of requests in flight.
 
 use std::path::Path;
 use std::time::Duration;
@@ -12,7 +12,7 @@ const IN_FLIGHT: [usize; 4] = [1, 16, 64, 256];
 
 const ROUND: Duration = Duration::from_secs(3);
 
-/// The rounds of one system at one number of requests in flight.
+/// The results of one system at one concurrency level.
 #[derive(Default)]
 struct Rounds {
     rounds: Vec<Round>,
@@ -24,7 +24,7 @@ impl Rounds {
     }
 }
 
-/// Measures `num_rounds` rounds for each row; returns the table.
+/// Runs `num_rounds` rounds per row and returns the table.
 pub(crate) async fn run(muster: &Path, num_rounds: usize) -> Result<String, String> {
     let mut groups = vec![Group::start(System::Muster, muster, 3).await?];
     if let Some(etcd) = etcd() {
@@ -37,7 +37,7 @@ pub(crate) async fn run(muster: &Path, num_rounds: usize) -> Result<String, Stri
         for number in 0..num_rounds {
             for (group, measured) in groups.iter().zip(&mut all) {
                 let call = |mut client: Client| async move { client.command(random_id()).await };
-                let round = load::through_leader(group, in_flight, ROUND, call).await?;
+                let round = load::run_against_leader(group, in_flight, ROUND, call).await?;
                 eprintln!(
                     "{in_flight} in flight, round {} of {num_rounds}: {} {:.0}/s",
                     number + 1,
@@ -53,12 +53,13 @@ pub(crate) async fn run(muster: &Path, num_rounds: usize) -> Result<String, Stri
     }
     lines.push(String::new());
     lines.push(format!(
-        "Medians of {num_rounds} rounds of {} s a cell, in turns, all members of both systems running; \
-         the ratio is the median of the ratios of neighbouring rounds. At most 8 connections to the \
-         leader. Computed: what all three members used of the processors for one command. A \
-         command of Muster is the submission of a queued job under a new request id: {} bytes, to which \
-         the entry adds how the job was understood, and which is answered ALREADY_RUNNING; one of etcd is \
-         a put of 256 bytes to one key. {num_failed} rounds in which a request failed were done again. {}.",
+        "Each cell is the median of {num_rounds} alternating rounds of {} s, with all \
+         members of both systems running. The ratio is the median over pairs of adjacent \
+         rounds. Clients share at most 8 connections to the leader. CPU time is per command, \
+         summed over all three members. A Muster command resubmits a queued job with a new \
+         request id ({} bytes; the log entry also stores the resolved job) and is answered \
+         with ALREADY_RUNNING. An etcd command puts 256 bytes to one key. {num_failed} \
+         rounds were repeated because a request failed. {}.",
         ROUND.as_secs(),
         system::submission_bytes(),
         load::machine()
@@ -68,11 +69,11 @@ pub(crate) async fn run(muster: &Path, num_rounds: usize) -> Result<String, Stri
 
 fn head(has_etcd: bool) -> Vec<String> {
     let (mut head, mut line) = (
-        "| in flight | Muster /s | p50 | p99 | computed |".to_owned(),
+        "| in flight | Muster /s | p50 | p99 | CPU time |".to_owned(),
         "|---|---|---|---|---|".to_owned(),
     );
     if has_etcd {
-        head += " etcd /s | p50 | p99 | computed | Muster / etcd |";
+        head += " etcd /s | p50 | p99 | CPU time | Muster / etcd |";
         line += "---|---|---|---|---|";
     }
     vec![head, line]

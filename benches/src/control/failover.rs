@@ -1,4 +1,4 @@
-//! How long a group acknowledges no request when its leader is killed under a steady stream of them.
+//! Failover time: how long a group is unavailable after its leader is killed under a steady load.
 
 use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -12,19 +12,20 @@ use super::load;
 use super::system::{Client, System, etcd, random_id};
 use crate::run::{Rng, median};
 
-/// The time between two new requests, whether or not earlier ones were answered.
+/// The interval between new requests, which are sent whether or not earlier ones were answered.
 const REQUEST_EVERY: Duration = Duration::from_millis(20);
 
-/// The same as in the command line's client.
+/// The delay before a retry, as in the CLI client.
 const RETRY_WAIT: Duration = Duration::from_millis(100);
 
-/// How long a client repeats a request.
+/// The time after which a client stops retrying a request.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The time from a complete group to the next kill, to which a random time of up to a second is added.
-const CALM: Duration = Duration::from_secs(1);
+/// The delay between the group becoming healthy and the next kill. Up to a second of jitter is
+/// added.
+const SETTLE_TIME: Duration = Duration::from_secs(1);
 
-/// Measures `num_kills` kills of each system's leader; returns the table.
+/// Kills each system's leader `num_kills` times and returns the table.
 pub(crate) async fn run(muster: &Path, num_kills: usize) -> Result<String, String> {
     let mut groups = vec![Group::start(System::Muster, muster, 3).await?];
     if let Some(etcd) = etcd() {
@@ -34,8 +35,8 @@ pub(crate) async fn run(muster: &Path, num_kills: usize) -> Result<String, Strin
     let mut rng = Rng(1);
     for number in 0..num_kills {
         for (group, gaps) in groups.iter_mut().zip(&mut gaps) {
-            let calm = CALM + Duration::from_secs_f64(rng.uniform());
-            let gap = kill(group, calm).await?;
+            let settle_time = SETTLE_TIME + Duration::from_secs_f64(rng.uniform());
+            let gap = kill(group, settle_time).await?;
             eprintln!(
                 "kill {} of {num_kills}: {} {:.0} ms",
                 number + 1,
@@ -46,26 +47,27 @@ pub(crate) async fn run(muster: &Path, num_kills: usize) -> Result<String, Strin
         }
     }
     let mut lines = vec![
-        "| leader killed | median | worst | median / etcd's |".to_owned(),
+        "| leader killed | median | worst | median relative to etcd |".to_owned(),
         "|---|---|---|---|".to_owned(),
     ];
     let median_of = |gaps: &Vec<f64>| median(gaps.iter().copied());
-    for (group, own) in groups.iter().zip(&gaps) {
-        let worst = own.iter().copied().fold(0.0, f64::max);
+    for (group, system_gaps) in groups.iter().zip(&gaps) {
+        let worst = system_gaps.iter().copied().fold(0.0, f64::max);
         let ratio = match &gaps[..] {
-            [_, etcd] => format!("**{:.2}**", median_of(own) / median_of(etcd)),
+            [_, etcd] => format!("**{:.2}**", median_of(system_gaps) / median_of(etcd)),
             _ => String::new(),
         };
-        let (name, median) = (group.system.name(), median_of(own));
+        let (name, median) = (group.system.name(), median_of(system_gaps));
         lines.push(format!(
             "| {name} | {median:.0} ms | {worst:.0} ms | {ratio} |"
         ));
     }
     lines.push(String::new());
     lines.push(format!(
-        "{num_kills} kills each, in turns: from SIGKILL to the first acknowledgement of a request that \
-         came later. A request comes every {} ms, and is asked again as the command line does: where \
-         a refusal leads at once, else at the next member {} ms later. Both with their own defaults. {}.",
+        "{num_kills} kills per system, alternating. Times run from SIGKILL to the first \
+         acknowledgement of a request sent after it. A request is sent every {} ms and \
+         retried as in the CLI: immediately if redirected to the leader, otherwise at the \
+         next member after {} ms. Both systems use their default settings. {}.",
         REQUEST_EVERY.as_millis(),
         RETRY_WAIT.as_millis(),
         load::machine()
@@ -73,10 +75,9 @@ pub(crate) async fn run(muster: &Path, num_kills: usize) -> Result<String, Strin
     Ok(lines.join("\n"))
 }
 
-/// Kills the leader of a complete group, and starts it again; returns the milliseconds without an
-/// answer.
-async fn kill(group: &mut Group, calm: Duration) -> Result<f64, String> {
-    let leader = group.until_whole().await?;
+/// Kills the leader of a healthy group and restarts it. Returns the downtime in milliseconds.
+async fn kill(group: &mut Group, settle_time: Duration) -> Result<f64, String> {
+    let leader = group.wait_until_healthy().await?;
     let caller = Caller::new(group)?;
     let (acknowledged, mut acknowledgements) = tokio::sync::mpsc::unbounded_channel();
     let stream = tokio::spawn(async move {
@@ -86,21 +87,21 @@ async fn kill(group: &mut Group, calm: Duration) -> Result<f64, String> {
             let (caller, acknowledged) = (caller.clone(), acknowledged.clone());
             tokio::spawn(async move {
                 let began = Instant::now();
-                if caller.ask().await {
-                    // The receiver is gone when the measurement is over.
+                if caller.send_with_retries().await {
+                    // The receiver is dropped when the measurement ends.
                     let _ = acknowledged.send((began, Instant::now()));
                 }
             });
         }
     });
-    tokio::time::sleep(calm).await;
+    tokio::time::sleep(settle_time).await;
     group.kill(leader);
     let killed = Instant::now();
     let gap = loop {
         let next = tokio::time::timeout(TIMEOUT, acknowledgements.recv()).await;
         let Ok(Some((began, at))) = next else {
             break Err(format!(
-                "nothing was acknowledged for {} s",
+                "no request was acknowledged for {} s",
                 TIMEOUT.as_secs()
             ));
         };
@@ -109,22 +110,22 @@ async fn kill(group: &mut Group, calm: Duration) -> Result<f64, String> {
         }
     };
     stream.abort();
-    group.revive(leader)?;
+    group.start_member(leader)?;
     gap
 }
 
-/// A client of several members, like the command line's.
+/// A client that fails over between members, as the CLI client does.
 #[derive(Clone)]
 struct Caller {
     system: System,
-    /// The connection by which a member answered last.
+    /// The connection that most recently got a reply.
     connection: Arc<Mutex<Connection>>,
 }
 
 #[derive(Clone)]
 struct Connection {
     route: Route,
-    /// The address of the last connection, and its client.
+    /// The address and client of the most recent connection.
     open: Option<(String, Client)>,
 }
 
@@ -150,8 +151,8 @@ impl Caller {
         })
     }
 
-    /// Sends one command until it is acknowledged; `false` where that took too long.
-    async fn ask(&self) -> bool {
+    /// Retries one command until it is acknowledged. Returns `false` on timeout.
+    async fn send_with_retries(&self) -> bool {
         let id = random_id();
         let start = Instant::now();
         let lock = || {
@@ -172,7 +173,7 @@ impl Caller {
                 Ok(Err(status)) => status,
                 Err(_) => {
                     timeout *= 2;
-                    Status::unavailable("it is silent")
+                    Status::unavailable("the request timed out")
                 }
             };
             if connection.route.heard(&status) == Next::AfterAWait {

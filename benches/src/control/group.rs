@@ -1,5 +1,5 @@
-//! The processes of a group of either system, on loopback, with their data in one folder. Dropping
-//! the group kills the processes and removes the folder.
+//! A Muster or etcd group that runs on loopback and keeps its data in one directory. Dropping the
+//! group kills its processes and removes the directory.
 
 use std::fs::File;
 use std::net::TcpListener;
@@ -12,13 +12,13 @@ use muster_proto::address;
 
 use super::system::{Client, MemberStatus, System};
 
-/// How long a group may take until all members follow one leader.
+/// The maximum time to wait until all members follow the same leader.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The time between two looks at a group that is to change.
+/// The interval between status checks while waiting for the group.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// How long one member may take to answer with its status.
+/// The timeout of one status request.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A running group.
@@ -28,30 +28,30 @@ pub(crate) struct Group {
     members: Vec<Member>,
 }
 
-/// A member, with the command that starts it.
+/// A group member and the command that starts it.
 struct Member {
     program: PathBuf,
     arguments: Vec<String>,
     log: PathBuf,
     address: String,
-    /// Where Muster's member serves its page.
-    page: String,
+    /// The dashboard address. Only Muster members serve a dashboard.
+    dashboard: String,
     process: Option<Process>,
 }
 
-/// A process that ends when it is dropped.
+/// A child process that is killed on drop.
 struct Process(Child);
 
 impl Drop for Process {
     fn drop(&mut self) {
-        // The process may have ended by itself.
+        // The process may already have exited.
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
 }
 
 impl Group {
-    /// Starts a group of `size` members, and returns when all follow one leader.
+    /// Starts a group of `size` members and waits until all follow the same leader.
     pub(crate) async fn start(system: System, program: &Path, size: usize) -> Result<Self, String> {
         static GROUP: AtomicU32 = AtomicU32::new(0);
         let number = GROUP.fetch_add(1, Ordering::Relaxed);
@@ -71,7 +71,7 @@ impl Group {
                 },
                 log: folder.join(format!("{at}.log")),
                 address: clients[at].clone(),
-                page: peers[at].clone(),
+                dashboard: peers[at].clone(),
                 process: None,
             }
         });
@@ -82,9 +82,9 @@ impl Group {
             members,
         };
         for at in 0..size {
-            group.revive(at)?;
+            group.start_member(at)?;
         }
-        group.until_whole().await?;
+        group.wait_until_healthy().await?;
         Ok(group)
     }
 
@@ -97,11 +97,11 @@ impl Group {
         &self.members[at].address
     }
 
-    pub(crate) fn page(&self, at: usize) -> &str {
-        &self.members[at].page
+    pub(crate) fn dashboard(&self, at: usize) -> &str {
+        &self.members[at].dashboard
     }
 
-    /// The process ids of the members that run.
+    /// Returns the process ids of the running members.
     pub(crate) fn pids(&self) -> Vec<u32> {
         (0..self.members.len())
             .filter_map(|at| self.pid(at))
@@ -113,20 +113,21 @@ impl Group {
         process.map(|process| process.0.id())
     }
 
-    /// Kills a member with SIGKILL, and returns when it is gone.
+    /// Kills a member with SIGKILL and waits for it to exit.
     pub(crate) fn kill(&mut self, at: usize) {
         self.members[at].process = None;
     }
 
-    /// Starts a member, with the data that it has.
-    pub(crate) fn revive(&mut self, at: usize) -> Result<(), String> {
+    /// Starts a member, reusing any data that it has on disk.
+    pub(crate) fn start_member(&mut self, at: usize) -> Result<(), String> {
         let member = &mut self.members[at];
         let failed = |error: std::io::Error| format!("{}: {error}", member.program.display());
         let log = File::options().create(true).append(true).open(&member.log);
         let log = log.map_err(failed)?;
         let child = Command::new(&member.program)
             .args(&member.arguments)
-            // A coordinator ends when its standard input is closed, as when this process is killed.
+            // A coordinator exits when its standard input closes, so it cannot outlive this
+            // process.
             .stdin(Stdio::piped())
             .stdout(Stdio::null())
             .stderr(log)
@@ -136,13 +137,13 @@ impl Group {
         Ok(())
     }
 
-    /// A connection to a member; it opens when it is used.
+    /// Returns a client of a member. The connection opens on first use.
     pub(crate) fn client(&self, at: usize) -> Result<Client, String> {
         let endpoint = address::endpoint_of_several(self.address(at))?;
         Ok(Client::new(self.system, endpoint.connect_lazy()))
     }
 
-    /// The status of each member; `None` for those that do not answer.
+    /// Returns the status of each member, or `None` for a member that does not respond.
     async fn statuses(&self) -> Vec<Option<MemberStatus>> {
         let mut statuses = Vec::new();
         for at in 0..self.members.len() {
@@ -157,9 +158,9 @@ impl Group {
         status.ok()?.ok()
     }
 
-    /// Waits until all members follow one leader and have applied all entries that any of them had
-    /// when the wait began; returns the leader's place among the members.
-    pub(crate) async fn until_whole(&self) -> Result<usize, String> {
+    /// Waits until all members follow the same leader and have applied every entry that any of them
+    /// had applied when the wait began. Returns the leader's index.
+    pub(crate) async fn wait_until_healthy(&self) -> Result<usize, String> {
         let start = Instant::now();
         let mut wanted = None;
         while start.elapsed() < START_TIMEOUT {
@@ -167,19 +168,19 @@ impl Group {
             let leader = statuses.first().map_or(0, |one| one.leader);
             let applied = statuses.iter().map(|one| one.applied);
             let wanted = *wanted.get_or_insert(applied.max().unwrap_or_default());
-            let are_one = statuses
+            let all_agree = statuses
                 .iter()
                 .all(|one| one.leader == leader && one.applied >= wanted);
-            if leader != 0 && statuses.len() == self.members.len() && are_one {
+            if leader != 0 && statuses.len() == self.members.len() && all_agree {
                 let at = statuses.iter().position(|one| one.id == leader);
-                return at.ok_or_else(|| "the leader is no member".to_owned());
+                return at.ok_or_else(|| "the leader is not a member of the group".to_owned());
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
         let (name, folder) = (self.system.name(), self.folder.display());
         let seconds = START_TIMEOUT.as_secs();
         Err(format!(
-            "the members of {name} in {folder} were not one group within {seconds} s"
+            "the {name} members in {folder} did not form a group within {seconds} s"
         ))
     }
 }
@@ -188,13 +189,13 @@ impl Drop for Group {
     fn drop(&mut self) {
         self.members.clear();
         if std::env::var_os("MUSTER_BENCH_KEEP").is_none() {
-            // Where this fails, the rest stays in the system's folder for temporary files.
+            // A failure only leaves files in the temporary directory.
             let _ = std::fs::remove_dir_all(&self.folder);
         }
     }
 }
 
-fn muster_arguments(at: usize, data: &Path, clients: &[String], page: &str) -> Vec<String> {
+fn muster_arguments(at: usize, data: &Path, clients: &[String], dashboard: &str) -> Vec<String> {
     let data = data.display().to_string();
     let mut arguments = vec![
         "coordinator",
@@ -204,7 +205,7 @@ fn muster_arguments(at: usize, data: &Path, clients: &[String], page: &str) -> V
         "--listen",
         &clients[at],
         "--dashboard",
-        page,
+        dashboard,
     ];
     let peers = clients.iter().enumerate();
     let peers: Vec<String> = peers
@@ -239,9 +240,9 @@ fn etcd_arguments(at: usize, data: &Path, clients: &[String], peers: &[String]) 
         .collect()
 }
 
-/// Addresses whose ports are free now.
+/// Returns loopback addresses whose ports are currently free.
 fn free_addresses(number: usize) -> std::io::Result<Vec<String>> {
-    // All listeners stay open until the end, so that no port is found twice.
+    // Keep all listeners open until the end, so that no port is returned twice.
     let listeners = (0..number).map(|_| TcpListener::bind(("127.0.0.1", 0)));
     let listeners = listeners.collect::<std::io::Result<Vec<_>>>()?;
     let addresses = listeners

@@ -1,5 +1,5 @@
-//! What open pages cost the coordinators, with many workers and jobs. The pages are connections of this process, which read
-//! what a browser is told.
+//! The CPU cost of open dashboards on coordinators with many workers and jobs. Each dashboard is
+//! simulated by a connection that reads the same update stream as a browser.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -16,57 +16,61 @@ use super::{jobs, load, workers};
 
 const NUM_WORKERS: usize = 1000;
 
-const NUM_PAGES: [usize; 3] = [0, 1, 10];
+const NUM_DASHBOARDS: [usize; 3] = [0, 1, 10];
 
-/// How long each number of pages is measured.
-const MEASURED: Duration = Duration::from_secs(10);
+/// The measurement time for each number of dashboards.
+const MEASUREMENT_TIME: Duration = Duration::from_secs(10);
 
-/// Measures a group that knows `num_jobs` ended jobs; returns the table.
+/// Measures a group with `num_jobs` finished jobs and returns the table.
 pub(crate) async fn run(muster: &Path, num_jobs: usize) -> Result<String, String> {
     let group = Group::start(System::Muster, muster, 3).await?;
-    let leader = group.until_whole().await?;
-    jobs::end_jobs(&group, leader, num_jobs).await?;
-    let _connected = workers::stay(&group, NUM_WORKERS).await?;
-    let leader = group.until_whole().await?;
+    let leader = group.wait_until_healthy().await?;
+    jobs::submit_and_cancel_jobs(&group, leader, num_jobs).await?;
+    let _connected = workers::keep_connected(&group, NUM_WORKERS).await?;
+    let leader = group.wait_until_healthy().await?;
     let mut lines = vec![
-        "| open pages | all coordinators | told to each page |".to_owned(),
+        "| open dashboards | CPU, all coordinators | traffic per dashboard |".to_owned(),
         "|---|---|---|".to_owned(),
     ];
-    // The members are busy with the jobs for a while.
-    tokio::time::sleep(2 * MEASURED).await;
-    for num_pages in NUM_PAGES {
-        let (mut pages, told) = (JoinSet::new(), Arc::new(AtomicU64::new(0)));
-        for _ in 0..num_pages {
-            pages.spawn(read(group.page(leader).to_owned(), Arc::clone(&told)));
+    // Let the members finish processing the jobs.
+    tokio::time::sleep(2 * MEASUREMENT_TIME).await;
+    for num_dashboards in NUM_DASHBOARDS {
+        let (mut dashboards, received) = (JoinSet::new(), Arc::new(AtomicU64::new(0)));
+        for _ in 0..num_dashboards {
+            dashboards.spawn(read(
+                group.dashboard(leader).to_owned(),
+                Arc::clone(&received),
+            ));
         }
-        // The first messages are longer than what follows.
-        tokio::time::sleep(MEASURED / 5).await;
-        let (before, begun) = (load::cpu(&group.pids()), Instant::now());
-        let told_before = told.load(Ordering::Relaxed);
-        tokio::time::sleep(MEASURED).await;
-        let seconds = begun.elapsed().as_secs_f64();
+        // Skip the initial messages, which are larger than later updates.
+        tokio::time::sleep(MEASUREMENT_TIME / 5).await;
+        let (before, started_at) = (load::cpu(&group.pids()), Instant::now());
+        let received_before = received.load(Ordering::Relaxed);
+        tokio::time::sleep(MEASUREMENT_TIME).await;
+        let seconds = started_at.elapsed().as_secs_f64();
         let cores = load::cpu(&group.pids())
             .saturating_sub(before)
             .as_secs_f64()
             / seconds;
-        let bytes = (told.load(Ordering::Relaxed) - told_before) as f64;
-        let each = bytes / seconds / num_pages.max(1) as f64 / 1e3;
+        let bytes = (received.load(Ordering::Relaxed) - received_before) as f64;
+        let each = bytes / seconds / num_dashboards.max(1) as f64 / 1e3;
         lines.push(format!(
-            "| {num_pages} | **{cores:.2} cores** | {each:.0} kB/s |"
+            "| {num_dashboards} | **{cores:.2} cores** | {each:.0} kB/s |"
         ));
     }
     lines.push(String::new());
     lines.push(format!(
-        "Three coordinators that know {NUM_WORKERS} connected workers and {num_jobs} ended jobs; pages of the cluster, all at \
-         the leader, {} s each. {}.",
-        MEASURED.as_secs(),
+        "Three coordinators with {NUM_WORKERS} connected workers and {num_jobs} finished \
+         jobs. All dashboards show the cluster overview and connect to the leader. Each row \
+         is measured for {} s. {}.",
+        MEASUREMENT_TIME.as_secs(),
         load::machine()
     ));
     Ok(lines.join("\n"))
 }
 
-/// Opens a page, and counts what it is told.
-async fn read(address: String, told: Arc<AtomicU64>) -> std::io::Result<()> {
+/// Opens a dashboard's update stream and counts the bytes received.
+async fn read(address: String, received: Arc<AtomicU64>) -> std::io::Result<()> {
     let mut stream = TcpStream::connect(&address).await?;
     let request = format!("GET /api/updates HTTP/1.1\r\nHost: {address}\r\n\r\n");
     stream.write_all(request.as_bytes()).await?;
@@ -76,6 +80,6 @@ async fn read(address: String, told: Arc<AtomicU64>) -> std::io::Result<()> {
         if read == 0 {
             return Ok(());
         }
-        told.fetch_add(read as u64, Ordering::Relaxed);
+        received.fetch_add(read as u64, Ordering::Relaxed);
     }
 }

@@ -1,5 +1,5 @@
-//! A job that runs while the leader of its coordinators is killed again and again: each of its steps is
-//! in the event stream once, and how long the longest pause between two steps is.
+//! A training job under repeated leader failover. Checks that each step appears exactly once in the
+//! event stream, and measures the longest pause between steps.
 
 use std::io::{BufRead as _, BufReader, Read as _};
 use std::path::{Path, PathBuf};
@@ -17,18 +17,18 @@ use super::system::{Client, System};
 use crate::faults::kill;
 use crate::run::{median, number};
 
-/// The time between two kills, in which the killed coordinator comes back and is a member again.
-const CALM: Duration = Duration::from_secs(3);
+/// The interval between kills, during which the killed coordinator restarts and rejoins.
+const SETTLE_TIME: Duration = Duration::from_secs(3);
 
-/// The same as in the command line's client.
+/// The delay before a retry, as in the CLI client.
 const RETRY_WAIT: Duration = Duration::from_millis(100);
 
 const NUM_WORKERS: usize = 2;
 
-/// How many steps, of a few milliseconds each, leave time for a kill, the failover, and [`CALM`].
-const STEPS_A_KILL: usize = 1500;
+/// Steps to run per kill. At a few milliseconds each, they outlast the failover and [`SETTLE_TIME`].
+const STEPS_PER_KILL: usize = 1500;
 
-/// A cluster of one `muster up`, whose processes end with it.
+/// A cluster started by `muster up`. Its processes are killed on drop.
 struct Up {
     child: Child,
     state: PathBuf,
@@ -37,7 +37,7 @@ struct Up {
 
 impl Drop for Up {
     fn drop(&mut self) {
-        // The process may have ended by itself; its children end with it.
+        // The process may already have exited. Its children exit with it.
         let _ = self.child.kill();
         let _ = self.child.wait();
         let _ = std::fs::remove_dir_all(&self.state);
@@ -48,29 +48,29 @@ impl Drop for Up {
 struct Outcome {
     num_steps: usize,
     num_lost: u64,
-    num_doubled: u64,
+    num_duplicated: u64,
     num_worlds: usize,
     step_ms: f64,
     longest_ms: f64,
     num_kills: usize,
 }
 
-/// Measures an undisturbed run, and one with `num_kills` kills; returns the table.
+/// Measures a run without kills and a run with `num_kills` kills, and returns the table.
 pub(crate) async fn run(muster: &Path, num_kills: usize) -> Result<String, String> {
     let mut lines = vec![
-        "| digits | steps | lost | doubled | worlds | a step | longest pause |".to_owned(),
+        "| digits | steps | lost | duplicated | worlds | step time | longest pause |".to_owned(),
         "|---|---|---|---|---|---|---|".to_owned(),
     ];
-    let steps = STEPS_A_KILL * (num_kills + 1);
-    let calm = train(muster, steps, 0).await?;
-    let wild = train(muster, steps, num_kills).await?;
-    let name = format!("leader killed {} times", wild.num_kills);
-    for (name, run) in [("undisturbed", &calm), (&*name, &wild)] {
+    let steps = STEPS_PER_KILL * (num_kills + 1);
+    let baseline = train(muster, steps, 0).await?;
+    let with_kills = train(muster, steps, num_kills).await?;
+    let name = format!("leader killed {} times", with_kills.num_kills);
+    for (name, run) in [("no kills", &baseline), (&*name, &with_kills)] {
         lines.push(format!(
             "| {name} | {} | **{}** | {} | {} | {:.1} ms | {:.0} ms |",
             run.num_steps,
             run.num_lost,
-            run.num_doubled,
+            run.num_duplicated,
             run.num_worlds,
             run.step_ms,
             run.longest_ms
@@ -78,10 +78,10 @@ pub(crate) async fn run(muster: &Path, num_kills: usize) -> Result<String, Strin
     }
     lines.push(String::new());
     lines.push(format!(
-        "`muster up` with {NUM_WORKERS} workers and three coordinators; a leader is killed with SIGKILL, \
-         started again by its command, and the next one is killed {} s after a step that came later. \
-         Times are those at which ranks applied the steps. {}.",
-        CALM.as_secs(),
+        "`muster up` with {NUM_WORKERS} workers and three coordinators. The leader is \
+         killed with SIGKILL and restarted by `muster up`. The next leader is killed {} s \
+         after the next step event. Times are taken when the ranks apply each step. {}.",
+        SETTLE_TIME.as_secs(),
         load::machine()
     ));
     Ok(lines.join("\n"))
@@ -98,11 +98,11 @@ async fn train(muster: &Path, steps: usize, num_kills: usize) -> Result<Outcome,
         .status();
     let submitted = submitted.map_err(|error| error.to_string())?;
     if !submitted.success() {
-        return Err(format!("`muster submit` ended with {submitted}"));
+        return Err(format!("`muster submit` failed with {submitted}"));
     }
     let mut route = Route::new(up.addresses.clone())?;
     let mut job = FollowedJob::new(num_kills);
-    while !job.is_over {
+    while !job.is_finished {
         let Err(status) = job.follow(&route, &up).await else {
             continue;
         };
@@ -113,15 +113,15 @@ async fn train(muster: &Path, steps: usize, num_kills: usize) -> Result<Outcome,
     match job.kills_left {
         0 => outcome(&job.events, steps as u64, num_kills),
         left => Err(format!(
-            "the job was over when {left} of {num_kills} kills were still to come"
+            "the job finished with {left} of {num_kills} kills remaining"
         )),
     }
 }
 
-/// The events of the job so far, and the kills that are left.
+/// The job's events so far, and the remaining kills.
 struct FollowedJob {
     events: Vec<Value>,
-    is_over: bool,
+    is_finished: bool,
     kills_left: usize,
     next_kill: Option<Instant>,
 }
@@ -130,13 +130,13 @@ impl FollowedJob {
     fn new(num_kills: usize) -> Self {
         Self {
             events: Vec::new(),
-            is_over: false,
+            is_finished: false,
             kills_left: num_kills,
             next_kill: None,
         }
     }
 
-    /// Follows the events at one member, and kills the leader when a kill is due.
+    /// Streams events from one member, and kills the leader when a kill is due.
     async fn follow(&mut self, route: &Route, up: &Up) -> Result<(), Status> {
         let channel = route
             .endpoint()
@@ -154,17 +154,19 @@ impl FollowedJob {
         while let Some(record) = records.message().await? {
             let event: Value = serde_json::from_str(&record.json)
                 .map_err(|error| Status::data_loss(error.to_string()))?;
-            self.is_over = event["event"] == "finished";
+            self.is_finished = event["event"] == "finished";
             if event["event"] == "step" && self.kills_left > 0 {
-                let at = *self.next_kill.get_or_insert_with(|| Instant::now() + CALM);
-                if Instant::now() >= at && up.kill_the_leader().await {
+                let at = *self
+                    .next_kill
+                    .get_or_insert_with(|| Instant::now() + SETTLE_TIME);
+                if Instant::now() >= at && up.kill_leader().await {
                     self.kills_left -= 1;
                     self.next_kill = None;
                 }
             }
             self.events.push(event);
-            // The stream itself does not end here, since the job may be submitted again.
-            if self.is_over {
+            // The stream stays open after this event, because the job can be resubmitted.
+            if self.is_finished {
                 break;
             }
         }
@@ -179,14 +181,16 @@ fn outcome(events: &[Value], steps: u64, num_kills: usize) -> Result<Outcome, St
         times.push(1000.0 * number(event, "time")?);
         let step = event["step"].as_u64().unwrap_or_default();
         let step = usize::try_from(step).unwrap_or_default();
-        *seen.get_mut(step).ok_or("a step beyond the last one")? += 1;
+        *seen
+            .get_mut(step)
+            .ok_or("a step number exceeds the job's step count")? += 1;
     }
     let gaps = || times.windows(2).map(|pair| pair[1] - pair[0]);
     let worlds = events.iter().filter(|event| event["event"] == "generation");
     Ok(Outcome {
         num_steps: times.len(),
         num_lost: seen.iter().skip(1).filter(|times| **times == 0).count() as u64,
-        num_doubled: seen.iter().filter(|times| **times > 1).count() as u64,
+        num_duplicated: seen.iter().filter(|times| **times > 1).count() as u64,
         num_worlds: worlds.count(),
         step_ms: median(gaps()),
         longest_ms: gaps().fold(0.0, f64::max),
@@ -223,32 +227,34 @@ impl Up {
             addresses: Vec::new(),
         };
         let mut line = String::new();
-        let mut stdout = BufReader::new(stdout.ok_or("the cluster has no output")?);
+        let mut stdout = BufReader::new(stdout.ok_or("cannot read the output of `muster up`")?);
         stdout
             .read_line(&mut line)
             .map_err(|error| error.to_string())?;
         let ready: Value =
             serde_json::from_str(&line).map_err(|error| format!("{line}: {error}"))?;
         let members = ready["coordinators"].as_array();
-        let addresses = members.ok_or("there are no coordinators")?.iter();
+        let addresses = members
+            .ok_or("`muster up` reported no coordinators")?
+            .iter();
         let addresses = addresses.filter_map(|one| one["addr"].as_str());
         up.addresses = addresses.map(str::to_owned).collect();
-        // The process prints nothing more; if it did, a full pipe would stop it.
+        // No more output is expected, but drain the pipe so that the process can never block on it.
         std::thread::spawn(move || stdout.read_to_end(&mut Vec::new()));
         Ok(up)
     }
 
-    /// Kills the present leader; `false` where there was none to kill.
-    async fn kill_the_leader(&self) -> bool {
+    /// Kills the current leader. Returns `false` if there is none.
+    async fn kill_leader(&self) -> bool {
         for address in &self.addresses {
             let Ok(endpoint) = address::endpoint_of_several(address) else {
                 continue;
             };
             let mut client = Client::new(System::Muster, endpoint.connect_lazy());
-            if let Ok(said) = client.group().await
-                && said.role == "leader"
+            if let Ok(reply) = client.group().await
+                && reply.role == "leader"
             {
-                return kill(said.pid);
+                return kill(reply.pid);
             }
         }
         false

@@ -1,4 +1,4 @@
-//! How many distinct jobs clients can submit in a second, each durable before it is acknowledged.
+//! Submission throughput: distinct jobs per second, each durable before it is acknowledged.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -15,18 +15,18 @@ const IN_FLIGHT: [usize; 2] = [64, 512];
 
 const ROUND: Duration = Duration::from_secs(5);
 
-/// Measures `num_rounds` rounds for each row, each with a group of its own; returns the table.
+/// Runs `num_rounds` rounds per row, each on a new group, and returns the table.
 pub(crate) async fn run(muster: &Path, num_rounds: usize) -> Result<String, String> {
     let mut lines = vec![
-        "| clients | jobs /s | p50 | p99 | computed |".to_owned(),
+        "| clients | jobs /s | p50 | p99 | CPU time |".to_owned(),
         "|---|---|---|---|---|".to_owned(),
     ];
     for in_flight in IN_FLIGHT {
         let mut rounds: Vec<Round> = Vec::new();
         for number in 0..num_rounds {
-            // A group of its own, since the jobs of earlier rounds would still be queued in it.
+            // Start a new group, because the old one would still have the earlier jobs queued.
             let group = Group::start(System::Muster, muster, 3).await?;
-            let round = load::through_leader(&group, in_flight, ROUND, submit).await?;
+            let round = load::run_against_leader(&group, in_flight, ROUND, submit).await?;
             let (number, per_s) = (number + 1, round.per_s);
             eprintln!("{in_flight} clients, round {number} of {num_rounds}: {per_s:.0}/s");
             rounds.push(round);
@@ -42,8 +42,9 @@ pub(crate) async fn run(muster: &Path, num_rounds: usize) -> Result<String, Stri
     }
     lines.push(String::new());
     lines.push(format!(
-        "Medians of {num_rounds} rounds of {} s, each through the leader of a new group of three; all jobs \
-         stay queued. Computed: what all members used of the processors for one job. {}.",
+        "Medians of {num_rounds} rounds of {} s, each through the leader of a new \
+         three-member group. All jobs stay queued. CPU time is per job, summed over all \
+         members. {}.",
         ROUND.as_secs(),
         load::machine()
     ));

@@ -1,5 +1,5 @@
-//! The clients of the two systems that are measured: one durable command of at least 256 bytes, and the
-//! status of a member. The connections and codecs are the same for both.
+//! Clients of Muster and etcd. Both can send a durable command of at least 256 bytes and query a
+//! member's status, over the same kind of connection and codec.
 
 use std::hash::{BuildHasher as _, Hasher as _, RandomState};
 use std::path::PathBuf;
@@ -14,7 +14,7 @@ use tonic::transport::Channel;
 use tonic::{Request, Status};
 use tonic_prost::ProstCodec;
 
-/// A system that is measured.
+/// A system under test.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum System {
     Muster,
@@ -30,22 +30,24 @@ impl System {
     }
 }
 
-/// The path of etcd, if it is installed.
+/// Returns the path of etcd, if it is installed.
 pub(crate) fn etcd() -> Option<PathBuf> {
     let folders = std::env::var_os("PATH")?;
     let candidates = std::env::split_paths(&folders).map(|folder| folder.join("etcd"));
     let found = candidates.into_iter().find(|path| path.is_file());
     if found.is_none() {
-        eprintln!("etcd is not installed: Muster is measured alone (apt-get install etcd-server)");
+        eprintln!(
+            "etcd is not installed, so only Muster is measured (apt-get install etcd-server)"
+        );
     }
     found
 }
 
-/// The status of a member, as it says itself.
+/// The status that a member reports.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct MemberStatus {
     pub(crate) id: u64,
-    /// The leader's id; 0 where the member knows none.
+    /// The leader's id, or 0 if the member knows of no leader.
     pub(crate) leader: u64,
     pub(crate) applied: u64,
 }
@@ -68,7 +70,7 @@ impl Client {
         }
     }
 
-    /// Sends a command, which is durable when this returns. The same `id` means the same command.
+    /// Sends a command and waits until it is durable. Retries must use the same `id`.
     pub(crate) async fn command(&mut self, id: [u8; 16]) -> Result<(), Status> {
         match self {
             Self::Muster(..) => self.submit(id, QUEUED_JOB.clone()).await?,
@@ -116,15 +118,15 @@ impl Client {
         Ok(())
     }
 
-    /// The group as the connected member knows it.
+    /// Returns the connected member's view of the group.
     pub(crate) async fn group(&mut self) -> Result<v1::GroupReply, Status> {
         let Self::Muster(_, operators) = self else {
-            return Err(Status::unimplemented("etcd says less"));
+            return Err(Status::unimplemented("etcd does not support the Group RPC"));
         };
         Ok(operators.group(v1::GroupRequest {}).await?.into_inner())
     }
 
-    /// The workers that the group knows.
+    /// Returns the registered workers.
     pub(crate) async fn nodes(&mut self) -> Result<Vec<v1::NodeView>, Status> {
         let client = self
             .muster()?
@@ -134,24 +136,24 @@ impl Client {
         Ok(reply.into_inner().nodes)
     }
 
-    /// The status of the connected member.
+    /// Returns the status of the connected member.
     pub(crate) async fn status(&mut self) -> Result<MemberStatus, Status> {
         match self {
             Self::Muster(..) => {
-                let said = self.group().await?;
+                let reply = self.group().await?;
                 Ok(MemberStatus {
-                    id: said.id,
-                    leader: said.leader,
-                    applied: said.applied,
+                    id: reply.id,
+                    leader: reply.leader,
+                    applied: reply.applied,
                 })
             }
             Self::Etcd(client) => {
                 let path = "/etcdserverpb.Maintenance/Status";
-                let said: StatusReply = etcd_call(client, path, StatusRequest {}).await?;
+                let reply: StatusReply = etcd_call(client, path, StatusRequest {}).await?;
                 Ok(MemberStatus {
-                    id: said.header.unwrap_or_default().member_id,
-                    leader: said.leader,
-                    applied: said.raft_applied_index,
+                    id: reply.header.unwrap_or_default().member_id,
+                    leader: reply.leader,
+                    applied: reply.raft_applied_index,
                 })
             }
         }
@@ -160,19 +162,19 @@ impl Client {
 
 const MAX_MESSAGE_BYTES: usize = 64 << 20;
 
-/// The least size of a command.
+/// The minimum size of a command.
 pub(crate) const COMMAND_BYTES: usize = 256;
 
-/// A job that stays queued, since there is no worker: submitting it again is a command that is
-/// logged, made durable on a majority, applied and answered, and leaves no event.
+/// A job that stays queued because there are no workers. Resubmitting it is a command that is
+/// logged, made durable on a majority, applied and answered, but produces no event.
 static QUEUED_JOB: LazyLock<v1::Submit> = LazyLock::new(|| submission("queued"));
 
-/// A job with this name that asks for one worker.
+/// Returns a job with this name that requests one worker.
 pub(crate) fn submission(name: &str) -> v1::Submit {
     submission_with(name, "global_batch_size = 64\nlogical_shards = 8", "")
 }
 
-/// A job that needs exactly `ranks` workers.
+/// Returns a job that needs exactly `ranks` workers.
 pub(crate) fn submission_of_ranks(name: &str, ranks: usize) -> v1::Submit {
     let shards = format!("global_batch_size = {ranks}\nlogical_shards = {ranks}");
     let workers = format!("\n[workers]\nmin = {ranks}\nmax = {ranks}\n");
@@ -195,12 +197,12 @@ fn submission_with(name: &str, shards: &str, workers: &str) -> v1::Submit {
     }
 }
 
-/// The size of the submission that is the command.
+/// Returns the encoded size of the submission used as the benchmark command.
 pub(crate) fn submission_bytes() -> usize {
     QUEUED_JOB.encoded_len()
 }
 
-/// A new random request id.
+/// Returns a new random request id.
 pub(crate) fn random_id() -> [u8; 16] {
     let draw = || RandomState::new().build_hasher().finish().to_le_bytes();
     let mut id = [0; 16];
@@ -222,7 +224,7 @@ async fn etcd_call<Q: Message + 'static, A: Message + Default + 'static>(
     Ok(reply.into_inner())
 }
 
-// etcd's messages, with only the fields that are used here.
+// The etcd messages, reduced to the fields used here.
 
 #[derive(Clone, PartialEq, Message)]
 struct PutRequest {

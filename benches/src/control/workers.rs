@@ -1,6 +1,6 @@
-//! Ten thousand workers: what their heartbeats cost the leader, and how long it takes to plan a job
-//! of one rank on each and to send its assignments. The workers are streams of this process; no
-//! rank is started.
+//! Scaling to ten thousand workers: the cost of their heartbeats on the leader, and the time to
+//! plan a job with one rank per worker and send its assignments. The workers are simulated by
+//! streams in this process, and no rank is started.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -22,145 +22,154 @@ use super::group::Group;
 use super::load;
 use super::system::{System, random_id, submission_of_ranks};
 
-/// Fewer than the 200 streams that a server grants to a connection.
-const STREAMS_A_CONNECTION: usize = 160;
+/// Stays below the server's limit of 200 streams per connection.
+const STREAMS_PER_CONNECTION: usize = 160;
 
 const HEARTBEAT: Duration = Duration::from_secs(1);
 
-/// How long the idle leader is measured.
-const MEASURED: Duration = Duration::from_secs(20);
+/// The measurement time for the idle leader.
+const MEASUREMENT_TIME: Duration = Duration::from_secs(20);
 
-/// How many streams may be opening at the same time.
-const BEGIN_AT_ONCE: usize = 500;
+/// The maximum number of streams that are being opened at once.
+const MAX_OPENING_STREAMS: usize = 500;
 
-/// The longest time for one phase of the measurement.
+/// The timeout of each phase of the benchmark.
 const TIMEOUT: Duration = Duration::from_secs(120);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The wait of a worker before it tries the next coordinator doubles from the first to the second
-/// value, as in a worker's daemon.
+/// The backoff before a worker tries the next coordinator doubles from `MIN_WAIT` to `MAX_WAIT`, as
+/// in the real worker daemon.
 const MIN_WAIT: Duration = Duration::from_millis(100);
 const MAX_WAIT: Duration = Duration::from_secs(2);
 
-/// Counters of all workers together.
+/// Counters shared by all workers.
 #[derive(Debug, Default)]
 struct Counters {
-    /// Workers that are welcome on their present stream.
+    /// The number of workers that received a `Welcome` on their current stream.
     welcomed: AtomicUsize,
-    /// Workers that have got their assignment.
+    /// The number of workers that received their assignment.
     assigned: AtomicUsize,
-    /// When the first of them got it.
+    /// The arrival time of the first assignment.
     first_assigned: OnceLock<Instant>,
     assigned_bytes: AtomicUsize,
-    /// Streams that ended.
+    /// The number of streams that closed.
     ended: AtomicUsize,
 }
 
-/// Measures a group with `num_workers` workers; returns the table.
+/// Measures a group with `num_workers` workers and returns the table.
 pub(crate) async fn run(muster: &Path, num_workers: usize) -> Result<String, String> {
     let group = Group::start(System::Muster, muster, 3).await?;
-    let seen = Arc::new(Counters::default());
+    let counters = Arc::new(Counters::default());
     let (end, ends) = watch::channel(());
 
     let began = Instant::now();
-    connect(&group, num_workers, &seen, &ends).await?;
+    connect(&group, num_workers, &counters, &ends).await?;
     let welcomed_s = began.elapsed().as_secs_f64();
-    eprintln!("{num_workers} workers were welcomed after {welcomed_s:.1} s");
-    let leader = until_registered(&group, num_workers).await?;
-    let pid = group.pid(leader).ok_or("there is no leader")?;
+    eprintln!("{num_workers} workers connected after {welcomed_s:.1} s");
+    let leader = wait_until_registered(&group, num_workers).await?;
+    let pid = group.pid(leader).ok_or("the leader is not running")?;
     let registered_s = began.elapsed().as_secs_f64();
-    eprintln!("all are registered after {registered_s:.1} s");
+    eprintln!("all workers registered after {registered_s:.1} s");
 
     let (before, own_before) = (load::cpu(&[pid]), load::cpu(&[std::process::id()]));
     let started = Instant::now();
-    tokio::time::sleep(MEASURED).await;
+    tokio::time::sleep(MEASUREMENT_TIME).await;
     let lasted_s = started.elapsed().as_secs_f64();
     let cores = load::cpu(&[pid]).saturating_sub(before).as_secs_f64() / lasted_s;
     let own = load::cpu(&[std::process::id()]).saturating_sub(own_before);
     let own_cores = own.as_secs_f64() / lasted_s;
     let megabytes = load::resident_mb(pid)?;
     eprintln!("the leader uses {cores:.2} cores");
-    let told = submit(&group, leader, num_workers, &seen).await?;
+    let assignment_times = submit(&group, leader, num_workers, &counters).await?;
     let (busy_before, busy_started) = (load::cpu(&[pid]), Instant::now());
-    tokio::time::sleep(MEASURED / 4).await;
+    tokio::time::sleep(MEASUREMENT_TIME / 4).await;
     let busy = load::cpu(&[pid]).saturating_sub(busy_before).as_secs_f64();
     let busy_cores = busy / busy_started.elapsed().as_secs_f64();
     drop(end);
-    let num_lost = seen.ended.load(Ordering::Relaxed);
-    let num_assigned = seen.assigned.load(Ordering::Relaxed);
-    let megabytes_told = seen.assigned_bytes.load(Ordering::Relaxed) as f64 / 1e6;
-    let in_words = |after: Option<f64>| match after {
+    let num_lost = counters.ended.load(Ordering::Relaxed);
+    let num_assigned = counters.assigned.load(Ordering::Relaxed);
+    let assigned_mb = counters.assigned_bytes.load(Ordering::Relaxed) as f64 / 1e6;
+    let format_time = |after: Option<f64>| match after {
         Some(seconds) => format!("{seconds:.3} s"),
         None => format!("{num_assigned} within {} s", TIMEOUT.as_secs()),
     };
-    let (first, told) = (in_words(told.first_s), in_words(told.all_s));
+    let (first, last) = (
+        format_time(assignment_times.first_s),
+        format_time(assignment_times.all_s),
+    );
     let lines = [
-        "| workers | welcomed | registered | leader, idle | memory | first told | all told | leader, with the job |"
+        "| workers | connected | registered | leader CPU, idle | memory | first assignment \
+         | last assignment | leader CPU, with the job |"
             .to_owned(),
         "|---|---|---|---|---|---|---|---|".to_owned(),
         format!(
             "| {num_workers} | {welcomed_s:.1} s | {registered_s:.1} s | **{cores:.2} cores** | {megabytes:.0} MB \
-             | **{first}** | **{told}** | {busy_cores:.2} cores |"
+             | **{first}** | **{last}** | {busy_cores:.2} cores |"
         ),
         String::new(),
         format!(
-            "A control stream a worker over {} connections, a heartbeat a second each, {} s watched; \
-             {num_lost} streams ended and began anew, at a change of the leader. The workers themselves used {own_cores:.2} cores of the \
-             same machine. A job of {num_workers} ranks: from its submission to the first assignment at a worker, by \
-             then it was planned and committed, and to the last ({num_assigned} came, \
-             {megabytes_told:.0} MB). {}.",
-            num_workers.div_ceil(STREAMS_A_CONNECTION),
-            MEASURED.as_secs(),
+            "One control stream per worker over {} connections, each with one heartbeat per \
+             second, measured for {} s. {num_lost} streams reconnected because the leader \
+             changed. The simulated workers used {own_cores:.2} cores on the same machine. \
+             Assignment times run from the submission of a job with {num_workers} ranks, and \
+             include planning and the commit ({num_assigned} assignments arrived, \
+             {assigned_mb:.0} MB). {}.",
+            num_workers.div_ceil(STREAMS_PER_CONNECTION),
+            MEASUREMENT_TIME.as_secs(),
             load::machine()
         ),
     ];
     Ok(lines.join("\n"))
 }
 
-/// Connects workers until the returned value is dropped.
-pub(super) async fn stay(group: &Group, num_workers: usize) -> Result<watch::Sender<()>, String> {
+/// Connects workers and keeps them connected until the returned value is dropped.
+pub(super) async fn keep_connected(
+    group: &Group,
+    num_workers: usize,
+) -> Result<watch::Sender<()>, String> {
     let (end, ends) = watch::channel(());
     connect(group, num_workers, &Arc::default(), &ends).await?;
-    until_registered(group, num_workers).await?;
+    wait_until_registered(group, num_workers).await?;
     Ok(end)
 }
 
-/// Opens all streams, and returns when the leader has welcomed each worker.
+/// Opens all streams and waits until each worker has received a `Welcome` from the leader.
 async fn connect(
     group: &Group,
     num_workers: usize,
-    seen: &Arc<Counters>,
+    counters: &Arc<Counters>,
     ends: &watch::Receiver<()>,
 ) -> Result<(), String> {
     let mut channels = Vec::new();
-    for _ in 0..num_workers.div_ceil(STREAMS_A_CONNECTION) {
+    for _ in 0..num_workers.div_ceil(STREAMS_PER_CONNECTION) {
         channels.push(Arc::new(channels_to(group)?));
     }
     let start = Instant::now();
     for number in 0..num_workers {
         let worker = Worker {
             name: format!("worker-{number}"),
-            channels: Arc::clone(&channels[number / STREAMS_A_CONNECTION]),
-            seen: Arc::clone(seen),
+            channels: Arc::clone(&channels[number / STREAMS_PER_CONNECTION]),
+            counters: Arc::clone(counters),
             is_assigned: AtomicBool::new(false),
         };
         let route = Route::new(group.addresses())?;
         let mut ends = ends.clone();
         tokio::spawn(async move {
             tokio::select! {
-                () = worker.live(route) => {}
+                () = worker.run_with_reconnects(route) => {}
                 _ = ends.changed() => {}
             }
         });
-        let may_go_on = || number < BEGIN_AT_ONCE + seen.welcomed.load(Ordering::Relaxed);
-        until(start, "welcomed", may_go_on).await?;
+        let can_open_next =
+            || number < MAX_OPENING_STREAMS + counters.welcomed.load(Ordering::Relaxed);
+        until(start, "connected", can_open_next).await?;
     }
-    let are_welcomed = || seen.welcomed.load(Ordering::Relaxed) >= num_workers;
-    until(start, "welcomed", are_welcomed).await
+    let are_welcomed = || counters.welcomed.load(Ordering::Relaxed) >= num_workers;
+    until(start, "connected", are_welcomed).await
 }
 
-/// By address: a connection to each member, which opens when it is used.
+/// Returns a channel to each member, keyed by address. Each connects on first use.
 fn channels_to(group: &Group) -> Result<BTreeMap<String, Channel>, String> {
     let addresses = group.addresses().into_iter();
     let connect = |to: String| {
@@ -170,11 +179,11 @@ fn channels_to(group: &Group) -> Result<BTreeMap<String, Channel>, String> {
     addresses.map(connect).collect()
 }
 
-async fn until(start: Instant, what: &str, is_so: impl Fn() -> bool) -> Result<(), String> {
-    while !is_so() {
+async fn until(start: Instant, what: &str, condition: impl Fn() -> bool) -> Result<(), String> {
+    while !condition() {
         if start.elapsed() > TIMEOUT {
             return Err(format!(
-                "the workers were not all {what} within {} s",
+                "not all workers were {what} within {} s",
                 TIMEOUT.as_secs()
             ));
         }
@@ -183,12 +192,11 @@ async fn until(start: Instant, what: &str, is_so: impl Fn() -> bool) -> Result<(
     Ok(())
 }
 
-/// Waits until all workers are registered and connected to the leader; returns the leader's place
-/// among the members.
-async fn until_registered(group: &Group, num_workers: usize) -> Result<usize, String> {
+/// Waits until all workers are registered and connected to the leader. Returns the leader's index.
+async fn wait_until_registered(group: &Group, num_workers: usize) -> Result<usize, String> {
     let start = Instant::now();
     loop {
-        let leader = group.until_whole().await?;
+        let leader = group.wait_until_healthy().await?;
         let nodes = group.client(leader)?.nodes().await.unwrap_or_default();
         let num_connected = nodes.iter().filter(|node| node.connected).count();
         if num_connected >= num_workers {
@@ -198,63 +206,65 @@ async fn until_registered(group: &Group, num_workers: usize) -> Result<usize, St
         if start.elapsed() > TIMEOUT {
             let seconds = TIMEOUT.as_secs();
             return Err(format!(
-                "{num_connected} of {num_workers} workers were connected after {seconds} s"
+                "only {num_connected} of {num_workers} workers were connected after {seconds} s"
             ));
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-/// When the first and the last worker got their assignments, in seconds after the submission.
+/// The arrival times of the first and last assignment, in seconds after the submission.
 struct AssignmentTimes {
     first_s: Option<f64>,
     all_s: Option<f64>,
 }
 
-/// Submits a job of one rank on each worker.
+/// Submits a job with one rank per worker and times its assignments.
 async fn submit(
     group: &Group,
     leader: usize,
     num_workers: usize,
-    seen: &Counters,
+    counters: &Counters,
 ) -> Result<AssignmentTimes, String> {
     let mut client = group.client(leader)?;
     let start = Instant::now();
     let submission = submission_of_ranks("many", num_workers);
     let submitted = client.submit(random_id(), submission).await;
     submitted.map_err(|status| status.to_string())?;
-    let all_are_told = || seen.assigned.load(Ordering::Relaxed) >= num_workers;
-    let told = until(start, "told", all_are_told).await;
-    let first = seen.first_assigned.get();
+    let all_assigned = || counters.assigned.load(Ordering::Relaxed) >= num_workers;
+    let waited = until(start, "assigned a rank", all_assigned).await;
+    let first = counters.first_assigned.get();
     Ok(AssignmentTimes {
         first_s: first.map(|at| at.duration_since(start).as_secs_f64()),
-        all_s: told.is_ok().then(|| start.elapsed().as_secs_f64()),
+        all_s: waited.is_ok().then(|| start.elapsed().as_secs_f64()),
     })
 }
 
-/// A worker that the leader takes for one with one device.
+/// A simulated worker that registers one device.
 struct Worker {
     name: String,
     channels: Arc<BTreeMap<String, Channel>>,
-    seen: Arc<Counters>,
-    /// Whether it has got its assignment, which the leader sends again on a new stream.
+    counters: Arc<Counters>,
+    /// Whether the assignment has arrived. The leader resends it on each new stream.
     is_assigned: AtomicBool,
 }
 
 impl Worker {
-    /// Connects to the leader, and to the next one when the stream ends.
-    async fn live(self, mut route: Route) {
+    /// Connects to the leader, and reconnects whenever the stream closes.
+    async fn run_with_reconnects(self, mut route: Route) {
         let mut wait = MIN_WAIT;
         loop {
             let began = Instant::now();
             let mut is_welcome = false;
             let ended = match self.channels.get(route.current()) {
-                Some(channel) => self.stay(channel.clone(), &mut is_welcome).await,
-                None => Err(Status::unavailable("the leader is no member")),
+                Some(channel) => self.run_stream(channel.clone(), &mut is_welcome).await,
+                None => Err(Status::unavailable(
+                    "the leader is not a member of the group",
+                )),
             };
             if is_welcome {
-                self.seen.welcomed.fetch_sub(1, Ordering::Relaxed);
-                self.seen.ended.fetch_add(1, Ordering::Relaxed);
+                self.counters.welcomed.fetch_sub(1, Ordering::Relaxed);
+                self.counters.ended.fetch_add(1, Ordering::Relaxed);
                 wait = MIN_WAIT;
                 if began.elapsed() > MIN_WAIT {
                     route.answered();
@@ -268,8 +278,8 @@ impl Worker {
         }
     }
 
-    /// Keeps one stream with heartbeats until it ends.
-    async fn stay(&self, channel: Channel, is_welcome: &mut bool) -> Result<(), Status> {
+    /// Sends heartbeats on one stream until it closes.
+    async fn run_stream(&self, channel: Channel, is_welcome: &mut bool) -> Result<(), Status> {
         let (sender, receiver) = mpsc::channel(4);
         let hello = From::Hello(v1::WorkerHello {
             reads_job_spec: true,
@@ -281,7 +291,7 @@ impl Worker {
                     build: "b".repeat(64),
                     canary: "c".repeat(64),
                     libc: "glibc 2.36".to_owned(),
-                    cpu: "a processor".to_owned(),
+                    cpu: "simulated CPU".to_owned(),
                     gpu: String::new(),
                 }),
                 host: "127.0.0.1".to_owned(),
@@ -289,7 +299,7 @@ impl Worker {
             }),
             ranks: Vec::new(),
         });
-        say(&sender, hello).await?;
+        send_message(&sender, hello).await?;
         let mut client = WorkersClient::new(channel).max_decoding_message_size(64 << 20);
         let mut orders = client
             .control(ReceiverStream::new(receiver))
@@ -306,25 +316,25 @@ impl Worker {
                         ..v1::MachineUse::default()
                     };
                     let machine = Some(machine);
-                    say(&sender, From::Heartbeat(v1::Heartbeat { machine })).await?;
+                    send_message(&sender, From::Heartbeat(v1::Heartbeat { machine })).await?;
                     continue;
                 }
                 order = orders.message() => order?,
             };
-            let ended = || Status::unavailable("the stream ended");
+            let ended = || Status::unavailable("the stream closed");
             match order.ok_or_else(ended)?.message {
                 Some(To::Welcome(_)) => {
                     *is_welcome = true;
-                    self.seen.welcomed.fetch_add(1, Ordering::Relaxed);
+                    self.counters.welcomed.fetch_add(1, Ordering::Relaxed);
                 }
                 Some(To::Assignment(assignment)) => {
                     let num_bytes = prost::Message::encoded_len(&assignment);
-                    self.seen
+                    self.counters
                         .assigned_bytes
                         .fetch_add(num_bytes, Ordering::Relaxed);
-                    self.seen.first_assigned.get_or_init(Instant::now);
+                    self.counters.first_assigned.get_or_init(Instant::now);
                     if !self.is_assigned.swap(true, Ordering::Relaxed) {
-                        self.seen.assigned.fetch_add(1, Ordering::Relaxed);
+                        self.counters.assigned.fetch_add(1, Ordering::Relaxed);
                     }
                 }
                 Some(To::Refused(refused)) => return Err(Status::aborted(refused.reason)),
@@ -334,10 +344,10 @@ impl Worker {
     }
 }
 
-async fn say(to: &mpsc::Sender<v1::FromWorker>, message: From) -> Result<(), Status> {
+async fn send_message(to: &mpsc::Sender<v1::FromWorker>, message: From) -> Result<(), Status> {
     let message = v1::FromWorker {
         message: Some(message),
     };
-    let ended = |_| Status::unavailable("the stream ended");
+    let ended = |_| Status::unavailable("the stream closed");
     to.send(message).await.map_err(ended)
 }

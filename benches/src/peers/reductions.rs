@@ -1,4 +1,4 @@
-//! All-reduces of f32 among processes of this machine, one after the other: the mean time of one.
+//! The mean time of back-to-back f32 all-reduces between local processes, in Muster and Open MPI.
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::Ipv4Addr;
@@ -11,12 +11,12 @@ use muster_cluster::tree::Run;
 use muster_cluster::{Generation, History, RankId, Step};
 use muster_collective::{Group, Membership, Operation, Revoker, Subtree, tcp};
 
-use super::{FOLDER, beside, numbers, printed, text, time};
+use super::{FOLDER, error_string, format_comparison, format_median_ms, numbers, run_and_parse};
 
-/// The argument with which this program is one of the ranks.
+/// The internal subcommand that makes this binary run as one of the ranks.
 pub(crate) const RANK: &str = "reducing-rank";
 
-/// Sizes in KiB, each with how often it is timed; half as many come before.
+/// Sizes in KiB, each with its number of timed iterations. Half as many run first as a warm-up.
 const SIZES: [(usize, u32); 5] = [
     (4, 1000),
     (256, 200),
@@ -24,14 +24,14 @@ const SIZES: [(usize, u32); 5] = [
     (8 << 10, 16),
     (64 << 10, 4),
 ];
-/// As Muster's ranks here and as Open MPI name them.
+/// The name of each transport in this benchmark and in Open MPI.
 const TRANSPORTS: [(&str, &str); 2] = [("tcp", "tcp,self"), ("shared", "vader,self")];
 const DEADLINE: Duration = Duration::from_secs(60);
 
 pub(super) fn run(num_rounds: usize) -> Result<String, String> {
-    let folder = tempfile::tempdir().map_err(text)?;
+    let folder = tempfile::tempdir().map_err(error_string)?;
     let program = folder.path().join("all_reduce");
-    let has_mpi = printed(
+    let has_mpi = run_and_parse(
         Command::new("mpicc")
             .args(["-O2", &format!("{FOLDER}/all_reduce.c"), "-o"])
             .arg(&program),
@@ -45,9 +45,9 @@ pub(super) fn run(num_rounds: usize) -> Result<String, String> {
         let mut transports: [[Vec<Vec<f64>>; 2]; 2] = Default::default();
         for _ in 0..num_rounds {
             for ([ours, theirs], (name, their_name)) in transports.iter_mut().zip(TRANSPORTS) {
-                ours.push(of_muster(size, name)?);
+                ours.push(time_muster(size, name)?);
                 if has_mpi {
-                    theirs.push(of_mpi(&program, size, their_name)?);
+                    theirs.push(time_mpi(&program, size, their_name)?);
                 }
             }
         }
@@ -57,20 +57,24 @@ pub(super) fn run(num_rounds: usize) -> Result<String, String> {
                 let [ours, theirs] = sides
                     .each_ref()
                     .map(|side| side.iter().map(|round| round[at]).collect::<Vec<_>>());
-                table += &format!(" {} | {} |", time(&ours), beside(&ours, &theirs));
+                table += &format!(
+                    " {} | {} |",
+                    format_median_ms(&ours),
+                    format_comparison(&ours, &theirs)
+                );
             }
         }
     }
     Ok(table)
 }
 
-fn of_mpi(program: &Path, size: u32, transport: &str) -> Result<Vec<f64>, String> {
+fn time_mpi(program: &Path, size: u32, transport: &str) -> Result<Vec<f64>, String> {
     let options = format!(
         "--allow-run-as-root --oversubscribe --bind-to none -np {size} --mca pml ob1 --mca btl {transport} \
          --mca btl_tcp_if_include lo --mca oob_tcp_if_include lo"
     );
     let sizes = SIZES.map(|(kib, times)| [kib.to_string(), times.to_string()]);
-    printed(
+    run_and_parse(
         Command::new("mpirun")
             .args(options.split(' '))
             .arg(program)
@@ -78,31 +82,31 @@ fn of_mpi(program: &Path, size: u32, transport: &str) -> Result<Vec<f64>, String
     )
 }
 
-fn of_muster(size: u32, transport: &str) -> Result<Vec<f64>, String> {
+fn time_muster(size: u32, transport: &str) -> Result<Vec<f64>, String> {
     let (mut ranks, mut addresses) = (Vec::new(), String::new());
     for rank in 0..size {
-        let mut command = Command::new(std::env::current_exe().map_err(text)?);
+        let mut command = Command::new(std::env::current_exe().map_err(error_string)?);
         command
             .args([RANK, &rank.to_string(), transport])
             .stdin(Stdio::piped())
             .stdout(Stdio::piped());
-        let mut child = command.spawn().map_err(text)?;
-        BufReader::new(child.stdout.as_mut().ok_or("no pipe")?)
+        let mut child = command.spawn().map_err(error_string)?;
+        BufReader::new(child.stdout.as_mut().ok_or("the rank has no stdout pipe")?)
             .read_line(&mut addresses)
-            .map_err(text)?;
+            .map_err(error_string)?;
         ranks.push(child);
     }
     for child in &mut ranks {
         child
             .stdin
             .take()
-            .ok_or("no pipe")?
+            .ok_or("the rank has no stdin pipe")?
             .write_all(addresses.as_bytes())
-            .map_err(text)?;
+            .map_err(error_string)?;
     }
     let ends: Vec<_> = ranks
         .into_iter()
-        .map(|child| child.wait_with_output().map_err(text))
+        .map(|child| child.wait_with_output().map_err(error_string))
         .collect::<Result<_, _>>()?;
     match ends.iter().all(|end| end.status.success()) {
         true => numbers(&String::from_utf8_lossy(&ends[0].stdout)),
@@ -110,10 +114,16 @@ fn of_muster(size: u32, transport: &str) -> Result<Vec<f64>, String> {
     }
 }
 
-/// Tells its address, reads those of all, and returns its times.
+/// Runs one rank: prints its address, reads all addresses from stdin, and returns its timings.
 pub(crate) fn rank(arguments: &[&str]) -> Result<String, String> {
-    let rank = RankId(arguments.first().ok_or("no rank")?.parse().map_err(text)?);
-    let mut listener = tcp::Listener::bind(Ipv4Addr::LOCALHOST.into()).map_err(text)?;
+    let rank = RankId(
+        arguments
+            .first()
+            .ok_or("the rank argument is missing")?
+            .parse()
+            .map_err(error_string)?,
+    );
+    let mut listener = tcp::Listener::bind(Ipv4Addr::LOCALHOST.into()).map_err(error_string)?;
     if arguments.get(1) == Some(&"tcp") {
         listener = listener.without_shared_memory();
     }
@@ -137,7 +147,7 @@ pub(crate) fn rank(arguments: &[&str]) -> Result<String, String> {
         &Revoker::default(),
         DEADLINE,
     );
-    let mut group = group.map_err(text)?;
+    let mut group = group.map_err(error_string)?;
     SIZES
         .iter()
         .map(|(kib, times)| Ok(format!("{} ", timed(&mut group, kib * 256, *times)?)))
@@ -160,18 +170,18 @@ fn timed(group: &mut Group, num_elements: usize, times: u32) -> Result<f64, Stri
         note: Vec::new(),
     };
     let mut mean_ms = |times: u32| {
-        let begun = Instant::now();
+        let started_at = Instant::now();
         for _ in 0..times {
             let sum = group
                 .all_reduce(operation.clone(), DEADLINE)
-                .map_err(text)?
+                .map_err(error_string)?
                 .vector;
             if [sum[0], sum[num_elements - 1]] != [size as f32; 2] {
-                return Err("a sum is wrong".to_owned());
+                return Err("the all-reduce returned a wrong sum".to_owned());
             }
             group.pool().give_shared(sum);
         }
-        Ok(begun.elapsed().as_secs_f64() * 1e3 / f64::from(times))
+        Ok(started_at.elapsed().as_secs_f64() * 1e3 / f64::from(times))
     };
     mean_ms(times / 2)?;
     mean_ms(times)

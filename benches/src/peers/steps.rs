@@ -1,16 +1,17 @@
-//! Whole steps of three models with AdamW, one thread and one shard a rank: the median time of one. `PYTHON` names a Python
-//! with torch.
+//! The median step time of three models in Muster and PyTorch DDP, with AdamW and one thread and
+//! one shard per rank. Set `PYTHON` to an interpreter that has torch.
 
 use std::path::Path;
 use std::process::Command;
 
-use super::{FOLDER, beside, printed, text, time};
+use super::{FOLDER, error_string, format_comparison, format_median_ms, run_and_parse};
 use crate::run::{Rng, Run, median, number};
 
-/// So many steps of a run do not count.
-const WARM: usize = 2;
+/// The number of warm-up steps that are ignored in each run.
+const WARM_UP_STEPS: usize = 2;
 
-/// Family, batch, steps, and what else the job says; `torch_steps.py` has the same models.
+/// Model family, batch size, step count and further job settings. `torch_steps.py` defines the same
+/// models.
 const MODELS: [(&str, u32, u32, &str); 3] = [
     (
         "mlp",
@@ -33,17 +34,17 @@ const MODELS: [(&str, u32, u32, &str); 3] = [
 ];
 
 pub(super) fn run(muster: &Path, num_rounds: usize) -> Result<String, String> {
-    let folder = tempfile::tempdir().map_err(text)?;
-    write_files(folder.path()).map_err(text)?;
+    let folder = tempfile::tempdir().map_err(error_string)?;
+    write_files(folder.path()).map_err(error_string)?;
     let job = folder.path().join("job.toml");
     let python = || Command::new(std::env::var_os("PYTHON").unwrap_or_else(|| "python3".into()));
-    let has_torch = printed(python().args(["-c", "import torch"])).is_ok();
+    let has_torch = run_and_parse(python().args(["-c", "import torch"])).is_ok();
     let mut table = "| model | ranks | Muster, ms | PyTorch DDP |\n|---|---|---|---|".to_owned();
-    for (family, batch, steps, own) in MODELS {
+    for (family, batch, steps, model_settings) in MODELS {
         for ranks in [1, 2] {
             let settings = format!(
                 "model.family={family} train.global_batch_size={batch} train.steps={steps} \
-                     train.logical_shards={ranks} {own}"
+                     train.logical_shards={ranks} {model_settings}"
             );
             let arguments: Vec<String> = settings
                 .split(' ')
@@ -57,30 +58,30 @@ pub(super) fn run(muster: &Path, num_rounds: usize) -> Result<String, String> {
                     events
                         .iter()
                         .filter_map(|event| number(event, "wall_ms").ok())
-                        .skip(WARM),
+                        .skip(WARM_UP_STEPS),
                 ));
                 if has_torch {
                     let sizes = [ranks, batch, steps].map(|size| size.to_string());
-                    let times = printed(
+                    let times = run_and_parse(
                         python()
                             .arg(format!("{FOLDER}/torch_steps.py"))
                             .arg(family)
                             .args(sizes),
                     )?;
-                    theirs.push(median(times.into_iter().skip(WARM)));
+                    theirs.push(median(times.into_iter().skip(WARM_UP_STEPS)));
                 }
             }
             table += &format!(
                 "\n| {family} | {ranks} | {} | {} |",
-                time(&ours),
-                beside(&ours, &theirs)
+                format_median_ms(&ours),
+                format_comparison(&ours, &theirs)
             );
         }
     }
     Ok(table)
 }
 
-/// Random samples, as PyTorch gets them.
+/// Writes the job file and random training data like the data that the PyTorch script uses.
 fn write_files(folder: &Path) -> std::io::Result<()> {
     let mut rng = Rng(1);
     let mut below = |end: f64| (rng.uniform() * end) as u8;

@@ -1,4 +1,4 @@
-"""Samples that are read ahead are those that the program itself would read, and readers end with their program."""
+"""Tests that prefetching returns the same samples as reading directly, and that readers exit with their parent."""
 
 from __future__ import annotations
 
@@ -14,28 +14,28 @@ from multiprocessing import active_children, get_context
 import muster
 import numpy as np
 import torch
-from muster._ahead import Readers
 from muster._data import Samples
+from muster._prefetch import Prefetcher
 from torch import Tensor, nn
 from torch.utils.data import Dataset, Subset
 
 
 class Noise(Dataset[Tensor]):
-    """Samples that are drawn from everything that programs draw from."""
+    """Samples that draw from every global random number generator."""
 
     def __len__(self) -> int:
         return 24
 
     def __getitem__(self, number: int) -> Tensor:
         if number == 100:
-            raise ValueError("no picture")
+            raise ValueError("missing image")
         if number == 101:
             os.kill(os.getpid(), signal.SIGSEGV)
         return torch.tensor([number, random.random(), np.random.rand(), torch.rand(()), torch.get_num_threads()])
 
 
-def trained(workers: int, kill_at: int = -1) -> list[Tensor]:
-    """All batches, what was drawn behind each, and the weights at the end."""
+def train(workers: int, kill_at: int = -1) -> list[Tensor]:
+    """Train, and return every batch, a random number drawn after each, and the final weights."""
     torch.manual_seed(1)
     model = nn.Linear(5, 1)
     optimizer = torch.optim.SGD(model.parameters(), 0.01)
@@ -52,8 +52,8 @@ def trained(workers: int, kill_at: int = -1) -> list[Tensor]:
     return [*seen, model.weight.detach()]
 
 
-def ends(how: str) -> None:
-    """A program that ends while a reader is in the middle of a sample that takes for ever."""
+def exit_during_read(how: str) -> None:
+    """Run a program that exits while a reader is blocked in the middle of a sample."""
     busy = get_context("fork").Semaphore(0)
 
     class Slow(Noise):
@@ -63,7 +63,7 @@ def ends(how: str) -> None:
                 signal.pause()
             return super().__getitem__(number)
 
-    first = Samples(Noise(), 1, 0).numbers(0, 0, 1)[0]
+    first = Samples(Noise(), 1, 0).indices(0, 0, 1)[0]
     model = nn.Linear(5, 1)
     run = muster.Run(model, torch.optim.SGD(model.parameters(), 0.1), shards=1)
     for step in run.steps(Slow(), batch_size=1, epochs=1, workers=2):
@@ -74,10 +74,10 @@ def ends(how: str) -> None:
             if how == "exit":
                 sys.exit(3)
             sys.stderr = open(os.devnull, "w")  # noqa: SIM115
-            raise ValueError("an error of the program")
+            raise ValueError("an error in the program")
 
 
-class Ahead(unittest.TestCase):
+class PrefetchTest(unittest.TestCase):
     def setUp(self) -> None:
         logging.getLogger("muster").setLevel(logging.ERROR)
 
@@ -86,21 +86,21 @@ class Ahead(unittest.TestCase):
         for one, other in zip(found, expected, strict=True):
             self.assertTrue(torch.equal(one, other), (one, other))
 
-    def test_any_number_of_readers_gives_the_same_bits_even_if_they_are_killed(self) -> None:
-        expected = trained(0)
-        self.assertEqual(len({float(batch[0, 1]) for batch in expected[:-1:2]}), 18, "each epoch draws anew")
-        self.assert_same(trained(1), expected)
-        self.assert_same(trained(3, kill_at=2), expected)
+    def test_results_are_identical_for_any_reader_count_and_after_kills(self) -> None:
+        expected = train(0)
+        self.assertEqual(len({float(batch[0, 1]) for batch in expected[:-1:2]}), 18, "each epoch must draw new values")
+        self.assert_same(train(1), expected)
+        self.assert_same(train(3, kill_at=2), expected)
         self.assertEqual(active_children(), [])
 
-    def test_shards_that_nobody_expected_are_read_too(self) -> None:
+    def test_mispredicted_shards_are_read_correctly(self) -> None:
         samples = Samples(Noise(), 8, 0)
-        readers = Readers(samples, 2, 4, 20, [])
+        readers = Prefetcher(samples, 2, 4, 20, [])
         self.addCleanup(readers.close)
-        for place in [(0, 2), (0, 3), (1, 2), (1, 0), (5, 1), (5, 1), (5, 3), (3, 0), (3, 1), (4, 0), (4, 1), (19, 3)]:
-            self.assertTrue(torch.equal(readers.read(*place), samples.read(*place, 4)), place)
+        for key in [(0, 2), (0, 3), (1, 2), (1, 0), (5, 1), (5, 1), (5, 3), (3, 0), (3, 1), (4, 0), (4, 1), (19, 3)]:
+            self.assertTrue(torch.equal(readers.read(*key), samples.read(*key, 4)), key)
 
-    def test_the_next_shards_are_read_before_they_are_asked_for(self) -> None:
+    def test_next_shards_are_prefetched(self) -> None:
         read = get_context("fork").Semaphore(0)
 
         class Counted(Noise):
@@ -108,15 +108,15 @@ class Ahead(unittest.TestCase):
                 read.release()
                 return super().__getitem__(number)
 
-        readers = Readers(Samples(Counted(), 8, 0), 2, 4, 20, [])
+        readers = Prefetcher(Samples(Counted(), 8, 0), 2, 4, 20, [])
         self.addCleanup(readers.close)
         readers.read(0, 0)
         for _ in range(2 + 3 * 2):
             self.assertTrue(read.acquire(timeout=30))
 
-    def test_an_error_names_the_sample(self) -> None:
+    def test_error_names_the_sample(self) -> None:
         model = nn.Linear(5, 1)
-        for number, error in (100, "sample 100 of Noise cannot be read: ValueError: no picture"), (101, "signal 11"):
+        for number, error in (100, "cannot read sample 100 of Noise: ValueError: missing image"), (101, "signal 11"):
             for workers in (0, 1) if number == 100 else (1,):
                 run = muster.Run(model, torch.optim.SGD(model.parameters(), 0.1), shards=1)
                 with self.assertRaisesRegex(RuntimeError, error) as raised:
@@ -124,13 +124,14 @@ class Ahead(unittest.TestCase):
                         next(iter(step))
                 self.assertRegex(str(raised.exception), "sample")
 
-    def test_readers_end_with_their_program_however_it_ends(self) -> None:
+    def test_readers_exit_however_the_program_exits(self) -> None:
         for how, exit_code in (("error", 1), ("exit", 3), ("kill", -signal.SIGKILL)):
             reading, writing = os.pipe()
-            program = get_context("fork").Process(target=ends, args=(how,))
+            program = get_context("fork").Process(target=exit_during_read, args=(how,))
             program.start()
             os.close(writing)
-            # Its readers have the other end too: nothing comes from it, and it is closed when all of them are gone.
+            # The readers inherit the write end and never write to it, so EOF means that all have
+            # exited.
             self.assertTrue(select.select([reading], [], [], 60)[0], f"a reader outlived its program: {how}")
             self.assertEqual(os.read(reading, 1), b"")
             os.close(reading)

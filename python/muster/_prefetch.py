@@ -1,0 +1,194 @@
+"""Background processes that prefetch batches, so that a slow dataset does not stall training.
+
+Only the rank knows which shards come next. They are almost always the same as in the previous step, so the readers
+prefetch those.
+"""
+
+import ctypes
+import logging
+import os
+import pickle
+import signal
+import sys
+import traceback
+from collections import deque
+from collections.abc import Iterator, Sequence
+from itertools import islice
+from multiprocessing import get_context
+from multiprocessing.connection import Connection, wait
+from socket import socket
+from typing import Any
+
+import torch
+
+from muster._data import Samples
+
+# The step and shard that identify a batch.
+BatchKey = tuple[int, int]
+
+# The number of batches queued per reader, so that it does not have to wait for the main process.
+_PREFETCH_DEPTH = 2
+
+# A batch that crashes this many readers in a row is not retried.
+_MAX_CRASHES = 3
+
+_PR_SET_PDEATHSIG = 1
+
+
+class _Reader:
+    """A process that reads batches in the order they are requested."""
+
+    def __init__(self) -> None:
+        self.keys: deque[BatchKey] = deque()
+        # Crashes since the last batch was received from this reader.
+        self.num_crashes = 0
+
+    def start(self, samples: Samples, num_shards: int, inherited: Sequence[socket | Connection]) -> None:
+        self.connection, child_end = get_context("fork").Pipe()
+        arguments = samples, num_shards, child_end, os.getpid(), [*inherited, self.connection]
+        # Fork, because spawning would import the script and rerun its training loop. Python
+        # terminates daemon processes on exit.
+        self.process = get_context("fork").Process(target=_serve, args=arguments, daemon=True)
+        self.process.start()
+        child_end.close()
+        for key in self.keys:
+            self._send(key)
+
+    def request(self, key: BatchKey) -> None:
+        self.keys.append(key)
+        self._send(key)
+
+    def _send(self, key: BatchKey) -> None:
+        try:
+            self.connection.send(key)
+        except OSError:
+            # The reader has exited. `_receive` detects that and resends the request to its
+            # replacement.
+            return
+
+    def stop(self) -> int | None:
+        """Kill the process and return its exit code."""
+        self.process.kill()
+        self.process.join()
+        self.connection.close()
+        return self.process.exitcode
+
+
+def _serve(
+    samples: Samples, num_shards: int, connection: Connection, parent: int, inherited: Sequence[socket | Connection]
+) -> None:
+    """Serve batch requests until the parent process exits."""
+    if sys.platform == "linux":
+        # Exit with the parent, even if it is killed while this process is reading a sample.
+        ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
+    if os.getppid() != parent:
+        return
+    # Leave Ctrl-C to the parent, and do not run the signal handlers inherited from it.
+    signal.signal(signal.SIGINT, signal.SIG_IGN)
+    signal.signal(signal.SIGTERM, signal.SIG_DFL)
+    for one in inherited:
+        one.close()
+    torch.set_num_threads(1)
+    while True:
+        try:
+            step, shard = connection.recv()
+        except EOFError:
+            return
+        try:
+            reply = pickle.dumps((samples.read(step, shard, num_shards), None))
+        except Exception as error:
+            reply = pickle.dumps((None, f"{error}\n\nIn the prefetch process:\n{traceback.format_exc()}"))
+        # Send plain bytes: shared memory is scarce in containers, and leaks if a process is killed.
+        connection.send_bytes(reply)
+
+
+class Prefetcher:
+    """A pool of reader processes that load the requested batch and prefetch the likely next ones."""
+
+    def __init__(
+        self, samples: Samples, num_readers: int, num_shards: int, total_steps: int, sockets: Sequence[socket]
+    ) -> None:
+        self._samples, self._num_shards, self._total_steps, self._sockets = samples, num_shards, total_steps, sockets
+        self._readers: list[_Reader] = []
+        self._ready: dict[BatchKey, bytes] = {}
+        self._step = 0
+        self._shards: list[int] = []
+        self._previous_shards: list[int] = []
+        for _ in range(num_readers):
+            reader = _Reader()
+            self._start(reader)
+            self._readers.append(reader)
+
+    def _start(self, reader: _Reader) -> None:
+        others = [other.connection for other in self._readers if other is not reader]
+        reader.start(self._samples, self._num_shards, [*self._sockets, *others])
+
+    def read(self, step: int, shard: int) -> Any:
+        """Return the batch for a shard of a step."""
+        key = (step, shard)
+        keys = [key, *islice(self._predict_next(step, shard), _PREFETCH_DEPTH * len(self._readers))]
+        self._ready = {key: batch for key, batch in self._ready.items() if key in keys}
+        known = {*self._ready, *(key for reader in self._readers for key in reader.keys)}
+        for one in keys:
+            reader = min(self._readers, key=lambda reader: len(reader.keys))
+            # Always queue the requested batch, even if every reader is busy with a wrong
+            # prediction.
+            if one not in known and (one == key or len(reader.keys) < _PREFETCH_DEPTH):
+                reader.request(one)
+        # Collect all other finished batches too: a reader blocks until its batch is received.
+        while finished := self._poll(block=key not in self._ready):
+            for reader in finished:
+                self._receive(reader)
+        batch, error = pickle.loads(self._ready.pop(key))
+        if error is not None:
+            raise RuntimeError(error)
+        return batch
+
+    def _predict_next(self, step: int, shard: int) -> Iterator[BatchKey]:
+        """Record this request and yield the batches that are likely to be requested next."""
+        if step != self._step:
+            self._previous_shards, self._shards, self._step = self._shards, [], step
+        elif shard in self._shards:
+            # The step is restarting with state restored from elsewhere.
+            self._shards = []
+        self._shards.append(shard)
+        shards = self._previous_shards
+        if shard not in shards:
+            shards = list(range(min(self._shards), self._num_shards))
+        yield from ((step, later) for later in shards[shards.index(shard) + 1 :])
+        yield from ((later, one) for later in range(step + 1, self._total_steps) for one in shards)
+
+    def _poll(self, block: bool) -> list[_Reader]:
+        """Return the readers that have a batch ready or have exited."""
+        busy = {reader.connection: reader for reader in self._readers if reader.keys}
+        return [busy[one] for one in wait(list(busy), None if block else 0) if isinstance(one, Connection)]
+
+    def _receive(self, reader: _Reader) -> None:
+        try:
+            batch = reader.connection.recv_bytes()
+        except (EOFError, OSError):
+            self._replace(reader)
+        else:
+            self._ready[reader.keys.popleft()] = batch
+            reader.num_crashes = 0
+
+    def _replace(self, reader: _Reader) -> None:
+        """Restart a reader that has crashed."""
+        exit_code = reader.stop()
+        cause = f"signal {-exit_code}" if exit_code is not None and exit_code < 0 else f"exit code {exit_code}"
+        indices = self._samples.indices(*reader.keys[0], self._num_shards)
+        reader.num_crashes += 1
+        if reader.num_crashes == _MAX_CRASHES:
+            raise RuntimeError(
+                f"the process reading samples {indices} crashed {_MAX_CRASHES} times in a row, last with {cause};"
+                " signal 9 usually means out of memory: use fewer workers, or workers=0 to read in the main process"
+            )
+        logging.getLogger("muster").warning(
+            "the process reading samples %s crashed with %s; restarting", indices, cause
+        )
+        self._start(reader)
+
+    def close(self) -> None:
+        """Stop all reader processes."""
+        for reader in self._readers:
+            reader.stop()
