@@ -1,4 +1,4 @@
-//! From the work of a job to a learner on the device that its rank was given.
+//! Builds the learner for a job on the device assigned to its rank.
 
 use muster_tensor::Device as Tensors;
 use muster_trainer::job::Table;
@@ -11,11 +11,11 @@ use crate::family::{Computing, SampleShape};
 use crate::jobs::check_known;
 use crate::limits;
 
-/// The learner that a job asks for.
+/// Builds the learner that `recipe` describes.
 ///
 /// # Errors
-/// When the model and the samples' shape do not fit each other, and the text names the key; or when
-/// this build has nothing that computes on such a device.
+/// Returns an error that names the job key if the model is incompatible with the sample shape. Also
+/// returns an error if this build has no backend for `device`.
 pub fn build(recipe: &Recipe, device: Device) -> Result<Box<dyn Learner>, LearnerError> {
     check_known(&recipe.table)?;
     let on = Computing {
@@ -24,13 +24,15 @@ pub fn build(recipe: &Recipe, device: Device) -> Result<Box<dyn Learner>, Learne
         recompute: recipe.train.recompute,
     };
     let learner = build_model(&recipe.table, &SampleShape::of(recipe), &on)?;
-    crate::start::started(learner, recipe)
+    crate::start::with_fine_tuning(learner, recipe)
 }
 
-/// [`build`] from the options of a model alone, as [`options`](crate::options) makes them.
+/// Builds a learner like [`build`], but from model options alone, as returned by
+/// [`options`](crate::options).
 ///
 /// # Errors
-/// As [`build`].
+/// Returns an error if the options are incompatible with the sample shape or exceed the size
+/// limits.
 pub fn build_model(
     options: &Table,
     samples: &SampleShape,
@@ -44,28 +46,28 @@ pub fn build_model(
     family.build(&options, samples, on)
 }
 
-/// Where tensors of a device live.
+/// Returns the tensor backend for `device`.
 ///
 /// # Errors
-/// For a GPU, in a build without CUDA.
+/// Returns an error if `device` is a GPU and this build has no CUDA support.
 pub fn tensors(device: Device) -> Result<Tensors, LearnerError> {
     match device {
-        Device::Cpu => Ok(processor()),
+        Device::Cpu => Ok(cpu_device()),
         #[cfg(feature = "cuda")]
         Device::Cuda(index) => Ok(Tensors::cuda(index as usize)),
         #[cfg(not(feature = "cuda"))]
         gpu @ Device::Cuda(_) => Err(LearnerError(format!(
-            "this build of muster cannot compute on {gpu}, since it was made without CUDA; build it \
-             with `cargo build --release --features cuda`, or write workers.device = \"cpu\""
+            "cannot use {gpu}: muster was built without CUDA; rebuild it with `cargo build \
+             --release --features cuda`, or set workers.device = \"cpu\""
         ))),
     }
 }
 
-/// The processors of this machine.
+/// Returns the tensor backend for this machine's CPU.
 ///
-/// A test build may put the jobs of processors on a device of CubeCL, so that what ranks do on a GPU
-/// is tried without one: the kernels are the same, and so are the ways of vectors.
-fn processor() -> Tensors {
+/// A test build can run CPU jobs on CubeCL's CPU runtime. This tests the GPU code path without a
+/// GPU, because the kernels and the vector transfers are the same.
+fn cpu_device() -> Tensors {
     #[cfg(feature = "cube-cpu")]
     if std::env::var_os("MUSTER_TEST_CUBE").is_some() {
         return Tensors::cube_cpu();

@@ -1,13 +1,14 @@
-//! The canary: the hash of a small, fixed computation over the operations whose bits depend on the machine.
-//! Machines of one numerics class have the same hash. It says nothing about a model.
+//! The canary: a hash of a small, fixed computation that uses the operations whose results vary
+//! between machines. Machines in the same numerics class produce the same hash. It does not depend
+//! on any model.
 //!
-//! Products differ by the size of the processor's first cache, and exponentials, logarithms and hyperbolic tangents
-//! by the C library. On one machine the hash does not depend on the number of threads.
+//! Matrix products vary with the size of the CPU's L1 cache, and `exp`, `log` and `tanh` vary with
+//! the C library. On a given machine, the hash does not depend on the number of threads.
 
 use muster_tensor::{Convolution, Device, Tape, Tensor, Var};
 
-/// BLAKE3 over the bits (f32, little-endian) of every result and gradient of the computation.
-/// Takes some milliseconds.
+/// Returns the BLAKE3 hash of every result and gradient of the computation, encoded as
+/// little-endian f32. Takes a few milliseconds.
 #[must_use]
 pub fn canary() -> [u8; 32] {
     let mut canary = Canary {
@@ -21,7 +22,7 @@ pub fn canary() -> [u8; 32] {
     *canary.hasher.finalize().as_bytes()
 }
 
-/// [`canary`] in hex.
+/// Returns [`canary`] as a hex string.
 #[must_use]
 pub fn canary_hex() -> String {
     blake3::Hash::from(canary()).to_hex().to_string()
@@ -33,7 +34,8 @@ struct Canary {
 }
 
 impl Canary {
-    /// Products whose inner dimension is beyond gemm's block of 512, and a tall and a flat one.
+    /// Hashes three matrix products: one whose inner dimension exceeds gemm's block size of 512, a
+    /// tall one and a wide one.
     fn products(&mut self) {
         for [rows, inner, columns] in [[9, 1100, 37], [130, 70, 5], [3, 33, 260]] {
             let tape = Tape::default();
@@ -47,20 +49,21 @@ impl Canary {
         }
     }
 
-    /// A convolution of one channel and one of many (they take different paths), each pooled.
+    /// Hashes a single-channel and a multi-channel convolution, which take different code paths,
+    /// each followed by pooling.
     fn convolutions(&mut self) {
         for channels in [1, 12] {
             let tape = Tape::default();
             let images = tape.parameter(self.values([3, channels, 10, 10]));
             let kernels = tape.parameter(self.values([20, channels, 3, 3]));
             let bias = tape.parameter(self.values([20]));
-            let way = Convolution {
+            let geometry = Convolution {
                 stride: 1,
                 padding: 1,
             };
             let maps = images
                 .clone()
-                .conv2d(kernels.clone(), Some(bias.clone()), way);
+                .conv2d(kernels.clone(), Some(bias.clone()), geometry);
             let maps = maps.relu().max_pool().reshape([3, 20 * 25]);
             let mut gradients = self.backward(maps);
             self.absorb(gradients.take(&images));
@@ -69,7 +72,7 @@ impl Canary {
         }
     }
 
-    /// Exponentials and everything that comes from the C library.
+    /// Hashes exponentials and the other functions that come from the C library.
     fn functions(&mut self) {
         let recorded: [fn(Var<2>) -> Var<2>; 3] = [Var::log_softmax, Var::sigmoid, Var::tanh];
         for function in recorded {
@@ -86,7 +89,7 @@ impl Canary {
         }
     }
 
-    /// A layer norm, written out.
+    /// Hashes a layer norm built from primitive operations.
     fn norm(&mut self) {
         let x = self.values([6, 75]);
         let centred = x.clone() - x.mean_dim(1);
@@ -94,23 +97,24 @@ impl Canary {
         self.absorb(Some(centred / variance.add_scalar(1e-5).sqrt()));
     }
 
-    /// Fixed numbers in `[-1, 1)`.
+    /// Returns a tensor of deterministic values in `[-1, 1)`.
     fn values<const D: usize>(&mut self, shape: [usize; D]) -> Tensor<D> {
         let values = self.numbers.take(shape.iter().product());
         Tensor::new(values, shape, &Device::Host)
     }
 
-    /// Takes `result` into the hash, and gives every element of it a gradient of its own.
+    /// Hashes `result`, then runs the backward pass with a different gradient for each element.
     fn backward(&mut self, result: Var<2>) -> muster_tensor::Gradients {
         self.absorb(Some(result.value()));
         let gradient = self.values(result.dims());
         result.backward(gradient)
     }
 
-    /// Takes a tensor's bits into the hash; every parameter of the canary has a gradient.
+    /// Adds a tensor's values to the hash. Panics on `None`, because every canary parameter has a
+    /// gradient.
     fn absorb<const D: usize>(&mut self, tensor: Option<Tensor<D>>) {
         let values = tensor
-            .expect("invariant: every parameter takes part in its result")
+            .expect("invariant: every canary parameter has a gradient")
             .into_vec()
             .expect("invariant: a tensor on the host can be read");
         for value in values {
@@ -119,8 +123,8 @@ impl Canary {
     }
 }
 
-/// Numbers that are the same on every machine: the upper bits of a linear congruential generator
-/// (Knuth's MMIX constants), scaled by a power of two.
+/// Pseudorandom numbers that are identical on every machine: the upper bits of a linear
+/// congruential generator (Knuth's MMIX constants), scaled by a power of two.
 struct Numbers(u64);
 
 impl Numbers {
@@ -141,13 +145,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn canary_repeats_in_one_process() {
+    fn canary_is_deterministic_within_a_process() {
         assert_eq!(canary(), canary());
         assert_eq!(canary_hex().len(), 64);
     }
 
     #[test]
-    fn fixed_numbers_lie_between_minus_one_and_one_and_differ() {
+    fn generated_numbers_are_in_range_and_vary() {
         let numbers = Numbers(1).take(1000);
         assert!(numbers.iter().all(|number| (-1.0..1.0).contains(number)));
         assert!(numbers.windows(2).all(|pair| pair[0] != pair[1]));

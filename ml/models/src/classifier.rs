@@ -1,5 +1,5 @@
-//! The [`Learner`] of a [`Network`]: checks the samples, runs the forward and the backward pass, and sums the metrics.
-//! Not here: the network of each family.
+//! The [`Learner`] for a [`Network`]. It validates batches, runs the forward and backward passes,
+//! and sums the metrics. Each family defines its network in `families/`.
 
 use std::ops::Range;
 
@@ -15,7 +15,7 @@ use crate::dropout::Dropout;
 use crate::family::{Computing, SampleShape};
 use crate::network::{Network, Pass};
 
-/// A classifier trained by the cross entropy of its softmax.
+/// A classifier trained with softmax cross-entropy loss.
 #[derive(Debug)]
 pub(crate) struct ClassifierLearner {
     network: Network,
@@ -26,7 +26,7 @@ pub(crate) struct ClassifierLearner {
 }
 
 impl ClassifierLearner {
-    /// The learner of a network. A family without the option `dropout` drops nothing.
+    /// Wraps `network` in a learner. Dropout is disabled if the family has no `dropout` option.
     pub(crate) fn boxed(
         network: Network,
         options: &Table,
@@ -59,7 +59,7 @@ impl ClassifierLearner {
         if expected != Some(found) {
             return Err(LearnerError(format!(
                 "the batch has {found} feature values for {samples} samples of shape {:?}; \
-                 expected {} a sample",
+                 expected {} per sample",
                 self.sample_shape,
                 self.num_features()
             )));
@@ -85,8 +85,8 @@ impl ClassifierLearner {
         Tensor::new(batch.inputs.features().to_vec(), shape, &self.device)
     }
 
-    /// The gradient of the mean cross entropy over `n` samples by their log-probabilities: `-1/n` at the label of
-    /// each, and 0 elsewhere.
+    /// Returns the gradient of the mean cross-entropy of `n` samples with respect to their
+    /// log-probabilities: `-1/n` at each sample's label, and 0 elsewhere.
     fn targets(&self, labels: &[u32]) -> Tensor<2> {
         let mut targets = vec![0.0; labels.len() * self.num_classes];
         for (row, &label) in targets.chunks_exact_mut(self.num_classes).zip(labels) {
@@ -95,7 +95,7 @@ impl ClassifierLearner {
         Tensor::new(targets, [labels.len(), self.num_classes], &self.device)
     }
 
-    /// Sums of loss and accuracy, added up on the host in f64 in the order of the samples.
+    /// Sums the loss and the number of correct predictions on the host, in f64 and in sample order.
     fn metrics(&self, measured: Measured, labels: &[u32]) -> Result<Metrics, LearnerError> {
         let Measured {
             logits,
@@ -103,22 +103,23 @@ impl ClassifierLearner {
         } = measured;
         let (read, _) = read_at_once(vec![logits, log_probabilities], Vec::new())?;
         let [logits, log_probabilities] =
-            <[_; 2]>::try_from(read).expect("invariant: what is read has its place");
+            <[_; 2]>::try_from(read).expect("invariant: one result per requested tensor");
         let scores = logits.chunks_exact(self.num_classes);
         let rows = scores.zip(log_probabilities.chunks_exact(self.num_classes));
-        let (mut loss, mut right) = (0.0, 0.0);
+        let (mut loss, mut correct) = (0.0, 0.0);
         for ((scores, row), &label) in rows.zip(labels) {
             loss -= f64::from(row[label as usize]);
-            right += f64::from(u8::from(is_right(scores, label as usize)));
+            correct += f64::from(u8::from(is_correct(scores, label as usize)));
         }
-        let sums = [("loss".to_owned(), loss), ("accuracy".to_owned(), right)];
+        let sums = [("loss".to_owned(), loss), ("accuracy".to_owned(), correct)];
         Ok(Metrics {
             num_samples: labels.len() as u64,
             sums: sums.into(),
         })
     }
 
-    /// The rows that enter a run: the activations of the section before, or the samples.
+    /// Returns the input to a run of sections: the previous section's activations if given,
+    /// otherwise the samples.
     fn input(&self, batch: &Batch, input: Option<Tensor<2>>) -> Result<Tensor<2>, LearnerError> {
         self.check(batch)?;
         if batch.labels.is_empty() {
@@ -134,15 +135,18 @@ impl ClassifierLearner {
         }
     }
 
-    /// Records a run, and computes the gradients of what `end` makes of its activations, from the gradient that it
-    /// gives with it. Nothing may return an error in between, as a device keeps what is recorded until a backward pass.
+    /// Records the forward pass through `run` on the autodiff tape, then runs the backward pass.
+    /// `end` maps the activations to the final output and its gradient.
+    ///
+    /// Nothing may return an error between the two passes, because a device frees recorded
+    /// operations only in a backward pass.
     fn record<R>(
         &self,
         run: Range<usize>,
         parameters: &Parameters,
         shard: Shard<'_>,
         input: Tensor<2>,
-        tell: Tell<'_>,
+        on_gradient: Tell<'_>,
         end: impl FnOnce(Var<2>) -> (Var<2>, Tensor<2>, R),
     ) -> (Gradients, R) {
         let (layout, sections) = (self.network.layout(), self.network.sections());
@@ -156,9 +160,9 @@ impl ClassifierLearner {
         };
         let (result, gradient, found) = end(self.network.forward(run, input.clone(), &mut pass));
         for (entry, values) in pass.buffers() {
-            tell(*entry, values);
+            on_gradient(*entry, values);
         }
-        let mut gradients = result.backward_telling(gradient, tell);
+        let mut gradients = result.backward_telling(gradient, on_gradient);
         let gradients = Gradients {
             input: if is_first {
                 None
@@ -171,7 +175,7 @@ impl ClassifierLearner {
     }
 }
 
-/// The results of a forward pass from which the metrics follow, `[samples, classes]`.
+/// The forward-pass outputs needed to compute metrics, each `[samples, classes]`.
 struct Measured {
     logits: Tensor<2>,
     log_probabilities: Tensor<2>,
@@ -186,16 +190,17 @@ impl Measured {
     }
 }
 
-/// A run whose operations were not recorded: its backward pass computes them once more. Else a device would keep what is
-/// recorded for many shards at once.
-struct Again<'a> {
+/// A run of sections whose forward pass was not recorded, so the backward pass recomputes it
+/// (activation checkpointing). Otherwise a device would hold the recorded operations of many shards
+/// at once.
+struct RecomputedRun<'a> {
     learner: &'a ClassifierLearner,
     run: Range<usize>,
     shard: Shard<'a>,
     input: Tensor<2>,
 }
 
-impl Kept for Again<'_> {
+impl Kept for RecomputedRun<'_> {
     fn backward(self: Box<Self>, parameters: &Parameters, gradient: Tensor<2>) -> Gradients {
         let end = |activations| (activations, gradient, ());
         let (learner, run) = (self.learner, self.run);
@@ -244,13 +249,13 @@ impl Chain for ClassifierLearner {
         let activations = self
             .network
             .forward(run.clone(), input.clone().into(), &mut pass);
-        let again = Again {
+        let recomputed = RecomputedRun {
             learner: self,
             run,
             shard,
             input,
         };
-        Ok((activations.value(), Box::new(again)))
+        Ok((activations.value(), Box::new(recomputed)))
     }
 
     fn finish<'a>(
@@ -259,16 +264,17 @@ impl Chain for ClassifierLearner {
         parameters: &Parameters,
         shard: Shard<'a>,
         input: Option<Tensor<2>>,
-        tell: Tell<'_>,
+        on_gradient: Tell<'_>,
     ) -> Result<(Gradients, LateMetrics<'a>), LearnerError> {
         let labels = &shard.batch.labels;
         let input = self.input(shard.batch, input)?;
         let run = first..self.network.sections().len();
-        let (gradients, measured) = self.record(run, parameters, shard, input, tell, |logits| {
-            let log_probabilities = logits.clone().log_softmax();
-            let measured = Measured::of(&logits, &log_probabilities);
-            (log_probabilities, self.targets(labels), measured)
-        });
+        let (gradients, measured) =
+            self.record(run, parameters, shard, input, on_gradient, |logits| {
+                let log_probabilities = logits.clone().log_softmax();
+                let measured = Measured::of(&logits, &log_probabilities);
+                (log_probabilities, self.targets(labels), measured)
+            });
         Ok((gradients, Box::new(|| self.metrics(measured, labels))))
     }
 
@@ -302,10 +308,10 @@ impl Chain for ClassifierLearner {
     }
 }
 
-/// Whether `label` has the highest score; of equal scores the lowest class has it. A score that is not a
-/// number is never the highest.
-fn is_right(scores: &[f32], label: usize) -> bool {
-    let mine = scores[label];
-    scores[..label].iter().all(|&other| mine > other)
-        && scores[label..].iter().all(|&other| mine >= other)
+/// Whether `label` has the highest score. Ties go to the lowest class, and NaN is never the
+/// highest.
+fn is_correct(scores: &[f32], label: usize) -> bool {
+    let score = scores[label];
+    scores[..label].iter().all(|&other| score > other)
+        && scores[label..].iter().all(|&other| score >= other)
 }

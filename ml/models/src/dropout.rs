@@ -1,32 +1,33 @@
-//! Dropout with masks from Muster's own generator, by shard and place in the model: no draw elsewhere changes them.
+//! Dropout with masks from Muster's own random number generator. Each mask is keyed by the shard
+//! and the position in the model, so other random draws cannot affect it.
 
 use muster_tensor::{Device, Tensor, Var};
 use muster_trainer::job::Key;
 use muster_trainer::rng::ShardRng;
 
-/// The option of the families that drop activations.
+/// The `model.dropout` key, shared by the families that support dropout.
 pub(crate) const DROPOUT: Key = Key::fraction("dropout", "0.0")
     .or_example()
-    .about("The probability of dropping an activation while training.");
+    .about("Dropout probability, applied to activations during training.");
 
-/// Whether activations are dropped.
+/// The dropout mode of a forward pass.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Dropout<'a> {
     /// No activation is dropped, as in evaluation.
     Off,
-    /// Inverted dropout (Srivastava et al. 2014): an activation is kept with probability
-    /// `1 - rate` and then scaled by `1 / (1 - rate)`, else 0.
+    /// Inverted dropout (Srivastava et al. 2014): an activation is kept with probability `1 - rate`
+    /// and scaled by `1 / (1 - rate)`. Otherwise it is set to 0.
     On {
-        /// The shard's random numbers.
+        /// The shard's random number generator.
         rng: &'a ShardRng,
-        /// The probability of dropping, in `[0, 1)`.
+        /// The dropout probability, in `[0, 1)`.
         rate: f64,
     },
 }
 
 impl Dropout<'_> {
-    /// `activations` with the mask of `site` multiplied in. A site names a place in the model;
-    /// the mask's element follows the activation's place in the shard, row by row.
+    /// Multiplies `activations` by the mask for `site`, which names a position in the model. Mask
+    /// elements map to the shard's activations in row-major order.
     pub(crate) fn apply<const D: usize>(&self, site: &str, activations: Var<D>) -> Var<D> {
         match self.mask(site, activations.dims(), &activations.device()) {
             Some(mask) => activations * Var::from(mask),
@@ -34,7 +35,7 @@ impl Dropout<'_> {
         }
     }
 
-    /// The mask of `site` for activations of that shape; `None` where nothing is dropped.
+    /// Returns the mask for `site` with the given shape, or `None` if dropout is disabled.
     pub(crate) fn mask<const D: usize>(
         &self,
         site: &str,

@@ -1,5 +1,6 @@
-//! The model families: a file or folder each, and a line each in [`FAMILIES`]. What a family says of itself is
-//! enough for job files, their reference, their refusals and the trainer.
+//! The registry of model families, and the `[model]` section of a job file. Each family has one
+//! module and one line in [`FAMILIES`]. Its [`Family`] implementation supplies everything that job
+//! validation, the job reference and the trainer need.
 
 mod cnn;
 mod gpt;
@@ -10,10 +11,14 @@ mod resnet;
 use muster_trainer::job::{Alternative, Choice, JobDraft, Key, Override, Schema, Section};
 use muster_trainer::job::{Decides, Error, Kind, Table, TableError};
 
-pub use crate::family::{Computing, Decoder, Family, InPytorch, SampleShape, Takes, Unfit};
+pub use crate::family::{Computing, ConfigError, Decoder, Family, InPytorch, SampleShape, Takes};
 
-/// Every family that a job file may name, in alphabetical order.
-#[rustfmt::skip] // A line each.
+/// Deprecated alias of [`ConfigError`].
+#[deprecated(note = "renamed to `ConfigError`")]
+pub type Unfit = ConfigError;
+
+/// All families that a job file can select, in alphabetical order.
+#[rustfmt::skip] // One family per line.
 pub static FAMILIES: &[&dyn Family] = &[
     &cnn::Family,
     &gpt::Family,
@@ -22,35 +27,37 @@ pub static FAMILIES: &[&dyn Family] = &[
     &resnet::Family,
 ];
 
-/// The keys of the section `[model]` that all families have.
+/// The `[model]` keys shared by all families, which configure fine-tuning.
 const COMMON_KEYS: [Key; 4] = [
     Key::of("from", Kind::Path, "\"model.safetensors\"")
         .or_nothing()
         .decides(Decides::Nothing)
-        .about("Start with the parameters of a file, Muster's or PyTorch's, or of the job of this name."),
+        .about("Pretrained weights for fine-tuning: a Muster or PyTorch file, or a job name."),
     Key::of("rename", Kind::Texts, "[\"0=fc1\", \"2=fc2\"]")
         .or_nothing()
-        .about("Layers of that file, each with the name that is expected of it."),
-    Key::of("freeze", Kind::Texts, "[\"conv1\"]").or_nothing().about("Layers whose parameters stay as they are."),
+        .about("Layers of the pretrained model to rename, as \"old=new\" pairs."),
+    Key::of("freeze", Kind::Texts, "[\"conv1\"]")
+        .or_nothing()
+        .about("Layers to freeze during fine-tuning; their parameters are not updated."),
     Key::of("from_digest", Kind::Text, "\"\"")
         .or_nothing()
-        .about("The hash of the parameters that the job starts with, as Muster wrote it down; not for people to write."),
+        .about("Hash of the pretrained weights. Muster sets this key; do not set it yourself."),
 ];
 
-/// The family that a job names.
+/// Returns the family selected by `model.family`.
 ///
 /// # Errors
-/// Where this build has none of that name.
+/// Returns an error if the key is missing or this build has no family with that name.
 pub fn family_of(table: &Table) -> Result<&'static dyn Family, TableError> {
     let name = table.text("model.family")?;
     let family = FAMILIES
         .iter()
         .copied()
         .find(|family| family.name() == name);
-    family.ok_or_else(|| table.unknown("model.family", "a family of this build"))
+    family.ok_or_else(|| table.unknown("model.family", "a model family supported by this build"))
 }
 
-/// The section `[model]` of a job file.
+/// Returns the schema of the `[model]` section of a job file.
 #[must_use]
 pub fn section() -> Section {
     let alternative = |family: &&'static dyn Family| Alternative {
@@ -61,17 +68,18 @@ pub fn section() -> Section {
         name: "model",
         keys: COMMON_KEYS.to_vec(),
         choice: Some(Choice {
-            key: Key::choice("family", "model family", &[], "\"cnn\"").about("What is trained."),
+            key: Key::choice("family", "model family", &[], "\"cnn\"")
+                .about("The model architecture."),
             alternatives: FAMILIES.iter().map(alternative).collect(),
         }),
     }
 }
 
-/// The options of a model without a job around it: `settings` are those of the section `[model]`, such as
-/// `hidden=[8]`, and defaults are filled in.
+/// Parses model options without a full job file, and fills in defaults. `settings` are keys of the
+/// `[model]` section, such as `hidden=[8]`.
 ///
 /// # Errors
-/// As for a job file.
+/// Returns an error if a setting would be invalid in a job file.
 pub fn options(family: &str, settings: &[&str]) -> Result<Table, Error> {
     let schema = Schema {
         sections: vec![muster_trainer::job::spec::top(), section()],

@@ -9,43 +9,44 @@ use muster_trainer::learner::LearnerError;
 use muster_trainer::recipe::{Precision, Recompute};
 use muster_trainer::{Entry, Learner};
 
-/// A model family: its options, what they mean for its size, and the learner that they make.
+/// A model architecture: defines its options, computes the model size, and builds the learner.
 pub trait Family: fmt::Debug + Sync {
-    /// Its name, as a job file writes it.
+    /// Returns the name that selects this family in `model.family`.
     fn name(&self) -> &'static str;
 
-    /// Its options: the keys that it adds to the section `[model]`.
+    /// Returns the keys that this family adds to the `[model]` section.
     fn options(&self) -> &'static [Key];
 
-    /// Which samples it learns from.
+    /// Returns the kind of samples that this family trains on.
     fn takes(&self) -> Takes;
 
-    /// Whether it offers `train.precision = "bf16"` and `train.recompute = "blocks"`.
+    /// Whether this family supports mixed precision (`train.precision = "bf16"`) and activation
+    /// checkpointing (`train.recompute = "blocks"`).
     fn has_precisions(&self) -> bool {
         false
     }
 
-    /// The tokens of one sample, of a family that takes tokens.
+    /// Returns the context length in tokens, or `None` if this family is not a language model.
     ///
     /// # Errors
-    /// Where `options` are of another family.
+    /// Returns an error if the options belong to another family.
     fn context(&self, _options: &Table) -> Result<Option<u32>, TableError> {
         Ok(None)
     }
 
-    /// How large the model becomes, or why these options and samples do not fit each other. Each option is
-    /// sound alone.
+    /// Computes the size of the model. Each option has already been validated individually.
     ///
     /// # Errors
-    /// The key to change, and what to do.
-    fn size(&self, options: &Table, samples: &SampleShape) -> Result<Size, Unfit>;
+    /// Returns an error if the options are incompatible with each other or with the samples. The
+    /// error names the key to change and how to fix it.
+    fn size(&self, options: &Table, samples: &SampleShape) -> Result<Size, ConfigError>;
 
-    /// A parameter as PyTorch's modules have it.
+    /// Returns the name and form of a parameter in the equivalent PyTorch module.
     fn in_pytorch(&self, entry: &Entry) -> InPytorch {
         InPytorch::named(entry.name.clone(), entry)
     }
 
-    /// What goes on with a text, of a family that takes tokens.
+    /// Returns a decoder for text generation, or `None` if this family is not a language model.
     fn decoder(
         &self,
         _options: &Table,
@@ -55,10 +56,10 @@ pub trait Family: fmt::Debug + Sync {
         None
     }
 
-    /// The learner. It is asked only for what [`Family::size`] found to fit.
+    /// Builds the learner. Called only with options and samples that [`Family::size`] accepted.
     ///
     /// # Errors
-    /// Where it cannot be made all the same.
+    /// Returns an error if the learner still cannot be built.
     fn build(
         &self,
         options: &Table,
@@ -67,22 +68,25 @@ pub trait Family: fmt::Debug + Sync {
     ) -> Result<Box<dyn Learner>, LearnerError>;
 }
 
-/// A model of tokens that keeps what it has read.
+/// A language model that caches the tokens it has processed, for text generation.
 pub trait Decoder {
-    /// The logits of the token behind these: one at least, of the vocabulary, and in all no more than the context.
+    /// Appends `tokens` and returns the logits for the next token.
+    ///
+    /// `tokens` must be non-empty and in the vocabulary. The total across all calls must not exceed
+    /// the context length.
     ///
     /// # Errors
-    /// When results cannot be read.
+    /// Returns an error if the results cannot be read from the tensor backend.
     fn read(&mut self, tokens: &[u32]) -> Result<Vec<f32>, LearnerError>;
 }
 
-/// A parameter in a `state_dict`.
+/// The representation of a parameter in a PyTorch `state_dict`.
 #[derive(Clone, Debug)]
 pub struct InPytorch {
     pub(crate) name: String,
-    /// Linear layers are `[outputs, inputs]` there.
+    /// Whether the matrix is transposed. PyTorch stores linear weights as `[outputs, inputs]`.
     pub(crate) is_transposed: bool,
-    /// A second tensor, where ours is the sum of two.
+    /// The name of a second tensor, if Muster's parameter is the sum of two PyTorch tensors.
     pub(crate) summand: Option<&'static str>,
 }
 
@@ -96,60 +100,66 @@ impl InPytorch {
     }
 }
 
-/// Which samples a family learns from.
+/// The kind of samples that a family trains on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Takes {
     /// Rows of features, in any shape.
     Rows,
-    /// Rows of features whose shape is `[channels, height, width]`.
+    /// Rows of features with shape `[channels, height, width]`.
     Images,
     /// Windows of tokens.
     Tokens,
 }
 
-/// What a model has to know of its samples.
+/// The sample shape and class count that determine a model's input and output sizes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SampleShape {
     /// The shape of one sample; `[context]` for tokens.
     pub shape: Vec<usize>,
-    /// The number of classes; for tokens, the vocabulary.
+    /// The number of classes, or the vocabulary size for tokens.
     pub num_classes: usize,
 }
 
 impl SampleShape {
-    /// The number of values in one sample.
+    /// Returns the number of values in one sample.
     #[must_use]
     pub fn num_features(&self) -> usize {
         let sizes = self.shape.iter();
         sizes.fold(1, |product: usize, &size| product.saturating_mul(size))
     }
 
-    /// The shape of an image, or a refusal that names the family.
-    pub(crate) fn image(&self, family: &str) -> Result<[usize; 3], Unfit> {
+    /// Returns `[channels, height, width]`, or an error that names `family` if the samples are not
+    /// images.
+    pub(crate) fn image(&self, family: &str) -> Result<[usize; 3], ConfigError> {
         self.shape.as_slice().try_into().map_err(|_| {
             let shape = &self.shape;
-            let side = if family == "cnn" { "[1, 8, 8]" } else { "[3, 32, 32]" };
-            Unfit::new(
+            let side = if family == "cnn" {
+                "[1, 8, 8]"
+            } else {
+                "[3, 32, 32]"
+            };
+            ConfigError::new(
                 "data.shape",
                 format!(
-                    "shape = {shape:?} is no image; a {family:?} expects [channels, height, width], e.g. shape = {side}"
+                    "shape = {shape:?} is not an image shape; a {family:?} expects \
+                     [channels, height, width], e.g. shape = {side}"
                 ),
             )
         })
     }
 }
 
-/// How large a model becomes.
+/// The size of a model, for limit checks and memory estimates.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Size {
-    /// The number of its parameters.
+    /// The number of parameters.
     pub num_parameters: u64,
-    /// The values of its widest layer, for one sample.
+    /// The number of activations per sample in the widest layer.
     pub widest: u64,
 }
 
 impl Size {
-    /// A model without layers: the samples alone.
+    /// Returns the size of a model with no layers, which counts only the input.
     pub(crate) fn of(samples: &SampleShape) -> Self {
         Self {
             num_parameters: 0,
@@ -157,7 +167,7 @@ impl Size {
         }
     }
 
-    /// With a layer that has so many parameters and gives so many values.
+    /// Adds a layer with `num_parameters` parameters and `num_values` outputs per sample.
     pub(crate) fn and(self, num_parameters: u64, num_values: u64) -> Self {
         Self {
             num_parameters: self.num_parameters.saturating_add(num_parameters),
@@ -165,26 +175,26 @@ impl Size {
         }
     }
 
-    /// With a linear layer and its biases.
+    /// Adds a linear layer with a bias.
     pub(crate) fn and_linear(self, inputs: u64, outputs: u64) -> Self {
         let weights = inputs.saturating_mul(outputs);
         self.and(weights.saturating_add(outputs), outputs)
     }
 }
 
-/// Where and how a model computes.
+/// The device and compute settings of a model.
 #[derive(Clone, Debug)]
 pub struct Computing {
-    /// On which device.
+    /// The device that runs the model.
     pub device: Device,
-    /// In which numbers.
+    /// The floating-point precision: f32, or bf16 mixed precision.
     pub precision: Precision,
-    /// What the backward pass computes again.
+    /// The activation checkpointing mode, which selects what the backward pass recomputes.
     pub recompute: Recompute,
 }
 
 impl Computing {
-    /// In f32, with nothing computed again.
+    /// Returns the default settings for `device`: f32 without activation checkpointing.
     #[must_use]
     pub fn on(device: Device) -> Self {
         Self {
@@ -195,30 +205,31 @@ impl Computing {
     }
 }
 
-/// Options and samples that do not fit each other.
+/// An error for model options that are incompatible with each other, the samples or the size
+/// limits.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{message}")]
-pub struct Unfit {
-    /// The key to change.
+pub struct ConfigError {
+    /// The job key to change.
     pub key: &'static str,
-    /// What is wrong, and what to do.
+    /// A description of the problem and how to fix it.
     pub message: String,
 }
 
-impl Unfit {
+impl ConfigError {
     pub(crate) fn new(key: &'static str, message: String) -> Self {
         Self { key, message }
     }
 }
 
-impl From<TableError> for Unfit {
+impl From<TableError> for ConfigError {
     fn from(error: TableError) -> Self {
         Self::new("model.family", error.to_string())
     }
 }
 
-impl From<Unfit> for LearnerError {
-    fn from(unfit: Unfit) -> Self {
-        Self(unfit.message)
+impl From<ConfigError> for LearnerError {
+    fn from(error: ConfigError) -> Self {
+        Self(error.message)
     }
 }

@@ -1,13 +1,14 @@
-//! First values of a model's parameters, drawn by Muster's own generator from the job's seed and
-//! the parameter's name: independent of the order of the layout and of everything else.
+//! Parameter initialization. Values come from Muster's own random number generator and are seeded
+//! only by the job's seed and the parameter's name, so they do not depend on the layout order.
 
 use muster_trainer::rng::ParamRng;
 use muster_trainer::{Entry, Group, Layout};
 
-/// Uniform in `±1/sqrt(fan_in)` for weights and biases alike, PyTorch's default for `Linear` and
-/// `Conv2d` (Kaiming et al. 2015 with `a = sqrt(5)`); `fan_in` is that of the layer's weight.
+/// Draws weights and biases uniformly from `±1/sqrt(fan_in)`, using the `fan_in` of the layer's
+/// weight. This is PyTorch's default for `Linear` and `Conv2d` (He et al. 2015, with
+/// `a = sqrt(5)`).
 pub(crate) fn kaiming_uniform(layout: &Layout, entry: &Entry, seed: u64, values: &mut [f32]) {
-    // Root and quotient are correctly rounded everywhere, so the bound needs no `libm`.
+    // Square root and division are correctly rounded on every platform, so `libm` is not needed.
     let bound = (1.0 / (fan_in(layout, entry) as f64).sqrt()) as f32;
     ParamRng::new(seed, &entry.name).uniform(values);
     for value in values {
@@ -15,9 +16,9 @@ pub(crate) fn kaiming_uniform(layout: &Layout, entry: &Entry, seed: u64, values:
     }
 }
 
-/// The first values of a ResNet, as in torchvision: kernels are normal with a deviation of
-/// `sqrt(2 / fan_out)` (He et al. 2015), the output layer is [`kaiming_uniform`]; a batch norm begins
-/// as the identity, with a mean of 0 and a variance of 1.
+/// Initializes a ResNet parameter as torchvision does. Kernels are normal with a standard deviation
+/// of `sqrt(2 / fan_out)` (He et al. 2015), and the output layer uses [`kaiming_uniform`]. Batch
+/// norm starts as the identity, with mean 0 and variance 1.
 pub(crate) fn resnet(layout: &Layout, entry: &Entry, seed: u64, values: &mut [f32]) {
     match entry.shape[..] {
         [outputs, _, height, width] => {
@@ -40,8 +41,8 @@ pub(crate) fn resnet(layout: &Layout, entry: &Entry, seed: u64, values: &mut [f3
     }
 }
 
-/// The first values of an LSTM: [`kaiming_uniform`], but forget gates are open, so that early steps are heard at the
-/// end (Jozefowicz et al. 2015).
+/// Initializes an LSTM parameter with [`kaiming_uniform`], but sets the forget gate bias to 1 so
+/// that early time steps still affect the final state (Jozefowicz et al. 2015).
 pub(crate) fn lstm(layout: &Layout, entry: &Entry, seed: u64, values: &mut [f32]) {
     kaiming_uniform(layout, entry, seed, values);
     if entry.name == "input.bias" {
@@ -50,14 +51,14 @@ pub(crate) fn lstm(layout: &Layout, entry: &Entry, seed: u64, values: &mut [f32]
     }
 }
 
-/// The number of inputs of one output of the layer to which `entry` belongs.
+/// Returns the number of inputs per output of the layer that `entry` belongs to.
 fn fan_in(layout: &Layout, entry: &Entry) -> usize {
     let layer = entry.name.rsplit_once('.').map_or("", |(layer, _)| layer);
     let weight = layout.entry(&format!("{layer}.weight")).unwrap_or(entry);
     match weight.shape[..] {
-        // A linear layer's `[inputs, outputs]`.
+        // A linear weight is `[inputs, outputs]`.
         [inputs, _] => inputs,
-        // A convolution's `[outputs, inputs, height, width]`.
+        // A convolution weight is `[outputs, inputs, height, width]`.
         [_, ref inputs @ ..] => inputs.iter().product(),
         [] => 1,
     }

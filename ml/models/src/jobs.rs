@@ -1,4 +1,5 @@
-//! Jobs that train one of the families: what their files may say, and the check that a coordinator is given.
+//! The job file schema for the built-in model families, and the validation that coordinators run on
+//! submitted jobs.
 
 use std::path::Path;
 use std::sync::LazyLock;
@@ -9,10 +10,10 @@ use muster_trainer::recipe::{self, Precision, Recipe, Recompute, judge_stop};
 use muster_trainer::{Submission, schedule};
 
 use crate::families::{self, family_of};
-use crate::family::{Family, SampleShape, Size, Takes, Unfit};
+use crate::family::{ConfigError, Family, SampleShape, Size, Takes};
 use crate::limits;
 
-/// What a job file may say.
+/// Returns the schema of a job file.
 #[must_use]
 pub fn schema() -> &'static Schema {
     static SCHEMA: LazyLock<Schema> = LazyLock::new(|| {
@@ -25,12 +26,15 @@ pub fn schema() -> &'static Schema {
     &SCHEMA
 }
 
-/// Understands a submission. `known` is the job of that name that is there: where the same is wanted of the same
-/// data file, it is read as that job reads it, since a later build may find out more of a file.
+/// Parses and validates a submission.
+///
+/// `known` is the existing job with the same name, if any. If the data file and data settings are
+/// unchanged, that job's `data.reading` is reused, because a newer build may infer more from the
+/// same file.
 ///
 /// # Errors
-/// As [`check`].
-pub fn understand(submission: &Submission, known: Option<&JobSpec>) -> Result<JobSpec, Error> {
+/// Returns an error if the job file cannot be parsed, or in the same cases as [`check`].
+pub fn resolve_job(submission: &Submission, known: Option<&JobSpec>) -> Result<JobSpec, Error> {
     let draft = JobDraft::parse(schema(), &submission.draft, "the submitted job", "", &[])?;
     let (base_dir, digest) = (&submission.base_dir, &submission.data_digest);
     let mut spec = check_reading(&draft, base_dir, digest, None)?;
@@ -50,12 +54,24 @@ pub fn understand(submission: &Submission, known: Option<&JobSpec>) -> Result<Jo
     Ok(spec)
 }
 
-/// Understands a job file. Relative paths are taken from `base_dir`, the file's folder, an absolute path;
-/// `data_digest` is the BLAKE3 of the data file, in hex, or empty where nobody has looked at it yet.
+/// Deprecated alias of [`resolve_job`].
 ///
 /// # Errors
-/// What is missing, out of range, unknown, at the wrong place or at odds with another value, each as one line
-/// with its place.
+/// Returns the same errors as [`resolve_job`].
+#[deprecated(note = "renamed to `resolve_job`")]
+pub fn understand(submission: &Submission, known: Option<&JobSpec>) -> Result<JobSpec, Error> {
+    resolve_job(submission, known)
+}
+
+/// Validates a parsed job file and resolves it into a spec.
+///
+/// Relative paths are resolved against `base_dir`, the absolute path of the file's directory.
+/// `data_digest` is the BLAKE3 hash of the data file in hex, or empty if the file has not been
+/// inspected yet.
+///
+/// # Errors
+/// Returns an error if a key is missing, out of range, unknown, in the wrong section or in conflict
+/// with another key. The error has one line per problem, with its location.
 pub fn check(draft: &JobDraft, base_dir: &Path, data_digest: &str) -> Result<JobSpec, Error> {
     check_reading(draft, base_dir, data_digest, None)
 }
@@ -67,15 +83,15 @@ fn check_reading(
     reading: Option<&str>,
 ) -> Result<JobSpec, Error> {
     let mut resolved = draft.resolve(schema(), base_dir);
-    // Refused alone: keys that only the other form of data has may be missing, too.
-    if let Some(fault) = fault_of_format(&resolved.table) {
-        return Err(Error::new(&draft.place("data.format"), fault));
+    // Report only this error, because keys that the wrong format requires may also be missing.
+    if let Some(message) = format_mismatch(&resolved.table) {
+        return Err(Error::new(&draft.place("data.format"), message));
     }
     judge_stop(&mut resolved);
-    crate::start::judge(&mut resolved, data_digest);
+    crate::start::validate(&mut resolved, data_digest);
     muster_trainer::data::judge(&mut resolved, data_digest);
     if !resolved.is_sound() {
-        return Err(refusals(resolved));
+        return Err(collect_errors(resolved));
     }
     let table = &mut resolved.table;
     table.set("data.digest", data_digest, Decides::State);
@@ -87,27 +103,27 @@ fn check_reading(
         };
         table.set("data.reading", reading, decides);
     }
-    let broken = |error: &dyn std::fmt::Display| Error::new("the job", error);
-    let family = family_of(table).map_err(|error| broken(&error))?;
-    if let Some(context) = family.context(table).map_err(|error| broken(&error))? {
+    let job_error = |error: &dyn std::fmt::Display| Error::new("the job", error);
+    let family = family_of(table).map_err(|error| job_error(&error))?;
+    if let Some(context) = family.context(table).map_err(|error| job_error(&error))? {
         table.set("data.shape", format!("[{context}]"), Decides::Nothing);
     }
     schedule::spell_out(&mut resolved.table);
-    let recipe = Recipe::read(&resolved.table).map_err(|error| broken(&error))?;
-    offers(family, &recipe, &mut resolved);
+    let recipe = Recipe::read(&resolved.table).map_err(|error| job_error(&error))?;
+    check_compute_settings(family, &recipe, &mut resolved);
     recipe.judge(&mut resolved);
     if resolved.table.get("workers.partition") != Some(Partition::Whole.name())
         && recipe.train.audit_every.is_some()
     {
-        let message = "a second rank computes a whole contribution for it, which no rank of a divided model \
-                       has; remove audit_every, or write partition = \"whole\"";
+        let message = "an audit recomputes a full gradient on a second rank, but no rank of a partitioned \
+             model has one; remove audit_every, or set partition = \"whole\"";
         resolved.refuse("train.audit_every", message);
     }
     if resolved.is_sound()
-        && let Err(unfit) =
+        && let Err(error) =
             size(&recipe).and_then(|size| limits::check(size, recipe.train.samples_per_shard()))
     {
-        resolved.refuse(unfit.key, unfit.message);
+        resolved.refuse(error.key, error.message);
     }
     JobSpec::new(
         resolved,
@@ -117,25 +133,25 @@ fn check_reading(
     )
 }
 
-/// Refuses a stored job that has a key which decides its bits and which this build does not know: a later build
-/// understood it.
+/// Rejects a stored job that has an unknown key that affects the results. Such a job was submitted
+/// through a newer build.
 pub(crate) fn check_known(table: &Table) -> Result<(), TableError> {
     let decides = |decides| matches!(decides, Decides::State | Decides::Steps);
-    let mut deciding = table.iter().filter(|(_, entry)| decides(entry.decides));
-    let unknown = deciding.find(|(key, _)| *key != "data.digest" && !schema().has(key));
+    let mut relevant = table.iter().filter(|(_, entry)| decides(entry.decides));
+    let unknown = relevant.find(|(key, _)| *key != "data.digest" && !schema().has(key));
     match unknown {
         Some((key, _)) => Err(table.unknown(key, "no such key")),
         None => Ok(()),
     }
 }
 
-fn refusals(resolved: Resolved<'_>) -> Error {
+fn collect_errors(resolved: Resolved<'_>) -> Error {
     resolved.finish().err().unwrap_or_default()
 }
 
-/// Why a family does not learn from data of a format. `None` where it does, and where one of the two is unknown,
-/// which is refused by itself.
-fn fault_of_format(table: &Table) -> Option<String> {
+/// Returns an error message if the family cannot train on the data format. Returns `None` if they
+/// are compatible, or if either is unknown, which is reported separately.
+fn format_mismatch(table: &Table) -> Option<String> {
     let family = family_of(table).ok()?;
     let format = table.get("data.format")?;
     let is_tokens = muster_trainer::data::is_tokens(table).ok()?;
@@ -145,18 +161,16 @@ fn fault_of_format(table: &Table) -> Option<String> {
     }
     let family = family.name();
     let expected = match takes_tokens {
-        true => format!("a {family:?} learns from tokens: write format = \"text\" or \"tokens\""),
-        false => {
-            "it needs rows of features: write format = \"csv\", or family = \"gpt\"".to_owned()
-        }
+        true => format!("a {family:?} trains on tokens: set format = \"text\" or \"tokens\""),
+        false => "it needs rows of features: set format = \"csv\", or family = \"gpt\"".to_owned(),
     };
     Some(format!(
         "family {family:?} cannot use format = {format:?}; {expected}"
     ))
 }
 
-/// Refuses ways of computing that a family does not have.
-fn offers(family: &dyn Family, recipe: &Recipe, resolved: &mut Resolved<'_>) {
+/// Rejects mixed precision and activation checkpointing if the family does not support them.
+fn check_compute_settings(family: &dyn Family, recipe: &Recipe, resolved: &mut Resolved<'_>) {
     if family.has_precisions() {
         return;
     }
@@ -171,8 +185,8 @@ fn offers(family: &dyn Family, recipe: &Recipe, resolved: &mut Resolved<'_>) {
             .table
             .get(&format!("train.{key}"))
             .unwrap_or_default();
-        let message = format!("{key} = {value:?} is not offered by family {name:?}");
-        let expected = format!("only {others} has it: write {key} = {default:?}");
+        let message = format!("{key} = {value:?} is not supported by family {name:?}");
+        let expected = format!("only {others} supports it: set {key} = {default:?}");
         resolved.refuse(&format!("train.{key}"), format!("{message}; {expected}"));
     };
     if recipe.train.precision != Precision::F32 {
@@ -183,15 +197,15 @@ fn offers(family: &dyn Family, recipe: &Recipe, resolved: &mut Resolved<'_>) {
     }
 }
 
-/// How large the model of a job becomes.
-fn size(recipe: &Recipe) -> Result<Size, Unfit> {
+/// Computes the size of the job's model.
+fn size(recipe: &Recipe) -> Result<Size, ConfigError> {
     let samples = SampleShape::of(recipe);
     limits::check_samples(&samples)?;
     family_of(&recipe.table)?.size(&recipe.table, &samples)
 }
 
 impl SampleShape {
-    /// What a job says of its samples.
+    /// Returns the sample shape that a job specifies.
     #[must_use]
     pub fn of(recipe: &Recipe) -> Self {
         Self {
@@ -206,21 +220,23 @@ impl SampleShape {
     }
 }
 
-/// About how much memory a rank of a whole model needs on processors, while it trains and a checkpoint is written: a guess that
-/// says how many ranks a machine has room for, and refuses nothing.
+/// Estimates the memory that a CPU rank with an unpartitioned model needs while it trains and
+/// writes a checkpoint. The estimate determines how many ranks fit on a machine; it never causes a
+/// job to be rejected.
 #[must_use]
 pub fn rank_bytes(spec: &JobSpec) -> u64 {
-    /// The program, its threads and what they allocate whatever the model is.
+    /// Fixed overhead of the executable, its threads and their allocations.
     const PROGRAM: u64 = 56 << 20;
-    /// Parameters, the gradient of a shard as its layers make it and as one vector, sums that are held
-    /// and received, and copies for a checkpoint and for who follows.
+    /// The number of parameter-sized vectors: the parameters, a shard's gradient (per layer and
+    /// flattened), local and received partial sums, and copies for a checkpoint and for standbys.
     const NUM_VECTORS: u64 = 13;
     let Ok(recipe) = Recipe::of(spec) else {
         return PROGRAM;
     };
-    // A checkpoint has a copy of them.
-    let of_optimizer = 2 * recipe.optimizer.rule.vectors().len() as u64;
-    let num_vectors = NUM_VECTORS + of_optimizer + 2 * u64::from(recipe.train.selection.is_some());
+    // Counted twice, because a checkpoint copies the optimizer state.
+    let num_optimizer_vectors = 2 * recipe.optimizer.rule.vectors().len() as u64;
+    let num_vectors =
+        NUM_VECTORS + num_optimizer_vectors + 2 * u64::from(recipe.train.selection.is_some());
     let num_parameters = size(&recipe).map_or(0, |size| size.num_parameters);
     let vectors = num_parameters.saturating_mul(4 * num_vectors);
     vectors.saturating_add(PROGRAM)

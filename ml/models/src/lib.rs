@@ -1,23 +1,25 @@
-//! The model families, and the job files that train them. A job's work goes in, a
-//! [`Learner`](muster_trainer::Learner) comes out; ranks, steps and optimizers are not known here.
+//! The built-in model families and their job file schema. This crate turns a job into a
+//! [`Learner`](muster_trainer::Learner). It does not deal with ranks, steps or optimizer updates.
 //!
-//! 1. [`families`]: the list of the families, and what each says of itself. In its folder is a family each: its
-//!    options, its layers and their forward pass; `gpt` is its own learner, as it writes out its gradients.
-//! 2. [`jobs`]: what a job file may say, and the check of one; [`limits`]: how large a model may be.
-//! 3. [`build()`]: from a job's work to a learner on a device.
-//! 4. `classifier`: makes a learner of a network: checks samples, runs forward and backward, counts.
-//! 5. `network`: layers and their parameters, and the sections that a network is a chain of.
-//! 6. `init`: first values. `dropout`: masks. Both from Muster's own generator.
-//! 7. [`canary()`]: what this machine's arithmetic looks like, as a hash. [`smoke()`]: whether a device computes
-//!    as the host does.
-//! 8. [`saved`]: the parameters of a layout among the tensors of a file. [`start`]: jobs that begin with them.
+//! 1. `family`: the [`Family`] trait. [`families`]: the registry, and one module per family with
+//!    its options, layers and forward pass. `gpt` has its own learner with a manual backward
+//!    pass.
+//! 2. [`jobs`]: the job file schema and its validation. [`limits`]: model size limits.
+//! 3. [`build()`]: builds a job's learner on a device.
+//! 4. `classifier`: the learner for a network. It validates batches, runs the forward and backward
+//!    passes, and computes metrics.
+//! 5. `network`: layers, their parameters, and the sections that make up a network.
+//! 6. `init`: parameter initialization. `dropout`: dropout masks.
+//! 7. [`canary()`]: a hash that fingerprints this machine's floating-point behaviour. [`smoke()`]:
+//!    checks that a device's results match the host's.
+//! 8. [`saved`]: maps parameters to the tensors in a model file. [`start`]: fine-tuning from such a
+//!    file.
 //!
-//! To add a family of classifiers: a file in `families/` with its `Network` and its `Family`, and a line in [`FAMILIES`]. Layout, initial values and gradients follow from the layers; keys of job files, their
-//! reference and their refusals from the options.
+//! To add a classifier family, create a file in `families/` with its `Network` and `Family`, and
+//! add a line to [`FAMILIES`]. The layout, initial values and gradients are derived from the
+//! layers. The job keys, their reference text and their validation are derived from the options.
 //!
-//! Promises:
-//!
-//! - First values and dropout come from our generator alone.
+//! Initial values and dropout masks come only from Muster's own random number generator.
 
 mod build;
 mod canary;
@@ -37,5 +39,10 @@ pub use build::{build, build_model, tensors};
 pub use canary::{canary, canary_hex};
 pub use families::{FAMILIES, options};
 pub use family::{Computing, Family, SampleShape, Takes};
-pub use jobs::{check, rank_bytes, schema, understand};
+#[expect(
+    deprecated,
+    reason = "keeps the former name of `resolve_job` available"
+)]
+pub use jobs::understand;
+pub use jobs::{check, rank_bytes, resolve_job, schema};
 pub use smoke::{Checked, Twin, smoke, twins};

@@ -1,5 +1,5 @@
-//! What networks are made of: parameters, which have a place in the layout, layers, sections, and the pass of samples
-//! through them.
+//! Building blocks for classifier networks: parameters, layers, sections (groups of layers that are
+//! never split across ranks), and the state of a forward pass.
 
 use std::cell::OnceCell;
 use std::fmt;
@@ -12,14 +12,15 @@ use muster_trainer::{Entry, Group, Layout};
 use crate::dropout::Dropout;
 use crate::init;
 
-/// A network that gives each sample a score for each class: sections one after the other.
+/// A sequence of sections that maps each sample to one score per class.
 ///
-/// Activations are images `[samples, channels, height, width]`; those of linear layers have one pixel.
+/// Activations have shape `[samples, channels, height, width]`. Linear layers use a height and
+/// width of 1.
 pub(crate) struct Network {
     layout: Layout,
     sections: Vec<Section>,
     passes: Vec<(Shape, Box<Forward>)>,
-    /// By section: about how many values are recorded of a sample.
+    /// For each section, the approximate number of values that autodiff records per sample.
     recorded: Vec<usize>,
     first_values: FirstValues,
 }
@@ -30,7 +31,7 @@ pub(crate) type Shape = [usize; 3];
 /// The forward pass of a section.
 type Forward = dyn Fn(Var<4>, &mut Pass<'_>) -> Var<4> + Send + Sync;
 
-/// Draws the first values of an entry of the layout, from a seed and the entry's name.
+/// Initializes a layout entry from a seed and the entry's name.
 type FirstValues = fn(&Layout, &Entry, u64, &mut [f32]);
 
 impl fmt::Debug for Network {
@@ -40,7 +41,7 @@ impl fmt::Debug for Network {
 }
 
 impl Network {
-    /// A network without sections.
+    /// Creates an empty network.
     pub(crate) fn new() -> Self {
         Self {
             layout: Layout::default(),
@@ -51,7 +52,7 @@ impl Network {
         }
     }
 
-    /// With other first values than PyTorch's defaults.
+    /// Creates an empty network with a custom initializer instead of PyTorch's default.
     pub(crate) fn with_first_values(first_values: FirstValues) -> Self {
         Self {
             first_values,
@@ -59,8 +60,8 @@ impl Network {
         }
     }
 
-    /// Appends a section that takes activations of that shape. `make` adds its layers to the layout, and gives their
-    /// forward pass.
+    /// Appends a section whose input has shape `inputs`. `make` adds the section's layers to the
+    /// layout and returns their forward pass.
     pub(crate) fn section<F>(
         &mut self,
         name: &str,
@@ -81,7 +82,8 @@ impl Network {
         self.recorded.push(inputs.iter().product());
     }
 
-    /// The operations of the section that came last make about so many values of a sample. Memory is planned by that.
+    /// Declares that the most recently added section produces about `num_values` activations per
+    /// sample. Used for memory planning.
     pub(crate) fn makes(&mut self, num_values: usize) {
         if let Some(recorded) = self.recorded.last_mut() {
             *recorded += num_values;
@@ -92,7 +94,7 @@ impl Network {
         self.recorded[section]
     }
 
-    /// Appends the last section: a linear layer to the scores.
+    /// Appends the final section, a linear layer that outputs the class scores.
     pub(crate) fn output(&mut self, name: &str, inputs: usize, classes: usize) {
         self.section(name, [inputs, 1, 1], |layout| {
             let layer = Linear::new(layout, name, inputs, classes);
@@ -113,7 +115,7 @@ impl Network {
         (self.first_values)(&self.layout, entry, seed, out);
     }
 
-    /// The activations `[samples, values]` behind a run of sections.
+    /// Runs the sections in `run` and returns their output as `[samples, values]`.
     pub(crate) fn forward(&self, run: Range<usize>, rows: Var<2>, pass: &mut Pass<'_>) -> Var<2> {
         let [num_samples, _] = rows.dims();
         let [channels, height, width] = self.passes[run.start].0;
@@ -125,19 +127,19 @@ impl Network {
     }
 }
 
-/// The activations of each sample as one row.
+/// Flattens activations to one row per sample.
 pub(crate) fn rows_of(activations: Var<4>) -> Var<2> {
     let [num_samples, channels, height, width] = activations.dims();
     activations.reshape([num_samples, channels * height * width])
 }
 
-/// The row of each sample as an image of one pixel.
+/// Reshapes each sample's row to a 1x1 image with one channel per value.
 pub(crate) fn pixels_of(rows: Var<2>) -> Var<4> {
     let [num_samples, values] = rows.dims();
     rows.reshape([num_samples, values, 1, 1])
 }
 
-/// An entry of the layout.
+/// A handle to a layout entry with `D` dimensions.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Parameter<const D: usize> {
     number: usize,
@@ -145,7 +147,7 @@ pub(crate) struct Parameter<const D: usize> {
 }
 
 impl<const D: usize> Parameter<D> {
-    /// Appends a parameter to the layout; vectors do not decay.
+    /// Appends a parameter to the layout. One-dimensional parameters are exempt from weight decay.
     fn new(layout: &mut Layout, name: String, shape: [usize; D]) -> Self {
         let group = if D > 1 { Group::Weight } else { Group::Bias };
         Self::of_group(layout, name, shape, group)
@@ -162,20 +164,20 @@ impl<const D: usize> Parameter<D> {
     }
 }
 
-/// The way of samples through a run of sections.
+/// The state of one forward pass through a run of sections.
 pub(crate) struct Pass<'a> {
     parameters: &'a Parameters,
-    /// Those whose gradients are wanted, by the numbers of their entries.
-    /// Each is put on the tape where it is first used.
+    /// The parameters that need gradients, keyed by layout index. Each is added to the tape on
+    /// first use.
     recorded: Vec<(usize, OnceCell<Var<1>>)>,
     pub(crate) tape: Tape,
     pub(crate) dropout: Dropout<'a>,
-    /// The new values of buffers by the numbers of their entries; `None` where nothing is trained.
+    /// Updated buffer values, keyed by layout index. `None` during evaluation.
     buffers: Option<Vec<(usize, Tensor<1>)>>,
 }
 
 impl<'a> Pass<'a> {
-    /// A pass while training, of which nothing is recorded.
+    /// Creates a training pass that records no gradients until [`Self::recorded`] is called.
     pub(crate) fn to_train(parameters: &'a Parameters, dropout: Dropout<'a>) -> Self {
         Self {
             parameters,
@@ -186,7 +188,7 @@ impl<'a> Pass<'a> {
         }
     }
 
-    /// A pass with the parameters as they are.
+    /// Creates an evaluation pass, without dropout or buffer updates.
     pub(crate) fn to_evaluate(parameters: &'a Parameters) -> Self {
         Self {
             buffers: None,
@@ -194,7 +196,7 @@ impl<'a> Pass<'a> {
         }
     }
 
-    /// Records the operations with the parameters of these sections, whose gradients are wanted.
+    /// Enables gradient recording for the parameters of `sections`.
     pub(crate) fn recorded(mut self, layout: &Layout, sections: &[Section]) -> Self {
         let numbers = sections.iter().flat_map(|section| &section.entries);
         let wanted = numbers.filter(|&&number| layout.entries()[number].group != Group::Buffer);
@@ -215,12 +217,12 @@ impl<'a> Pass<'a> {
         }
     }
 
-    /// The new values of buffers, by the numbers of their entries.
+    /// Returns the updated buffer values, keyed by layout index.
     pub(crate) fn buffers(&self) -> &[(usize, Tensor<1>)] {
         self.buffers.as_deref().unwrap_or_default()
     }
 
-    /// What the pass contributes to entries: the gradients of parameters, and the new values of buffers.
+    /// Returns the parameter gradients and updated buffer values, keyed by layout index.
     pub(crate) fn contributions(self, gradients: &mut Gradients) -> Vec<(usize, Contribution)> {
         let of_parameters = self.recorded.into_iter();
         let of_parameters = of_parameters
@@ -233,7 +235,7 @@ impl<'a> Pass<'a> {
     }
 }
 
-/// A linear layer: `weight` `[inputs, outputs]`, and `bias` unless it has none.
+/// A linear layer with a `weight` of shape `[inputs, outputs]` and an optional `bias`.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Linear {
     weight: Parameter<2>,
@@ -268,17 +270,17 @@ impl Linear {
     }
 }
 
-/// A convolution that keeps the size of its images, or divides it by `stride`: `weight`
-/// `[outputs, inputs, size, size]`, and `bias` unless it has none.
+/// A padded convolution whose output size is the input size divided by `stride`. It has a `weight`
+/// of shape `[outputs, inputs, size, size]` and an optional `bias`.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Conv {
     weight: Parameter<4>,
     bias: Option<Parameter<1>>,
-    way: Convolution,
+    geometry: Convolution,
 }
 
 impl Conv {
-    /// A convolution of 3x3 with a bias.
+    /// Creates a 3x3 convolution with a bias.
     pub(crate) fn new(layout: &mut Layout, name: &str, inputs: usize, outputs: usize) -> Self {
         let layer = Self::without_bias(layout, name, [inputs, outputs], 3, 1);
         let bias = Parameter::new(layout, format!("{name}.bias"), [outputs]);
@@ -299,7 +301,7 @@ impl Conv {
         Self {
             weight: Parameter::new(layout, format!("{name}.weight"), shape),
             bias: None,
-            way: Convolution {
+            geometry: Convolution {
                 stride,
                 padding: size / 2,
             },
@@ -308,18 +310,18 @@ impl Conv {
 
     pub(crate) fn forward(&self, images: Var<4>, pass: &Pass<'_>) -> Var<4> {
         let bias = self.bias.map(|bias| bias.of(pass));
-        images.conv2d(self.weight.of(pass), bias, self.way)
+        images.conv2d(self.weight.of(pass), bias, self.geometry)
     }
 }
 
-/// The share of a running value that a step replaces, as in PyTorch.
+/// The fraction of a running statistic that each step replaces, as in PyTorch.
 const MOMENTUM: f64 = 0.1;
 
-/// A batch norm with `weight`, `bias`, and two buffers: `running_mean` and `running_var`.
+/// Batch normalization with `weight`, `bias`, and the buffers `running_mean` and `running_var`.
 ///
-/// While training it takes its statistics from the samples of one logical shard, so that a step does not depend on
-/// which rank computes which shard. A contribution carries the buffers' new values, the update takes the mean over
-/// the shards, and evaluation uses them.
+/// During training, statistics are computed per logical shard, so results do not depend on which
+/// rank computes which shard. Each shard's contribution includes its updated buffer values, the
+/// step averages them over all shards, and evaluation uses the result.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct BatchNorm {
     parameters: [Parameter<1>; 2],
@@ -345,8 +347,8 @@ impl BatchNorm {
         };
         let [samples, _, height, width] = images.dims();
         let (normed, [mean, variance]) = images.batch_norm(parameters);
-        // As in PyTorch, the samples are normed by their own variance, and the running value gets the unbiased
-        // one. A single value has no unbiased variance; its factor is 1.
+        // As in PyTorch, normalization uses the biased variance and the running statistic uses the
+        // unbiased one. A single value has no unbiased variance, so its correction factor is 1.
         let count = samples * height * width;
         let unbiased = count as f64 / (count.max(2) - 1) as f64;
         let found = [mean, variance.mul_scalar(unbiased)];

@@ -1,4 +1,5 @@
-//! Between the entries of a layout and the tensors of a file, which has them as Muster does or as PyTorch does.
+//! Maps a model's parameters to and from the tensors in a model file, in either Muster's or
+//! PyTorch's naming and shapes.
 
 use std::collections::BTreeMap;
 
@@ -9,14 +10,14 @@ use muster_trainer::{Entry, Layout};
 
 use crate::family::{Family, InPytorch};
 
-/// What `DistributedDataParallel`, `torch.compile` and language models put before names.
+/// Name prefixes added by `DistributedDataParallel`, `torch.compile` and language model wrappers.
 const WRAPPERS: [&str; 3] = ["module", "_orig_mod", "transformer"];
 
-/// The tensors of a file, by the names of the entries that they are for.
+/// The tensors of a model file, keyed by the name of the matching layout entry.
 #[derive(Debug)]
 pub struct Matched {
     sources: BTreeMap<String, Source>,
-    /// The file's other tensors.
+    /// The names of the tensors that match no entry.
     pub(crate) unused: Vec<String>,
 }
 
@@ -28,10 +29,10 @@ struct Source {
 }
 
 impl Matched {
-    /// Finds all entries, with their shapes.
+    /// Matches every layout entry to a tensor with the expected shape.
     ///
     /// # Errors
-    /// With what the file lacks.
+    /// Returns an error if a tensor is missing or has the wrong shape.
     pub fn whole(
         saved: &SavedModel,
         family: &dyn Family,
@@ -40,8 +41,8 @@ impl Matched {
         Self::new(saved, family, layout, &[], &[])
     }
 
-    /// The same, but the entries `optional` are left out together where one is not there with its shape. `renamed` are
-    /// layers of the file, each with the name that it is to have.
+    /// Like [`Self::whole`], but skips all `optional` entries if any of them is missing or has the
+    /// wrong shape. `renamed` holds `(old, new)` name pairs for the file's layers.
     pub(crate) fn new(
         saved: &SavedModel,
         family: &dyn Family,
@@ -54,18 +55,18 @@ impl Matched {
             .iter()
             .map(|(name, tensor)| (rename(name, renamed), tensor.clone()))
             .collect();
-        let is_there = |pair: &(String, String)| {
+        let layer_exists = |pair: &(String, String)| {
             saved.tensors.keys().any(|name| {
-                inside(&rename(name, &[]), &pair.0)
-                    .or(inside(name, &pair.0))
+                strip_layer_prefix(&rename(name, &[]), &pair.0)
+                    .or(strip_layer_prefix(name, &pair.0))
                     .is_some()
             })
         };
-        if !renamed.iter().all(is_there) || tensors.len() < saved.tensors.len() {
+        if !renamed.iter().all(layer_exists) || tensors.len() < saved.tensors.len() {
             let names: Vec<String> = saved.tensors.keys().cloned().collect();
             return Err(saved.fault(format!(
-                "model.rename names a layer that is not there, \
-                 or two layers get one name; it has {}",
+                "model.rename refers to a layer that does not exist, or maps two layers to \
+                 the same name; the file has {}",
                 listed(&names)
             )));
         }
@@ -81,25 +82,26 @@ impl Matched {
             ),
         });
         let wanted: Vec<_> = wanted.collect();
-        // GPT-2's published layers are `[inputs, outputs]`, as ours are: those that are no squares tell.
-        let telling = wanted
-            .iter()
-            .filter(|(entry, theirs)| theirs.is_transposed && entry.shape[0] != entry.shape[1]);
-        let are_as_ours: Vec<bool> = telling
-            .map(|(entry, theirs)| {
+        // The published GPT-2 weights are `[inputs, outputs]` like Muster's, so they must not be
+        // transposed. Detect this from the non-square matrices.
+        let non_square = wanted.iter().filter(|(entry, stored_as)| {
+            stored_as.is_transposed && entry.shape[0] != entry.shape[1]
+        });
+        let shapes_match: Vec<bool> = non_square
+            .map(|(entry, stored_as)| {
                 tensors
-                    .get(&theirs.name)
+                    .get(&stored_as.name)
                     .is_some_and(|one| one.shape == entry.shape)
             })
             .collect();
-        let is_as_ours = are_as_ours.len() > 2 && !are_as_ours.contains(&false);
+        let is_muster_order = shapes_match.len() > 2 && !shapes_match.contains(&false);
         let (mut sources, mut absent) = (BTreeMap::new(), Vec::new());
-        for (entry, theirs) in wanted {
-            let is_transposed = theirs.is_transposed && !is_as_ours;
+        for (entry, stored_as) in wanted {
+            let is_transposed = stored_as.is_transposed && !is_muster_order;
             let shape = shape_of(entry, is_transposed);
-            match tensors.remove(&theirs.name) {
+            match tensors.remove(&stored_as.name) {
                 Some(tensor) if tensor.shape == shape => {
-                    let summand = theirs.summand.and_then(|name| tensors.remove(name));
+                    let summand = stored_as.summand.and_then(|name| tensors.remove(name));
                     sources.insert(
                         entry.name.clone(),
                         Source {
@@ -112,11 +114,12 @@ impl Matched {
                 _ if optional.contains(&entry.name) => {}
                 Some(tensor) => {
                     return Err(saved.fault(format!(
-                        "{} has the shape {:?}, expected {shape:?}; give the job the options and the features of that model",
-                        theirs.name, tensor.shape
+                        "{} has shape {:?}, expected {shape:?}; use the same model options \
+                         and input features as the saved model",
+                        stored_as.name, tensor.shape
                     )));
                 }
-                None => absent.push(theirs.name),
+                None => absent.push(stored_as.name),
             }
         }
         let mut matched = Self {
@@ -125,14 +128,14 @@ impl Matched {
         };
         if !absent.is_empty() {
             let advice = match &matched.unused[..] {
-                [] => "give the job the options of that model".to_owned(),
+                [] => "use the same model options as the saved model".to_owned(),
                 unused => format!(
-                    "it has {}: model.rename gives layers other names, e.g. [\"0=fc1\"]",
+                    "the file has {}: use model.rename to rename layers, e.g. [\"0=fc1\"]",
                     listed(unused)
                 ),
             };
             return Err(saved.fault(format!(
-                "it lacks {} of this {:?}; {advice}",
+                "missing {} for model family {:?}; {advice}",
                 listed(&absent),
                 family.name()
             )));
@@ -151,7 +154,7 @@ impl Matched {
         self.sources.retain(|name, _| !entries.contains(name));
     }
 
-    /// The values of an entry, unless it is left out.
+    /// Returns the values for `entry`, or `None` if it was skipped.
     #[must_use]
     pub fn values(&self, entry: &Entry) -> Option<Vec<f32>> {
         let Source {
@@ -174,7 +177,7 @@ impl Matched {
     }
 }
 
-/// The tensors that PyTorch has for an entry.
+/// Converts a parameter to the tensors that PyTorch expects for it.
 #[must_use]
 pub fn for_pytorch(family: &dyn Family, entry: &Entry, values: Vec<f32>) -> Vec<Named<'static>> {
     let InPytorch {
@@ -193,8 +196,9 @@ pub fn for_pytorch(family: &dyn Family, entry: &Entry, values: Vec<f32>) -> Vec<
         .collect()
 }
 
-/// What is left of a name behind a layer's; `None` where it is of another layer.
-pub(crate) fn inside<'a>(name: &'a str, layer: &str) -> Option<&'a str> {
+/// Strips the `layer` prefix from a parameter name. Returns `None` if the parameter belongs to
+/// another layer.
+pub(crate) fn strip_layer_prefix<'a>(name: &'a str, layer: &str) -> Option<&'a str> {
     name.strip_prefix(layer)
         .filter(|rest| rest.is_empty() || rest.starts_with('.'))
 }
@@ -208,7 +212,7 @@ fn rename(name: &str, renamed: &[(String, String)]) -> String {
     let new = |(old, new): &(String, String)| {
         Some(format!(
             "{new}{}",
-            inside(&bare, old).or_else(|| inside(name, old))?
+            strip_layer_prefix(&bare, old).or_else(|| strip_layer_prefix(name, old))?
         ))
     };
     renamed.iter().find_map(new).unwrap_or(bare)
@@ -226,5 +230,5 @@ fn transposed(values: Vec<f32>, shape: &[usize]) -> Vec<f32> {
     matrix
         .transpose()
         .into_vec()
-        .expect("invariant: the host can be read")
+        .expect("invariant: a tensor on the host can be read")
 }

@@ -1,6 +1,6 @@
-//! Compares a device with the host: each operation that the families need, forward and backward, on numbers
-//! from a fixed seed. `muster doctor` runs this before anything else on a GPU, so that a kernel that does
-//! not compile, or has wrong results, is found here and not in the middle of a training run.
+//! Smoke tests that compare a device with the host. Every operation that the families use runs
+//! forward and backward on seeded inputs. `muster doctor` runs these first on a GPU, to catch
+//! kernels that fail to compile or give wrong results before training starts.
 
 mod families;
 
@@ -10,43 +10,43 @@ use std::time::Duration;
 use muster_tensor::{Convolution, Device, Places, Tape, Tensor, Var};
 use muster_trainer::rng::ParamRng;
 
-/// The result of the comparison of one operation.
+/// The result of comparing one operation on the device and the host.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Checked {
     /// The operation and its sizes.
     pub name: &'static str,
-    /// The largest difference from the host, divided by the largest magnitude of the host's values; or why
-    /// the operation could not be compared.
+    /// The largest difference from the host, relative to the largest magnitude in the host's
+    /// result, or the reason that the comparison failed.
     pub difference: Result<f64, String>,
-    /// The largest difference that rounding can explain.
+    /// The largest relative difference that rounding errors can explain.
     pub tolerance: f64,
 }
 
 impl Checked {
-    /// Whether the device can be trusted with the operation.
+    /// Whether the comparison succeeded and the difference is within the tolerance.
     #[must_use]
     pub fn is_good(&self) -> bool {
         matches!(self.difference, Ok(difference) if difference <= self.tolerance)
     }
 }
 
-/// The result of the comparison of a kernel with its twin on the host.
+/// The result of comparing a device kernel with its host implementation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Twin {
-    /// The kernel's task, in words.
+    /// A description of the kernel.
     pub name: &'static str,
-    /// Whether all bits are those of the host, or why they could not be compared.
+    /// Whether the results are bitwise identical, or the reason that the comparison failed.
     pub is_same: Result<bool, String>,
-    /// The time that the compiled kernel took, with the copy of the result to the host.
+    /// The run time of the compiled kernel, including the copy of its result to the host.
     pub time: Duration,
 }
 
-/// Compares the kernels that update a job's state on `device` with their twins on the host, over
-/// `num_elements` values.
+/// Compares the kernels that update training state on `device` with their host implementations,
+/// using `num_elements` values.
 #[cfg(feature = "cube")]
 #[must_use]
 pub fn twins(device: &Device, num_elements: usize) -> Vec<Twin> {
-    let checked = guarded(|| Ok(muster_trainer::device::check::check(device, num_elements)));
+    let checked = catch_panic(|| Ok(muster_trainer::device::check::check(device, num_elements)));
     match checked {
         Ok(kernels) => kernels
             .into_iter()
@@ -64,21 +64,21 @@ pub fn twins(device: &Device, num_elements: usize) -> Vec<Twin> {
     }
 }
 
-/// This build has no kernels for devices, and so nothing to compare.
+/// Returns no results, because this build has no device kernels.
 #[cfg(not(feature = "cube"))]
 #[must_use]
 pub fn twins(_device: &Device, _num_elements: usize) -> Vec<Twin> {
     Vec::new()
 }
 
-/// An operation on samples and two vectors of parameters.
+/// An operation on a batch of samples and two parameter vectors.
 enum Operation {
-    /// One of a network, whose gradients are compared, too.
+    /// An autodiff operation, whose gradients are also compared.
     Recorded(fn(Var<4>, [Var<1>; 2]) -> Var<2>),
     Plain(fn(Tensor<4>, [Tensor<1>; 2]) -> Tensor<2>),
 }
 
-/// An operation with the sizes of its inputs.
+/// An operation and its input sizes. The name also seeds the inputs.
 struct Trial {
     name: &'static str,
     samples: [usize; 4],
@@ -87,16 +87,16 @@ struct Trial {
     operation: Operation,
 }
 
-/// The tolerance for f32: products and sums of hundreds of values in another order, with some roundings of
-/// 6e-8 each, and the square roots and exponentials of GPUs, which are exact to a few units in the last
-/// place.
+/// The tolerance for f32. It covers summing hundreds of values in a different order, with a
+/// rounding error of 6e-8 per operation, and GPU square roots and exponentials, which are accurate
+/// to a few units in the last place.
 const F32: f64 = 2e-5;
 
-/// The tolerance for bf16, which has eight bits of precision: 4e-3 a rounding.
+/// The tolerance for bf16, whose eight bits of precision give an error of 4e-3 per rounding.
 const BF16: f64 = 2e-2;
 
-/// Compares every operation on `device` with the host. Takes seconds, most
-/// of them for compiling kernels.
+/// Compares every operation on `device` with the host. Takes a few seconds, mostly to compile
+/// kernels.
 #[must_use]
 pub fn smoke(device: &Device) -> Vec<Checked> {
     let host = Device::Host;
@@ -109,12 +109,12 @@ pub fn smoke(device: &Device) -> Vec<Checked> {
         })
         .collect();
     all.push(Checked {
-        name: "rows of a table by number",
+        name: "embedding lookup",
         difference: rows(device),
         tolerance: 0.0,
     });
     all.push(Checked {
-        name: "product in bf16, 128x96x64",
+        name: "bf16 matmul, 128x96x64",
         difference: bf16_product(&host, device),
         tolerance: BF16,
     });
@@ -130,9 +130,9 @@ fn compare(trial: &Trial, host: &Device, device: &Device) -> Result<f64, String>
     difference(&expected, &found)
 }
 
-/// The result of an operation, followed by its gradients.
+/// Runs an operation and returns its output followed by its gradients.
 fn run(trial: &Trial, device: &Device) -> Result<Vec<f32>, String> {
-    guarded(|| {
+    catch_panic(|| {
         let samples = numbers(trial.name, trial.samples.iter().product());
         let samples = Tensor::new(samples, trial.samples, device);
         let parameters = trial.parameters.map(|len| {
@@ -163,12 +163,12 @@ fn run(trial: &Trial, device: &Device) -> Result<Vec<f32>, String> {
     })
 }
 
-/// Turns a panic into an error: Burn panics where a kernel does not compile.
-fn guarded<T>(run: impl FnOnce() -> Result<T, String>) -> Result<T, String> {
+/// Converts a panic into an error, because Burn panics if a kernel fails to compile.
+fn catch_panic<T>(run: impl FnOnce() -> Result<T, String>) -> Result<T, String> {
     catch_unwind(AssertUnwindSafe(run)).unwrap_or_else(|panic| {
         let text = panic.downcast_ref::<String>().cloned();
         let text = text.or_else(|| panic.downcast_ref::<&str>().map(ToString::to_string));
-        Err(text.unwrap_or_else(|| "it panicked without a word".to_owned()))
+        Err(text.unwrap_or_else(|| "panicked without a message".to_owned()))
     })
 }
 
@@ -200,7 +200,7 @@ fn difference(expected: &[f32], found: &[f32]) -> Result<f64, String> {
 }
 
 fn rows(device: &Device) -> Result<f64, String> {
-    guarded(|| {
+    catch_panic(|| {
         let table = numbers("table", 300 * 17);
         let places: Vec<u32> = (0..64).map(|i| i * 37 % 300).collect();
         let expected: Vec<f32> = places
@@ -220,18 +220,18 @@ fn bf16_product(host: &Device, device: &Device) -> Result<f64, String> {
         };
         [factor("left", [128, 96]), factor("right", [96, 64])]
     };
-    let expected = guarded(|| {
+    let expected = catch_panic(|| {
         let [left, right] = factors(host);
         read(left.matmul(right))
     })?;
-    let found = guarded(|| {
+    let found = catch_panic(|| {
         let [left, right] = factors(device).map(Tensor::into_bf16);
         read(left.matmul(right).into_f32())
     })?;
     difference(&expected, &found)
 }
 
-/// The samples as rows.
+/// Flattens each sample to one row.
 fn flat(x: Var<4>) -> Var<2> {
     let [samples, channels, height, width] = x.dims();
     x.reshape([samples, channels * height * width])
@@ -256,12 +256,12 @@ fn to_product(x: Tensor<4>, [other, _]: [Tensor<1>; 2]) -> Tensor<2> {
 fn to_conv(x: Var<4>, weight: Var<1>, bias: Option<Var<1>>, [size, stride]: [usize; 2]) -> Var<2> {
     let inputs = x.dims()[1];
     let outputs = weight.dims()[0] / (inputs * size * size);
-    let way = Convolution {
+    let geometry = Convolution {
         stride,
         padding: size / 2,
     };
     let weight = weight.reshape([outputs, inputs, size, size]);
-    flat(x.conv2d(weight, bias, way))
+    flat(x.conv2d(weight, bias, geometry))
 }
 
 fn to_layer_norm(x: Tensor<4>, [scale, bias]: [Tensor<1>; 2]) -> Tensor<2> {
@@ -417,24 +417,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_host_agrees_with_itself_and_its_bf16_is_close() {
+    fn host_matches_itself_and_bf16_is_within_tolerance() {
         for checked in smoke(&Device::Host) {
             assert!(checked.is_good(), "{checked:?}");
         }
     }
 
     #[test]
-    fn a_difference_a_value_that_is_no_number_and_a_panic_are_findings() {
+    fn differences_nans_and_panics_are_reported() {
         assert_eq!(difference(&[1.0, -4.0], &[1.5, -4.0]), Ok(0.125));
         assert!(difference(&[1.0], &[f32::NAN]).is_err());
         assert!(difference(&[1.0], &[]).is_err());
-        let panics = guarded::<()>(|| panic!("no kernel"));
+        let panics = catch_panic::<()>(|| panic!("no kernel"));
         assert_eq!(panics, Err("no kernel".to_owned()));
     }
 
     #[cfg(feature = "cube-cpu")]
     #[test]
-    fn cubecls_processor_computes_as_the_host() {
+    fn cubecl_cpu_matches_the_host() {
         let mut all = smoke(&Device::cube_cpu());
         all.retain(|checked| !checked.is_good());
         assert_eq!(all, []);

@@ -1,5 +1,5 @@
-//! Jobs that start from a saved model: their keys, and which of its parameters they take. `frozen` is the learner of
-//! such a job.
+//! Fine-tuning: validates the `model.from` and `model.rename` keys, and selects the parameters to
+//! load from the saved model. `frozen` contains the learner for such a job.
 
 mod frozen;
 
@@ -12,26 +12,27 @@ use muster_trainer::job::{JobSpec, Resolved, Table, TableError};
 use muster_trainer::recipe::Recipe;
 use muster_trainer::{Dataset, Device, Learner, LearnerError, NotFinite};
 
-use self::frozen::Started;
+use self::frozen::FineTuningLearner;
 use crate::families::family_of;
 use crate::family::Takes;
-use crate::saved::{Matched, inside};
+use crate::saved::{Matched, strip_layer_prefix};
 
-/// Refuses what these keys must not be to each other.
-pub(crate) fn judge(resolved: &mut Resolved<'_>, data_digest: &str) {
+/// Rejects invalid combinations of the fine-tuning keys.
+pub(crate) fn validate(resolved: &mut Resolved<'_>, data_digest: &str) {
     let [from, digest, rename] = ["model.from", "model.from_digest", "model.rename"]
         .map(|key| resolved.table.get(key).is_some());
     if from && !digest && !data_digest.is_empty() {
         resolved.refuse(
             "model.from",
-            "model.from needs a look at the model first; submit the job with the muster command",
+            "the model in model.from has not been inspected; submit the job with the muster \
+             command",
         );
     }
     if rename && (!from || renamed(&resolved.table).is_none()) {
         resolved.refuse(
             "model.rename",
-            "model.rename is for the layers of model.from; expected that key, \
-             and pairs such as [\"0=fc1\"]",
+            "model.rename applies to the layers of model.from; set model.from, and use \
+             pairs such as [\"0=fc1\"]",
         );
     }
 }
@@ -52,8 +53,8 @@ fn renamed(table: &Table) -> Option<Vec<(String, String)>> {
         .collect()
 }
 
-/// A family's learner, as its job wants it.
-pub(crate) fn started(
+/// Wraps `learner` for fine-tuning if the job sets `model.from` or `model.freeze`.
+pub(crate) fn with_fine_tuning(
     learner: Box<dyn Learner>,
     recipe: &Recipe,
 ) -> Result<Box<dyn Learner>, LearnerError> {
@@ -61,10 +62,10 @@ pub(crate) fn started(
     if frozen.is_empty() && recipe.table.get("model.from").is_none() {
         return Ok(learner);
     }
-    Ok(Box::new(Started::new(learner, recipe, &frozen)?))
+    Ok(Box::new(FineTuningLearner::new(learner, recipe, &frozen)?))
 }
 
-fn refused(error: impl std::fmt::Display) -> LearnerError {
+fn pretrained_error(error: impl std::fmt::Display) -> LearnerError {
     LearnerError(format!("model.from: {error}"))
 }
 
@@ -72,21 +73,22 @@ fn chain_of(learner: &dyn Learner) -> &dyn Chain {
     learner.chain().expect("invariant: every family is a chain")
 }
 
-/// What a job takes of its saved model, if it has one.
-fn taken(chain: &dyn Chain, recipe: &Recipe) -> Result<Option<Matched>, LearnerError> {
+/// Opens the saved model in `model.from` and matches its tensors to the layout. Returns `None` if
+/// the key is not set.
+fn load_pretrained(chain: &dyn Chain, recipe: &Recipe) -> Result<Option<Matched>, LearnerError> {
     let table = &recipe.table;
     let Some(path) = table.get("model.from") else {
         return Ok(None);
     };
-    let saved = SavedModel::open(Path::new(path), Which::Best).map_err(refused)?;
+    let saved = SavedModel::open(Path::new(path), Which::Best).map_err(pretrained_error)?;
     if saved.digest() != table.text("model.from_digest")? {
-        return Err(refused(saved.fault(
-            "it has other parameters than when the job was submitted; \
-             put those back, or start over with --fresh",
+        return Err(pretrained_error(saved.fault(
+            "the weights have changed since the job was submitted; restore them, or start \
+             over with --fresh",
         )));
     }
     let (family, layout) = (family_of(table)?, chain.layout());
-    // Of a model of tokens the outputs are its embedding.
+    // A language model's output layer is tied to its embedding, so it cannot be reinitialized.
     let last = chain
         .sections()
         .last()
@@ -102,11 +104,11 @@ fn taken(chain: &dyn Chain, recipe: &Recipe) -> Result<Option<Matched>, LearnerE
         &renamed(table).unwrap_or_default(),
         &last,
     )
-    .map_err(refused)?;
+    .map_err(pretrained_error)?;
     if let Some(card) = &saved.card
         && card.classes
             != Dataset::load(&recipe.data)
-                .map_err(refused)?
+                .map_err(pretrained_error)?
                 .classes(&recipe.data)
     {
         matched.leave_out(&last);
@@ -114,48 +116,52 @@ fn taken(chain: &dyn Chain, recipe: &Recipe) -> Result<Option<Matched>, LearnerE
     Ok(Some(matched))
 }
 
-/// What a person should know of the parameters that a job starts with, a line each.
+/// Returns notes for the user, one line each, on reinitialized layers and unused tensors of the
+/// saved model.
 ///
 /// # Errors
-/// Where the saved model does not fit the job.
+/// Returns an error if the saved model is incompatible with the job.
 pub fn remarks(spec: &JobSpec) -> Result<Vec<String>, LearnerError> {
     let recipe = Recipe::of(spec)?;
     let learner = crate::build(&recipe, Device::Cpu)?;
     let chain = chain_of(&*learner);
-    let Some(matched) = taken(chain, &recipe)? else {
+    let Some(matched) = load_pretrained(chain, &recipe)? else {
         return Ok(Vec::new());
     };
-    let mut anew = Vec::new();
+    let mut reinitialized = Vec::new();
     for entry in chain.layout().entries() {
         match matched.values(entry).map(|values| NotFinite::find(&values)) {
             Some(Some(_)) => {
-                return Err(refused(format!(
-                    "{} holds NaN or an infinity; start from another model",
+                return Err(pretrained_error(format!(
+                    "{} contains NaN or infinity; start from a different model",
                     entry.name
                 )));
             }
             Some(None) => {}
-            None => anew.push(entry.name.clone()),
+            None => reinitialized.push(entry.name.clone()),
         }
     }
     let frozen = texts(&recipe.table, "model.freeze")?;
-    if let Some(layer) = frozen
-        .iter()
-        .find(|layer| anew.iter().any(|name| inside(name, layer).is_some()))
-    {
+    if let Some(layer) = frozen.iter().find(|layer| {
+        reinitialized
+            .iter()
+            .any(|name| strip_layer_prefix(name, layer).is_some())
+    }) {
         return Err(LearnerError(format!(
-            "model.freeze names {layer:?}, which begins anew and would stay random; leave it out"
+            "model.freeze includes {layer:?}, which is reinitialized and would stay random; \
+             remove it from the list"
         )));
     }
     let lists = [
         (
-            "the last layer begins anew, as it has none for these classes",
-            &anew,
+            "the last layer is reinitialized, because the saved model has none for these \
+             classes",
+            &reinitialized,
         ),
-        ("not used", &matched.unused),
+        ("unused tensors", &matched.unused),
     ];
-    let told = lists.into_iter().filter(|(_, names)| !names.is_empty());
-    Ok(told
+    let non_empty = lists.into_iter().filter(|(_, names)| !names.is_empty());
+    Ok(non_empty
         .map(|(what, names)| format!("model.from: {what}: {}", listed(names)))
         .collect())
 }

@@ -1,18 +1,18 @@
 #!/usr/bin/env python3
-"""Records a training step of PyTorch for the families `gpt` and `resnet`.
+"""Records one PyTorch training step each for the `gpt` and `resnet` families.
 
 usage: record_torch_families.py torch_families.safetensors
 
-Recorded with PyTorch 2.15.0 on the CPU, one thread, without dropout. Parameters have the names and the
-shapes of the arena's layout (a linear weight is [inputs, outputs]); the models are written with
-PyTorch's own layer norm, attention, GELU, convolution, batch norm and cross entropy.
+Recorded with PyTorch 2.15.0 on the CPU, with one thread and no dropout. Parameters use Muster's
+names and shapes (a linear weight is [inputs, outputs]). The models use PyTorch's own layer norm,
+attention, GELU, convolution, batch norm and cross-entropy.
 
   gpt: 2 blocks of 2 heads, width 8, context 6, vocabulary 13; gpt.tokens, gpt.next [3, 6]
   resnet: width 2, images [2, 16, 16], 3 classes; resnet.samples [4, 2, 16, 16], resnet.labels [4]
-    <model>.init.<parameter>       before the step; running values too
-    <model>.grad.<parameter>       gradient of the mean cross entropy; for running values: the new ones
-    <model>.loss, <model>.right    mean loss, number of right answers
-    resnet.evaluated               mean loss of the same samples by the new running values
+    <model>.init.<parameter>       values before the step, including running statistics
+    <model>.grad.<parameter>       gradient of the mean cross-entropy, or updated running statistics
+    <model>.loss, <model>.right    mean loss, number of correct predictions
+    resnet.evaluated               mean loss on the same samples with the updated running statistics
 """
 import sys
 
@@ -25,7 +25,7 @@ LAYERS, HEADS, WIDTH, CONTEXT, VOCABULARY = 2, 2, 8, 6, 13
 
 
 def gpt_parameters():
-    # Larger than the usual first values, so that attention is not uniform.
+    # Larger than the usual initial values, so that attention is not uniform.
     draw = lambda *shape: torch.randn(*shape) * 0.4
     parameters = {"wte.weight": draw(VOCABULARY, WIDTH), "wpe.weight": draw(CONTEXT, WIDTH)}
 

@@ -1,20 +1,20 @@
 #!/usr/bin/env python3
-"""Records training steps of PyTorch as the file that tests/torch_step.rs compares with.
+"""Records PyTorch training steps as reference data for tests/torch_step.rs.
 
 usage: record_torch_step.py digits.csv.gz torch_step.safetensors
 
-Recorded with PyTorch 2.15.0 on the CPU, one thread, without dropout (masks cannot be shared). All
-tensors are f32 in PyTorch's own layout: a linear weight is [outputs, inputs].
+Recorded with PyTorch 2.15.0 on the CPU, with one thread and no dropout (the masks would differ
+from Muster's). All tensors are f32 in PyTorch's layout: a linear weight is [outputs, inputs].
 
-  samples [8, 64], labels [8]          the batch: the first digits of the file, divided by 16
+  samples [8, 64], labels [8]          the batch: the first digits in the file, divided by 16
   cnn.*                                channels [4, 8], hidden 16; mlp.*: hidden [16]
     <model>.init.<parameter>           before the step
     <model>.grad.<parameter>           gradient of the mean cross entropy
     <model>.adamw.<parameter>          after one step of AdamW
-    <model>.loss, <model>.right        mean loss, number of right answers
+    <model>.loss, <model>.right        mean loss, number of correct predictions
   mlp.<optimizer>3.<parameter>         after three steps on the batch: sgd, adam, adamw
 
-The optimizers' constants are in OPTIMIZERS below and in the test. Weights decay, biases do not.
+The hyperparameters are in OPTIMIZERS below and in the test. Weight decay does not apply to biases.
 """
 import csv
 import gzip

@@ -1,9 +1,9 @@
-//! Equal bits: every operation that the networks use gives the same result and the same gradients over 1, 2 and 4
-//! threads, at several offsets of its parameters in the arena and after other work. The same is tested of whole
-//! contributions and of the canary.
+//! Determinism tests. Every operation that the networks use must give bitwise-identical results and
+//! gradients with 1, 2 and 4 threads, at several parameter offsets in the arena, and after
+//! unrelated work. Full shard gradients and the canary are checked too.
 //!
-//! The threads are those of the process, so the test starts itself again with other numbers of threads and compares
-//! what the children print.
+//! The thread count is fixed per process, so the test runs its own binary with different thread
+//! counts and compares the output of the child processes.
 
 mod common;
 
@@ -14,17 +14,18 @@ use muster_tensor::{Convolution, Device, Tape, Tensor, Var};
 use muster_trainer::rng::{ParamRng, ShardRng};
 use muster_trainer::{Arena, Batch, Learner};
 
-/// Set for the children, which print hashes. The value tells whether they do other work first.
+/// Environment variable that makes a child process print its hashes. Its value selects whether the
+/// child does unrelated work first.
 const CHILD: &str = "MUSTER_TEST_BITS_CHILD";
 
-/// Where the parameters of an operation begin in their arena, in elements.
+/// Arena offsets, in elements, at which an operation's parameters are placed.
 const OFFSETS: [usize; 4] = [0, 1, 7, 1023];
 
-/// An operation on samples and parameters, which are views of an arena.
+/// An operation on samples and parameters. The parameters are views into an arena.
 type Operation = fn(Var<4>, &[Var<1>]) -> Var<2>;
 
-/// Name, shape of the samples, lengths of the parameters, the operation. Each comes in the size
-/// of the digits and in one that is worth several threads.
+/// Returns the name, sample shape, parameter lengths and function of each operation. Each appears
+/// at the size of the digits example, and at a size large enough to use several threads.
 fn operations() -> Vec<(&'static str, [usize; 4], Vec<usize>, Operation)> {
     fn flat(x: Var<4>) -> Var<2> {
         let [samples, channels, height, width] = x.dims();
@@ -38,21 +39,21 @@ fn operations() -> Vec<(&'static str, [usize; 4], Vec<usize>, Operation)> {
     fn conv(x: Var<4>, p: &[Var<1>]) -> Var<2> {
         let (inputs, outputs) = (x.dims()[1], p[1].dims()[0]);
         let kernels = p[0].clone().reshape([outputs, inputs, 3, 3]);
-        let way = Convolution {
+        let geometry = Convolution {
             stride: 1,
             padding: 1,
         };
-        flat(x.conv2d(kernels, Some(p[1].clone()), way))
+        flat(x.conv2d(kernels, Some(p[1].clone()), geometry))
     }
     fn strided(x: Var<4>, p: &[Var<1>]) -> Var<2> {
         let inputs = x.dims()[1];
         let outputs = p[0].dims()[0] / (9 * inputs);
         let kernels = p[0].clone().reshape([outputs, inputs, 3, 3]);
-        let way = Convolution {
+        let geometry = Convolution {
             stride: 2,
             padding: 1,
         };
-        flat(x.conv2d(kernels, None, way))
+        flat(x.conv2d(kernels, None, geometry))
     }
     fn batch_norm(x: Var<4>, p: &[Var<1>]) -> Var<2> {
         flat(x.batch_norm([p[0].clone(), p[1].clone()]).0)
@@ -136,7 +137,7 @@ fn numbers(name: &str, len: usize) -> Vec<f32> {
     values
 }
 
-/// The hash of an operation's result and of all its gradients, with the parameters at `offset`.
+/// Hashes an operation's result and all its gradients, with the parameters at `offset`.
 fn operation_hash(
     (name, shape, lengths, operation): &(&str, [usize; 4], Vec<usize>, Operation),
     offset: usize,
@@ -166,16 +167,20 @@ fn operation_hash(
     let weights = numbers("weights", bits.len());
     let weights = Tensor::new(weights, result.dims(), &Device::Host);
     let mut gradients = result.backward(weights);
-    let gradient = gradients.take(&samples).expect("the samples take part");
+    let gradient = gradients
+        .take(&samples)
+        .expect("the samples have a gradient");
     bits.extend(gradient.into_vec().expect("readable"));
     for parameter in parameters {
-        let gradient = gradients.take(&parameter).expect("parameters take part");
+        let gradient = gradients
+            .take(&parameter)
+            .expect("every parameter has a gradient");
         bits.extend(gradient.into_vec().expect("readable"));
     }
     hash(&bits)
 }
 
-/// The hash of a contribution and its loss.
+/// Hashes a shard's gradient and loss.
 fn contribution_hash(
     learner: &mut dyn Learner,
     samples: Samples,
@@ -188,11 +193,11 @@ fn contribution_hash(
     let rng = ShardRng::new(1, 2, shard as u32);
     let metrics = learner
         .contribute(arena, &batch, &rng, &mut out)
-        .expect("a good batch");
+        .expect("a valid batch");
     format!("{} {:016x}", hash(&out), metrics.sums["loss"].to_bits())
 }
 
-/// Makes a number of samples from a name.
+/// Generates a batch from a seed name and a sample count.
 type Samples = fn(&str, usize) -> Batch;
 
 fn digits(name: &str, samples: usize) -> Batch {
@@ -221,7 +226,7 @@ fn learners() -> Vec<(&'static str, Box<dyn Learner>, Samples)> {
     ]
 }
 
-/// The hashes that must be the same in all children, one a line.
+/// Returns the hashes that must match across all child processes, one per line.
 fn report() -> String {
     let mut lines = vec![format!("canary {}", muster_models::canary_hex())];
     for operation in operations() {
@@ -245,7 +250,7 @@ fn report() -> String {
     lines.join("\n")
 }
 
-/// Work whose side effects (on threads and allocations) must not change any bit.
+/// Runs unrelated work, whose side effects on threads and allocations must not change any result.
 fn other_work() {
     let noise = Tensor::new(numbers("noise", 300 * 300), [300, 300], &Device::Host);
     let _ = noise.clone().matmul(noise).into_vec();
@@ -255,7 +260,7 @@ fn other_work() {
 }
 
 fn child_report(threads: usize, other_work_first: bool) -> String {
-    let program = std::env::current_exe().expect("a path");
+    let program = std::env::current_exe().expect("the path of the test binary");
     let output = Command::new(program)
         .args([
             "--exact",
@@ -273,21 +278,21 @@ fn child_report(threads: usize, other_work_first: bool) -> String {
             },
         )
         .output()
-        .expect("the test binary starts again");
+        .expect("the child process starts");
     assert!(
         output.status.success(),
         "{}",
         String::from_utf8_lossy(&output.stderr)
     );
-    let text = String::from_utf8(output.stdout).expect("text");
-    let (_, rest) = text.split_once("BEGIN\n").expect("a report");
+    let text = String::from_utf8(output.stdout).expect("UTF-8 output");
+    let (_, rest) = text.split_once("BEGIN\n").expect("the start of the report");
     rest.split_once("\nEND")
-        .expect("a whole report")
+        .expect("the end of the report")
         .0
         .to_owned()
 }
 
-/// The body of the children; an ordinary run of it does nothing.
+/// The entry point of the child processes. Does nothing in a normal test run.
 #[test]
 fn child_prints_its_hashes() {
     let Ok(mode) = std::env::var(CHILD) else {
@@ -300,7 +305,7 @@ fn child_prints_its_hashes() {
 }
 
 #[test]
-fn bits_do_not_depend_on_threads_or_earlier_work() {
+fn results_do_not_depend_on_threads_or_earlier_work() {
     let reference = child_report(1, false);
     assert!(reference.lines().count() > 60, "{reference}");
     for (threads, other_work_first) in [(2, false), (4, false), (4, true)] {
@@ -316,7 +321,7 @@ fn bits_do_not_depend_on_threads_or_earlier_work() {
 }
 
 #[test]
-fn bits_do_not_depend_on_the_arena_offset() {
+fn results_do_not_depend_on_the_arena_offset() {
     let mut seen = std::collections::BTreeSet::new();
     for operation in operations() {
         let hashes = OFFSETS.map(|offset| operation_hash(&operation, offset));
@@ -330,12 +335,12 @@ fn bits_do_not_depend_on_the_arena_offset() {
     assert_eq!(
         seen.len(),
         operations().len(),
-        "the hash tells operations apart"
+        "different operations must have different hashes"
     );
 }
 
 #[test]
-fn contribution_repeats_after_other_shards_and_evaluations() {
+fn gradient_is_unchanged_after_other_shards_and_evaluations() {
     for (name, mut learner, samples) in learners() {
         let arena = Arena::Host(learner.init(7));
         let first = contribution_hash(&mut *learner, samples, &arena, 0);
@@ -352,18 +357,18 @@ fn contribution_repeats_after_other_shards_and_evaluations() {
         );
         learner
             .evaluate(&other, &samples("evaluation", 33))
-            .expect("a good batch");
+            .expect("a valid batch");
         other_work();
         assert_eq!(
             first,
             contribution_hash(&mut *learner, samples, &arena, 0),
             "{name}"
         );
-        // A learner that was just built agrees with one that has worked.
+        // A new learner gives the same result as one that has already been used.
         let (_, mut fresh, _) = learners()
             .into_iter()
             .find(|(other, _, _)| *other == name)
-            .expect("built");
+            .expect("a learner with this name");
         assert_eq!(
             first,
             contribution_hash(&mut *fresh, samples, &arena, 0),

@@ -1,6 +1,7 @@
-//! A model that is cut gives the bits of the whole one: contributions, metrics and evaluations, for every family and every
-//! way to cut it in two, and into single sections. Each run has the parameters of its sections alone, and activations go
-//! from run to run as plain numbers, as between machines.
+//! Checks that a model split into pipeline stages gives bitwise-identical gradients, metrics and
+//! evaluations. Every family is split at each possible point, and into single sections. Each stage
+//! has only its own parameters, and activations are copied between stages as they would be between
+//! machines.
 
 mod common;
 
@@ -14,7 +15,7 @@ use muster_trainer::job::Table;
 use muster_trainer::rng::ShardRng;
 use muster_trainer::{Arena, Batch, Learner, Metrics};
 
-/// The sections that a run computes with, as a rank would have them.
+/// Returns only the parameters of the sections in `run`, as a rank would hold them.
 fn parameters(chain: &dyn Chain, arena: &[f32], run: &Range<usize>) -> Parameters {
     let sections = &chain.sections()[run.clone()];
     let numbers = sections.iter().flat_map(|section| &section.entries);
@@ -26,64 +27,65 @@ fn parameters(chain: &dyn Chain, arena: &[f32], run: &Range<usize>) -> Parameter
     Parameters::new(chain.layout(), values)
 }
 
-/// The same numbers in memory of their own.
+/// Copies a tensor into new memory, as if it had been sent over the network.
 fn sent(rows: Tensor<2>) -> Tensor<2> {
     let (shape, device) = (rows.dims(), rows.device());
     Tensor::new(rows.into_vec().expect("readable"), shape, &device)
 }
 
-/// The contribution and its metrics, and those of an evaluation.
+/// The gradient's bit patterns, the training metrics and the evaluation metrics.
 type Results = (Vec<u32>, Metrics, Metrics);
 
-fn whole(learner: &mut dyn Learner, arena: &[f32], batch: &Batch, rng: &ShardRng) -> Results {
+fn unsplit(learner: &mut dyn Learner, arena: &[f32], batch: &Batch, rng: &ShardRng) -> Results {
     let arena = Arena::Host(arena.to_vec());
     let (out, metrics) = if learner.device().is_some() {
         let contributed = learner.contribute_on_device(&arena, batch, rng);
-        let (out, metrics) = contributed.expect("a good batch");
+        let (out, metrics) = contributed.expect("a valid batch");
         (out.into_vec().expect("readable"), metrics)
     } else {
         let mut out = vec![0.0; arena.len()];
         let metrics = learner.contribute(&arena, batch, rng, &mut out);
-        check_told(
+        check_reported_gradients(
             learner.chain().expect("a chain"),
             &arena,
             Shard { batch, rng },
             &out,
         );
-        (out, metrics.expect("a good batch"))
+        (out, metrics.expect("a valid batch"))
     };
-    let evaluated = learner.evaluate(&arena, batch).expect("a good batch");
+    let evaluated = learner.evaluate(&arena, batch).expect("a valid batch");
     let bits = out.into_iter().map(f32::to_bits).collect();
     (bits, metrics, evaluated)
 }
 
-/// What is told during the backward pass is final, is told once, and is all but the tables of tokens and places.
-fn check_told(chain: &dyn Chain, arena: &Arena, shard: Shard<'_>, expected: &[f32]) {
+/// Checks that the gradients reported during the backward pass are final, are reported once, and
+/// cover every parameter except the token and position embeddings.
+fn check_reported_gradients(chain: &dyn Chain, arena: &Arena, shard: Shard<'_>, expected: &[f32]) {
     let bits = |values: &[f32]| {
         values
             .iter()
             .map(|value| value.to_bits())
             .collect::<Vec<_>>()
     };
-    let mut told = Vec::new();
-    let mut tell = |at: usize, values: &[f32]| {
+    let mut reported = Vec::new();
+    let mut on_gradient = |at: usize, values: &[f32]| {
         assert_eq!(bits(values), bits(&expected[at..][..values.len()]));
-        told.push(at..at + values.len());
+        reported.push(at..at + values.len());
     };
     chain::contribute(
         chain,
         arena,
         shard,
         &mut vec![0.0; expected.len()],
-        &mut tell,
+        &mut on_gradient,
     )
-    .expect("a good batch");
-    told.sort_by_key(|range| range.start);
+    .expect("a valid batch");
+    reported.sort_by_key(|range| range.start);
     let entries = chain.layout().entries().iter();
     let entries =
         entries.filter(|entry| !entry.name.starts_with("wte") && !entry.name.starts_with("wpe"));
     assert_eq!(
-        told,
+        reported,
         entries
             .map(muster_trainer::Entry::range)
             .collect::<Vec<_>>()
@@ -104,17 +106,17 @@ fn cut(
     let (mut kept, mut rows) = (Vec::new(), None);
     for run in before {
         let forward = chain.forward(run.clone(), &parameters(run), shard, rows);
-        let (next, of_run) = forward.expect("a good batch");
+        let (next, of_run) = forward.expect("a valid batch");
         assert_eq!(next.dims()[1], chain.sections()[run.end].num_inputs);
         kept.push((run, of_run));
         rows = Some(sent(next));
     }
     let finished = chain.finish(last.start, &parameters(last), shard, rows, &mut |_, _| {});
-    let (mut gradients, metrics) = finished.expect("a good batch");
+    let (mut gradients, metrics) = finished.expect("a valid batch");
     let mut contributions = Contributions::new(chain.layout());
     for (run, kept) in kept.into_iter().rev() {
         contributions.add(gradients.entries);
-        let gradient = sent(gradients.input.expect("a gradient for the run before"));
+        let gradient = sent(gradients.input.expect("a gradient for the previous stage"));
         gradients = kept.backward(&parameters(run), gradient);
     }
     assert!(gradients.input.is_none(), "samples have no gradient");
@@ -128,14 +130,15 @@ fn cut(
     let mut rows = None;
     for run in before {
         let inferred = chain.infer(run.clone(), &parameters(run), batch, rows);
-        rows = Some(sent(inferred.expect("a good batch")));
+        rows = Some(sent(inferred.expect("a valid batch")));
     }
     let evaluated = chain.measure(last.start, &parameters(last), batch, rows);
-    let evaluated = evaluated.expect("a good batch");
+    let evaluated = evaluated.expect("a valid batch");
     (bits, metrics().expect("readable"), evaluated)
 }
 
-/// Compares all cuts on the host; `num_sections` is what the model is expected to have.
+/// Compares every split with the unsplit model on the host. `num_sections` is the expected section
+/// count.
 fn check(model: &Table, batch: &Batch, num_classes: u32, num_sections: usize) {
     check_on(Device::Host, model, batch, num_classes, num_sections);
 }
@@ -146,11 +149,11 @@ fn check_on(device: Device, model: &Table, batch: &Batch, num_classes: u32, num_
         num_classes: num_classes as usize,
     };
     let learner = build_model(model, &samples, &Computing::on(device));
-    let mut learner = learner.expect("a good model");
+    let mut learner = learner.expect("a valid model");
     let arena = learner.init(5);
     let rng = ShardRng::new(8, 13, 21);
-    let expected = whole(&mut *learner, &arena, batch, &rng);
-    let chain = learner.chain().expect("every family can be cut");
+    let expected = unsplit(&mut *learner, &arena, batch, &rng);
+    let chain = learner.chain().expect("every family can be split");
     let sections = chain.sections();
     assert_eq!(sections.len(), num_sections, "{sections:?}");
 
@@ -162,13 +165,13 @@ fn check_on(device: Device, model: &Table, batch: &Batch, num_classes: u32, num_
         let found = cut(chain, &arena, batch, &rng, &runs);
         assert!(
             found == expected,
-            "other bits where it is cut into {runs:?}: {sections:?}"
+            "results differ when the model is split into {runs:?}: {sections:?}"
         );
     }
 }
 
 #[test]
-fn an_mlp_may_be_cut_behind_each_layer() {
+fn mlp_can_be_split_after_each_layer() {
     let batch = batch("cut", 7, &[6], 4);
     check(&mlp(&[9, 7, 5], 0.3), &batch, 4, 4);
     #[cfg(feature = "cube-cpu")]
@@ -176,26 +179,26 @@ fn an_mlp_may_be_cut_behind_each_layer() {
 }
 
 #[test]
-fn a_cnn_may_be_cut_behind_each_convolution() {
+fn cnn_can_be_split_after_each_convolution() {
     let batch = batch("cut", 5, &[2, 9, 8], 3);
     check(&cnn(&[3, 4], 8, 0.4), &batch, 3, 4);
 }
 
 #[test]
-fn a_resnet_may_be_cut_behind_each_block() {
+fn resnet_can_be_split_after_each_block() {
     let batch = batch("cut", 4, &[3, 9, 8], 3);
     check(&resnet(2), &batch, 3, 10);
 }
 
 #[test]
-fn an_lstm_may_be_cut_before_its_output() {
-    let model = options("lstm", &["hidden=5", "dropout=0.2"]).expect("good options");
+fn lstm_can_be_split_before_its_output_layer() {
+    let model = options("lstm", &["hidden=5", "dropout=0.2"]).expect("valid options");
     check(&model, &batch("cut", 6, &[4, 3], 3), 3, 2);
 }
 
-/// Ten windows, as an evaluation takes eight at once.
+/// Uses ten windows, because evaluation processes eight at a time.
 #[test]
-fn a_gpt_may_be_cut_behind_each_block() {
+fn gpt_can_be_split_after_each_block() {
     let batch = windows("cut", 10, 5, 11);
     check(&gpt([3, 2, 8, 5], 0.3), &batch, 11, 5);
 }

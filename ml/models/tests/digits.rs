@@ -1,5 +1,5 @@
-//! The jobs of `examples/digits`, trained in one process: real data, the job files that users run,
-//! and the accuracy that their opening comments promise.
+//! Trains the jobs in `examples/digits` in one process, with the real data and job files, and
+//! checks the accuracy stated in each file's header comment.
 
 mod common;
 
@@ -12,10 +12,10 @@ fn job(file: &str, overrides: &[&str]) -> Recipe {
     training::job(FOLDER, file, overrides)
 }
 
-/// A few epochs are enough to test the whole way from the file to the accuracy.
+/// A few epochs are enough to test the full path from job file to accuracy.
 #[test]
 fn few_epochs_lower_the_loss_and_recognise_most_digits() {
-    let (reports, heldout) = train(&job("job.toml", &["train.epochs=8"]));
+    let (reports, validation) = train(&job("job.toml", &["train.epochs=8"]));
     // 8 * 1438 images in batches of 64.
     assert_eq!(reports.len(), 180);
     let losses: Vec<f64> = reports.chunks(45).map(mean_loss).collect();
@@ -23,37 +23,37 @@ fn few_epochs_lower_the_loss_and_recognise_most_digits() {
         losses.windows(2).all(|pair| pair[1] < 0.9 * pair[0]),
         "{losses:?}"
     );
-    assert!(heldout["accuracy"] > 0.9, "{heldout:?}");
+    assert!(validation["accuracy"] > 0.9, "{validation:?}");
 }
 
-/// The limits are below what any of eight runs gave: another processor has other bits, and ends
-/// with some images more or less. One of the 359 is 0.3 %.
+/// The thresholds are below the results of eight runs, because rounding differs between CPUs and
+/// can change a few predictions. Each of the 359 validation images is worth 0.3%.
 #[test]
-fn cnn_reaches_the_accuracy_that_its_file_promises() {
-    let (reports, heldout) = train(&job("job.toml", &[]));
+fn cnn_reaches_its_documented_accuracy() {
+    let (reports, validation) = train(&job("job.toml", &[]));
     assert_eq!(reports.len(), 675);
-    assert!(heldout["accuracy"] >= 0.975, "{heldout:?}");
+    assert!(validation["accuracy"] >= 0.975, "{validation:?}");
 }
 
 #[test]
-fn mlp_reaches_the_accuracy_that_its_file_promises() {
-    let (reports, heldout) = train(&job("mlp.toml", &[]));
+fn mlp_reaches_its_documented_accuracy() {
+    let (reports, validation) = train(&job("mlp.toml", &[]));
     assert_eq!(reports.len(), 675);
-    assert!(heldout["accuracy"] >= 0.965, "{heldout:?}");
+    assert!(validation["accuracy"] >= 0.965, "{validation:?}");
 }
 
-/// A resnet learns from the same images, and is evaluated with the running values that its
-/// contributions carried.
+/// Trains a ResNet on the same images, and evaluates it with the batch norm statistics collected
+/// during training.
 #[test]
-fn resnet_recognises_most_digits_by_its_running_values() {
+fn resnet_recognises_most_digits_with_its_running_statistics() {
     let text = std::fs::read_to_string(format!("{FOLDER}/job.toml")).expect("a job file");
     let model = "family = \"resnet\"\nwidth = 4\n";
     let (before, rest) = text.split_once("family = ").expect("a family");
-    let (_, behind) = rest.split_once("\n\n[data]").expect("its data");
-    let text = format!("{before}{model}\n[data]{behind}");
+    let (_, after) = rest.split_once("\n\n[data]").expect("a [data] section");
+    let text = format!("{before}{model}\n[data]{after}");
     let spec = training::job_of(FOLDER, &text, &["train.epochs=3"]);
-    let (reports, heldout) = train(&spec);
+    let (reports, validation) = train(&spec);
     assert_eq!(reports.len(), 68);
-    // Chance gives 0.1, and so would the first values of the running statistics.
-    assert!(heldout["accuracy"] > 0.8, "{heldout:?}");
+    // Random guessing gives 0.1, and so would running statistics left at their initial values.
+    assert!(validation["accuracy"] > 0.8, "{validation:?}");
 }

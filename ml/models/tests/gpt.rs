@@ -1,9 +1,9 @@
-//! The promises of a gpt as a learner: names and first values, metrics of tokens, no sight of the
-//! future, bf16 near f32, and errors instead of panics for batches that do not fit.
+//! Tests for the GPT learner: parameter names, initialization, per-token metrics, causality, bf16
+//! accuracy, and errors instead of panics for invalid batches.
 
 mod common;
 
-use common::{gpt, hash, learner, refusal, samples, windows};
+use common::{build_error, gpt, hash, learner, samples, windows};
 use muster_models::{Computing, build_model};
 use muster_trainer::job::Table;
 use muster_trainer::recipe::{Precision, Recompute};
@@ -22,19 +22,19 @@ fn built(model: &Table, precision: Precision, recompute: Recompute) -> Box<dyn L
         precision,
         recompute,
     };
-    build_model(model, &samples(&[12], VOCABULARY), &on).expect("a good model")
+    build_model(model, &samples(&[12], VOCABULARY), &on).expect("a valid model")
 }
 
 fn contribution(learner: &mut dyn Learner, arena: &Arena, batch: &Batch) -> (Vec<f32>, Metrics) {
     let mut out = vec![f32::NAN; learner.layout().len()];
     let metrics = learner
         .contribute(arena, batch, &ShardRng::new(1, 2, 3), &mut out)
-        .expect("a good batch");
+        .expect("a valid batch");
     (out, metrics)
 }
 
 #[test]
-fn layout_has_the_names_of_gpt2_and_its_number_of_parameters() {
+fn layout_matches_gpt2_names_and_parameter_count() {
     let layout = small(0.0).layout();
     let names: Vec<_> = layout.entries().iter().map(|entry| &*entry.name).collect();
     let of_block = [
@@ -57,13 +57,13 @@ fn layout_has_the_names_of_gpt2_and_its_number_of_parameters() {
     let decays = |name: &str| layout.entry(name).map(|entry| entry.group) == Some(Group::Weight);
     assert!(decays("wte.weight") && decays("h2.mlp.c_fc.weight"));
     assert!(!decays("h2.ln_1.weight") && !decays("h2.mlp.c_fc.bias"));
-    // The published model: 124,439,808 parameters.
+    // The published model has 124,439,808 parameters.
     let published = learner(&gpt([12, 12, 768, 1024], 0.0), &[1024], 50_257);
     assert_eq!(published.layout().len(), 124_439_808);
 }
 
 #[test]
-fn first_values_are_those_of_gpt2() {
+fn initialization_matches_gpt2() {
     let model = gpt([8, 2, 64, 12], 0.0);
     let learner = learner(&model, &[12], 256);
     let (layout, values) = (learner.layout(), learner.init(3));
@@ -76,12 +76,12 @@ fn first_values_are_those_of_gpt2() {
         let expected = match &*entry.name {
             name if name.ends_with("bias") => 0.0,
             name if name.contains("ln_") => 1.0,
-            // Two additions in each of eight blocks.
+            // Each of the eight blocks adds to the residual stream twice.
             name if name.ends_with("c_proj.weight") => 0.02 / 4.0,
             _ => 0.02,
         };
-        // Of n normal draws the deviation is within 5/sqrt(2n) of its own, but once in a million;
-        // the shortest has 768.
+        // The standard deviation of n normal draws has a relative error below 5/sqrt(2n), except
+        // once in a million. The smallest weight has n = 768.
         assert!(
             (deviation - expected).abs() <= 0.13 * expected,
             "{}: {deviation}, expected {expected}",
@@ -97,48 +97,48 @@ fn metrics_are_sums_over_tokens_and_evaluation_agrees_with_contribution() {
     let arena = Arena::Host(learner.init(7));
     let (_, recorded) = contribution(&mut *learner, &arena, &batch);
     assert_eq!(recorded.num_samples, 36);
-    let evaluated = learner.evaluate(&arena, &batch).expect("a good batch");
+    let evaluated = learner.evaluate(&arena, &batch).expect("a valid batch");
     assert_eq!(recorded, evaluated);
-    // A model that knows nothing: every token is as likely as every other.
+    // An untrained model gives every token about the same probability.
     assert!((recorded.means()["loss"] - f64::from(VOCABULARY).ln()).abs() < 0.1);
     let nothing = windows("metrics", 0, 12, VOCABULARY);
     let nothing = learner.evaluate(&arena, &nothing).expect("no windows");
     assert_eq!((nothing.num_samples, nothing.sums["loss"]), (0, 0.0));
 }
 
-/// With all parameters 0 every logit is equal: the loss is `ln(vocabulary)` a token, and of equal
-/// logits the lowest token counts.
+/// With all parameters 0, all logits are equal, so the loss is `ln(vocabulary)` per token and the
+/// tie goes to the lowest token.
 #[test]
-fn equal_logits_count_for_the_lowest_token() {
+fn tied_logits_predict_the_lowest_token() {
     let batch = windows("ties", 4, 12, VOCABULARY);
     let mut learner = small(0.0);
     let arena = Arena::Host(vec![0.0; learner.layout().len()]);
-    let metrics = learner.evaluate(&arena, &batch).expect("a good batch");
+    let metrics = learner.evaluate(&arena, &batch).expect("a valid batch");
     let zeros = batch.labels.iter().filter(|&&label| label == 0).count();
     assert!(zeros > 0, "the batch has token 0");
     assert_eq!(metrics.sums["accuracy"], zeros as f64);
-    // 48 losses of f32's precision, each near 3.4.
+    // The tolerance covers f32 rounding in 48 losses of about 3.4 each.
     assert!((metrics.sums["loss"] - 48.0 * f64::from(VOCABULARY).ln()).abs() < 48.0 * 5e-7);
 }
 
 #[test]
-fn parameters_that_are_not_numbers_are_never_right() {
+fn nan_parameters_never_predict_correctly() {
     let mut learner = small(0.0);
     let arena = Arena::Host(vec![f32::NAN; learner.layout().len()]);
     let batch = windows("nan", 2, 12, VOCABULARY);
-    let metrics = learner.evaluate(&arena, &batch).expect("a good batch");
+    let metrics = learner.evaluate(&arena, &batch).expect("a valid batch");
     assert_eq!(metrics.sums["accuracy"], 0.0);
     assert!(metrics.sums["loss"].is_nan());
 }
 
-/// The losses of windows that differ in one token: only positions from that one on may see it.
+/// Changing a token may affect the loss only at that position and later ones.
 #[test]
-fn no_position_sees_what_comes_after_it() {
+fn attention_is_causal() {
     let mut learner = small(0.0);
     let arena = Arena::Host(learner.init(7));
     let batch = windows("future", 1, 12, VOCABULARY);
     let Inputs::Tokens(tokens) = &batch.inputs else {
-        panic!("windows of tokens")
+        panic!("expected tokens")
     };
     let mut losses = |tokens: &[u32], labels: &[u32]| {
         let batch = Batch {
@@ -146,27 +146,33 @@ fn no_position_sees_what_comes_after_it() {
             inputs: Inputs::Tokens(tokens.to_vec()),
             labels: labels.to_vec(),
         };
-        learner.evaluate(&arena, &batch).expect("a good batch").sums["loss"]
+        learner
+            .evaluate(&arena, &batch)
+            .expect("a valid batch")
+            .sums["loss"]
     };
     let mut other = tokens.clone();
     other[11] = (other[11] + 1) % VOCABULARY;
-    // The effect of other labels at the first eleven positions depends on the tokens that these
-    // positions see.
+    // The effect of changing the first eleven labels depends only on the tokens that those
+    // positions attend to.
     let mut labels = batch.labels.clone();
     labels[..11]
         .iter_mut()
         .for_each(|label| *label = (*label + 5) % VOCABULARY);
     let one = losses(tokens, &batch.labels) - losses(tokens, &labels);
     let two = losses(&other, &batch.labels) - losses(&other, &labels);
-    // f64 sums of twelve equal f32 terms: a few roundings of 4e-15.
+    // Both are f64 sums of twelve identical f32 terms, with a few rounding errors of 4e-15.
     assert!((one - two).abs() < 1e-12, "{one} {two}");
     other[0] = (other[0] + 1) % VOCABULARY;
     let three = losses(&other, &batch.labels) - losses(&other, &labels);
-    assert!((one - three).abs() > 1e-6, "the first token is seen by all");
+    assert!(
+        (one - three).abs() > 1e-6,
+        "every position attends to the first token"
+    );
 }
 
 #[test]
-fn dropout_follows_the_shard_and_spares_evaluation() {
+fn dropout_is_deterministic_per_shard_and_off_in_evaluation() {
     let batch = windows("dropout", 3, 12, VOCABULARY);
     let (mut with, mut without) = (small(0.3), small(0.0));
     let arena = Arena::Host(with.init(7));
@@ -185,47 +191,48 @@ fn dropout_follows_the_shard_and_spares_evaluation() {
     );
 }
 
-/// More rows than one part of the logits has, and more windows than are evaluated at once: the mean
-/// gradient of two halves is that of the whole.
+/// Uses a batch larger than both a logits chunk and an evaluation chunk. The mean gradient of its
+/// two halves must match the gradient of the full batch.
 #[test]
-fn parts_of_a_batch_sum_up_to_the_whole() {
+fn half_batches_add_up_to_the_full_batch() {
     let mut learner = learner(&gpt([1, 2, 16, 128], 0.0), &[128], VOCABULARY);
     let arena = Arena::Host(learner.init(7));
-    let whole = windows("parts", 20, 128, VOCABULARY);
-    let Inputs::Tokens(tokens) = &whole.inputs else {
-        panic!("windows of tokens")
+    let full = windows("parts", 20, 128, VOCABULARY);
+    let Inputs::Tokens(tokens) = &full.inputs else {
+        panic!("expected tokens")
     };
     let half = |range: std::ops::Range<usize>| Batch {
         shape: vec![128],
         inputs: Inputs::Tokens(tokens[range.clone()].to_vec()),
-        labels: whole.labels[range].to_vec(),
+        labels: full.labels[range].to_vec(),
     };
-    let (gradient, metrics) = contribution(&mut *learner, &arena, &whole);
+    let (gradient, metrics) = contribution(&mut *learner, &arena, &full);
     let (first, mut sums) = contribution(&mut *learner, &arena, &half(0..1280));
     let (second, others) = contribution(&mut *learner, &arena, &half(1280..2560));
     sums.add(&others);
     assert_eq!(metrics.num_samples, sums.num_samples);
     assert_eq!(metrics.sums["accuracy"], sums.sums["accuracy"]);
-    // Rows of one shard may be multiplied in other blocks: some units of the 24th digit.
+    // The matmul may block the rows differently, which changes the last few bits of an f32.
     assert!((metrics.sums["loss"] / sums.sums["loss"] - 1.0).abs() < 1e-6);
-    let evaluated = learner.evaluate(&arena, &whole).expect("a good batch");
+    let evaluated = learner.evaluate(&arena, &full).expect("a valid batch");
     assert_eq!(evaluated.num_samples, 2560);
     assert!((evaluated.sums["loss"] / sums.sums["loss"] - 1.0).abs() < 1e-6);
     let largest = gradient
         .iter()
         .fold(0.0_f32, |most, value| most.max(value.abs()));
-    for (whole, (first, second)) in gradient.iter().zip(first.iter().zip(&second)) {
+    for (full, (first, second)) in gradient.iter().zip(first.iter().zip(&second)) {
         let mean = 0.5 * (first + second);
-        // Sums of 2,560 rows in two orders, each with a rounding of 6e-8 of the largest partial sum.
+        // 2,560 rows are summed in two different orders, with rounding errors of 6e-8 times the
+        // largest partial sum.
         assert!(
-            (whole - mean).abs() < 2e-6 * largest.max(1.0),
-            "{whole} {mean}"
+            (full - mean).abs() < 2e-6 * largest.max(1.0),
+            "{full} {mean}"
         );
     }
 }
 
 #[test]
-fn bf16_is_near_f32_and_not_equal() {
+fn bf16_is_close_to_f32_but_not_identical() {
     let batch = windows("bf16", 4, 12, VOCABULARY);
     let model = gpt([2, 2, 16, 12], 0.1);
     let [mut f32s, mut bf16s] = [Precision::F32, Precision::Bf16]
@@ -235,7 +242,7 @@ fn bf16_is_near_f32_and_not_equal() {
     let (near, near_metrics) = contribution(&mut *bf16s, &arena, &batch);
     assert_ne!(hash(&exact), hash(&near));
     let (exact_loss, near_loss) = (exact_metrics.means()["loss"], near_metrics.means()["loss"]);
-    // Logits of a size of 0.1, each with a rounding of 2^-9 of itself.
+    // Logits are about 0.1, each with a relative rounding error of 2^-9.
     assert!(
         (exact_loss - near_loss).abs() < 2e-3,
         "{exact_loss} {near_loss}"
@@ -248,12 +255,12 @@ fn bf16_is_near_f32_and_not_equal() {
     };
     let distance = norm(&mut exact.iter().zip(&near).map(|(exact, near)| exact - near));
     let size = norm(&mut exact.iter().copied());
-    // A dozen roundings of 2^-9 on the way of each, which mostly do not add up.
+    // Each element goes through about a dozen roundings of 2^-9, which mostly cancel.
     assert!(distance < 0.02 * size, "{distance} of {size}");
 }
 
 #[test]
-fn blocks_that_are_computed_again_give_the_same_bits() {
+fn activation_checkpointing_gives_identical_results() {
     let batch = windows("recompute", 4, 12, VOCABULARY);
     for precision in [Precision::F32, Precision::Bf16] {
         for dropout in [0.0, 0.3] {
@@ -272,7 +279,7 @@ fn blocks_that_are_computed_again_give_the_same_bits() {
 }
 
 #[test]
-fn batches_that_do_not_fit_are_refused_by_name() {
+fn invalid_batches_are_rejected_with_a_specific_error() {
     let mut learner = small(0.0);
     let arena = Arena::Host(learner.init(1));
     let len = learner.layout().len();
@@ -282,7 +289,7 @@ fn batches_that_do_not_fit_are_refused_by_name() {
         let rng = ShardRng::new(1, 2, 3);
         learner
             .contribute(arena, batch, &rng, &mut out)
-            .expect_err("does not fit")
+            .expect_err("the batch is invalid")
             .to_string()
     };
     let with = |change: fn(&mut Batch)| {
@@ -295,7 +302,7 @@ fn batches_that_do_not_fit_are_refused_by_name() {
     let shape = with(|batch| batch.shape = vec![3, 4]);
     assert!(message(&arena, &shape, len).contains("shape [3, 4]; the model expects [12]"));
     let few = with(|batch| batch.labels.truncate(23));
-    assert!(message(&arena, &few, len).contains("24 tokens and 23 next ones"));
+    assert!(message(&arena, &few, len).contains("24 tokens and 23 labels"));
     let token = with(|batch| batch.labels[5] = VOCABULARY);
     assert!(message(&arena, &token, len).contains("token 31; the model's vocabulary has 31"));
     let none = windows("bad", 0, 12, VOCABULARY);
@@ -305,10 +312,10 @@ fn batches_that_do_not_fit_are_refused_by_name() {
 }
 
 #[test]
-fn models_that_cannot_be_are_refused_by_key() {
+fn invalid_options_are_rejected_with_the_key() {
     let sizes = |sizes: &str| {
         let settings: Vec<_> = sizes.split(' ').collect();
-        refusal("gpt", &settings, &[12])
+        build_error("gpt", &settings, &[12])
     };
     assert!(sizes("heads=3 width=16 context=12").contains("heads = 3 does not divide"));
     assert!(sizes("layers=0").contains("model.layers is 0"));

@@ -1,5 +1,5 @@
-//! The gradient of every layer that the families use, against central differences of the same networks, written once
-//! more in f64 and without tensors.
+//! Checks the gradient of every layer that the families use against central finite differences of
+//! the f64 reference implementations.
 
 mod common;
 
@@ -9,25 +9,26 @@ use muster_trainer::job::Table;
 use muster_trainer::rng::ShardRng;
 use muster_trainer::{Arena, Batch, Group};
 
-/// Half the distance of the two points of a difference. The error of the difference is then
-/// about `1e-12 * f'''/6` for the curve and `2e-16 * |loss| / 1e-6`, some 1e-9, for the rounding.
+/// The step on each side of a central difference. It gives a truncation error of about
+/// `1e-12 * f'''/6` and a rounding error of about `2e-16 * |loss| / 1e-6`, roughly 1e-9.
 const STEP: f64 = 1e-6;
 
-/// How far a gradient in f32 may be away, in parts of its size: it is a sum of tens of products through a few layers,
-/// each with a rounding of 6e-8.
-const ROUNDING: f64 = 2e-5;
+/// The relative tolerance for an f32 gradient, which sums tens of products through a few layers,
+/// each with a rounding error of 6e-8.
+const TOLERANCE: f64 = 2e-5;
 
-/// Twenty batch norms divide by deviations of few values, and scale the roundings before them.
-const ROUNDING_OF_NORMS: f64 = 1e-3;
+/// A looser tolerance for ResNet. Its twenty batch norms divide by standard deviations of few
+/// values, which amplifies earlier rounding errors.
+const BATCH_NORM_TOLERANCE: f64 = 1e-3;
 
-/// Compares every element of the gradient; returns how many were clearly not zero.
+/// Compares every element of the gradient, and returns the number that are clearly nonzero.
 fn check(model: &Table, shape: &[usize], num_classes: u32) -> usize {
     let batch = batch("gradients", 5, shape, num_classes);
-    check_with(model, &batch, num_classes, ROUNDING)
+    check_with(model, &batch, num_classes, TOLERANCE)
 }
 
-/// [`check`] with a given batch. Buffers are left out, as a contribution has their new values and no
-/// gradients.
+/// Like [`check`], but with a given batch. Buffers are skipped, because the output holds their
+/// updated values instead of gradients.
 fn check_with(model: &Table, batch: &Batch, num_classes: u32, rounding: f64) -> usize {
     let shape: Vec<u32> = batch.shape.iter().map(|&size| size as u32).collect();
     let mut learner = learner(model, &shape, num_classes);
@@ -37,7 +38,7 @@ fn check_with(model: &Table, batch: &Batch, num_classes: u32, rounding: f64) -> 
     let mut gradient = vec![0.0; first.len()];
     let metrics = learner
         .contribute(&Arena::Host(first.clone()), batch, &rng, &mut gradient)
-        .expect("a good batch");
+        .expect("a valid batch");
 
     let mut reference = Reference {
         layout: &layout,
@@ -45,7 +46,7 @@ fn check_with(model: &Table, batch: &Batch, num_classes: u32, rounding: f64) -> 
         rng: &rng,
         rate: model
             .optional("model.dropout")
-            .expect("a share")
+            .expect("a dropout rate")
             .unwrap_or(0.0),
     };
     let loss = |reference: &Reference<'_>| match model.text("model.family").expect("a family") {
@@ -55,7 +56,7 @@ fn check_with(model: &Table, batch: &Batch, num_classes: u32, rounding: f64) -> 
     let (mean, expected) = (metrics.means()["loss"], loss(&reference));
     assert!(
         (mean - expected).abs() < 1e-6 * expected,
-        "{mean} and not {expected}"
+        "got {mean}, expected {expected}"
     );
     let mut large = 0;
     let entries = layout.entries().iter();
@@ -72,7 +73,8 @@ fn check_with(model: &Table, batch: &Batch, num_classes: u32, rounding: f64) -> 
             let tolerance = rounding * (0.05 + expected.abs());
             assert!(
                 (found - expected).abs() <= tolerance,
-                "{model:?}: element {} of {}: gradient {found:e}, difference quotient {expected:e}",
+                "{model:?}: element {} of {}: gradient {found:e}, finite difference \
+                 {expected:e}",
                 index - entry.offset,
                 entry.name
             );
@@ -85,13 +87,19 @@ fn check_with(model: &Table, batch: &Batch, num_classes: u32, rounding: f64) -> 
 #[test]
 fn mlp_agrees_with_finite_differences() {
     let large = check(&mlp(&[9, 7], 0.0), &[6], 4);
-    assert!(large > 120, "most elements take part; {large} did");
+    assert!(
+        large > 120,
+        "most gradients should be nonzero; only {large} are"
+    );
 }
 
 #[test]
 fn mlp_with_dropout_agrees_with_finite_differences() {
     let large = check(&mlp(&[9, 7], 0.3), &[6], 4);
-    assert!(large > 80, "most elements take part; {large} did");
+    assert!(
+        large > 80,
+        "most gradients should be nonzero; only {large} are"
+    );
 }
 
 #[test]
@@ -99,38 +107,50 @@ fn cnn_agrees_with_finite_differences() {
     let large = check(&cnn(&[3, 4], 8, 0.0), &[2, 8, 8], 5);
     assert!(
         large > 200,
-        "more than half take part, dead units aside; {large} did"
+        "over half of the gradients should be nonzero, allowing for dead units; only \
+         {large} are"
     );
 }
 
 #[test]
 fn cnn_with_dropout_and_odd_sides_agrees_with_finite_differences() {
     let large = check(&cnn(&[6, 5], 8, 0.4), &[5, 7, 9], 3);
-    assert!(large > 300, "most elements take part; {large} did");
+    assert!(
+        large > 300,
+        "most gradients should be nonzero; only {large} are"
+    );
 }
 
-/// Two blocks of two heads; the vocabulary has tokens that do not occur, and some that often do.
+/// Uses two blocks with two heads each. Some tokens never occur in the batch, and others repeat
+/// often.
 #[test]
 fn gpt_agrees_with_finite_differences() {
     let batch = windows("gpt", 3, 5, 11);
-    let large = check_with(&gpt([2, 2, 8, 5], 0.0), &batch, 11, ROUNDING);
-    assert!(large > 1000, "most elements take part; {large} did");
+    let large = check_with(&gpt([2, 2, 8, 5], 0.0), &batch, 11, TOLERANCE);
+    assert!(
+        large > 1000,
+        "most gradients should be nonzero; only {large} are"
+    );
 }
 
 #[test]
 fn gpt_with_dropout_agrees_with_finite_differences() {
     let batch = windows("gpt", 3, 5, 11);
-    let large = check_with(&gpt([1, 2, 8, 5], 0.3), &batch, 11, ROUNDING);
-    assert!(large > 500, "most elements take part; {large} did");
+    let large = check_with(&gpt([1, 2, 8, 5], 0.3), &batch, 11, TOLERANCE);
+    assert!(
+        large > 500,
+        "most gradients should be nonzero; only {large} are"
+    );
 }
 
 #[test]
 fn resnet_agrees_with_finite_differences() {
     let model = resnet(1);
     let batch = batch("resnet", 4, &[2, 8, 8], 3);
-    let large = check_with(&model, &batch, 3, ROUNDING_OF_NORMS);
+    let large = check_with(&model, &batch, 3, BATCH_NORM_TOLERANCE);
     assert!(
         large > 1000,
-        "a third take part, dead units and kernels over padding aside; {large} did"
+        "a third of the gradients should be nonzero, allowing for dead units and padding; \
+         only {large} are"
     );
 }

@@ -1,9 +1,9 @@
-//! The promises of a learner of this crate: names and first values, masks of our own, metrics, and
-//! errors instead of panics for samples that do not fit.
+//! Tests for the classifier learner: parameter names, initialization, deterministic dropout,
+//! metrics, and errors instead of panics for invalid batches.
 
 mod common;
 
-use common::{batch, cnn, hash, learner, mlp, refusal};
+use common::{batch, build_error, cnn, hash, learner, mlp};
 use muster_tensor::{Device, Tensor};
 use muster_trainer::rng::ShardRng;
 use muster_trainer::{Arena, Batch, Group, Inputs, Learner};
@@ -17,7 +17,7 @@ fn contribution(
     let mut out = vec![f32::NAN; learner.layout().len()];
     learner
         .contribute(arena, batch, rng, &mut out)
-        .expect("a good batch");
+        .expect("a valid batch");
     out
 }
 
@@ -26,7 +26,7 @@ fn digits_cnn(dropout: f64) -> Box<dyn Learner> {
 }
 
 #[test]
-fn layout_has_the_names_and_groups_of_pytorch() {
+fn layout_matches_pytorch_names_and_groups() {
     let layout = digits_cnn(0.0).layout();
     let found: Vec<_> = layout
         .entries()
@@ -54,17 +54,18 @@ fn layout_has_the_names_and_groups_of_pytorch() {
 }
 
 #[test]
-fn first_values_follow_from_the_seed_alone() {
+fn initial_values_depend_only_on_the_seed() {
     let first = digits_cnn(0.0).init(7);
     assert_eq!(hash(&first), hash(&digits_cnn(0.0).init(7)));
     assert_ne!(hash(&first), hash(&digits_cnn(0.0).init(8)));
-    // First values follow from names: those of the first convolution do not depend on later layers.
+    // Values are seeded by parameter name, so the first convolution does not depend on later
+    // layers.
     let wider = learner(&cnn(&[4, 9], 30, 0.0), &[1, 8, 8], 10).init(7);
     assert_eq!(hash(&first[..40]), hash(&wider[..40]));
 }
 
 #[test]
-fn first_values_fill_the_range_of_their_layer() {
+fn initial_values_span_the_range_of_their_layer() {
     let learner = digits_cnn(0.0);
     let (layout, values) = (learner.layout(), learner.init(7));
     for (layer, fan_in) in [
@@ -82,8 +83,8 @@ fn first_values_fill_the_range_of_their_layer() {
                 .iter()
                 .fold(0.0_f32, |max, value| max.max(value.abs()));
             assert!(largest <= bound, "{layer}.{part}: {largest} of {bound}");
-            // Of n uniform draws the largest is under 0.3 of the bound with probability 0.3^n:
-            // less than 1 % for the 4 biases of conv1.
+            // The largest of n uniform draws is below 0.3 times the bound with probability 0.3^n,
+            // which is under 1% for the 4 biases of conv1.
             assert!(
                 largest > 0.3 * bound,
                 "{layer}.{part}: {largest} of {bound}"
@@ -93,7 +94,7 @@ fn first_values_fill_the_range_of_their_layer() {
 }
 
 #[test]
-fn dropout_follows_seed_step_and_shard_and_spares_evaluation() {
+fn dropout_depends_on_seed_step_and_shard_and_is_off_in_evaluation() {
     let batch = batch("dropout", 8, &[1, 8, 8], 10);
     let (mut with, mut without) = (digits_cnn(0.5), digits_cnn(0.0));
     let arena = Arena::Host(with.init(7));
@@ -118,13 +119,13 @@ fn dropout_follows_seed_step_and_shard_and_spares_evaluation() {
         hash(&contribution(&mut *without, &arena, &batch, &rng))
     );
     assert_eq!(
-        with.evaluate(&arena, &batch).expect("a good batch"),
-        without.evaluate(&arena, &batch).expect("a good batch")
+        with.evaluate(&arena, &batch).expect("a valid batch"),
+        without.evaluate(&arena, &batch).expect("a valid batch")
     );
 }
 
 #[test]
-fn arena_on_the_device_gives_the_bits_of_one_on_the_host() {
+fn device_and_host_arenas_give_identical_results() {
     let batch = batch("arena", 8, &[1, 8, 8], 10);
     let mut learner = digits_cnn(0.5);
     let values = learner.init(7);
@@ -143,7 +144,7 @@ fn arena_on_the_device_gives_the_bits_of_one_on_the_host() {
 }
 
 #[test]
-fn contribution_without_dropout_reports_the_metrics_of_evaluation() {
+fn training_metrics_match_evaluation_without_dropout() {
     let batch = batch("metrics", 8, &[1, 8, 8], 10);
     let mut learner = digits_cnn(0.0);
     let arena = Arena::Host(learner.init(7));
@@ -152,18 +153,18 @@ fn contribution_without_dropout_reports_the_metrics_of_evaluation() {
     assert_eq!(recorded, learner.evaluate(&arena, &batch));
 }
 
-/// With all parameters 0 every score is equal: the loss is `ln(classes)` a sample, and of equal
-/// scores the lowest class counts.
+/// With all parameters 0, all scores are equal, so the loss is `ln(classes)` per sample and the tie
+/// goes to the lowest class.
 #[test]
-fn equal_scores_count_for_the_lowest_class() {
+fn tied_scores_predict_the_lowest_class() {
     let mut learner = learner(&mlp(&[3], 0.0), &[4], 5);
     let arena = Arena::Host(vec![0.0; learner.layout().len()]);
     let metrics = learner
         .evaluate(&arena, &batch("ties", 10, &[4], 5))
-        .expect("a good batch");
+        .expect("a valid batch");
     assert_eq!(metrics.num_samples, 10);
     assert_eq!(metrics.sums["accuracy"], 2.0);
-    // Ten losses of f32's precision.
+    // The tolerance covers f32 rounding in ten losses.
     assert!((metrics.sums["loss"] - 10.0 * 5.0_f64.ln()).abs() < 10.0 * 2e-7);
     let none = Batch {
         shape: vec![4],
@@ -171,23 +172,23 @@ fn equal_scores_count_for_the_lowest_class() {
     };
     let nothing = learner
         .evaluate(&arena, &none)
-        .expect("an empty share of the samples");
+        .expect("an empty batch is valid for evaluation");
     assert_eq!((nothing.num_samples, nothing.sums["loss"]), (0, 0.0));
 }
 
 #[test]
-fn parameters_that_are_not_numbers_are_never_right() {
+fn nan_parameters_never_predict_correctly() {
     let mut learner = learner(&mlp(&[3], 0.0), &[4], 5);
     let arena = Arena::Host(vec![f32::NAN; learner.layout().len()]);
     let metrics = learner
         .evaluate(&arena, &batch("nan", 10, &[4], 5))
-        .expect("a good batch");
+        .expect("a valid batch");
     assert_eq!(metrics.sums["accuracy"], 0.0);
     assert!(metrics.sums["loss"].is_nan());
 }
 
 #[test]
-fn samples_that_do_not_fit_are_refused_by_name() {
+fn invalid_batches_are_rejected_with_a_specific_error() {
     let mut learner = learner(&mlp(&[3], 0.0), &[4], 5);
     let arena = Arena::Host(learner.init(1));
     let len = learner.layout().len();
@@ -197,7 +198,7 @@ fn samples_that_do_not_fit_are_refused_by_name() {
         let rng = ShardRng::new(1, 2, 3);
         learner
             .contribute(arena, batch, &rng, &mut out)
-            .expect_err("does not fit")
+            .expect_err("the batch is invalid")
             .to_string()
     };
     let label = Batch {
@@ -225,9 +226,9 @@ fn samples_that_do_not_fit_are_refused_by_name() {
 }
 
 #[test]
-fn models_that_cannot_be_are_refused_by_key() {
-    let cnn = |channels: &str, shape: &[u32]| refusal("cnn", &[channels], shape);
-    let mlp = |setting: &str, shape: &[u32]| refusal("mlp", &[setting], shape);
+fn invalid_options_are_rejected_with_the_key() {
+    let cnn = |channels: &str, shape: &[u32]| build_error("cnn", &[channels], shape);
+    let mlp = |setting: &str, shape: &[u32]| build_error("mlp", &[setting], shape);
     assert!(cnn("channels=[4, 4, 4, 4]", &[1, 8, 8]).contains("at most 3"));
     assert!(cnn("channels=[4]", &[64]).contains("[channels, height, width]"));
     assert!(cnn("channels=[0]", &[1, 8, 8]).contains("model.channels"));
@@ -235,7 +236,7 @@ fn models_that_cannot_be_are_refused_by_key() {
     assert!(mlp("dropout=nan", &[64]).contains("model.dropout"));
     assert!(mlp("hidden=[65536, 65536, 65536]", &[64]).contains("parameters"));
     assert!(mlp("hidden=[8]", &[u32::MAX; 3]).contains("too many values"));
-    assert!(refusal("resnet", &["width=8"], &[64]).contains("[channels, height, width]"));
-    assert!(refusal("resnet", &["width=8193"], &[3, 32, 32]).contains("model.width is 8193"));
-    assert!(refusal("perceptron", &[], &[64]).contains("unknown model family"));
+    assert!(build_error("resnet", &["width=8"], &[64]).contains("[channels, height, width]"));
+    assert!(build_error("resnet", &["width=8193"], &[3, 32, 32]).contains("model.width is 8193"));
+    assert!(build_error("perceptron", &[], &[64]).contains("unknown model family"));
 }

@@ -1,6 +1,6 @@
-//! A job on a device beside the same job on the host: the losses follow each other, and on the device
-//! too any division of the shards over ranks ends in the same bits. The device here is CubeCL's
-//! processor, which runs the kernels that a GPU would; `muster doctor` runs the same on a GPU.
+//! Compares a job on a device with the same job on the host. The losses must stay close, and
+//! results on the device must be bitwise identical for any number of ranks. The device is CubeCL's
+//! CPU runtime, which runs the same kernels as a GPU. `muster doctor` checks them on a real GPU.
 
 #![cfg(feature = "cube-cpu")]
 
@@ -20,18 +20,19 @@ fn job(overrides: &[&str]) -> Recipe {
 }
 
 fn trainer(recipe: &Recipe, device: &Device) -> Trainer {
-    let dataset = Dataset::load(&recipe.data).expect("good data");
+    let dataset = Dataset::load(&recipe.data).expect("valid data");
     let on = Computing {
         device: device.clone(),
         precision: recipe.train.precision,
         recompute: recipe.train.recompute,
     };
     let learner = build_model(&recipe.table, &SampleShape::of(recipe), &on);
-    Trainer::new(recipe, learner.expect("a good model"), dataset).expect("a fitting job")
+    Trainer::new(recipe, learner.expect("a valid model"), dataset)
+        .expect("the model and data match the job")
 }
 
-/// The losses of `num_steps` steps, each reduced as `num_ranks` ranks would do it, with the vectors where the
-/// trainer has them.
+/// Runs `num_steps` steps and returns their losses. Each step is reduced as `num_ranks` ranks would
+/// reduce it, with the vectors kept on the trainer's device.
 fn losses(trainer: &mut Trainer, num_shards: u32, num_ranks: u32, num_steps: u64) -> Vec<f64> {
     let mut losses = Vec::new();
     for _ in 0..num_steps {
@@ -43,25 +44,25 @@ fn losses(trainer: &mut Trainer, num_shards: u32, num_ranks: u32, num_steps: u64
                     (node.num_shards() == 1).then(|| {
                         let mut out = Vector::from(vec![0.0; trainer.num_elements()]);
                         let note = trainer.contribute(ShardId(node.start), &mut out);
-                        notes.push(note.expect("good samples"));
+                        notes.push(note.expect("valid samples"));
                         out
                     })
                 };
                 let sum = tree::fold(subtree, &mut one, &mut Vector::sum);
-                held.insert(subtree, sum.expect("whole"));
+                held.insert(subtree, sum.expect("every shard is present"));
             }
         }
         let all = Run::new(0, num_shards);
         let sum = tree::fold(all, &mut |node| held.remove(&node), &mut Vector::sum);
-        let report = trainer.apply(&sum.expect("all are held"), &notes);
+        let report = trainer.apply(&sum.expect("every subtree is present"), &notes);
         losses.push(report.expect("a finite step").means["loss"]);
     }
     losses
 }
 
 #[test]
-fn a_job_on_a_device_follows_the_same_job_on_the_host() {
-    // Without dropout, so that a rounding does not decide what is dropped further down.
+fn device_losses_track_host_losses() {
+    // Disable dropout, so that rounding differences cannot affect which activations are dropped.
     for family in [
         &["model.dropout=0.0"][..],
         &[
@@ -75,8 +76,8 @@ fn a_job_on_a_device_follows_the_same_job_on_the_host() {
         let host = losses(&mut trainer(&spec, &Device::Host), num_shards, 1, 12);
         let device = losses(&mut trainer(&spec, &Device::cube_cpu()), num_shards, 1, 12);
         for (step, (host, device)) in host.iter().zip(&device).enumerate() {
-            // Sums of up to 576 products in another order: a few roundings of 6e-8 a layer and step,
-            // and each step builds on the one before.
+            // Sums of up to 576 products in a different order cause a few rounding errors of 6e-8
+            // per layer and step, and the error accumulates over steps.
             let tolerance = 2e-5 * (1.0 + step as f64);
             assert!(
                 (host - device).abs() <= tolerance * host.abs(),
@@ -87,7 +88,7 @@ fn a_job_on_a_device_follows_the_same_job_on_the_host() {
 }
 
 #[test]
-fn any_division_over_ranks_ends_in_the_same_bits_on_a_device() {
+fn device_results_are_identical_for_any_number_of_ranks() {
     let spec = job(&[]);
     let num_shards = spec.train.logical_shards;
     let ends: Vec<_> = [1, 2, 3, 8]
@@ -103,16 +104,18 @@ fn any_division_over_ranks_ends_in_the_same_bits_on_a_device() {
 }
 
 #[test]
-fn a_state_goes_from_the_device_to_the_host_and_back() {
+fn state_round_trips_between_device_and_host() {
     let spec = job(&[]);
     let num_shards = spec.train.logical_shards;
-    let mut giver = trainer(&spec, &Device::cube_cpu());
-    losses(&mut giver, num_shards, 1, 2);
-    let values = giver.values(0..giver.num_state_values()).expect("readable");
-    let mut taker = trainer(&spec, &Device::Host);
-    taker
-        .take_over(giver.head(), std::slice::from_ref(&values))
-        .expect("whole");
+    let mut sender = trainer(&spec, &Device::cube_cpu());
+    losses(&mut sender, num_shards, 1, 2);
+    let values = sender
+        .values(0..sender.num_state_values())
+        .expect("readable");
+    let mut receiver = trainer(&spec, &Device::Host);
+    receiver
+        .take_over(sender.head(), std::slice::from_ref(&values))
+        .expect("a complete state");
     let hashes = |trainer: &Trainer| {
         let arena = trainer.arena_hash().expect("readable");
         (
@@ -121,23 +124,25 @@ fn a_state_goes_from_the_device_to_the_host_and_back() {
             trainer.step(),
         )
     };
-    assert_eq!(hashes(&taker), hashes(&giver));
+    assert_eq!(hashes(&receiver), hashes(&sender));
     let mut back = trainer(&spec, &Device::cube_cpu());
     let third = values.len() / 3;
     let parts = [values[..third].to_vec(), values[third..].to_vec()];
-    back.take_over(taker.head(), &parts).expect("whole");
-    assert_eq!(hashes(&back), hashes(&giver));
-    // A segment that is given up and taken over again.
+    back.take_over(receiver.head(), &parts)
+        .expect("a complete state");
+    assert_eq!(hashes(&back), hashes(&sender));
+    // Drop a segment of the optimizer state, then restore it.
     let kept = (0..16).chain(20..32).collect();
     let segment = back
         .segment(17)
         .expect("readable")
-        .expect("kept")
+        .expect("the segment is present")
         .into_owned();
     back.keep(&kept);
     assert_eq!(back.kept().len(), 28);
     assert_eq!(back.optimizer_hash().expect("readable"), None);
-    back.take_segment(17, segment).expect("a segment's length");
-    let (mine, theirs) = (back.segment_digest(17), giver.segment_digest(17));
-    assert_eq!(mine.expect("readable"), theirs.expect("readable"));
+    back.take_segment(17, segment)
+        .expect("the segment has the right length");
+    let (restored, original) = (back.segment_digest(17), sender.segment_digest(17));
+    assert_eq!(restored.expect("readable"), original.expect("readable"));
 }

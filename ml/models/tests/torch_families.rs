@@ -1,5 +1,5 @@
-//! A training step of `gpt` and one of `resnet` against recorded ones of PyTorch;
-//! `testdata/record_torch_families.py` records them and says what is in the file.
+//! Compares one training step each of `gpt` and `resnet` with steps recorded from PyTorch.
+//! `testdata/record_torch_families.py` records them and documents the file's contents.
 
 mod common;
 
@@ -11,16 +11,16 @@ use safetensors::SafeTensors;
 const RECORD: &[u8] = include_bytes!("../testdata/torch_families.safetensors");
 
 fn recorded(name: &str) -> Vec<f32> {
-    let record = SafeTensors::deserialize(RECORD).expect("a whole file");
-    let tensor = record.tensor(name).expect("in the record");
+    let record = SafeTensors::deserialize(RECORD).expect("a valid safetensors file");
+    let tensor = record.tensor(name).expect("the tensor was recorded");
     bytemuck::pod_collect_to_vec(tensor.data())
 }
 
-fn recorded_whole(name: &str) -> Vec<u32> {
+fn recorded_integers(name: &str) -> Vec<u32> {
     recorded(name).iter().map(|&value| value as u32).collect()
 }
 
-/// The recorded vector in the order of the layout.
+/// Concatenates the recorded tensors in layout order.
 fn recorded_arena(prefix: &str, layout: &Layout) -> Vec<f32> {
     let entries = layout.entries().iter();
     let parts = entries.map(|entry| recorded(&format!("{prefix}.{}", entry.name)));
@@ -29,20 +29,22 @@ fn recorded_arena(prefix: &str, layout: &Layout) -> Vec<f32> {
     arena
 }
 
-/// The learner's contribution to the recorded step is the recorded one, to `tolerance`.
+/// Asserts that the learner's loss and accuracy match the recording, and that its gradient is
+/// within `tolerance`.
 fn step_agrees(learner: &mut dyn Learner, batch: &Batch, name: &str, tolerance: f32) {
     let layout = learner.layout();
     let arena = Arena::Host(recorded_arena(&format!("{name}.init"), &layout));
     let mut found = vec![f32::NAN; layout.len()];
     let metrics = learner
         .contribute(&arena, batch, &ShardRng::new(0, 0, 0), &mut found)
-        .expect("a good batch");
+        .expect("a valid batch");
     let loss = f64::from(recorded(&format!("{name}.loss"))[0]);
-    // Means below 4 in f32, whose neighbours are 2.4e-7 away, of terms with a few roundings each.
+    // The means are below 4, where f32 values are 2.4e-7 apart, and each term has a few rounding
+    // errors.
     let mean = metrics.means()["loss"];
     assert!((mean - loss).abs() < 2e-6, "{mean} here, {loss} in PyTorch");
-    let right = f64::from(recorded(&format!("{name}.right"))[0]);
-    assert_eq!(metrics.sums["accuracy"], right);
+    let correct = f64::from(recorded(&format!("{name}.right"))[0]);
+    assert_eq!(metrics.sums["accuracy"], correct);
     let expected = recorded_arena(&format!("{name}.grad"), &layout);
     let is_large = |value: &&f32| value.abs() > 0.01;
     assert!(expected.iter().filter(is_large).count() > layout.len() / 4);
@@ -65,11 +67,11 @@ fn gpt_forward_and_gradient_agree_with_pytorch() {
     let mut learner = learner(&gpt([2, 2, 8, 6], 0.0), &[6], 13);
     let batch = Batch {
         shape: vec![6],
-        inputs: Inputs::Tokens(recorded_whole("gpt.tokens")),
-        labels: recorded_whole("gpt.next"),
+        inputs: Inputs::Tokens(recorded_integers("gpt.tokens")),
+        labels: recorded_integers("gpt.next"),
     };
-    // Gradients of up to 1 are sums of tens of products in another order, through two blocks: some
-    // tens of units of the 24th binary digit.
+    // Gradients of up to 1 sum tens of products in a different order through two blocks, which
+    // gives an error of a few dozen times 2^-24.
     step_agrees(&mut *learner, &batch, "gpt", 2e-6);
 }
 
@@ -77,20 +79,21 @@ fn resnet_batch() -> Batch {
     Batch {
         shape: vec![2, 16, 16],
         inputs: Inputs::Features(recorded("resnet.samples")),
-        labels: recorded_whole("resnet.labels"),
+        labels: recorded_integers("resnet.labels"),
     }
 }
 
-/// Gradients, and the new running values.
+/// Checks the gradients and the updated running statistics.
 #[test]
-fn resnet_forward_gradient_and_running_values_agree_with_pytorch() {
+fn resnet_forward_gradient_and_running_statistics_agree_with_pytorch() {
     let mut learner = learner(&resnet(2), &[2, 16, 16], 3);
-    // Twenty norms by deviations of four samples scale the roundings of gradients of up to 2.
+    // Twenty batch norms over only four samples amplify the rounding errors in gradients of up to
+    // 2.
     step_agrees(&mut *learner, &resnet_batch(), "resnet", 1e-5);
 }
 
 #[test]
-fn resnet_is_evaluated_with_its_running_values() {
+fn resnet_is_evaluated_with_its_running_statistics() {
     let mut learner = learner(&resnet(2), &[2, 16, 16], 3);
     let layout = learner.layout();
     let mut values = recorded_arena("resnet.init", &layout);
@@ -102,9 +105,9 @@ fn resnet_is_evaluated_with_its_running_values() {
     }
     let metrics = learner
         .evaluate(&Arena::Host(values), &resnet_batch())
-        .expect("a good batch");
+        .expect("a valid batch");
     let (mean, expected) = (metrics.means()["loss"], recorded("resnet.evaluated")[0]);
-    // As for the losses of the step.
+    // Same tolerance as for the training loss.
     assert!(
         (mean - f64::from(expected)).abs() < 2e-6,
         "{mean} here, {expected} in PyTorch"

@@ -1,5 +1,5 @@
-//! Training steps against recorded ones of PyTorch; `testdata/record_torch_step.py` records them
-//! and says what is in the file.
+//! Compares training steps with steps recorded from PyTorch. `testdata/record_torch_step.py`
+//! records them and documents the file's contents.
 
 mod common;
 
@@ -17,12 +17,12 @@ use safetensors::SafeTensors;
 const RECORD: &[u8] = include_bytes!("../testdata/torch_step.safetensors");
 
 fn recorded(record: &SafeTensors<'_>, name: &str) -> Vec<f32> {
-    let tensor = record.tensor(name).expect("in the record");
+    let tensor = record.tensor(name).expect("the tensor was recorded");
     bytemuck::pod_collect_to_vec(tensor.data())
 }
 
-/// A recorded parameter in the arena's order: PyTorch keeps a linear weight as
-/// `[outputs, inputs]`, the arena as `[inputs, outputs]`.
+/// Returns a recorded parameter in Muster's element order. PyTorch stores a linear weight as
+/// `[outputs, inputs]`, and Muster as `[inputs, outputs]`.
 fn recorded_entry(record: &SafeTensors<'_>, prefix: &str, entry: &Entry) -> Vec<f32> {
     let values = recorded(record, &format!("{prefix}.{}", entry.name));
     match entry.shape[..] {
@@ -71,28 +71,28 @@ fn assert_close(layout: &Layout, found: &[f32], expected: &[f32], tolerance: f32
     }
 }
 
-/// Gradients of this size (up to 0.5) are sums of some hundred products in another order than
-/// PyTorch's: a few units of the 24th binary digit of their largest term.
+/// The gradients (up to 0.5) sum a few hundred products in a different order from PyTorch, which
+/// gives an error of a few times 2^-24 relative to the largest term.
 const GRADIENT_TOLERANCE: f32 = 3e-7;
 
 fn forward_and_gradient_agree(mut learner: Box<dyn Learner>, name: &str) {
-    let record = SafeTensors::deserialize(RECORD).expect("a whole file");
+    let record = SafeTensors::deserialize(RECORD).expect("a valid safetensors file");
     let layout = learner.layout();
     let arena = Arena::Host(recorded_arena(&record, &format!("{name}.init"), &layout));
     let batch = recorded_batch(&record);
     let mut gradient = vec![f32::NAN; layout.len()];
     let metrics = learner
         .contribute(&arena, &batch, &ShardRng::new(0, 0, 0), &mut gradient)
-        .expect("a good batch");
+        .expect("a valid batch");
     let loss = f64::from(recorded(&record, &format!("{name}.loss"))[0]);
-    // The recorded mean is an f32 near 2.3, whose neighbours are 2.4e-7 away.
+    // The recorded mean is about 2.3, where f32 values are 2.4e-7 apart.
     assert!((metrics.means()["loss"] - loss).abs() < 5e-7);
-    let right = f64::from(recorded(&record, &format!("{name}.right"))[0]);
-    assert_eq!(metrics.sums["accuracy"], right);
+    let correct = f64::from(recorded(&record, &format!("{name}.right"))[0]);
+    assert_eq!(metrics.sums["accuracy"], correct);
     let expected = recorded_arena(&record, &format!("{name}.grad"), &layout);
     assert!(
         expected.iter().any(|value| value.abs() > 0.01),
-        "the record has gradients"
+        "the recorded gradients must be nonzero"
     );
     assert_close(&layout, &gradient, &expected, GRADIENT_TOLERANCE);
 }
@@ -107,7 +107,7 @@ fn mlp_forward_and_gradient_agree_with_pytorch() {
     forward_and_gradient_agree(learner(&mlp(&[16], 0.0), &[1, 8, 8], 10), "mlp");
 }
 
-/// The constants of `record_torch_step.py`.
+/// Returns the named optimizer with the hyperparameters from `record_torch_step.py`.
 fn optimizer(name: &str) -> OptimizerSpec {
     let rules: [(&str, Arc<dyn Rule>, f64); 3] = [
         ("sgd", Arc::new(Sgd { momentum: 0.9 }), 0.05),
@@ -123,16 +123,16 @@ fn optimizer(name: &str) -> OptimizerSpec {
     }
 }
 
-/// From PyTorch's own gradient, so that nothing but the update is compared.
+/// Applies one update from PyTorch's recorded gradient, so that only the optimizer is compared.
 fn first_update_agrees(learner: &dyn Learner, name: &str) {
-    let record = SafeTensors::deserialize(RECORD).expect("a whole file");
+    let record = SafeTensors::deserialize(RECORD).expect("a valid safetensors file");
     let layout = learner.layout();
     let mut arena = recorded_arena(&record, &format!("{name}.init"), &layout);
     let gradient = recorded_arena(&record, &format!("{name}.grad"), &layout);
     let spec = optimizer("adamw");
     Optimizer::new(&spec, &layout).step(&mut arena, &gradient, spec.learning_rate, 1);
     let expected = recorded_arena(&record, &format!("{name}.adamw"), &layout);
-    // Parameters below 1, rounded three times to 24 binary digits.
+    // Parameters are below 1 and are rounded to f32 three times.
     assert_close(&layout, &arena, &expected, 1.8e-7);
 }
 
@@ -142,9 +142,9 @@ fn first_update_of_adamw_agrees_with_pytorch() {
     first_update_agrees(&*learner(&mlp(&[16], 0.0), &[1, 8, 8], 10), "mlp");
 }
 
-/// Three whole steps on one batch: forward, backward and update.
+/// Compares three full steps (forward, backward and update) on one batch.
 fn three_steps_agree(name: &str, tolerance: f32) {
-    let record = SafeTensors::deserialize(RECORD).expect("a whole file");
+    let record = SafeTensors::deserialize(RECORD).expect("a valid safetensors file");
     let mut learner = learner(&mlp(&[16], 0.0), &[1, 8, 8], 10);
     let layout = learner.layout();
     let mut arena = Arena::Host(recorded_arena(&record, "mlp.init", &layout));
@@ -156,14 +156,14 @@ fn three_steps_agree(name: &str, tolerance: f32) {
         let rng = ShardRng::new(0, t, 0);
         learner
             .contribute(&arena, &batch, &rng, &mut gradient)
-            .expect("a good batch");
+            .expect("a valid batch");
         let Arena::Host(values) = &mut arena else {
-            panic!("a host's arena")
+            panic!("expected a host arena")
         };
         optimizer.step(values, &gradient, spec.learning_rate, t);
     }
     let Arena::Host(found) = arena else {
-        panic!("a host's arena")
+        panic!("expected a host arena")
     };
     let expected = recorded_arena(&record, &format!("mlp.{name}3"), &layout);
     assert_close(&layout, &found, &expected, tolerance);
@@ -171,14 +171,14 @@ fn three_steps_agree(name: &str, tolerance: f32) {
 
 #[test]
 fn three_steps_of_sgd_agree_with_pytorch() {
-    // Gradients within GRADIENT_TOLERANCE times a learning rate of 0.05, and three roundings.
+    // The tolerance is GRADIENT_TOLERANCE times the learning rate of 0.05, plus three roundings.
     three_steps_agree("sgd", 2e-7);
 }
 
 #[test]
 fn three_steps_of_adam_and_adamw_agree_with_pytorch() {
-    // A step is 0.01 times a quotient of gradients, which for the smallest (1e-4) carries the
-    // relative error of the gradient: some 1e-3 of it.
+    // An update is 0.01 times a ratio of gradients. For the smallest gradients (1e-4), the ratio
+    // inherits their relative error of about 1e-3.
     three_steps_agree("adam", 1e-5);
     three_steps_agree("adamw", 1e-5);
 }

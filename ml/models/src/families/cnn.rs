@@ -1,5 +1,5 @@
-//! The family `cnn`: 3x3 convolutions, each with ReLU and 2x2 max-pooling; then a hidden linear
-//! layer with ReLU and dropout, and the output layer.
+//! The `cnn` family: 3x3 convolutions, each followed by ReLU and 2x2 max-pooling, then a hidden
+//! linear layer with ReLU and dropout, and an output layer.
 
 use muster_trainer::Learner;
 use muster_trainer::job::{Key, Table};
@@ -7,21 +7,21 @@ use muster_trainer::learner::LearnerError;
 
 use crate::classifier::ClassifierLearner;
 use crate::dropout::DROPOUT;
-use crate::family::{self, Computing, SampleShape, Size, Takes, Unfit};
+use crate::family::{self, Computing, ConfigError, SampleShape, Size, Takes};
 use crate::limits::{MAX_LAYERS, MAX_WIDTH};
 use crate::network::{Conv, Linear, Network, pixels_of, rows_of};
 
-/// The family's entry in the list.
+/// The `cnn` entry in `FAMILIES`.
 #[derive(Debug)]
 pub(crate) struct Family;
 
 const OPTIONS: [Key; 3] = [
     Key::wholes("channels", MAX_LAYERS, MAX_WIDTH, "[16, 32]")
         .or_example()
-        .about("The output channels of each 3x3 convolution; each is followed by 2x2 max-pooling."),
+        .about("Output channels of each 3x3 convolution; each is followed by 2x2 max-pooling."),
     Key::whole("hidden", 1, MAX_WIDTH as u64, "64")
         .or_example()
-        .about("The width of the hidden linear layer."),
+        .about("Width of the hidden linear layer."),
     DROPOUT,
 ];
 
@@ -38,11 +38,11 @@ impl family::Family for Family {
         Takes::Images
     }
 
-    fn size(&self, options: &Table, samples: &SampleShape) -> Result<Size, Unfit> {
+    fn size(&self, options: &Table, samples: &SampleShape) -> Result<Size, ConfigError> {
         let config = CnnConfig::of(options, samples)?;
         let [channels, height, width] = config.sample;
         let num_poolings = config.channels.len();
-        // Each pooling halves: 8, 4, 2, 1 allows three.
+        // Each pooling layer halves the image, so a side of 8 allows three: 8, 4, 2, 1.
         let num_possible = height.min(width).max(1).ilog2() as usize;
         if num_poolings > num_possible {
             let expected = match num_possible {
@@ -54,7 +54,7 @@ impl family::Family for Family {
                 "shape = {shape:?} is too small for {num_poolings} convolutions, each of which halves height and \
                  width; {expected}"
             );
-            return Err(Unfit::new("data.shape", message));
+            return Err(ConfigError::new("data.shape", message));
         }
         let mut size = Size::of(samples);
         let [mut inputs, mut height, mut width] = [channels, height, width].map(|size| size as u64);
@@ -85,7 +85,7 @@ impl family::Family for Family {
     }
 }
 
-/// The sizes of a network.
+/// The dimensions of a CNN.
 #[derive(Clone, Debug)]
 struct CnnConfig {
     /// `[channels, height, width]` of a sample.
@@ -99,7 +99,7 @@ struct CnnConfig {
 }
 
 impl CnnConfig {
-    fn of(options: &Table, samples: &SampleShape) -> Result<Self, Unfit> {
+    fn of(options: &Table, samples: &SampleShape) -> Result<Self, ConfigError> {
         let channels = options.list("model.channels")?;
         Ok(Self {
             sample: samples.image("cnn")?,
@@ -110,8 +110,8 @@ impl CnnConfig {
     }
 }
 
-/// Parameters `conv1.weight` `[outputs, inputs, 3, 3]`, `conv1.bias`, ..., `fc1.weight`
-/// `[inputs, outputs]`, `fc1.bias`, `fc2.weight`, `fc2.bias`.
+/// Builds the network. Its parameters are `conv1.weight` `[outputs, inputs, 3, 3]`, `conv1.bias`,
+/// ..., `fc1.weight` `[inputs, outputs]`, `fc1.bias`, `fc2.weight` and `fc2.bias`.
 fn network(config: &CnnConfig) -> Network {
     let mut network = Network::new();
     let [mut channels, mut height, mut width] = config.sample;

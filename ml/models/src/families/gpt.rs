@@ -1,21 +1,25 @@
-//! The family `gpt`: GPT-2's architecture (Radford et al. 2019) as a learner of tokens.
+//! The `gpt` family: a language model with the GPT-2 architecture (Radford et al. 2019).
 //!
 //! ```text
 //! tokens -> wte + wpe -> [x + attention(norm(x)); x + mlp(norm(x))] * layers -> norm -> wte^T -> logits
 //! ```
-//! Unlike the other families this one writes out its gradients instead of recording its operations.
-//! That is better for the three most expensive parts of a language model: the scores of attention (a
-//! recorded softmax keeps four tensors of their size, one that is written out keeps one), the logits (they
-//! are made and used in parts here, so that no tensor is as large as batch x context x vocabulary), and the
-//! gradient of the embedding, in which many positions add to one row (a device would add them in any
-//! order; see `embedding`). The activations that are saved for the backward pass are explicit, too, and so
-//! is every change of precision.
 //!
-//! 1. `weights`: names, first values, and the tensors of each section.
-//! 2. `learner`: the sections, which are the embedding, each block and the head, as a chain.
-//! 3. `stack`, `block`, `attention`, `ops`: the blocks, forward and backward.
-//! 4. `embedding` and `head`: from tokens to activations, and from those to a loss.
-//! 5. `decoder`: the same model, as it writes a text.
+//! Unlike the other families, this one has a manual backward pass instead of using autodiff.
+//! That benefits the three most expensive parts of a language model:
+//!
+//! - Attention scores: autodiff keeps four score-sized tensors for the softmax; this code keeps
+//!   one.
+//! - Logits: they are computed in chunks, so no tensor has size batch x context x vocabulary.
+//! - The embedding gradient: many positions add to the same row, and a device would add them in a
+//!   nondeterministic order (see `embedding`).
+//!
+//! It also makes the saved activations and every mixed precision cast explicit.
+//!
+//! 1. `config`, `weights`: dimensions, parameter names, initial values, and each section's tensors.
+//! 2. `learner`: the model as a chain of sections (the embedding, each block, and the head).
+//! 3. `stack`, `block`, `attention`, `ops`: forward and backward passes of the transformer blocks.
+//! 4. `embedding` maps tokens to activations, and `head` maps activations to the loss.
+//! 5. `decoder`: incremental decoding for text generation.
 
 mod attention;
 mod block;
@@ -37,31 +41,31 @@ use self::config::GptConfig;
 use self::decoder::GptDecoder;
 use self::learner::GptLearner;
 use crate::dropout::DROPOUT;
-use crate::family::{self, Computing, Decoder, InPytorch, SampleShape, Size, Takes, Unfit};
+use crate::family::{self, Computing, ConfigError, Decoder, InPytorch, SampleShape, Size, Takes};
 use crate::limits::MAX_WIDTH;
 
-/// The family's entry in the list.
+/// The `gpt` entry in `FAMILIES`.
 #[derive(Debug)]
 pub(crate) struct Family;
 
-/// Transformer blocks, and the heads of one.
+/// Upper limit for both the number of transformer blocks and the number of attention heads.
 const MAX_BLOCKS: u64 = 1024;
-/// The tokens of one sample.
+/// Maximum context length, in tokens.
 const MAX_CONTEXT: u64 = 1 << 16;
 
 const OPTIONS: [Key; 5] = [
     Key::whole("layers", 1, MAX_BLOCKS, "12")
         .or_example()
-        .about("The number of transformer blocks."),
+        .about("Number of transformer blocks."),
     Key::whole("heads", 1, MAX_BLOCKS, "12")
         .or_example()
-        .about("The heads of each attention; divides width."),
+        .about("Number of attention heads per block; must divide width."),
     Key::whole("width", 1, MAX_WIDTH as u64, "768")
         .or_example()
-        .about("The width of the residual stream."),
+        .about("Embedding dimension (the width of the residual stream)."),
     Key::whole("context", 1, MAX_CONTEXT, "1024")
         .or_example()
-        .about("The tokens of one sample."),
+        .about("Context length: the number of tokens per sample."),
     DROPOUT,
 ];
 
@@ -86,20 +90,24 @@ impl family::Family for Family {
         options.value("model.context").map(Some)
     }
 
-    fn size(&self, options: &Table, samples: &SampleShape) -> Result<Size, Unfit> {
+    fn size(&self, options: &Table, samples: &SampleShape) -> Result<Size, ConfigError> {
         let config = GptConfig::of(options, samples)?;
         let GptConfig { heads, width, .. } = config;
         if !width.is_multiple_of(heads) {
             let message = format!("heads = {heads} does not divide width = {width}");
-            let expected = "each head has its share of the width: change one of them";
-            return Err(Unfit::new("model.heads", format!("{message}; {expected}")));
+            let expected = "the width is split evenly across the heads: change heads or width";
+            return Err(ConfigError::new(
+                "model.heads",
+                format!("{message}; {expected}"),
+            ));
         }
         if samples.shape != [config.context] {
             let (found, context) = (&samples.shape, config.context);
             let message = format!(
-                "the samples have shape {found:?}; a \"gpt\" of model.context = {context} needs [{context}]"
+                "the samples have shape {found:?}; a \"gpt\" with model.context = {context} \
+                 needs [{context}]"
             );
-            return Err(Unfit::new("model.context", message));
+            return Err(ConfigError::new("model.context", message));
         }
         let [layers, heads, width, context, vocabulary] = [
             config.layers,
@@ -109,10 +117,11 @@ impl family::Family for Family {
             config.vocabulary,
         ]
         .map(|size| size as u64);
-        // Two tables of rows; a block's four matrices, their biases and two norms; a norm.
+        // Two embedding tables; four matrices, their biases and two norms per block; a final norm.
         let tables = (vocabulary + context) * width;
         let block = 12 * width * width + 13 * width;
-        // Scores of every token for every one, and the hidden layer. (Logits are made in parts.)
+        // The larger of the attention scores and the MLP's hidden layer. Logits are computed in
+        // chunks, so they do not count.
         let widest = (heads * context * context).max(4 * width * context);
         Ok(Size {
             num_parameters: layers * block + tables + 2 * width,
@@ -120,7 +129,7 @@ impl family::Family for Family {
         })
     }
 
-    /// As nanoGPT has them.
+    /// Uses nanoGPT's parameter names.
     fn in_pytorch(&self, entry: &Entry) -> InPytorch {
         let of_block = entry
             .name

@@ -1,8 +1,8 @@
-//! The family `lstm`: one layer of long short-term memory (Hochreiter and Schmidhuber 1997, with the forget gates of
-//! Gers et al. 2000) that reads a sample step by step, and an output layer behind the last step.
+//! The `lstm` family: a single long short-term memory layer (Hochreiter and Schmidhuber 1997, with
+//! the forget gates of Gers et al. 2000), and an output layer applied to the final hidden state.
 //!
-//! A sample `[steps, features]` is read as it is, `[steps]` value by value, and an image `[channels, height, width]`
-//! row by row.
+//! A sample of shape `[steps, features]` is used as is. A `[steps]` sample supplies one value per
+//! time step, and a `[channels, height, width]` image supplies one row per time step.
 
 use muster_tensor::{Tensor, Var};
 use muster_trainer::job::{Key, Table};
@@ -11,20 +11,20 @@ use muster_trainer::{Entry, Layout, Learner};
 
 use crate::classifier::ClassifierLearner;
 use crate::dropout::DROPOUT;
-use crate::family::{self, Computing, InPytorch, SampleShape, Size, Takes, Unfit};
+use crate::family::{self, Computing, ConfigError, InPytorch, SampleShape, Size, Takes};
 use crate::init;
 use crate::limits::MAX_WIDTH;
 use crate::network::{Linear, Network, Pass, pixels_of};
 
-/// The family's entry in the list.
+/// The `lstm` entry in `FAMILIES`.
 #[derive(Debug)]
 pub(crate) struct Family;
 
 const OPTIONS: [Key; 2] = [
-    // A step computes four gates of this width at once.
+    // Each time step computes four gates of this width in one layer.
     Key::whole("hidden", 1, MAX_WIDTH as u64 / 4, "64")
         .or_example()
-        .about("The width of the state that goes from step to step."),
+        .about("Size of the LSTM's hidden state."),
     DROPOUT,
 ];
 
@@ -41,7 +41,7 @@ impl family::Family for Family {
         Takes::Rows
     }
 
-    fn size(&self, options: &Table, samples: &SampleShape) -> Result<Size, Unfit> {
+    fn size(&self, options: &Table, samples: &SampleShape) -> Result<Size, ConfigError> {
         let [_, features] = steps(samples).map(|size| size as u64);
         let hidden: u64 = options.value("model.hidden")?;
         let size = Size::of(samples).and_linear(features, 4 * hidden);
@@ -80,7 +80,7 @@ impl family::Family for Family {
     }
 }
 
-/// The number of steps of a sample, and the features of each.
+/// Returns the number of time steps in a sample, and the number of features per step.
 fn steps(samples: &SampleShape) -> [usize; 2] {
     match samples.shape[..] {
         [channels, height, width] => [height, channels * width],
@@ -89,9 +89,9 @@ fn steps(samples: &SampleShape) -> [usize; 2] {
     }
 }
 
-/// Parameters `input.weight` `[features, 4 * hidden]`, `input.bias`, `recurrent.weight` `[hidden, 4 * hidden]`; behind
-/// them are `fc.weight` and `fc.bias`. The four parts of a gate's columns are input, forget, candidate and output, as PyTorch has
-/// them.
+/// The LSTM layer. Its parameters are `input.weight` `[features, 4 * hidden]`, `input.bias` and
+/// `recurrent.weight` `[hidden, 4 * hidden]`, followed in the layout by `fc.weight` and `fc.bias`.
+/// The columns hold the input, forget, candidate and output gates, in PyTorch's order.
 #[derive(Debug)]
 struct Lstm {
     input: Linear,
@@ -111,7 +111,7 @@ impl Lstm {
         }
     }
 
-    /// The samples as `[samples, steps, features]`.
+    /// Reshapes the samples to `[samples, steps, features]`.
     fn in_steps(&self, samples: Tensor<4>) -> Tensor<3> {
         let [num_samples, ..] = samples.dims();
         let [steps, features] = steps(&self.sample);
@@ -126,7 +126,7 @@ impl Lstm {
         }
     }
 
-    /// The state after the last step.
+    /// Returns the hidden state after the last time step.
     fn forward(&self, samples: Tensor<4>, pass: &Pass<'_>) -> Var<2> {
         let samples = self.in_steps(samples);
         let [num_samples, steps, features] = samples.dims();

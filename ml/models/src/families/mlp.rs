@@ -1,4 +1,4 @@
-//! The family `mlp`: linear layers with ReLU between them, and dropout after each ReLU.
+//! The `mlp` family: a multilayer perceptron with ReLU and dropout after each hidden layer.
 
 use muster_trainer::Learner;
 use muster_trainer::job::{Key, Table, TableError};
@@ -6,18 +6,18 @@ use muster_trainer::learner::LearnerError;
 
 use crate::classifier::ClassifierLearner;
 use crate::dropout::DROPOUT;
-use crate::family::{self, Computing, SampleShape, Size, Takes, Unfit};
+use crate::family::{self, Computing, ConfigError, SampleShape, Size, Takes};
 use crate::limits::{MAX_LAYERS, MAX_WIDTH};
 use crate::network::{Linear, Network, pixels_of, rows_of};
 
-/// The family's entry in the list.
+/// The `mlp` entry in `FAMILIES`.
 #[derive(Debug)]
 pub(crate) struct Family;
 
 const OPTIONS: [Key; 2] = [
     Key::wholes("hidden", MAX_LAYERS, MAX_WIDTH, "[64]")
         .or_example()
-        .about("The widths of the hidden layers."),
+        .about("Width of each hidden layer."),
     DROPOUT,
 ];
 
@@ -34,14 +34,14 @@ impl family::Family for Family {
         Takes::Rows
     }
 
-    fn size(&self, options: &Table, samples: &SampleShape) -> Result<Size, Unfit> {
+    fn size(&self, options: &Table, samples: &SampleShape) -> Result<Size, ConfigError> {
         if !matches!(samples.shape[..], [_] | [_, _, _]) {
             let shape = &samples.shape;
             let message = format!(
-                "shape = {shape:?} is neither [features] nor [channels, height, width]; write one of these, e.g. \
-                 shape = [64]"
+                "shape = {shape:?} is neither [features] nor [channels, height, width]; use \
+                 one of these forms, e.g. shape = [64]"
             );
-            return Err(Unfit::new("data.shape", message));
+            return Err(ConfigError::new("data.shape", message));
         }
         let mut size = Size::of(samples);
         let mut inputs = samples.num_features() as u64;
@@ -69,7 +69,7 @@ fn hidden(options: &Table) -> Result<Vec<usize>, TableError> {
     Ok(hidden.into_iter().map(|size| size as usize).collect())
 }
 
-/// Parameters `fc1.weight`, `fc1.bias`, `fc2.weight`, ...
+/// Builds the network. Its parameters are `fc1.weight`, `fc1.bias`, `fc2.weight`, and so on.
 fn network(samples: &SampleShape, hidden: &[usize]) -> Network {
     let mut network = Network::new();
     let mut inputs = samples.num_features();

@@ -1,5 +1,6 @@
-//! The family `resnet`: ResNet-18 (He et al. 2016) as it is used for images of 32x32: a 3x3 stem
-//! without max-pooling, four stages of two basic blocks, global average pooling, an output layer.
+//! The `resnet` family: the ResNet-18 variant (He et al. 2016) for 32x32 images. It has a 3x3 stem
+//! without max-pooling, four stages of two basic blocks, global average pooling, and an output
+//! layer.
 
 use muster_tensor::Var;
 use muster_trainer::job::{Key, Table};
@@ -7,20 +8,20 @@ use muster_trainer::learner::LearnerError;
 use muster_trainer::{Entry, Layout, Learner};
 
 use crate::classifier::ClassifierLearner;
-use crate::family::{self, Computing, InPytorch, SampleShape, Size, Takes, Unfit};
+use crate::family::{self, Computing, ConfigError, InPytorch, SampleShape, Size, Takes};
 use crate::init;
 use crate::limits::MAX_WIDTH;
 use crate::network::{BatchNorm, Conv, Linear, Network, Pass, Shape, pixels_of};
 
-/// The family's entry in the list.
+/// The `resnet` entry in `FAMILIES`.
 #[derive(Debug)]
 pub(crate) struct Family;
 
 const OPTIONS: [Key; 1] = [
-    // The last stage has eight times as many.
+    // The last stage has eight times as many channels.
     Key::whole("width", 1, MAX_WIDTH as u64 / 8, "64")
         .or_example()
-        .about("The channels of the first stage; each later one has twice as many."),
+        .about("Number of channels in the first stage; each later stage doubles it."),
 ];
 
 impl family::Family for Family {
@@ -36,7 +37,7 @@ impl family::Family for Family {
         Takes::Images
     }
 
-    fn size(&self, options: &Table, samples: &SampleShape) -> Result<Size, Unfit> {
+    fn size(&self, options: &Table, samples: &SampleShape) -> Result<Size, ConfigError> {
         let [channels, height, side] = samples.image("resnet")?.map(|size| size as u64);
         let width: u64 = options.value("model.width")?;
         let conv = |from: u64, to: u64| 9 * from * to + 2 * to;
@@ -51,7 +52,7 @@ impl family::Family for Family {
         Ok(size.and_linear(from, samples.num_classes as u64))
     }
 
-    /// As torchvision has them.
+    /// Uses torchvision's parameter names.
     fn in_pytorch(&self, entry: &Entry) -> InPytorch {
         const WORDS: [(&str, &str); 7] = [
             ("stage", "layer"),
@@ -64,8 +65,8 @@ impl family::Family for Family {
         ];
         let name = WORDS
             .iter()
-            .fold(entry.name.clone(), |name, (ours, theirs)| {
-                name.replace(ours, theirs)
+            .fold(entry.name.clone(), |name, (muster_name, pytorch_name)| {
+                name.replace(muster_name, pytorch_name)
             });
         InPytorch::named(name, entry)
     }
@@ -82,27 +83,27 @@ impl family::Family for Family {
     }
 }
 
-/// The channels of each stage, as multiples of those of the first one.
+/// The channel count of each stage, as a multiple of the first stage's.
 const STAGES: [usize; 4] = [1, 2, 4, 8];
 
-/// A convolution and the batch norm behind it.
+/// A convolution followed by batch normalization.
 #[derive(Clone, Copy, Debug)]
 struct Normed {
     conv: Conv,
     norm: BatchNorm,
 }
 
-/// Two convolutions, and around them a path on which their input is added.
+/// A basic residual block: two convolutions and a skip connection.
 #[derive(Clone, Copy, Debug)]
 struct Block {
     first: Normed,
     second: Normed,
-    /// Present where the block changes the shape of its input.
+    /// A projection for the skip connection. Set if the block changes the shape of its input.
     shortcut: Option<Normed>,
 }
 
 impl Normed {
-    /// A convolution and its norm, by their names.
+    /// Adds a convolution and its batch norm to the layout under the given names.
     fn new(
         layout: &mut Layout,
         [conv, norm]: [&str; 2],
@@ -149,9 +150,10 @@ impl Block {
     }
 }
 
-/// Parameters `conv.weight`, `bn.weight`, `bn.bias`, `bn.running_mean`, `bn.running_var`,
-/// `stage1.block1.conv1.weight`, ..., `stage2.block1.shortcut.conv.weight`, ..., `fc.weight`, `fc.bias`; for samples
-/// `[channels, height, width]`.
+/// Builds the network for samples of shape `[channels, height, width]`. Its parameters are
+/// `conv.weight`, `bn.weight`, `bn.bias`, `bn.running_mean`, `bn.running_var`,
+/// `stage1.block1.conv1.weight`, ..., `stage2.block1.shortcut.conv.weight`, ..., `fc.weight` and
+/// `fc.bias`.
 fn network(sample: Shape, width: usize, classes: usize) -> Network {
     let mut network = Network::with_first_values(init::resnet);
     network.section("stem", sample, |layout| {

@@ -1,9 +1,9 @@
-//! What a job file may say and how it is understood. What is refused is in [`refusals`], what
-//! holds for any text in [`properties`].
+//! Tests for parsing and resolving valid job files. Invalid files are covered in [`errors`], and
+//! arbitrary input in [`properties`].
 
+mod errors;
 mod identity;
 mod properties;
-mod refusals;
 mod tokens;
 
 use expect_test::expect;
@@ -14,7 +14,7 @@ use super::*;
 
 const GPT2_124M: &str = include_str!("../../../../examples/gpt2/gpt2-124m.toml");
 
-/// One key a line and no comments, so that a test can replace any of them.
+/// A job file with one key per line and no comments, so that a test can replace any line.
 const JOB: &str = r#"name = "digits"
 [model]
 family = "cnn"
@@ -56,7 +56,7 @@ every_steps = 200
 keep = 5
 "#;
 
-/// Without anything that has a default.
+/// A job file that omits every key that has a default.
 const SMALLEST: &str = r#"
 [model]
 family = "cnn"
@@ -80,44 +80,44 @@ fn overrides(texts: &[&str]) -> Vec<Override> {
         .collect()
 }
 
-fn understand_with(text: &str, set: &[&str]) -> Result<JobSpec, Error> {
+fn resolve_with(text: &str, set: &[&str]) -> Result<JobSpec, Error> {
     let draft = JobDraft::parse(schema(), text, "job.toml", "folder", &overrides(set))?;
     check(&draft, Path::new("/jobs/digits"), "d1be57")
 }
 
-fn understand(text: &str) -> Result<JobSpec, Error> {
-    understand_with(text, &[])
+fn resolve(text: &str) -> Result<JobSpec, Error> {
+    resolve_with(text, &[])
 }
 
-/// A refusal without the names that the lists of families, optimizers and others give it, so that an entry in a
-/// list changes no other text.
-fn general(refusal: &str) -> String {
-    let mut general = refusal.to_owned();
+/// Replaces the lists of families, optimizers and other choices in an error message with
+/// placeholders, so that adding a choice does not change unrelated snapshots.
+fn normalize(error_message: &str) -> String {
+    let mut normalize = error_message.to_owned();
     for choice in schema()
         .sections
         .iter()
         .filter_map(|section| section.choice.as_ref())
     {
         let names: Vec<_> = choice.names().map(|name| format!("{name:?}")).collect();
-        general = general.replace(&names.join(", "), "[all]");
+        normalize = normalize.replace(&names.join(", "), "[all]");
     }
-    let lines = general.split('\n').map(|line| {
+    let lines = normalize.split('\n').map(|line| {
         let owners = line.split_once(" belongs to ");
         let owners = owners.and_then(|(before, rest)| Some((before, rest.split_once(", and ")?.1)));
         match owners {
-            Some((before, behind)) => format!("{before} belongs to others, and {behind}"),
+            Some((before, after)) => format!("{before} belongs to others, and {after}"),
             None => line.to_owned(),
         }
     });
     lines.collect::<Vec<_>>().join("\n")
 }
 
-/// The value of a key of a job that is understood.
+/// Returns the value of `key` in a resolved job.
 fn get<'a>(spec: &'a JobSpec, key: &str) -> &'a str {
     spec.work.table.get(key).unwrap_or_default()
 }
 
-/// The table of a job, a line a key, with what each decides.
+/// Formats a job's table with one line per key, including what the key affects.
 fn lines(spec: &JobSpec) -> String {
     let lines = spec.work.table.iter();
     lines
@@ -126,7 +126,7 @@ fn lines(spec: &JobSpec) -> String {
 }
 
 #[test]
-fn overrides_replace_what_the_file_says() {
+fn overrides_replace_values_from_the_file() {
     let set = [
         "train.seed=9",
         "name = other",
@@ -134,22 +134,22 @@ fn overrides_replace_what_the_file_says() {
         "train.steps=50",
         "model.channels=[4]",
     ];
-    let spec = understand_with(JOB, &set).unwrap();
+    let spec = resolve_with(JOB, &set).unwrap();
     assert_eq!(get(&spec, "train.seed"), "9");
     assert_eq!(spec.name.as_str(), "other");
     assert_eq!(get(&spec, "data.source"), "/jobs/digits/2024.csv");
     assert_eq!(spec.stop, StopSpec::Steps(50));
     assert_eq!(get(&spec, "model.channels"), "[4]");
-    let spec = understand_with(JOB, &["name=2024"]).unwrap();
+    let spec = resolve_with(JOB, &["name=2024"]).unwrap();
     assert_eq!(spec.name.as_str(), "2024");
-    // A file may leave to the command line what it does not say.
+    // An override can supply a required key that the file omits.
     let without_rate = SMALLEST.replace("learning_rate = 0.001", "");
-    assert!(understand_with(&without_rate, &["optimizer.learning_rate=1e-3"]).is_ok());
+    assert!(resolve_with(&without_rate, &["optimizer.learning_rate=1e-3"]).is_ok());
 }
 
 #[test]
-fn what_is_left_out_has_a_default() {
-    let spec = understand(SMALLEST).unwrap();
+fn omitted_keys_get_defaults() {
+    let spec = resolve(SMALLEST).unwrap();
     expect![[r#"
         data.digest = d1be57 (State)
         data.format = csv (Nothing)
@@ -200,7 +200,7 @@ fn what_is_left_out_has_a_default() {
     "#]]
     .assert_debug_eq(&(spec.workers, spec.checkpoint));
     let other = SMALLEST.replace("cnn", "mlp").replace("adamw", "sgd");
-    let spec = understand(&other).unwrap();
+    let spec = resolve(&other).unwrap();
     let keys = [
         "model.hidden",
         "optimizer.momentum",
@@ -210,22 +210,25 @@ fn what_is_left_out_has_a_default() {
 }
 
 #[test]
-fn the_reference_is_a_job_file_and_names_every_key_once() {
+fn reference_is_a_valid_job_file_with_every_key() {
     let text = schema().reference();
-    assert!(understand(&text).is_ok());
+    assert!(resolve(&text).is_ok());
     for path in schema().paths() {
         let name = path.rsplit('.').next().unwrap_or_default();
         assert!(text.contains(&format!("{name} = ")), "{path}");
     }
-    let told = [
-        "# What is trained. One of \"cnn\", ",
-        "# cnn: The width of the hidden",
+    let expected_lines = [
+        "# The model architecture. One of \"cnn\", ",
+        "# cnn: Width of the hidden",
     ];
-    assert!(told.iter().all(|line| text.contains(line)), "{text}");
+    assert!(
+        expected_lines.iter().all(|line| text.contains(line)),
+        "{text}"
+    );
 }
 
 #[test]
-fn inline_tables_dotted_keys_and_windows_line_ends_say_the_same() {
+fn inline_tables_dotted_keys_and_crlf_are_equivalent() {
     let plain = JobDraft::parse(schema(), SMALLEST, "job.toml", "folder", &[]).unwrap();
     let other = "model = { family = \"cnn\" }\r\n\
         data.source = \"/data/digits.csv.gz\"\r\n\
@@ -241,16 +244,16 @@ fn inline_tables_dotted_keys_and_windows_line_ends_say_the_same() {
         JobDraft::parse(schema(), other, "job.toml", "folder", &[]).unwrap(),
         plain
     );
-    let slip = other.replace("10\r\n", "1\r\n").replace("kind", "kinds");
+    let typo = other.replace("10\r\n", "1\r\n").replace("kind", "kinds");
     expect![[r#"job.toml:9: unknown key "kinds" in [optimizer]; did you mean "kind"?"#]]
-        .assert_eq(&understand(&slip).unwrap_err().to_string());
-    let slip = other.replace("num_classes = 10", "num_classes = 1");
+        .assert_eq(&resolve(&typo).unwrap_err().to_string());
+    let typo = other.replace("num_classes = 10", "num_classes = 1");
     expect!["job.toml:8: data.num_classes is 1; expected a whole number from 2 to 65536"]
-        .assert_eq(&understand(&slip).unwrap_err().to_string());
+        .assert_eq(&resolve(&typo).unwrap_err().to_string());
 }
 
 #[test]
-fn the_canonical_text_is_short_and_complete() {
+fn canonical_text_is_short_and_complete() {
     let draft = JobDraft::parse(
         schema(),
         SMALLEST,
@@ -283,9 +286,9 @@ fn the_canonical_text_is_short_and_complete() {
     .assert_eq(&draft.to_toml(schema()));
 }
 
-/// Every job file of the examples is one, and says of itself what it trains on.
+/// Every example job file is valid and specifies its data source.
 #[test]
-fn the_examples_are_understood() {
+fn example_job_files_resolve() {
     let examples = concat!(env!("CARGO_MANIFEST_DIR"), "/../../examples");
     let mut num_jobs = 0;
     for folder in std::fs::read_dir(examples).unwrap() {
@@ -309,7 +312,7 @@ fn the_examples_are_understood() {
 }
 
 #[test]
-fn every_name_that_is_listed_is_understood() {
+fn every_listed_choice_resolves() {
     let families = families::FAMILIES.iter().map(|family| family.name());
     let optimizers = muster_trainer::optimizers::ALL.iter().map(|one| one.name);
     for (key, names) in [
@@ -318,56 +321,56 @@ fn every_name_that_is_listed_is_understood() {
         ("schedule.kind", vec!["constant", "cosine"]),
     ] {
         for name in names.into_iter().filter(|name| *name != "gpt") {
-            let spec = understand_with(SMALLEST, &[&format!("{key}={name}")]).unwrap();
+            let spec = resolve_with(SMALLEST, &[&format!("{key}={name}")]).unwrap();
             assert_eq!(get(&spec, key), name);
             let recipe = Recipe::of(&spec).unwrap();
             assert!(size(&recipe).unwrap().num_parameters > 0);
         }
     }
     for name in ["auto", "cpu", "cuda", "cuda:0", "cuda:7"] {
-        let spec = understand_with(SMALLEST, &[&format!("workers.device={name}")]).unwrap();
+        let spec = resolve_with(SMALLEST, &[&format!("workers.device={name}")]).unwrap();
         assert_eq!(spec.workers.device.to_string(), name);
-        let other = understand(SMALLEST).unwrap();
+        let other = resolve(SMALLEST).unwrap();
         assert_eq!(
             spec.work, other.work,
-            "the class tells what decides the bits of a device"
+            "the device belongs to the numerics class, not to the job's work"
         );
     }
 }
 
 #[test]
-fn every_size_of_gpt_2_may_be_trained_and_needs_room_for_its_state() {
+fn largest_gpt2_is_accepted_and_its_memory_estimate_covers_its_state() {
     let gpt2 = |layers: u32, heads: u32, width: u32| {
         let sizes = [("layers", layers), ("heads", heads), ("width", width)];
         let set = sizes.map(|(key, size)| format!("model.{key}={size}"));
-        understand_with(GPT2_124M, &set.each_ref().map(String::as_str)).unwrap()
+        resolve_with(GPT2_124M, &set.each_ref().map(String::as_str)).unwrap()
     };
-    // As its authors count them, with 47 more rows for a vocabulary of 50,304.
+    // The published parameter count, plus 47 rows for a vocabulary padded to 50,304.
     let xl = gpt2(48, 25, 1600);
     let num_parameters = size(&Recipe::of(&xl).unwrap()).unwrap().num_parameters;
     assert_eq!(num_parameters, 1_557_611_200 + 47 * 1600);
-    // Parameters, gradients and two moments at least.
+    // At least the parameters, the gradients and two optimizer moments.
     assert!(rank_bytes(&xl) > 16 * num_parameters);
     assert!(rank_bytes(&gpt2(12, 12, 768)) < rank_bytes(&xl) / 10);
 }
 
 #[test]
-fn a_rank_needs_about_what_was_measured() {
-    // Peaks of one rank with AdamW on two processors: 121, 334 and 650 MiB.
+fn rank_memory_estimate_is_close_to_measurements() {
+    // Measured peak memory of one rank with AdamW on two cores: 121, 334 and 650 MiB.
     let text = "[model]\nfamily = \"mlp\"\nhidden = [WIDTH, WIDTH]\n[data]\nsource = \"rows.csv\"\n\
                 shape = [2]\nnum_classes = 3\n[train]\nglobal_batch_size = 64\nlogical_shards = 4\n\
                 steps = 20\n[optimizer]\nkind = \"adamw\"\nlearning_rate = 0.001\n";
     for (width, measured_mib) in [(1000_u32, 121), (2000, 334), (3000, 650)] {
-        let spec = understand(&text.replace("WIDTH", &width.to_string())).unwrap();
+        let spec = resolve(&text.replace("WIDTH", &width.to_string())).unwrap();
         let guess_mib = rank_bytes(&spec) >> 20;
         let is_near = guess_mib.abs_diff(measured_mib) < measured_mib / 10;
         assert!(is_near, "{guess_mib} MiB");
     }
 }
 
-/// A later build may find out more of a data file than the one that began a job.
+/// A newer build may infer more from a data file than the build that started the job.
 #[test]
-fn the_same_file_is_read_as_the_job_reads_it_that_is_there() {
+fn resubmission_reuses_the_existing_jobs_data_reading() {
     let submission = |draft: String| Submission {
         draft,
         base_dir: "/jobs/digits".into(),
@@ -378,10 +381,11 @@ fn the_same_file_is_read_as_the_job_reads_it_that_is_there() {
         format!("name = \"digits\"{SMALLEST}")
             .replace("shape =", &format!("reading = {reading:?}\nshape ="))
     };
-    let known = super::understand(&submission(with("as before")), None).unwrap();
-    let again = super::understand(&submission(with("in a new way")), Some(&known)).unwrap();
+    let known = resolve_job(&submission(with("as before")), None).unwrap();
+    let again = resolve_job(&submission(with("in a new way")), Some(&known)).unwrap();
     assert_eq!(again, known);
-    let wish = with("in a new way").replace("num_classes", "standardize = true\nnum_classes");
-    let other = super::understand(&submission(wish), Some(&known)).unwrap();
+    let changed_settings =
+        with("in a new way").replace("num_classes", "standardize = true\nnum_classes");
+    let other = resolve_job(&submission(changed_settings), Some(&known)).unwrap();
     assert_eq!(get(&other, "data.reading"), "in a new way");
 }

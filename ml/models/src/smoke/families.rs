@@ -1,19 +1,19 @@
-//! Compares a whole contribution of each family on a device with that on the host, so that the gradients,
-//! gathers and buffers that a family writes itself are tested as they are used.
+//! Compares a family's full forward and backward pass on a device with the host. This tests its
+//! manually derived gradients, gathers and buffers as training uses them.
 
 use muster_tensor::{Device, Tensor};
 use muster_trainer::job::Table;
 use muster_trainer::rng::{ParamRng, ShardRng};
 use muster_trainer::{Arena, Batch, Inputs};
 
-use super::{Checked, difference, guarded, read};
+use super::{Checked, catch_panic, difference, read};
 use crate::{Computing, SampleShape, build_model, options};
 
-/// A dozen layers, each of which rounds its products and sums in another order: some hundred
-/// roundings of 6e-8, amplified by norms over few values.
+/// Covers about a dozen layers that each sum in a different order: a few hundred rounding errors of
+/// 6e-8, amplified by normalization over few values.
 const TOLERANCE: f64 = 2e-4;
 
-/// A model of a family, small enough to compute in milliseconds, and a batch for it.
+/// A test model that runs in milliseconds, and a batch for it.
 struct Family {
     name: &'static str,
     model: Table,
@@ -21,13 +21,13 @@ struct Family {
     batch: Batch,
 }
 
-/// Compares a contribution of each family.
+/// Compares the loss and gradient of each test model.
 pub(super) fn check(device: &Device) -> Vec<Checked> {
     families()
         .iter()
         .map(|family| Checked {
             name: family.name,
-            difference: guarded(|| compare(family, device)),
+            difference: catch_panic(|| compare(family, device)),
             tolerance: TOLERANCE,
         })
         .collect()
@@ -68,22 +68,24 @@ fn families() -> Vec<Family> {
             labels: vec![0, 2, 1],
         }
     };
-    let model = |family, settings: &[&str]| options(family, settings).expect("a good model");
+    let model = |family, settings: &[&str]| {
+        options(family, settings).expect("invariant: the test model's options are valid")
+    };
     vec![
         Family {
-            name: "a contribution of a cnn",
+            name: "cnn forward and backward pass",
             model: model("cnn", &["channels=[8, 16]", "hidden=32", "dropout=0.25"]),
             num_classes: 3,
             batch: images([1, 8, 8]),
         },
         Family {
-            name: "a contribution of a resnet",
+            name: "resnet forward and backward pass",
             model: model("resnet", &["width=8"]),
             num_classes: 3,
             batch: images([3, 8, 8]),
         },
         Family {
-            name: "a contribution of a gpt",
+            name: "gpt forward and backward pass",
             model: model(
                 "gpt",
                 &[

@@ -1,5 +1,6 @@
-//! A family's learner with a saved model's values, and with layers that stay as they are. Such a layer contributes
-//! nothing and does not decay, so that no optimizer moves it. Buffers go on following the data, as in PyTorch.
+//! A learner wrapper for fine-tuning, which loads pretrained weights and freezes layers. A frozen
+//! layer has no gradient and no weight decay, so no optimizer changes it. Its buffers, such as
+//! batch norm statistics, are still updated, as in PyTorch.
 
 use std::ops::Range;
 
@@ -11,17 +12,17 @@ use muster_trainer::data::listed;
 use muster_trainer::recipe::Recipe;
 use muster_trainer::{Batch, Entry, Group, Layout, Learner, LearnerError, Metrics};
 
-use crate::saved::inside;
+use crate::saved::strip_layer_prefix;
 
-pub(super) struct Started {
+pub(super) struct FineTuningLearner {
     learner: Box<dyn Learner>,
     recipe: Recipe,
     layout: Layout,
-    /// By entry.
+    /// Whether each layout entry is frozen.
     is_frozen: Vec<bool>,
 }
 
-impl Started {
+impl FineTuningLearner {
     pub(super) fn new(
         learner: Box<dyn Learner>,
         recipe: &Recipe,
@@ -29,7 +30,8 @@ impl Started {
     ) -> Result<Self, LearnerError> {
         let own = learner.layout();
         let entries = || own.entries().iter();
-        let is_in = |entry: &Entry, layer: &String| inside(&entry.name, layer).is_some();
+        let is_in =
+            |entry: &Entry, layer: &String| strip_layer_prefix(&entry.name, layer).is_some();
         if let Some(unknown) = frozen
             .iter()
             .find(|layer| !entries().any(|entry| is_in(entry, layer)))
@@ -40,7 +42,8 @@ impl Started {
                 .collect();
             layers.dedup();
             return Err(LearnerError(format!(
-                "model.freeze names {unknown:?}, which is no layer; expected some of {}",
+                "model.freeze includes {unknown:?}, which is not a layer; expected one or \
+                 more of {}",
                 listed(&layers)
             )));
         }
@@ -49,7 +52,8 @@ impl Started {
         };
         if entries().all(|entry| entry.group == Group::Buffer || is_frozen(entry)) {
             return Err(LearnerError(
-                "model.freeze names all layers, so that nothing would be learnt; leave one out"
+                "model.freeze includes all layers, so nothing would be trained; remove at \
+                 least one"
                     .to_owned(),
             ));
         }
@@ -85,7 +89,7 @@ impl Started {
     }
 }
 
-struct KeptRun<'a>(&'a Started, Box<dyn Kept + 'a>);
+struct KeptRun<'a>(&'a FineTuningLearner, Box<dyn Kept + 'a>);
 
 impl Kept for KeptRun<'_> {
     fn backward(self: Box<Self>, parameters: &Parameters, gradient: Tensor<2>) -> Gradients {
@@ -93,7 +97,7 @@ impl Kept for KeptRun<'_> {
     }
 }
 
-impl Chain for Started {
+impl Chain for FineTuningLearner {
     fn layout(&self) -> &Layout {
         &self.layout
     }
@@ -111,13 +115,13 @@ impl Chain for Started {
     }
 
     fn first_values(&self, entry: &Entry, seed: u64, out: &mut [f32]) {
-        // They depend on the group that the family has given it.
+        // Initial values depend on the entry's original group, which freezing may have changed.
         let own = self.inner().layout().entry(&entry.name).unwrap_or(entry);
         self.inner().first_values(own, seed, out);
     }
 
     fn saved_values(&self) -> Result<Option<SavedValues>, LearnerError> {
-        let Some(matched) = super::taken(self, &self.recipe)? else {
+        let Some(matched) = super::load_pretrained(self, &self.recipe)? else {
             return Ok(None);
         };
         Ok(Some(Box::new(move |entry, out| {
@@ -144,16 +148,16 @@ impl Chain for Started {
         parameters: &Parameters,
         shard: Shard<'a>,
         input: Option<Tensor<2>>,
-        tell: Tell<'_>,
+        on_gradient: Tell<'_>,
     ) -> Result<(Gradients, LateMetrics<'a>), LearnerError> {
-        let mut tell = |entry: usize, values: &Tensor<1>| {
+        let mut on_gradient = |entry: usize, values: &Tensor<1>| {
             if !self.is_frozen[entry] {
-                tell(entry, values);
+                on_gradient(entry, values);
             }
         };
-        let (gradients, metrics) = self
-            .inner()
-            .finish(first, parameters, shard, input, &mut tell)?;
+        let (gradients, metrics) =
+            self.inner()
+                .finish(first, parameters, shard, input, &mut on_gradient)?;
         Ok((self.without_frozen(gradients), metrics))
     }
 

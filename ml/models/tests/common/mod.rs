@@ -1,6 +1,6 @@
-//! Fixed numbers, batches and models for the tests of this crate.
+//! Deterministic batches, models and helpers shared by this crate's tests.
 
-#![allow(dead_code, reason = "each test binary uses its own part")]
+#![allow(dead_code, reason = "each test binary uses only some of the helpers")]
 
 pub(crate) mod reference;
 pub(crate) mod training;
@@ -13,21 +13,21 @@ use muster_trainer::{Batch, Inputs, Learner};
 pub(crate) fn cnn(channels: &[u32], hidden: u32, dropout: f64) -> Table {
     let channels = format!("channels={channels:?}");
     let (hidden, dropout) = (format!("hidden={hidden}"), format!("dropout={dropout}"));
-    options("cnn", &[&channels, &hidden, &dropout]).expect("good options")
+    options("cnn", &[&channels, &hidden, &dropout]).expect("valid options")
 }
 
 pub(crate) fn mlp(hidden: &[u32], dropout: f64) -> Table {
     let (hidden, dropout) = (format!("hidden={hidden:?}"), format!("dropout={dropout}"));
-    options("mlp", &[&hidden, &dropout]).expect("good options")
+    options("mlp", &[&hidden, &dropout]).expect("valid options")
 }
 
 pub(crate) fn resnet(width: u32) -> Table {
-    options("resnet", &[&format!("width={width}")]).expect("good options")
+    options("resnet", &[&format!("width={width}")]).expect("valid options")
 }
 
 pub(crate) fn learner(model: &Table, shape: &[u32], num_classes: u32) -> Box<dyn Learner> {
     let on = Computing::on(muster_tensor::Device::Host);
-    build_model(model, &samples(shape, num_classes), &on).expect("a good model")
+    build_model(model, &samples(shape, num_classes), &on).expect("a valid model")
 }
 
 pub(crate) fn samples(shape: &[u32], num_classes: u32) -> SampleShape {
@@ -37,18 +37,18 @@ pub(crate) fn samples(shape: &[u32], num_classes: u32) -> SampleShape {
     }
 }
 
-/// Why a model cannot be, be it by its options or by its samples.
-pub(crate) fn refusal(family: &str, settings: &[&str], shape: &[u32]) -> String {
+/// Returns the error message for a model whose options or sample shape are invalid.
+pub(crate) fn build_error(family: &str, settings: &[&str], shape: &[u32]) -> String {
     let model = match options(family, settings) {
         Ok(model) => model,
         Err(error) => return error.to_string(),
     };
     let on = Computing::on(muster_tensor::Device::Host);
     let built = build_model(&model, &samples(shape, 10), &on);
-    built.err().expect("refused").to_string()
+    built.err().expect("the model is rejected").to_string()
 }
 
-/// Samples of normal features, whose labels run through the classes.
+/// Generates samples with normally distributed features and labels that cycle through the classes.
 pub(crate) fn batch(name: &str, samples: usize, shape: &[usize], num_classes: u32) -> Batch {
     let mut features = vec![0.0; samples * shape.iter().product::<usize>()];
     ParamRng::new(11, name).normal(&mut features);
@@ -60,16 +60,17 @@ pub(crate) fn batch(name: &str, samples: usize, shape: &[usize], num_classes: u3
     }
 }
 
-/// A gpt of `[layers, heads, width, context]`.
+/// Returns the options for a GPT with sizes `[layers, heads, width, context]`.
 pub(crate) fn gpt(sizes: [u32; 4], dropout: f64) -> Table {
     let keys = ["layers", "heads", "width", "context"].into_iter();
     let sizes = keys.zip(sizes).map(|(key, size)| format!("{key}={size}"));
     let settings: Vec<_> = sizes.chain([format!("dropout={dropout}")]).collect();
     let settings: Vec<_> = settings.iter().map(String::as_str).collect();
-    options("gpt", &settings).expect("good options")
+    options("gpt", &settings).expect("valid options")
 }
 
-/// Windows of random tokens, each with its next; small numbers come more often, as in texts.
+/// Generates windows of random tokens, labelled with the next token. Low token IDs are more
+/// frequent, as in real text.
 pub(crate) fn windows(name: &str, samples: usize, context: usize, vocabulary: u32) -> Batch {
     let mut draws = vec![0.0; samples * context + 1];
     ParamRng::new(12, name).uniform(&mut draws);
@@ -82,7 +83,7 @@ pub(crate) fn windows(name: &str, samples: usize, context: usize, vocabulary: u3
     }
 }
 
-/// The hash of the bits of `values`.
+/// Hashes the bit patterns of `values`.
 pub(crate) fn hash(values: &[f32]) -> String {
     let mut hasher = blake3::Hasher::new();
     for value in values {

@@ -1,11 +1,11 @@
-//! The losses of the families in f64, in plain loops over one value after the other: slow, and with nothing in common
-//! with the code that they test but the layout and the masks of dropout.
+//! Reference implementations of the families' losses, as plain f64 loops. They are slow, but share
+//! only the parameter layout and the dropout masks with the code under test.
 
 use muster_trainer::job::Table;
 use muster_trainer::rng::ShardRng;
 use muster_trainer::{Batch, Inputs, Layout};
 
-/// Parameters, and the random numbers of a shard.
+/// The parameters in f64, with a shard's random number generator and the dropout rate.
 pub(crate) struct Reference<'a> {
     pub(crate) layout: &'a Layout,
     pub(crate) values: Vec<f64>,
@@ -13,7 +13,7 @@ pub(crate) struct Reference<'a> {
     pub(crate) rate: f64,
 }
 
-/// Rows of values.
+/// A matrix stored as rows.
 type Rows = Vec<Vec<f64>>;
 
 impl Reference<'_> {
@@ -26,7 +26,7 @@ impl Reference<'_> {
         self.layout.entry(name).is_some()
     }
 
-    /// The mask of a place in the model.
+    /// Returns the dropout mask for `site`.
     fn mask(&self, site: &str, len: usize) -> Vec<f64> {
         if self.rate == 0.0 {
             return vec![1.0; len];
@@ -67,7 +67,7 @@ fn relu(rows: &mut Rows) {
     }
 }
 
-/// The mean cross entropy of rows of scores.
+/// Returns the mean cross-entropy of rows of scores.
 fn cross_entropy(rows: &Rows, labels: &[u32]) -> f64 {
     let losses = rows.iter().zip(labels).map(|(row, label)| {
         let sum: f64 = row.iter().map(|score| score.exp()).sum();
@@ -76,11 +76,11 @@ fn cross_entropy(rows: &Rows, labels: &[u32]) -> f64 {
     losses.sum::<f64>() / labels.len() as f64
 }
 
-/// An image for each sample, `[channels][height][width]`.
+/// Feature maps, one `[channels][height][width]` image per sample.
 #[derive(Clone)]
 struct Maps {
     shape: [usize; 3],
-    /// The values of each sample.
+    /// The flattened values of each sample.
     samples: Rows,
 }
 
@@ -94,7 +94,7 @@ impl Maps {
         self.samples[sample][(channel * height + y as usize) * width + x as usize]
     }
 
-    /// Maps of another shape, from the sample, the channel and the place of each value.
+    /// Builds maps of a new shape by calling `value(sample, channel, y, x)` for each element.
     fn made(&self, shape: [usize; 3], value: impl Fn(usize, usize, usize, usize) -> f64) -> Maps {
         let [channels, height, width] = shape;
         let sample = |sample: usize| {
@@ -191,7 +191,7 @@ impl Maps {
     }
 }
 
-/// The families of classifiers.
+/// The classifier families that have a reference implementation.
 pub(crate) enum Classifier {
     Mlp,
     Cnn,
@@ -204,7 +204,7 @@ impl Classifier {
             "mlp" => Self::Mlp,
             "cnn" => Self::Cnn,
             "resnet" => Self::Resnet,
-            other => panic!("{other} is not written here"),
+            other => panic!("no reference implementation for {other}"),
         }
     }
 
@@ -287,7 +287,7 @@ fn resnet(reference: &Reference<'_>, maps: &Maps) -> Rows {
     reference.linear("fc", &maps.samples.iter().map(means).collect())
 }
 
-/// A gpt.
+/// The reference GPT.
 pub(crate) struct Gpt {
     heads: usize,
     context: usize,
@@ -303,7 +303,7 @@ impl Gpt {
 
     pub(crate) fn loss(&self, reference: &Reference<'_>, batch: &Batch) -> f64 {
         let Inputs::Tokens(tokens) = &batch.inputs else {
-            panic!("a gpt reads tokens")
+            panic!("a gpt expects tokens")
         };
         let (wte, wpe) = (
             reference.parameter("wte.weight"),
@@ -348,7 +348,8 @@ impl Gpt {
         cross_entropy(&logits.collect(), &batch.labels)
     }
 
-    /// Each row's attention to itself and those before it; `parts` have queries, keys and values.
+    /// Computes causal attention. Each row of `parts` holds the queries, keys and values of one
+    /// position.
     fn attend(&self, reference: &Reference<'_>, site: &str, parts: &Rows) -> Rows {
         let width = parts[0].len() / 3;
         let size = width / self.heads;
@@ -392,7 +393,7 @@ fn dot(one: &[f64], other: &[f64]) -> f64 {
     one.iter().zip(other).map(|(one, other)| one * other).sum()
 }
 
-/// Adds rows, some of whose values are dropped.
+/// Applies dropout to `added`, then adds it to `rows`.
 fn add(reference: &Reference<'_>, site: &str, rows: &mut Rows, mut added: Rows) {
     reference.drop_out(site, &mut added);
     let values = rows.iter_mut().flatten();

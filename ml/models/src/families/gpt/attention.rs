@@ -1,26 +1,27 @@
-//! Causal self-attention with several heads (Vaswani et al. 2017), forward and backward. The linear
-//! layers around it are the block's.
+//! Forward and backward passes of causal multi-head self-attention (Vaswani et al. 2017). The input
+//! and output projections are in `block`.
 
 use muster_tensor::{Device, Tensor};
 
 use super::ops::{Casts, masked};
 use crate::dropout::Dropout;
 
-/// The attention of all blocks, which have the same sizes and the same mask: made once for a learner.
+/// Attention dimensions and the causal mask. Created once per learner and shared by all blocks.
 #[derive(Debug)]
 pub(super) struct Attention {
     heads: usize,
     context: usize,
     casts: Casts,
-    /// The causal mask that is added to scores, `[1, 1, context, context]`: minus infinity where a key comes
-    /// after its query, 0 elsewhere.
+    /// The causal mask added to the scores, `[1, 1, context, context]`: minus infinity where a key
+    /// comes after its query, and 0 elsewhere.
     future: Tensor<4>,
 }
 
-/// The tensors that are saved for the backward pass, as `[samples, heads, context, width / heads]`, and the
-/// softmax of the scores, `[samples, heads, context, context]`.
+/// Tensors saved for the backward pass. Queries, keys and values are
+/// `[samples, heads, context, width / heads]`. The probabilities (the softmax of the scores) are
+/// `[samples, heads, context, context]`.
 pub(super) struct SavedAttention {
-    /// Queries, already divided by the root of their width.
+    /// Queries, already divided by the square root of the head dimension.
     queries: Tensor<4>,
     keys: Tensor<4>,
     values: Tensor<4>,
@@ -46,8 +47,8 @@ impl Attention {
         self.casts
     }
 
-    /// The attention's output, narrow, `[rows, width]`. `rows` has queries, keys and values side by side,
-    /// `[rows, 3 * width]`.
+    /// Returns the attention output, `[rows, width]`, in matmul precision. `rows` is the
+    /// concatenation of queries, keys and values, `[rows, 3 * width]`.
     pub(super) fn forward(
         &self,
         rows: Tensor<2>,
@@ -58,7 +59,7 @@ impl Attention {
         let (heads, context) = (self.heads, self.context);
         let (samples, width) = (num_rows / context, columns / 3);
         let scale = 1.0 / ((width / heads) as f64).sqrt();
-        // Views: nothing is copied.
+        // These are views, so nothing is copied.
         let parts = rows
             .reshape([samples, context, 3 * heads, width / heads])
             .swap_dims(1, 2);
@@ -86,7 +87,7 @@ impl Attention {
         (attended.swap_dims(1, 2).reshape([num_rows, width]), saved)
     }
 
-    /// The gradient of the forward pass's input, wide; `attended` is the output of that pass.
+    /// Returns the input gradient in f32. `attended` is the output of the forward pass.
     pub(super) fn backward(
         &self,
         gradient: Tensor<2>,
@@ -108,25 +109,25 @@ impl Attention {
             let shape = [samples, context, heads, width / heads];
             rows.reshape(shape).swap_dims(1, 2)
         };
-        // The sum over the keys of probability times gradient is the product of the output with its
-        // gradient (Dao et al. 2022), which needs no pass over the scores.
+        // The sum of probability times gradient over all keys equals the dot product of the output
+        // and its gradient (Dao et al. 2022). Using the latter saves a pass over the scores.
         let products = gradient.clone() * self.casts.wide(attended);
         let dot = split(products).sum_dim(3);
         let gradient = split(self.casts.narrow(gradient));
         let used = masked(probabilities.clone(), mask.clone());
-        let of_values = used.swap_dims(2, 3).matmul(gradient.clone());
-        let of_used = gradient.matmul(values.swap_dims(2, 3));
-        let of_probabilities = self.casts.wide(masked(of_used, mask));
-        // Where a key comes after its query the probability is 0, and so is this gradient.
-        let of_scores = self.casts.wide(probabilities) * (of_probabilities - dot);
-        let of_scores = self.casts.narrow(of_scores);
-        let of_queries = of_scores.clone().matmul(keys);
-        let of_keys = of_scores.swap_dims(2, 3).matmul(queries);
-        let of_queries = self.casts.wide(of_queries).mul_scalar(scale);
+        let grad_values = used.swap_dims(2, 3).matmul(gradient.clone());
+        let grad_used = gradient.matmul(values.swap_dims(2, 3));
+        let grad_probabilities = self.casts.wide(masked(grad_used, mask));
+        // Masked positions have probability 0, so their gradient is also 0.
+        let grad_scores = self.casts.wide(probabilities) * (grad_probabilities - dot);
+        let grad_scores = self.casts.narrow(grad_scores);
+        let grad_queries = grad_scores.clone().matmul(keys);
+        let grad_keys = grad_scores.swap_dims(2, 3).matmul(queries);
+        let grad_queries = self.casts.wide(grad_queries).mul_scalar(scale);
         let parts = vec![
-            of_queries,
-            self.casts.wide(of_keys),
-            self.casts.wide(of_values),
+            grad_queries,
+            self.casts.wide(grad_keys),
+            self.casts.wide(grad_values),
         ];
         Tensor::cat(parts, 1)
             .swap_dims(1, 2)

@@ -1,4 +1,4 @@
-//! A transformer block with norms in front: `x + attention(norm(x))`, then `x + mlp(norm(x))`.
+//! A pre-norm transformer block: `x + attention(norm(x))`, then `x + mlp(norm(x))`.
 
 use muster_tensor::Tensor;
 
@@ -9,33 +9,33 @@ use crate::dropout::Dropout;
 /// The parameters of a block.
 pub(super) struct Block {
     pub(super) ln_1: Norm,
-    /// The layer to queries, keys and values, side by side.
+    /// The projection to the concatenated queries, keys and values.
     pub(super) c_attn: Linear,
     pub(super) c_proj: Linear,
     pub(super) ln_2: Norm,
-    /// The layer to the hidden activations, four times as wide.
+    /// The projection to the MLP's hidden layer, which is four times the model width.
     pub(super) c_fc: Linear,
     pub(super) mlp_proj: Linear,
 }
 
-/// The activations of a block that are saved for its backward pass.
+/// Activations saved for a block's backward pass.
 pub(super) struct SavedBlock {
     ln_1: SavedNorm,
-    /// The input of `c_attn`, narrow.
+    /// The input of `c_attn`, in matmul precision.
     first: Tensor<2>,
     attention: SavedAttention,
-    /// The input of `c_proj`, narrow.
+    /// The input of `c_proj`, in matmul precision.
     attended: Tensor<2>,
     attention_mask: Option<Tensor<2>>,
     ln_2: SavedNorm,
-    /// The input of `c_fc`, narrow.
+    /// The input of `c_fc`, in matmul precision.
     second: Tensor<2>,
     gelu: SavedGelu,
     mlp_mask: Option<Tensor<2>>,
 }
 
 impl Block {
-    /// `site` is the block's name, from which the masks of dropout are made.
+    /// Runs the forward pass. `site` is the block's name, which seeds its dropout masks.
     pub(super) fn forward(
         &self,
         rows: Tensor<2>,
@@ -49,7 +49,7 @@ impl Block {
         (rows, saved)
     }
 
-    /// Computes the activations that [`Self::forward`] saves once more, without the last product.
+    /// Recomputes the activations that [`Self::forward`] saves, skipping the final projection.
     pub(super) fn recompute(
         &self,
         rows: Tensor<2>,
@@ -61,8 +61,8 @@ impl Block {
         saved
     }
 
-    /// The forward pass up to the hidden layer: the rows after the attention, the hidden activations, and
-    /// the activations that are saved.
+    /// Runs the forward pass up to the MLP's hidden layer. Returns the residual stream after
+    /// attention, the hidden activations, and the saved activations.
     fn up_to_hidden(
         &self,
         rows: Tensor<2>,
@@ -103,7 +103,7 @@ impl Block {
         (rows, hidden, saved)
     }
 
-    /// The gradient of the block's input, and those of the parameters in the layout's order.
+    /// Returns the input gradient, and the parameter gradients in layout order.
     pub(super) fn backward(
         &self,
         gradient: Tensor<2>,
@@ -113,20 +113,20 @@ impl Block {
         let casts = attention.casts();
         let (hidden, gelu_backward) = ops::recompute_gelu(saved.gelu, casts);
         let added = masked(gradient.clone(), saved.mlp_mask);
-        let (of_hidden, mlp_proj) = self.mlp_proj.backward(added, casts.narrow(hidden));
-        let (of_second, c_fc) = self.c_fc.backward(gelu_backward(of_hidden), saved.second);
-        let (of_rows, ln_2) = self.ln_2.backward(of_second, saved.ln_2);
-        let gradient = gradient + of_rows;
+        let (grad_hidden, mlp_proj) = self.mlp_proj.backward(added, casts.narrow(hidden));
+        let (grad_second, c_fc) = self.c_fc.backward(gelu_backward(grad_hidden), saved.second);
+        let (grad_rows, ln_2) = self.ln_2.backward(grad_second, saved.ln_2);
+        let gradient = gradient + grad_rows;
 
         let added = masked(gradient.clone(), saved.attention_mask);
-        let (of_attended, c_proj) = self.c_proj.backward(added, saved.attended.clone());
-        let of_parts = attention.backward(of_attended, saved.attended, saved.attention);
-        let (of_first, c_attn) = self.c_attn.backward(of_parts, saved.first);
-        let (of_rows, ln_1) = self.ln_1.backward(of_first, saved.ln_1);
-        let of_parameters = [ln_1, c_attn, c_proj, ln_2, c_fc, mlp_proj];
+        let (grad_attended, c_proj) = self.c_proj.backward(added, saved.attended.clone());
+        let grad_parts = attention.backward(grad_attended, saved.attended, saved.attention);
+        let (grad_first, c_attn) = self.c_attn.backward(grad_parts, saved.first);
+        let (grad_rows, ln_1) = self.ln_1.backward(grad_first, saved.ln_1);
+        let grad_parameters = [ln_1, c_attn, c_proj, ln_2, c_fc, mlp_proj];
         (
-            gradient + of_rows,
-            of_parameters.into_iter().flatten().collect(),
+            gradient + grad_rows,
+            grad_parameters.into_iter().flatten().collect(),
         )
     }
 }

@@ -1,10 +1,10 @@
-//! The dimensions of a GPT model, read from the options of a job.
+//! The dimensions of a GPT model, read from a job's options.
 
 use muster_trainer::job::{Table, TableError};
 
 use crate::family::SampleShape;
 
-/// The sizes of a model, each 1 or more; `heads` divides `width`.
+/// Model dimensions. Each is at least 1, and `heads` divides `width`.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct GptConfig {
     pub(crate) layers: usize,

@@ -1,4 +1,4 @@
-//! A gpt that reads a text token by token, on the host and in f32.
+//! Incremental GPT decoding with a key-value cache, for text generation. Runs on the host in f32.
 
 use muster_tensor::{Attended, Device, Places, Tensor};
 use muster_trainer::LearnerError;

@@ -1,11 +1,13 @@
-//! From tokens to activations, and the gradient of the two embeddings.
+//! Token and position embeddings, with a deterministic backward pass.
 //!
-//! The gradient of a token's row is the sum over all positions that have the token. Where the threads of a
-//! GPU add these in any order, the bits differ each time. Where one thread for each column adds them one after the
-//! other, the device is idle but for a few threads. So the positions of each token are summed here in a balanced
-//! binary tree over their order in the batch. Every level is two selections and an addition, of half as
-//! many rows as the level before, and its index lists are made on the host, where the tokens are. One row
-//! for each distinct token remains, and no two of them are added to the same row of the table.
+//! The gradient of a token's row is the sum over all positions that hold that token. If GPU threads
+//! add these in arbitrary order, the result changes from run to run. If one thread per column adds
+//! them sequentially, most of the device is idle.
+//!
+//! Instead, each token's positions are summed in a balanced binary tree, in batch order. Each level
+//! takes two gathers and one addition, on half as many rows as the previous level. The index lists
+//! are built on the host, which already has the tokens. The result is one row per distinct token,
+//! so no two rows are added to the same row of the table.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +18,7 @@ use super::ops::masked;
 use super::weights::{Embeddings, WPE, WTE};
 use crate::dropout::Dropout;
 
-/// The embedded tokens, one row each, and the mask of dropout that was multiplied in.
+/// Returns one embedded row per token, and the dropout mask that was applied.
 pub(super) fn forward(
     tables: &Embeddings,
     tokens: &Places,
@@ -32,7 +34,7 @@ pub(super) fn forward(
     (masked(rows, mask.clone()), mask)
 }
 
-/// The gradients of `wte`, as far as it comes from the tokens, and of `wpe`.
+/// Returns the gradients of `wte` (excluding the part from the output head) and `wpe`.
 pub(super) fn backward(
     gradient: Tensor<2>,
     tokens: &[u32],
@@ -42,7 +44,7 @@ pub(super) fn backward(
     let samples = gradient
         .clone()
         .reshape([num_tokens / context, context, width]);
-    let of_positions = samples.sum_dim(0);
+    let grad_positions = samples.sum_dim(0);
     let device = gradient.device();
     let (distinct, sums) = sum_by_token(gradient, tokens);
     [
@@ -50,15 +52,15 @@ pub(super) fn backward(
             WTE,
             Contribution::Rows(Places::new(distinct, &device), sums),
         ),
-        (WPE, Contribution::Values(of_positions.flat())),
+        (WPE, Contribution::Values(grad_positions.flat())),
     ]
 }
 
-/// The distinct tokens in order, and for each the sum of its rows.
+/// Returns the distinct tokens in ascending order, and the sum of the rows for each.
 fn sum_by_token(rows: Tensor<2>, tokens: &[u32]) -> (Vec<u32>, Tensor<2>) {
     let mut places: BTreeMap<u32, Vec<u32>> = BTreeMap::new();
     for (place, &token) in (1..).zip(tokens) {
-        // Row 0 has zeros, which are added to a row without a partner.
+        // Indices start at 1 because row 0 holds zeros, which pad a row that has no partner.
         places.entry(token).or_default().push(place);
     }
     let [_, width] = rows.dims();
@@ -90,9 +92,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rows_of_a_token_are_summed_in_a_tree_over_their_order() {
+    fn token_rows_are_summed_as_a_tree_in_batch_order() {
         let tokens = [7, 3, 7, 7, 9, 7, 7, 3];
-        // Numbers whose sum depends on the order of additions.
+        // The sum of these values depends on the order of addition.
         let values = [1.0, 2.0, 1e8, -1e8, 5.0, 0.5, 3.0, 0.25_f32];
         let rows = Tensor::new(values.to_vec(), [8, 1], &Device::Host);
         let (distinct, sums) = sum_by_token(rows, &tokens);
@@ -101,6 +103,9 @@ mod tests {
         let found = sums.into_vec().expect("readable");
         assert_eq!(found, [2.25, tree, 5.0]);
         let line = 1.0 + 1e8 - 1e8 + 0.5 + 3.0_f32;
-        assert_ne!(tree, line, "the numbers tell orders apart");
+        assert_ne!(
+            tree, line,
+            "the test values must be sensitive to summation order"
+        );
     }
 }

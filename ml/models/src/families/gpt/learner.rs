@@ -1,4 +1,5 @@
-//! A gpt as a chain: section 0 is the embedding, then comes each block, the last one is the head.
+//! The GPT learner as a chain of sections: the embedding (section 0), one section per transformer
+//! block, and the output head.
 
 use std::ops::Range;
 
@@ -21,10 +22,11 @@ use super::weights::{self, Embeddings, Output, WPE, WTE};
 use crate::dropout::Dropout;
 use crate::family::Computing;
 
-/// The number of windows that are evaluated at once. It bounds memory, however many an evaluation has.
+/// The number of token windows evaluated at once. This bounds memory use regardless of the size of
+/// the evaluation batch.
 const WINDOWS_PER_EVALUATION: usize = 8;
 
-/// A model that predicts each next token, trained by the cross entropy of all positions.
+/// A next-token prediction model, trained with cross-entropy loss at every position.
 #[derive(Debug)]
 pub(super) struct GptLearner {
     config: GptConfig,
@@ -53,8 +55,8 @@ impl GptLearner {
         }
     }
 
-    /// Refuses a batch that is not made of whole windows of known tokens, so that no index is out of range
-    /// below.
+    /// Checks that the batch consists of complete windows of in-vocabulary tokens, so that later
+    /// indexing stays in range.
     fn check<'a>(&self, batch: &'a Batch) -> Result<&'a [u32], LearnerError> {
         let GptConfig {
             context,
@@ -74,8 +76,8 @@ impl GptLearner {
         }
         if tokens.len() != batch.labels.len() || !tokens.len().is_multiple_of(context) {
             return Err(LearnerError(format!(
-                "the batch has {} tokens and {} next ones; expected as many of both, {context} a \
-                 sample",
+                "the batch has {} tokens and {} labels; expected equal counts, {context} \
+                 per sample",
                 tokens.len(),
                 batch.labels.len()
             )));
@@ -83,7 +85,8 @@ impl GptLearner {
         let mut all = tokens.iter().chain(&batch.labels);
         if let Some(token) = all.find(|&&token| token as usize >= vocabulary) {
             return Err(LearnerError(format!(
-                "the batch has token {token}; the model's vocabulary has {vocabulary}, from 0 to {}",
+                "the batch has token {token}; the model's vocabulary has {vocabulary} \
+                 tokens, from 0 to {}",
                 vocabulary - 1
             )));
         }
@@ -91,20 +94,20 @@ impl GptLearner {
     }
 
     fn metrics(&self, measured: Measured, labels: &[u32]) -> Result<Metrics, LearnerError> {
-        let (loss, right) = measured.sums(labels)?;
-        let sums = [("loss".to_owned(), loss), ("accuracy".to_owned(), right)];
+        let (loss, correct) = measured.sums(labels)?;
+        let sums = [("loss".to_owned(), loss), ("accuracy".to_owned(), correct)];
         Ok(Metrics {
             num_samples: labels.len() as u64,
             sums: sums.into(),
         })
     }
 
-    /// The number of the head.
+    /// Returns the section index of the head.
     fn head(&self) -> usize {
         self.sections.len() - 1
     }
 
-    /// The sections of a run before the head.
+    /// Returns the stack for `run`, a range of sections that excludes the head.
     fn stack<'a>(
         &'a self,
         run: &Range<usize>,
@@ -132,21 +135,22 @@ impl GptLearner {
         }
     }
 
-    /// Activations of samples as a row for each token.
+    /// Reshapes activations from one row per sample to one row per token.
     fn by_token(&self, activations: Tensor<2>) -> Tensor<2> {
         let [samples, _] = activations.dims();
         activations.reshape([samples * self.config.context, self.config.width])
     }
 
-    /// Rows of tokens as a row for each sample.
+    /// Reshapes activations from one row per token to one row per sample.
     fn by_sample(&self, rows: Tensor<2>) -> Tensor<2> {
         let [num_tokens, width] = rows.dims();
         let context = self.config.context;
         rows.reshape([num_tokens / context, context * width])
     }
 
-    /// Calls `work` for each part of an evaluation, with its tokens, their labels and the activations that come in.
-    fn each_part(
+    /// Calls `work` with the tokens, labels and input activations of each chunk of an evaluation
+    /// batch.
+    fn for_each_chunk(
         &self,
         batch: &Batch,
         input: Option<Tensor<2>>,
@@ -190,7 +194,7 @@ fn sections(config: &GptConfig) -> Vec<Section> {
         .collect()
 }
 
-/// A run before the head between its two passes.
+/// State kept between the forward and backward passes of a run of sections that excludes the head.
 struct KeptRun<'a> {
     learner: &'a GptLearner,
     run: Range<usize>,
@@ -229,7 +233,7 @@ impl Chain for GptLearner {
             vocabulary,
             ..
         } = self.config;
-        // What is saved for the backward pass, and what comes and goes.
+        // Counts the values saved for the backward pass, and the temporary values.
         let of = |num_samples: usize| {
             let num_tokens = num_samples * context;
             let (rows, scores) = (num_tokens * width, num_tokens * heads * context);
@@ -238,7 +242,7 @@ impl Chain for GptLearner {
                 0 => [masks * rows, 3 * rows],
                 _ if section == self.head() => [
                     0,
-                    4 * rows + 2 * num_tokens.min(head::ROWS_PER_PART) * vocabulary,
+                    4 * rows + 2 * num_tokens.min(head::ROWS_PER_CHUNK) * vocabulary,
                 ],
                 _ => [
                     (17 + 2 * masks) * rows + (1 + masks) * scores,
@@ -293,7 +297,7 @@ impl Chain for GptLearner {
         parameters: &Parameters,
         shard: Shard<'a>,
         input: Option<Tensor<2>>,
-        tell: Tell<'_>,
+        on_gradient: Tell<'_>,
     ) -> Result<(Gradients, LateMetrics<'a>), LearnerError> {
         let tokens = self.check(shard.batch)?;
         if tokens.is_empty() {
@@ -311,13 +315,13 @@ impl Chain for GptLearner {
             .into_iter()
             .zip(last_norm);
         for (entry, values) in last_norm.clone() {
-            tell(entry, &values);
+            on_gradient(entry, &values);
         }
-        let mut gradients = stack.backward(gradient, saved, tokens, tell);
+        let mut gradients = stack.backward(gradient, saved, tokens, on_gradient);
 
-        let of_head = [(WTE, head.wte.flat())].into_iter().chain(last_norm);
-        let of_head = of_head.map(|(entry, values)| (entry, Contribution::Values(values)));
-        gradients.entries.extend(of_head);
+        let grad_head = [(WTE, head.wte.flat())].into_iter().chain(last_norm);
+        let grad_head = grad_head.map(|(entry, values)| (entry, Contribution::Values(values)));
+        gradients.entries.extend(grad_head);
         gradients.input = gradients.input.map(|input| self.by_sample(input));
         let metrics = move || self.metrics(head.measured, labels);
         Ok((gradients, Box::new(metrics)))
@@ -335,7 +339,7 @@ impl Chain for GptLearner {
         }
         let stack = self.stack(&run, parameters, Dropout::Off);
         let mut parts = Vec::new();
-        self.each_part(batch, input, |tokens, _, rows| {
+        self.for_each_chunk(batch, input, |tokens, _, rows| {
             parts.push(stack.infer(tokens, rows));
             Ok(())
         })?;
@@ -352,7 +356,7 @@ impl Chain for GptLearner {
         let stack = self.stack(&(first..self.head()), parameters, Dropout::Off);
         let output = Output::of(parameters, &self.config, self.casts);
         let mut metrics = Metrics::none();
-        self.each_part(batch, input, |tokens, labels, rows| {
+        self.for_each_chunk(batch, input, |tokens, labels, rows| {
             let (last, _) = output.ln_f.forward(stack.infer(tokens, rows));
             let measured = head::forward(&last, &output.wte, labels, self.casts);
             metrics.add(&self.metrics(measured, labels)?);

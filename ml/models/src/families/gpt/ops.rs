@@ -1,5 +1,5 @@
-//! The parts of a block that are not attention, each with its gradient: layer norm, linear layers,
-//! GELU, and the places where the precision changes.
+//! Layer norm, linear layers and GELU, each with its backward pass, and the casts for mixed
+//! precision.
 
 use muster_tensor::Tensor;
 use muster_trainer::recipe::Precision;
@@ -7,8 +7,9 @@ use muster_trainer::recipe::Precision;
 /// Added to the variance, as in PyTorch and GPT-2.
 const NORM_EPSILON: f64 = 1e-5;
 
-/// Changes of precision: the inputs of a product of matrices are `narrow`, and its output is made `wide`
-/// again. With f32 neither changes anything, whatever type the arena has.
+/// Casts for mixed precision. `narrow` converts matmul inputs to bf16 (the matmul precision), and
+/// `wide` converts the output back to f32. With f32 precision, both return the tensor unchanged,
+/// whatever the arena's type.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Casts {
     is_bf16: bool,
@@ -38,7 +39,7 @@ impl Casts {
     }
 }
 
-/// `tensor` with a mask multiplied in, where there is one.
+/// Multiplies `tensor` by `mask`, if there is one.
 pub(super) fn masked<const D: usize>(tensor: Tensor<D>, mask: Option<Tensor<D>>) -> Tensor<D> {
     match mask {
         Some(mask) => tensor * mask,
@@ -46,16 +47,17 @@ pub(super) fn masked<const D: usize>(tensor: Tensor<D>, mask: Option<Tensor<D>>)
     }
 }
 
-/// A layer norm over the rows of a matrix (Ba et al. 2016); both parameters are `[1, width]`.
+/// Layer normalization over the rows of a matrix (Ba et al. 2016). Both parameters are
+/// `[1, width]`.
 pub(super) struct Norm {
     pub(super) weight: Tensor<2>,
     pub(super) bias: Tensor<2>,
 }
 
-/// The tensors of a norm that are saved for its backward pass.
+/// Tensors saved for the layer norm's backward pass.
 pub(super) struct SavedNorm {
     normalized: Tensor<2>,
-    /// `1 / deviation` of each row, `[rows, 1]`.
+    /// The reciprocal of each row's standard deviation, `[rows, 1]`.
     scale: Tensor<2>,
 }
 
@@ -70,24 +72,25 @@ impl Norm {
         (result, SavedNorm { normalized, scale })
     }
 
-    /// The gradient of the rows, and those of weight and bias.
+    /// Returns the input gradient, and the weight and bias gradients.
     pub(super) fn backward(
         &self,
         gradient: Tensor<2>,
         saved: SavedNorm,
     ) -> (Tensor<2>, [Tensor<1>; 2]) {
         let SavedNorm { normalized, scale } = saved;
-        let of_weight = (gradient.clone() * normalized.clone()).sum_dim(0);
-        let of_bias = gradient.clone().sum_dim(0);
+        let grad_weight = (gradient.clone() * normalized.clone()).sum_dim(0);
+        let grad_bias = gradient.clone().sum_dim(0);
         let inner = gradient * self.weight.clone();
         let mean = inner.clone().mean_dim(1);
         let projection = (inner.clone() * normalized.clone()).mean_dim(1);
-        let of_rows = (inner - mean - normalized * projection) * scale;
-        (of_rows, [of_weight.flat(), of_bias.flat()])
+        let grad_rows = (inner - mean - normalized * projection) * scale;
+        (grad_rows, [grad_weight.flat(), grad_bias.flat()])
     }
 }
 
-/// A linear layer: `weight` is `[inputs, outputs]` and narrow, `bias` `[1, outputs]` and wide.
+/// A linear layer. `weight` is `[inputs, outputs]` in matmul precision, and `bias` is
+/// `[1, outputs]` in f32.
 pub(super) struct Linear {
     pub(super) weight: Tensor<2>,
     pub(super) bias: Tensor<2>,
@@ -95,39 +98,39 @@ pub(super) struct Linear {
 }
 
 impl Linear {
-    /// From narrow inputs to wide outputs.
+    /// Takes inputs in matmul precision and returns outputs in f32.
     pub(super) fn forward(&self, inputs: Tensor<2>) -> Tensor<2> {
         self.casts.wide(inputs.matmul(self.weight.clone())) + self.bias.clone()
     }
 
-    /// The gradient of the inputs, and those of weight and bias; `inputs` are those of the forward
-    /// pass.
+    /// Returns the input gradient, and the weight and bias gradients. `inputs` are the inputs of
+    /// the forward pass.
     pub(super) fn backward(
         &self,
         gradient: Tensor<2>,
         inputs: Tensor<2>,
     ) -> (Tensor<2>, [Tensor<1>; 2]) {
-        let of_bias = gradient.clone().sum_dim(0);
+        let grad_bias = gradient.clone().sum_dim(0);
         let gradient = self.casts.narrow(gradient);
-        let of_weight = self.casts.wide(inputs.transpose().matmul(gradient.clone()));
-        let of_inputs = self
+        let grad_weight = self.casts.wide(inputs.transpose().matmul(gradient.clone()));
+        let grad_inputs = self
             .casts
             .wide(gradient.matmul(self.weight.clone().transpose()));
-        let of_parameters = [of_weight.flat(), of_bias.flat()];
-        (of_inputs, of_parameters)
+        let grad_parameters = [grad_weight.flat(), grad_bias.flat()];
+        (grad_inputs, grad_parameters)
     }
 }
 
-/// The tensors of GELU that are saved for its backward pass: the argument, and, in f32, the sigmoid, whose
-/// exponentials are slow on a processor. In bf16 the sigmoid is computed again, as saving it would lose
-/// digits.
+/// Tensors saved for GELU's backward pass. The input is always saved. In f32 the sigmoid is saved
+/// too, because exponentials are slow on a CPU. In bf16 it is recomputed, because saving it would
+/// lose precision.
 pub(super) struct SavedGelu {
     argument: Tensor<2>,
     gate: Option<Tensor<2>>,
 }
 
 pub(super) fn gelu(argument: Tensor<2>, casts: Casts) -> (Tensor<2>, SavedGelu) {
-    // The argument is rounded before it is used, so that the gradient belongs to the value that was computed.
+    // Round the input before using it, so that the gradient matches the value that was computed.
     let saved = casts.narrow(argument);
     let argument = casts.wide(saved.clone());
     let gate = argument.clone().gelu_gate();
@@ -139,7 +142,8 @@ pub(super) fn gelu(argument: Tensor<2>, casts: Casts) -> (Tensor<2>, SavedGelu) 
     (result, saved)
 }
 
-/// The result, computed once more, and a function from the result's gradient to that of the argument.
+/// Recomputes GELU's output. Also returns a function that maps the output gradient to the input
+/// gradient.
 pub(super) fn recompute_gelu(
     saved: SavedGelu,
     casts: Casts,

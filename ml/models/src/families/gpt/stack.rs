@@ -1,5 +1,6 @@
-//! The sections of a gpt before its head, one after the other: the forward pass through a run of them, then the backward
-//! pass. Which activations stay in memory between the two is decided here.
+//! Forward and backward passes through a run of consecutive GPT sections (the embedding and blocks,
+//! but not the head). Implements activation checkpointing, which decides what stays in memory
+//! between the two passes.
 
 use muster_tensor::{Places, Tensor};
 use muster_trainer::chain::{Contribution, Gradients, Tell};
@@ -12,33 +13,33 @@ use super::ops::masked;
 use super::weights::{Embeddings, entries_of_block};
 use crate::dropout::Dropout;
 
-/// A run of sections before the head, with their parameters and the values that they have in common.
+/// Consecutive sections before the head, with their parameters and shared settings.
 pub(super) struct Stack<'a> {
-    /// Present where the run begins with the tokens.
+    /// Set if the run starts with the embedding section.
     pub(super) embeddings: Option<Embeddings>,
-    /// The blocks of the run with their numbers in the model.
+    /// The blocks of the run, each with its index in the model.
     pub(super) blocks: Vec<(usize, Block)>,
     pub(super) attention: &'a Attention,
     pub(super) dropout: Dropout<'a>,
     pub(super) recompute: Recompute,
 }
 
-/// What stays in memory of a run.
+/// The activations of a run that are saved for the backward pass.
 pub(super) struct SavedRun {
     embedding_mask: Option<Tensor<2>>,
     blocks: Vec<Saved>,
 }
 
-/// The activations of a block that stay in memory from its forward to its backward pass.
+/// The activations of a block that stay in memory between its forward and backward passes.
 pub(super) enum Saved {
     /// All activations that the backward pass needs.
     All(Box<SavedBlock>),
-    /// The block's input, from which the others are computed again.
+    /// Only the block's input. The backward pass recomputes the rest.
     Input(Tensor<2>),
 }
 
 impl Stack<'_> {
-    /// The activations that enter the first block, and the mask of dropout that was multiplied in.
+    /// Returns the input of the first block, and the dropout mask that was applied to it.
     fn enter(&self, tokens: &[u32], input: Option<Tensor<2>>) -> (Tensor<2>, Option<Tensor<2>>) {
         match &self.embeddings {
             Some(tables) => {
@@ -52,7 +53,7 @@ impl Stack<'_> {
         }
     }
 
-    /// The output of the last section, of which nothing is saved.
+    /// Returns the output of the last section without saving any activations.
     pub(super) fn infer(&self, tokens: &[u32], input: Option<Tensor<2>>) -> Tensor<2> {
         let (mut rows, _) = self.enter(tokens, input);
         for (number, block) in &self.blocks {
@@ -61,7 +62,8 @@ impl Stack<'_> {
         rows
     }
 
-    /// The output of the last section, and what is saved of all. `input` are the rows of the section before.
+    /// Returns the output of the last section and the saved activations. `input` is the output of
+    /// the preceding section.
     pub(super) fn forward(
         &self,
         tokens: &[u32],
@@ -88,26 +90,26 @@ impl Stack<'_> {
         (rows, saved)
     }
 
-    /// The gradients of the run, from that of its output.
+    /// Computes the gradients of the run from its output gradient.
     pub(super) fn backward(
         &self,
         mut gradient: Tensor<2>,
         saved: SavedRun,
         tokens: &[u32],
-        tell: Tell<'_>,
+        on_gradient: Tell<'_>,
     ) -> Gradients {
         let mut entries = Vec::new();
         for ((number, block), saved) in self.blocks.iter().zip(saved.blocks).rev() {
             let saved = match saved {
                 Saved::All(saved) => *saved,
-                // The same operations on the same values, masks included: the same bits.
+                // Same operations, inputs and masks, so the results are bitwise identical.
                 Saved::Input(rows) => {
                     block.recompute(rows, self.attention, &site(*number), self.dropout)
                 }
             };
-            let (before, of_block) = block.backward(gradient, saved, self.attention);
-            for (entry, values) in entries_of_block(*number).zip(of_block) {
-                tell(entry, &values);
+            let (before, grad_block) = block.backward(gradient, saved, self.attention);
+            for (entry, values) in entries_of_block(*number).zip(grad_block) {
+                on_gradient(entry, &values);
                 entries.push((entry, Contribution::Values(values)));
             }
             gradient = before;
@@ -128,7 +130,7 @@ impl Stack<'_> {
     }
 }
 
-/// The name of a block, from which the masks of its dropout are made.
+/// Returns the name of a block, which seeds its dropout masks.
 fn site(number: usize) -> String {
     format!("h{}", number + 1)
 }
@@ -146,7 +148,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn of_blocks_that_are_computed_again_the_input_is_all_that_is_kept() {
+    fn activation_checkpointing_saves_only_block_inputs() {
         let (config, device) = (
             GptConfig {
                 layers: 3,
@@ -193,7 +195,7 @@ mod tests {
         assert!(saved.len() == 3 && saved.iter().all(is_all));
         let (same, saved) = forward(Recompute::Blocks);
         assert_eq!(values(same), values(last));
-        // One matrix a block, as large as the activations between blocks, and nothing beside it.
+        // Only one matrix per block is saved, the same size as the activations between blocks.
         let inputs: Vec<_> = saved
             .into_iter()
             .filter_map(|saved| match saved {

@@ -1,5 +1,5 @@
-//! The parameters of a gpt: their names and shapes, their places in the layout, their first values, and the tensors of
-//! each section.
+//! GPT parameters: their names, shapes, layout indices and initial values, and the tensors of each
+//! section.
 
 use std::ops::Range;
 
@@ -12,42 +12,42 @@ use super::block::Block;
 use super::config::GptConfig;
 use super::ops::{Casts, Linear, Norm};
 
-/// The number of `wte.weight` in the layout: the embedding of each token, which also turns activations into logits.
+/// The layout index of `wte.weight`, the token embedding. The output head shares it (weight tying).
 pub(super) const WTE: usize = 0;
-/// The number of `wpe.weight`.
+/// The layout index of `wpe.weight`, the position embedding.
 pub(super) const WPE: usize = 1;
-/// The parameters of a block.
-const OF_BLOCK: usize = 12;
+/// The number of parameter tensors in a block.
+const ENTRIES_PER_BLOCK: usize = 12;
 
-/// The numbers of a block's parameters in the layout.
+/// Returns the layout indices of a block's parameters.
 pub(super) fn entries_of_block(block: usize) -> Range<usize> {
-    let first = 2 + block * OF_BLOCK;
-    first..first + OF_BLOCK
+    let first = 2 + block * ENTRIES_PER_BLOCK;
+    first..first + ENTRIES_PER_BLOCK
 }
 
-/// The numbers of the last norm's parameters.
+/// Returns the layout indices of the final layer norm's parameters.
 pub(super) fn entries_of_last_norm(config: &GptConfig) -> [usize; 2] {
     let first = entries_of_block(config.layers).start;
     [first, first + 1]
 }
 
-/// The tables from which tokens get their activations, in the precision of the arena.
+/// The embedding tables, in the arena's precision.
 pub(super) struct Embeddings {
-    /// The embedding of each token.
+    /// The token embedding.
     pub(super) wte: Tensor<2>,
-    /// The embedding of each position.
+    /// The position embedding.
     pub(super) wpe: Tensor<2>,
 }
 
-/// What makes logits of activations.
+/// The parameters of the output head, which maps activations to logits.
 pub(super) struct Output {
     pub(super) ln_f: Norm,
-    /// The embedding of each token, in the precision of products.
+    /// The token embedding, in matmul precision.
     pub(super) wte: Tensor<2>,
 }
 
-/// The layout of a model of those sizes: the names of GPT-2's published parameters, but for the
-/// blocks, which are counted from 1 here as every list is: `wte.weight`, `wpe.weight`,
+/// Returns the parameter layout. Names match the published GPT-2 weights, except that blocks are
+/// numbered from 1, like the layers of the other families: `wte.weight`, `wpe.weight`,
 /// `h1.ln_1.weight`, `h1.ln_1.bias`, `h1.attn.c_attn.weight` `[width, 3*width]`, ..., `ln_f.bias`.
 pub(super) fn layout(config: &GptConfig) -> Layout {
     let width = config.width;
@@ -89,12 +89,13 @@ pub(super) fn layout(config: &GptConfig) -> Layout {
     layout
 }
 
-/// GPT-2's first values: normal with a deviation of 0.02. The layers whose outputs are added to the
-/// residual stream (`c_proj`) are scaled by `1/sqrt(2*layers)`, as there are `2*layers` additions. Biases
-/// are 0, and the weights of norms 1.
+/// Initializes a parameter as GPT-2 does. Weights are normal with a standard deviation of 0.02.
+/// Layers that add to the residual stream (`c_proj`) are scaled by `1/sqrt(2*layers)`, because
+/// there are `2*layers` such additions. Biases are 0, and layer norm weights are 1.
 pub(super) fn first_values(entry: &Entry, layers: usize, seed: u64, values: &mut [f32]) {
     if entry.group == Group::Weight {
-        // Root and quotient are correctly rounded everywhere, so no `libm` is needed.
+        // Square root and division are correctly rounded on every platform, so `libm` is not
+        // needed.
         let residual = 0.02 / (2.0 * layers as f64).sqrt();
         let is_residual = entry.name.ends_with("c_proj.weight");
         let deviation = if is_residual { residual } else { 0.02 } as f32;
@@ -130,7 +131,7 @@ impl Output {
 }
 
 impl Block {
-    /// The block of that number. Its matrices are copied where they change their precision.
+    /// Returns the block with index `number`. Matrices are copied only if they need a cast.
     pub(super) fn of(
         parameters: &Parameters,
         number: usize,
@@ -150,12 +151,15 @@ impl Block {
     }
 }
 
-/// Takes parameters one after the other.
+/// Reads consecutive parameters in layout order.
 struct Cursor<'a, I>(&'a Parameters, I);
 
 impl<I: Iterator<Item = usize>> Cursor<'_, I> {
     fn take(&mut self, shape: [usize; 2]) -> Tensor<2> {
-        let entry = self.1.next().expect("invariant: the layout has them all");
+        let entry = self
+            .1
+            .next()
+            .expect("invariant: the layout contains every parameter");
         self.0.get(entry).reshape(shape)
     }
 

@@ -1,4 +1,5 @@
-//! Against the same network written once more in f64, without tensors.
+//! Checks the LSTM's loss and gradients against an f64 reference implementation that uses no
+//! tensors.
 
 use muster_trainer::rng::ShardRng;
 use muster_trainer::{Arena, Batch, Inputs};
@@ -13,7 +14,7 @@ fn sigmoid(x: f64) -> f64 {
     1.0 / (1.0 + (-x).exp())
 }
 
-/// The mean cross entropy of samples `[steps, features]` with their labels.
+/// Returns the mean cross-entropy of labelled samples of shape `[steps, features]`.
 fn loss(arena: &[f64], samples: &[(Vec<Vec<f64>>, usize)]) -> f64 {
     let features = samples[0].0[0].len();
     let (input, rest) = arena.split_at(features * 4 * HIDDEN);
@@ -47,7 +48,7 @@ fn loss(arena: &[f64], samples: &[(Vec<Vec<f64>>, usize)]) -> f64 {
     losses.sum::<f64>() / samples.len() as f64
 }
 
-/// A sample of that shape, and how its values come in steps.
+/// Checks samples of the given shape. `in_steps` splits a sample's values into time steps.
 fn check(shape: &[usize], in_steps: impl Fn(&[f32]) -> Vec<Vec<f64>>) {
     let samples = SampleShape {
         shape: shape.to_vec(),
@@ -78,7 +79,7 @@ fn check(shape: &[usize], in_steps: impl Fn(&[f32]) -> Vec<Vec<f64>>) {
         .collect();
     let values: Vec<f64> = values.into_iter().map(f64::from).collect();
     let expected = loss(&values, &samples);
-    // Some dozen roundings of f32.
+    // The tolerance allows for a few dozen f32 rounding errors.
     assert!((metrics.means()["loss"] - expected).abs() < 1e-6);
     let mut num_moving = 0;
     for (at, found) in gradient.into_iter().enumerate() {
@@ -90,7 +91,7 @@ fn check(shape: &[usize], in_steps: impl Fn(&[f32]) -> Vec<Vec<f64>>) {
         let expected = (shifted(1e-5) - shifted(-1e-5)) / 2e-5;
         assert!(
             (f64::from(found) - expected).abs() < 1e-6,
-            "{at}: {found} and not {expected}"
+            "element {at}: got {found}, expected {expected}"
         );
         num_moving += usize::from(expected.abs() > 1e-4);
     }
@@ -107,7 +108,7 @@ fn samples_are_read_step_by_step_and_images_row_by_row() {
     };
     check(&[5, 2], |values| values.chunks(2).map(row).collect());
     check(&[5], |values| values.chunks(1).map(row).collect());
-    // Two channels of three rows of two values.
+    // Two channels, each with three rows of two values.
     check(&[2, 3, 2], |values| {
         let rows = (0..3).map(|at| [&values[2 * at..2 * at + 2], &values[6 + 2 * at..8 + 2 * at]]);
         rows.map(|parts| row(&parts.concat())).collect()

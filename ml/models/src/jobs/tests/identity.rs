@@ -1,4 +1,5 @@
-//! What changes an identity, what a state survives, and digests that stay.
+//! Tests for a job's identity (the digest of the settings that affect its results): which keys
+//! change it, which changes allow resuming, and that it is stable across builds.
 
 use std::path::Path;
 
@@ -21,7 +22,7 @@ fn work(set: &str, base_dir: &str, data_digest: &str) -> Work {
 }
 
 #[test]
-fn what_decides_bits_changes_the_identity_and_nothing_else_does() {
+fn only_keys_that_affect_results_change_the_identity() {
     let old = work("", "/a", "d1");
     let mut out = String::new();
     for set in [
@@ -46,7 +47,7 @@ fn what_decides_bits_changes_the_identity_and_nothing_else_does() {
         let new = work(set, "/b", "d1");
         out.push_str(&format!("{set}\n"));
         let same = if old.identity == new.identity {
-            "same bits: "
+            "same identity: "
         } else {
             ""
         };
@@ -60,7 +61,7 @@ fn what_decides_bits_changes_the_identity_and_nothing_else_does() {
         name=other workers.min=2 workers.max=3
         checkpoint.folder=/x checkpoint.every_steps=7 checkpoint.keep=1
         train.evaluate_every_steps=5 train.audit_every=3 data.source=other.csv
-            same bits: train.evaluate_every_steps was not set and is 5 now
+            same identity: train.evaluate_every_steps was not set and is 5 now
         optimizer.beta1=0.9 model.dropout=1e-1 schedule.final_factor=-0.0
         train.seed=7
             train.seed was 0 and is 7 now
@@ -106,8 +107,8 @@ fn what_decides_bits_changes_the_identity_and_nothing_else_does() {
 }
 
 #[test]
-fn a_state_goes_on_with_other_settings_and_with_nothing_else() {
-    let told = |old: &str, new: &str| {
+fn only_compatible_changes_keep_the_training_state() {
+    let describe_changes = |old: &str, new: &str| {
         let (old, new) = (work(old, "/", "d1"), work(new, "/", "d1"));
         let changes = old.table.changed(&new.table);
         let words = changes
@@ -145,15 +146,15 @@ fn a_state_goes_on_with_other_settings_and_with_nothing_else() {
         ),
     ];
     for (old, new, expected) in cases {
-        assert_eq!(told(old, new), expected, "{old:?} to {new:?}");
+        assert_eq!(describe_changes(old, new), expected, "{old:?} to {new:?}");
     }
-    let kind = told("", sgd);
+    let kind = describe_changes("", sgd);
     assert_eq!(kind.matches("NOT").count(), 1, "{kind}");
     assert!(kind.contains("NOT optimizer.kind was adamw"), "{kind}");
 }
 
 #[test]
-fn where_to_stop_is_free_unless_the_schedule_spans_the_whole_job() {
+fn stop_condition_affects_identity_only_if_the_schedule_spans_the_job() {
     for schedule in ["schedule.kind=constant", "schedule.decay_steps=600"] {
         let with = |stop: &str| work(&format!("{schedule} {stop}"), "/", "d1").identity;
         assert_eq!(with("train.epochs=1"), with("train.steps=1000"));
@@ -162,9 +163,9 @@ fn where_to_stop_is_free_unless_the_schedule_spans_the_whole_job() {
     assert_ne!(with("train.steps=600"), with("train.steps=601"));
 }
 
-/// These keys and texts named jobs when each of them was written into the identity by hand.
+/// Stored jobs depend on exactly these keys and values being hashed into the identity.
 #[test]
-fn jobs_of_every_kind_are_named_by_the_keys_that_always_named_them() {
+fn identity_hashes_a_fixed_set_of_keys_for_each_kind_of_job() {
     const TOKENS: &str = r#"
         [model]
         family = "gpt"
@@ -264,7 +265,7 @@ fn jobs_of_every_kind_are_named_by_the_keys_that_always_named_them() {
             train.logical_shards = 8",
         ),
     ] {
-        let spec = super::understand_with(text, set).unwrap();
+        let spec = super::resolve_with(text, set).unwrap();
         let lines = all.lines().chain(keys.lines());
         let keys = lines.filter_map(|line| line.trim().split_once(" = "));
         let expected = muster_trainer::job::table::identity(&keys.collect());
@@ -272,9 +273,10 @@ fn jobs_of_every_kind_are_named_by_the_keys_that_always_named_them() {
     }
 }
 
-/// A digest that moves strands every stored job: it changes only with the text in front.
+/// If this digest changes, no stored job can resume. It may change only together with the version
+/// prefix of the hashed text.
 #[test]
-fn the_digest_of_an_identity_stays_what_it_is() {
+fn identity_digest_is_stable() {
     expect!["44cdd3c3b2195a5acbffc540e115f451f1eada081d155fecf9b2c952769fd7b2"]
         .assert_eq(&work("", "/", "d1").identity);
 }

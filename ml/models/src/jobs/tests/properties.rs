@@ -1,4 +1,5 @@
-//! What holds for any text: it is read or refused, never a panic.
+//! Property tests: any input is either accepted or rejected with an error, and never causes a
+//! panic.
 
 use std::path::Path;
 
@@ -6,11 +7,11 @@ use muster_trainer::job::{Error, JobDraft, Override};
 use muster_trainer::recipe::{Recipe, TrainSpec};
 use proptest::prelude::*;
 
-use super::{JOB, understand};
+use super::{JOB, resolve};
 use crate::jobs::{check, schema};
 
 #[test]
-fn absurd_texts_are_refused_quickly_and_in_few_lines() {
+fn pathological_input_is_rejected_quickly_with_a_short_error() {
     let many = |line: &str| line.repeat(100_000);
     for text in [
         "[".repeat(500_000),
@@ -24,14 +25,15 @@ fn absurd_texts_are_refused_quickly_and_in_few_lines() {
         "x".repeat(2_000_000),
         format!("name = \"{}\"", "x".repeat(1_000_000)),
     ] {
-        let error = understand(&text).unwrap_err();
+        let error = resolve(&text).unwrap_err();
         assert!(error.lines().len() <= Error::MAX_LINES);
         assert!(error.lines().iter().all(|line| line.len() < 600), "{error}");
     }
 }
 
-/// Reads any text, and holds what a reader promises about it.
-fn read_anything(text: &str, set: &[Override]) -> Result<(), TestCaseError> {
+/// Parses arbitrary text and checks the parser's guarantees: round-tripping, consistent values and
+/// well-formed errors.
+fn check_parsing(text: &str, set: &[Override]) -> Result<(), TestCaseError> {
     let lines = match JobDraft::parse(schema(), text, "job.toml", "folder", set) {
         Ok(draft) => {
             let again = JobDraft::parse(schema(), &draft.to_toml(schema()), "stored", "other", &[]);
@@ -69,7 +71,8 @@ fn read_anything(text: &str, set: &[Override]) -> Result<(), TestCaseError> {
     Ok(())
 }
 
-/// Pieces that make a mutation more likely to stay TOML and reach the check.
+/// Generates fragments that make a mutated file more likely to remain valid TOML and reach
+/// validation.
 fn piece() -> impl Strategy<Value = String> {
     prop_oneof![
         any::<String>(),
@@ -87,12 +90,12 @@ proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::with_cases(512) })]
 
     #[test]
-    fn no_text_panics(text in any::<String>()) {
-        read_anything(&text, &[])?;
+    fn arbitrary_text_never_panics(text in any::<String>()) {
+        check_parsing(&text, &[])?;
     }
 
     #[test]
-    fn no_mutation_of_a_good_file_panics(
+    fn mutated_job_file_never_panics(
         edits in proptest::collection::vec((any::<proptest::sample::Index>(), 0..12usize, piece()), 1..4),
     ) {
         let mut chars: Vec<char> = JOB.chars().collect();
@@ -101,22 +104,22 @@ proptest! {
             let end = (start + num_removed).min(chars.len());
             chars.splice(start..end, piece.chars());
         }
-        read_anything(&chars.into_iter().collect::<String>(), &[])?;
+        check_parsing(&chars.into_iter().collect::<String>(), &[])?;
     }
 
     #[test]
-    fn any_value_after_any_key_is_read_back_from_the_canonical_text(
+    fn any_override_round_trips_through_the_canonical_text(
         values in proptest::collection::vec((any::<proptest::sample::Index>(), piece()), 0..4),
     ) {
         let set = values.iter().map(|(key, piece)| Override::parse(&format!("{}={piece}", key.get(&schema().paths()))));
         let set = set.collect::<Result<Vec<_>, _>>().unwrap();
-        read_anything(JOB, &set)?;
+        check_parsing(JOB, &set)?;
     }
 
     #[test]
-    fn no_override_panics(text in any::<String>()) {
+    fn arbitrary_override_never_panics(text in any::<String>()) {
         if let Ok(one) = Override::parse(&text) {
-            read_anything(JOB, &[one])?;
+            check_parsing(JOB, &[one])?;
         }
     }
 }

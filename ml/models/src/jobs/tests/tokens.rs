@@ -1,11 +1,11 @@
-//! Jobs that learn from tokens, and the keys that came with them.
+//! Tests for language model jobs and their related keys.
 
 use expect_test::expect;
 
 use muster_trainer::job::{Decides, JobSpec};
 use muster_trainer::recipe::{Precision, Recipe, Recompute};
 
-use super::{JOB, SMALLEST, general, get, understand, understand_with};
+use super::{JOB, SMALLEST, get, normalize, resolve, resolve_with};
 
 const GPT: &str = r#"name = "gpt"
 [model]
@@ -26,8 +26,8 @@ kind = "adamw"
 learning_rate = 0.001
 "#;
 
-/// What decides the bits of a job, but for optimizer and schedule.
-fn deciding(spec: &JobSpec) -> String {
+/// Formats the keys that affect a job's results, excluding the optimizer and schedule.
+fn identity_keys(spec: &JobSpec) -> String {
     let entries = spec.work.table.iter();
     let decide = entries.filter(|(key, entry)| {
         let is_other = key.starts_with("optim") || key.starts_with("sched");
@@ -39,8 +39,8 @@ fn deciding(spec: &JobSpec) -> String {
 }
 
 #[test]
-fn a_text_has_a_window_of_bytes_a_sample() {
-    let spec = understand(GPT).unwrap();
+fn text_samples_are_windows_of_bytes() {
+    let spec = resolve(GPT).unwrap();
     let recipe = Recipe::of(&spec).unwrap();
     assert_eq!(
         (&recipe.data.shape[..], recipe.data.num_classes),
@@ -62,11 +62,11 @@ fn a_text_has_a_window_of_bytes_a_sample() {
         train.logical_shards = 4
         train.seed = 0
     "#]]
-    .assert_eq(&deciding(&spec));
+    .assert_eq(&identity_keys(&spec));
 }
 
 #[test]
-fn what_is_left_out_of_a_gpt_is_gpt2_of_124_million_parameters() {
+fn gpt_defaults_match_gpt2_124m() {
     let set = [
         "model.layers=12",
         "data.format=tokens",
@@ -77,19 +77,19 @@ fn what_is_left_out_of_a_gpt_is_gpt2_of_124_million_parameters() {
         .replace("heads = 4\n", "")
         .replace("width = 64\n", "")
         .replace("context = 128\n", "");
-    let spec = understand_with(&text, &set).unwrap();
+    let spec = resolve_with(&text, &set).unwrap();
     let sizes = ["layers", "heads", "width", "context", "dropout"];
     let sizes = sizes.map(|key| get(&spec, &format!("model.{key}")));
     assert_eq!(sizes, ["12", "12", "768", "1024", "0.0"]);
     assert_eq!(Recipe::of(&spec).unwrap().data.num_classes, 50257);
 }
 
-/// Jobs were stored before there was a choice of these.
+/// Keeps the identity of jobs that were stored before these keys existed.
 #[test]
-fn later_keys_join_the_identity_only_where_they_have_no_default() {
-    let with = |set: &str| understand_with(GPT, &[set]).unwrap().work;
+fn newer_keys_affect_the_identity_only_with_non_default_values() {
+    let with = |set: &str| resolve_with(GPT, &[set]).unwrap().work;
     let plain = with("train.seed=0");
-    for (default, other, told) in [
+    for (default, other, description) in [
         (
             "precision=f32",
             "precision=bf16",
@@ -111,13 +111,13 @@ fn later_keys_join_the_identity_only_where_they_have_no_default() {
         assert_ne!(other.identity, plain.identity);
         let changed = plain.table.changed(&other.table);
         let changed: Vec<_> = changed.iter().map(ToString::to_string).collect();
-        assert_eq!(changed, [told]);
+        assert_eq!(changed, [description]);
     }
 }
 
 #[test]
-fn what_is_computed_again_is_not_part_of_the_identity() {
-    let with = |set: &str| understand_with(GPT, &[set]).unwrap();
+fn activation_checkpointing_does_not_affect_the_identity() {
+    let with = |set: &str| resolve_with(GPT, &[set]).unwrap();
     let (kept, again) = (with("train.recompute=none"), with("train.recompute=blocks"));
     assert_eq!(kept, with("train.seed=0"));
     let recipe = Recipe::of(&again).unwrap();
@@ -126,18 +126,18 @@ fn what_is_computed_again_is_not_part_of_the_identity() {
 }
 
 #[test]
-fn a_resnet_has_a_width_and_rows_of_images() {
+fn resnet_has_a_default_width_and_accepts_images() {
     let set = ["model.family=resnet", "data.shape=[3, 32, 32]"];
-    let spec = understand_with(SMALLEST, &set).unwrap();
-    assert!(deciding(&spec).contains("model.family = resnet\nmodel.width = 64\n"));
+    let spec = resolve_with(SMALLEST, &set).unwrap();
+    assert!(identity_keys(&spec).contains("model.family = resnet\nmodel.width = 64\n"));
 }
 
 #[test]
-fn what_does_not_go_together_is_refused() {
-    let gpt = |set: &[&str]| understand_with(GPT, set).unwrap_err().to_string();
-    let cnn = |set: &[&str]| understand_with(JOB, set).unwrap_err().to_string();
+fn incompatible_settings_are_rejected() {
+    let gpt = |set: &[&str]| resolve_with(GPT, set).unwrap_err().to_string();
+    let cnn = |set: &[&str]| resolve_with(JOB, set).unwrap_err().to_string();
     let without_format = GPT.replace("format = \"text\"\n", "");
-    let refusals = [
+    let errors = [
         gpt(&["model.heads=3"]),
         gpt(&["data.vocabulary=255"]),
         gpt(&["data.format=tokens"]),
@@ -150,18 +150,18 @@ fn what_does_not_go_together_is_refused() {
         gpt(&["model.hidden=8"]),
         gpt(&["model.context=65536", "model.heads=64"]),
         gpt(&["model.layers=1024", "model.width=65536"]),
-        understand(&without_format).unwrap_err().to_string(),
+        resolve(&without_format).unwrap_err().to_string(),
         cnn(&["model.layers=3"]),
         cnn(&["data.vocabulary=300"]),
         cnn(&["train.precision=bf16"]),
         cnn(&["train.recompute=blocks"]),
-        understand_with(SMALLEST, &["model.family=resnet", "data.shape=[64]"])
+        resolve_with(SMALLEST, &["model.family=resnet", "data.shape=[64]"])
             .unwrap_err()
             .to_string(),
-        understand_with(SMALLEST, &["model.family=resnet", "model.dropout=0.5"])
+        resolve_with(SMALLEST, &["model.family=resnet", "model.dropout=0.5"])
             .unwrap_err()
             .to_string(),
-        understand(
+        resolve(
             &GPT.replace("family = \"gpt\"", "family = \"mlp\"")
                 .replace("layers = 2\nheads = 4\nwidth = 64\ncontext = 128\n", ""),
         )
@@ -169,7 +169,7 @@ fn what_does_not_go_together_is_refused() {
         .to_string(),
     ];
     expect![[r#"
-        --set model.heads: heads = 3 does not divide width = 64; each head has its share of the width: change one of them
+        --set model.heads: heads = 3 does not divide width = 64; the width is split evenly across the heads: change heads or width
         --set data.vocabulary: data.vocabulary is 255; expected a whole number from 256 to 1048576
         job.toml:8: [data] lacks vocabulary; add a line such as vocabulary = 50257
         --set data.vocabulary: data.vocabulary is 1048577; expected a whole number from 256 to 1048576
@@ -181,13 +181,13 @@ fn what_does_not_go_together_is_refused() {
         --set model.hidden: model.hidden belongs to others, and family is "gpt"; remove it or change family
         job.toml:12: a layer has 549755813888 values for the 2 samples of a logical shard; expected at most 2147483648: use more logical_shards or a smaller batch
         job.toml:3: the model has 52777455845376 parameters; expected at most 8589934592: make its layers narrower
-        job.toml:8: family "gpt" cannot use format = "csv"; a "gpt" learns from tokens: write format = "text" or "tokens"
+        job.toml:8: family "gpt" cannot use format = "csv"; a "gpt" trains on tokens: set format = "text" or "tokens"
         --set model.layers: model.layers belongs to others, and family is "cnn"; remove it or change family
         --set data.vocabulary: data.vocabulary belongs to others, and format is "csv"; remove it or change format
-        --set train.precision: precision = "bf16" is not offered by family "cnn"; only "gpt" has it: write precision = "f32"
-        --set train.recompute: recompute = "blocks" is not offered by family "cnn"; only "gpt" has it: write recompute = "none"
-        --set data.shape: shape = [64] is no image; a "resnet" expects [channels, height, width], e.g. shape = [3, 32, 32]
+        --set train.precision: precision = "bf16" is not supported by family "cnn"; only "gpt" supports it: set precision = "f32"
+        --set train.recompute: recompute = "blocks" is not supported by family "cnn"; only "gpt" supports it: set recompute = "none"
+        --set data.shape: shape = [64] is not an image shape; a "resnet" expects [channels, height, width], e.g. shape = [3, 32, 32]
         --set model.dropout: model.dropout belongs to others, and family is "resnet"; remove it or change family
-        job.toml:6: family "mlp" cannot use format = "text"; it needs rows of features: write format = "csv", or family = "gpt"
-    "#]].assert_eq(&general(&(refusals.join("\n") + "\n")));
+        job.toml:6: family "mlp" cannot use format = "text"; it needs rows of features: set format = "csv", or family = "gpt"
+    "#]].assert_eq(&normalize(&(errors.join("\n") + "\n")));
 }

@@ -1,31 +1,31 @@
-//! The refusals of a job file, in full.
+//! Snapshots of the full error messages for invalid job files.
 
 use std::path::Path;
 
 use expect_test::{Expect, expect};
 use muster_trainer::job::{JobDraft, Override};
 
-use super::{JOB, general, understand, understand_with};
+use super::{JOB, normalize, resolve, resolve_with};
 use crate::jobs::{check, schema};
 
-/// The refusals of [`JOB`] after each edit, `old => new` for a line of it; a new line `-` removes
-/// the old one.
-fn check_refusals(edits: &str, expected: &Expect) {
+/// Applies each edit to [`JOB`] separately and checks the resulting errors. An edit `old => new`
+/// replaces one line, and `old => -` removes it.
+fn check_errors(edits: &str, expected: &Expect) {
     let mut out = String::new();
     for edit in edits.trim().lines() {
         let (old, new) = edit
             .trim()
             .split_once(" => ")
-            .expect("an edit is `old => new`");
+            .expect("an edit has the form `old => new`");
         assert_eq!(
             JOB.lines().filter(|line| *line == old).count(),
             1,
-            "{old} is one line"
+            "{old} must match exactly one line"
         );
         let lines = JOB.lines().filter(|line| *line != old || new != "-");
         let lines = lines.map(|line| if line == old { new } else { line });
         let text = lines.collect::<Vec<_>>().join("\n").replace("\\n", "\n");
-        match understand(&text) {
+        match resolve(&text) {
             Ok(_) => out.push_str(&format!("{new}\n    accepted\n")),
             Err(error) => {
                 let lines = error.to_string().replace('\n', "\n    ");
@@ -33,12 +33,12 @@ fn check_refusals(edits: &str, expected: &Expect) {
             }
         }
     }
-    expected.assert_eq(&general(&out));
+    expected.assert_eq(&normalize(&out));
 }
 
 #[test]
-fn unknown_keys_and_sections_are_refused_with_the_nearest_known_one() {
-    check_refusals(
+fn unknown_keys_and_sections_suggest_the_nearest_match() {
+    check_errors(
         r#"
         global_batch_size = 64 => global_batchsize = 64
         seed = 7 => colour = 7
@@ -86,8 +86,8 @@ fn unknown_keys_and_sections_are_refused_with_the_nearest_known_one() {
 }
 
 #[test]
-fn text_that_is_not_toml_is_refused_with_its_line() {
-    check_refusals(
+fn invalid_toml_is_rejected_with_its_line_number() {
+    check_errors(
         r#"
         seed = 7 => seed = = 7
         seed = 7 => seed 7
@@ -126,8 +126,8 @@ fn text_that_is_not_toml_is_refused_with_its_line() {
 }
 
 #[test]
-fn values_of_the_wrong_type_are_refused_with_the_expected_one() {
-    check_refusals(
+fn type_errors_name_the_expected_type() {
+    check_errors(
         r#"
         seed = 7 => seed = "7"
         seed = 7 => seed = 7.0
@@ -188,8 +188,8 @@ fn values_of_the_wrong_type_are_refused_with_the_expected_one() {
 }
 
 #[test]
-fn numbers_out_of_range_are_refused_with_the_range() {
-    check_refusals(
+fn range_errors_name_the_valid_range() {
+    check_errors(
         r#"
         seed = 7 => seed = -1
         global_batch_size = 64 => global_batch_size = 0
@@ -285,8 +285,8 @@ fn numbers_out_of_range_are_refused_with_the_range() {
 }
 
 #[test]
-fn unknown_choices_are_refused_with_the_list() {
-    check_refusals(
+fn unknown_choices_list_the_valid_ones() {
+    check_errors(
         r#"
         family = "cnn" => family = "CNN"
         family = "cnn" => family = "transformer"
@@ -328,8 +328,8 @@ fn unknown_choices_are_refused_with_the_list() {
 }
 
 #[test]
-fn options_of_another_choice_are_refused() {
-    check_refusals(
+fn options_of_an_unselected_choice_are_rejected() {
+    check_errors(
         r#"
         beta1 = 0.8 => momentum = 0.9
         kind = "adamw" => kind = "sgd"
@@ -353,8 +353,8 @@ fn options_of_another_choice_are_refused() {
 }
 
 #[test]
-fn values_at_odds_with_each_other_are_refused_together() {
-    check_refusals(
+fn conflicting_values_are_rejected() {
+    check_errors(
         r#"
         logical_shards = 8 => logical_shards = 7
         logical_shards = 8 => logical_shards = 128
@@ -386,37 +386,37 @@ fn values_at_odds_with_each_other_are_refused_together() {
             warmup_steps = 20 => warmup_steps = 600
                 job.toml:29: warmup_steps = 600 leaves no step for the decay; expected fewer than the 600 that both take together
             shape = [1, 8, 8] => shape = [64]
-                job.toml:9: shape = [64] is no image; a "cnn" expects [channels, height, width], e.g. shape = [1, 8, 8]
+                job.toml:9: shape = [64] is not an image shape; a "cnn" expects [channels, height, width], e.g. shape = [1, 8, 8]
             shape = [1, 8, 8] => shape = [1, 8, 3]
                 job.toml:9: shape = [1, 8, 3] is too small for 2 convolutions, each of which halves height and width; shorten model.channels to at most 1
             shape = [1, 8, 8] => shape = [1, 1, 1]
                 job.toml:9: shape = [1, 1, 1] is too small for 2 convolutions, each of which halves height and width; expected a height and a width of at least 2
             shape = [1, 8, 8] => shape = [16777216, 2, 2]
-                job.toml:9: shape = [16777216, 2, 2] has too many values; expected at most 16777216 in one sample
+                job.toml:9: shape = [16777216, 2, 2] has too many values; expected at most 16777216 per sample
             channels = [16, 32] => channels = [65536, 65536]
                 job.toml:3: the model has 38672204490 parameters; expected at most 8589934592: make its layers narrower
             shape = [1, 8, 8] => shape = [16777216, 16777216, 16777216]
-                job.toml:9: shape = [16777216, 16777216, 16777216] has too many values; expected at most 16777216 in one sample
+                job.toml:9: shape = [16777216, 16777216, 16777216] has too many values; expected at most 16777216 per sample
         "#]],
     );
 }
 
 #[test]
-fn a_step_of_absurd_size_is_refused_before_anything_is_allocated() {
+fn oversized_step_is_rejected_before_allocation() {
     let set = ["train.global_batch_size=16777216", "train.logical_shards=4"];
-    let refused = understand_with(JOB, &set).unwrap_err().to_string();
-    expect!["--set train.global_batch_size: a layer has 4294967296 values for the 4194304 samples of a logical shard; expected at most 2147483648: use more logical_shards or a smaller batch"].assert_eq(&refused);
+    let message = resolve_with(JOB, &set).unwrap_err().to_string();
+    expect!["--set train.global_batch_size: a layer has 4294967296 values for the 4194304 samples of a logical shard; expected at most 2147483648: use more logical_shards or a smaller batch"].assert_eq(&message);
 }
 
 #[test]
-fn missing_keys_are_refused_with_an_example_line() {
-    let refusal = |text: &str| understand(text).unwrap_err().to_string();
+fn missing_key_errors_include_an_example_line() {
+    let error_message = |text: &str| resolve(text).unwrap_err().to_string();
     expect![[r#"
         job.toml: there is no model.family; add a section [model] with a line such as family = "cnn"
         job.toml: there is no data.source; add a section [data] with a line such as source = "digits.csv.gz"
         job.toml: there is no data.shape; add a section [data] with a line such as shape = [1, 8, 8]
-        job.toml: there is no data.num_classes; add a section [data] with a line such as num_classes = 10"#]].assert_eq(&refusal(""));
-    check_refusals(
+        job.toml: there is no data.num_classes; add a section [data] with a line such as num_classes = 10"#]].assert_eq(&error_message(""));
+    check_errors(
         r#"
         family = "cnn" => -
         shape = [1, 8, 8] => -
@@ -434,7 +434,7 @@ fn missing_keys_are_refused_with_an_example_line() {
 }
 
 #[test]
-fn overrides_are_refused_like_lines_of_the_file() {
+fn overrides_are_validated_like_lines_in_the_file() {
     let mut out = String::new();
     for text in [
         "train.sed=1",
@@ -452,13 +452,13 @@ fn overrides_are_refused_like_lines_of_the_file() {
         "optimizer.momentum=0.5",
         "train.logical_shards=7",
     ] {
-        let refused = Override::parse(text).and_then(|one| {
+        let message = Override::parse(text).and_then(|one| {
             let draft = JobDraft::parse(schema(), JOB, "job.toml", "folder", &[one])?;
             check(&draft, Path::new("/"), "")
         });
-        out.push_str(&format!("{text:?}\n    {}\n", refused.unwrap_err()));
+        out.push_str(&format!("{text:?}\n    {}\n", message.unwrap_err()));
     }
-    let both = understand_with(JOB, &["train.steps=3", "train.epochs=3"]).unwrap_err();
+    let both = resolve_with(JOB, &["train.steps=3", "train.epochs=3"]).unwrap_err();
     out.push_str(&format!("both\n    {both}\n"));
     expect![[r#"
         "train.sed=1"
@@ -491,5 +491,5 @@ fn overrides_are_refused_like_lines_of_the_file() {
             --set train.logical_shards: logical_shards = 7 does not divide global_batch_size = 64; the nearest that do are 4 and 8
         both
             --set train.steps: both epochs and steps say where to stop; remove one of them
-    "#]].assert_eq(&general(&out));
+    "#]].assert_eq(&normalize(&out));
 }
