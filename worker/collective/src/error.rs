@@ -4,8 +4,6 @@ use std::io;
 
 use muster_cluster::RankId;
 
-use crate::frame::Refusal;
-
 /// Why an operation did not complete.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
@@ -128,4 +126,45 @@ pub enum LossReason {
     /// The rank sent bytes that are no frame of this protocol; the stream cannot be trusted any further.
     #[error("it sent garbage ({0})")]
     Garbage(Refusal),
+}
+
+/// Why a frame or a handshake that arrived was not used.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
+pub enum Refusal {
+    /// The bytes do not start with the magic number.
+    #[error("wrong magic number")]
+    Magic,
+    /// The format version is another one.
+    #[error("unknown format version")]
+    Version,
+    /// The kind or one of the fields has no meaning.
+    #[error("meaningless field")]
+    Field,
+    /// The header announces a length that is not allowed.
+    #[error("absurd length")]
+    Length,
+    /// The checksum does not match.
+    #[error("wrong checksum")]
+    Checksum,
+    /// The history or the generation is older, or the operation is over.
+    #[error("older generation or operation")]
+    Older,
+    /// This rank knows nothing of the generation.
+    #[error("unknown generation")]
+    Unknown,
+    /// The named sender is not the rank at the other end of the connection.
+    #[error("wrong sender")]
+    Sender,
+    /// A handshake was signed with another token.
+    #[error("wrong token")]
+    Token,
+    /// A handshake is meant for another rank, or for a world of another size.
+    #[error("wrong receiver or world size")]
+    Receiver,
+    /// A connection sent no whole handshake before its deadline or its end.
+    #[error("no whole handshake in time")]
+    Silent,
+    /// Too many connections waited for their handshake; this was the oldest.
+    #[error("too many strangers")]
+    Crowded,
 }

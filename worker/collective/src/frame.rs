@@ -32,6 +32,7 @@ use crate::error::LossReason;
 use crate::membership::Membership;
 use crate::values::{Values, le_bytes};
 
+pub use crate::error::Refusal;
 pub(crate) use parts::{Assembly, parts};
 pub use parts::{PART_BYTES, Part};
 pub(crate) use reading::Reading;
@@ -123,47 +124,6 @@ impl Cause {
             Cause::Lost(rank) => (rank, LossReason::Reported { by: from }),
         }
     }
-}
-
-/// Why a frame or a handshake that arrived was not used.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
-pub enum Refusal {
-    /// The bytes do not start with the magic number.
-    #[error("wrong magic number")]
-    Magic,
-    /// The format version is another one.
-    #[error("unknown format version")]
-    Version,
-    /// The kind or one of the fields has no meaning.
-    #[error("meaningless field")]
-    Field,
-    /// The header announces a length that is not allowed.
-    #[error("absurd length")]
-    Length,
-    /// The checksum does not match.
-    #[error("wrong checksum")]
-    Checksum,
-    /// The history or the generation is older, or the operation is over.
-    #[error("older generation or operation")]
-    Older,
-    /// This rank knows nothing of the generation.
-    #[error("unknown generation")]
-    Unknown,
-    /// The named sender is not the rank at the other end of the connection.
-    #[error("wrong sender")]
-    Sender,
-    /// A handshake was signed with another token.
-    #[error("wrong token")]
-    Token,
-    /// A handshake is meant for another rank, or for a world of another size.
-    #[error("wrong receiver or world size")]
-    Receiver,
-    /// A connection sent no whole handshake before its deadline or its end.
-    #[error("no whole handshake in time")]
-    Silent,
-    /// Too many connections waited for their handshake; this was the oldest.
-    #[error("too many strangers")]
-    Crowded,
 }
 
 /// Why no frame could be read.

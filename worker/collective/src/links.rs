@@ -7,6 +7,7 @@
 //! - A link is not read while its rank is busy and the peer's lane of the *inbox* is full, so that the peer comes to
 //!   wait. A rank in an operation always empties its inbox, so nobody waits in a circle.
 
+mod common;
 mod deputy;
 mod link;
 mod outbox;
@@ -16,26 +17,28 @@ mod stream;
 mod wire;
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::sync::atomic::AtomicU8;
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::mpsc::{self, Receiver, Sender};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use muster_cluster::RankId;
-use rustix::net::SendFlags;
-use socket2::Socket;
 
 use crate::error::Error;
 use crate::frame::{Body, Cause, Frame, PART_BYTES};
 use crate::group::{Event, Inbox, Transport};
 use crate::membership::Membership;
 use crate::queue::{PushError, Taken, WhenFull};
-use crate::slots::Slots;
 use crate::values::Pool;
+use common::{Common, Presence};
 use link::Link;
 use wire::Flow;
+
+pub(crate) use common::Host;
+pub(crate) use link::Connection;
+pub(crate) use wire::NO_SIGNAL;
 
 /// How long a group that ends well waits for its peers to read what it still sends them.
 const LINGER: Duration = Duration::from_secs(10);
@@ -47,71 +50,6 @@ const LINGER_AFTER_FAILURE: Duration = Duration::from_millis(if cfg!(test) { 6_0
 const SPIN: Duration = Duration::from_micros(5);
 /// When nothing has moved for so long, it sleeps.
 const YIELD: Duration = Duration::from_micros(500);
-
-/// A write to a connection that has ended is an error, and no signal.
-pub(crate) const NO_SIGNAL: i32 = SendFlags::NOSIGNAL.bits().cast_signed();
-
-/// The sockets between two ranks, which do not wait, and the memory that the two share, if they do.
-#[derive(Debug)]
-pub(crate) struct Connection {
-    /// One at least; one alone beside shared memory.
-    pub(crate) sockets: Vec<Socket>,
-    pub(crate) slots: Option<Slots>,
-    /// No further socket is to come.
-    pub(crate) is_whole: bool,
-}
-
-/// The machine of a rank.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Host {
-    /// Of this world.
-    pub(crate) num_ranks: usize,
-    pub(crate) num_processors: usize,
-}
-
-impl Host {
-    fn has_spare_processors(self) -> bool {
-        self.num_processors >= 2 * self.num_ranks
-    }
-
-    fn is_crowded(self) -> bool {
-        self.num_ranks > self.num_processors
-    }
-}
-
-/// What the rank is doing.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Presence {
-    /// Something else.
-    Away,
-    /// It moves frames.
-    Attending,
-    /// It waits for its inbox.
-    Asleep,
-}
-
-/// What all links of a rank know.
-#[derive(Debug)]
-struct Common {
-    membership: Membership,
-    host: Host,
-    detect: Duration,
-    inbox: Arc<Inbox>,
-    /// For what they receive.
-    pool: Pool,
-    presence: AtomicU8,
-}
-
-impl Common {
-    fn presence(&self) -> Presence {
-        [Presence::Away, Presence::Attending, Presence::Asleep]
-            [usize::from(self.presence.load(SeqCst))]
-    }
-
-    fn set_presence(&self, presence: Presence) {
-        self.presence.store(presence as u8, SeqCst);
-    }
-}
 
 /// The connections of one rank.
 #[derive(Debug)]
@@ -283,9 +221,4 @@ impl Transport for Links {
             let _ = thread.join();
         }
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // No code of ours panics while it holds a lock on a state that is half changed.
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

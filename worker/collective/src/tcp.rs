@@ -11,7 +11,6 @@ pub(crate) mod local;
 pub(crate) mod mesh;
 pub mod seal;
 
-use std::fmt;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::num::NonZero;
@@ -24,15 +23,7 @@ use crate::group::{self, Counters, Group, Revoker};
 use crate::links::{Host, Links};
 use crate::membership::Membership;
 
-/// The secret that the ranks of one job share. It never crosses the wire: handshakes are signed with it.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub struct Token(pub [u8; 16]);
-
-impl fmt::Debug for Token {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Token(secret)")
-    }
-}
+pub use seal::Token;
 
 /// Connections that wait to be accepted; a whole world may dial at once.
 const BACKLOG: i32 = 1024;

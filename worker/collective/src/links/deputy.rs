@@ -6,10 +6,10 @@ use std::time::{Duration, Instant};
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
+use super::common::{Presence, lock};
 use super::link::{InputState, Link};
 use super::silence::{Silence, alive_interval};
 use super::wire::Flow;
-use super::{Presence, lock};
 use crate::error::LossReason;
 use crate::membership::Membership;
 

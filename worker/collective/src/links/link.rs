@@ -10,14 +10,26 @@ use muster_cluster::{RankId, Step};
 use rustix::event::{EventfdFlags, eventfd};
 use socket2::Socket;
 
+use super::common::Common;
 use super::outbox::Outbox;
 use super::wire::{Flow, Inlet, Outlet};
-use super::{Common, Connection, shared, stream};
+use super::{shared, stream};
 use crate::error::{Error, LossReason};
 use crate::frame::{Body, Cause, Frame, ReadError};
 use crate::group::Event;
 use crate::membership::Membership;
 use crate::queue::WhenFull;
+use crate::slots::Slots;
+
+/// The sockets between two ranks, which do not wait, and the memory that the two share, if they do.
+#[derive(Debug)]
+pub(crate) struct Connection {
+    /// One at least; one alone beside shared memory.
+    pub(crate) sockets: Vec<Socket>,
+    pub(crate) slots: Option<Slots>,
+    /// No further socket is to come.
+    pub(crate) is_whole: bool,
+}
 
 #[derive(Debug)]
 pub(super) struct Link {

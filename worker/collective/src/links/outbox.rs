@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::sync::{Condvar, Mutex, PoisonError};
 
-use super::lock;
+use super::common::lock;
 use crate::frame::{Body, Frame};
 use crate::queue::{MAX_QUEUED, MAX_WAITING, PushError, WhenFull, time_left};
 

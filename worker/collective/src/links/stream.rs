@@ -12,9 +12,8 @@ use std::sync::Arc;
 use rustix::event::PollFlags;
 use socket2::Socket;
 
-use super::NO_SIGNAL;
 use super::outbox::Outbox;
-use super::wire::{Flow, Halves, Inlet, Outlet};
+use super::wire::{Flow, Halves, Inlet, NO_SIGNAL, Outlet};
 use crate::frame::{Frame, HEADER_BYTES, PART_BYTES, ReadError, Reading};
 use crate::queue::WhenFull;
 use crate::values::Pool;

@@ -3,9 +3,13 @@
 use std::{fmt, io};
 
 use rustix::event::PollFlags;
+use rustix::net::SendFlags;
 
 use super::outbox::Outbox;
 use crate::frame::{Frame, ReadError};
+
+/// A write to a connection that has ended is an error, and no signal.
+pub(crate) const NO_SIGNAL: i32 = SendFlags::NOSIGNAL.bits().cast_signed();
 
 /// What came of an attempt to send.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -14,8 +14,7 @@
 
 use muster_cluster::{Generation, History, RankId};
 
-use super::Token;
-use super::seal::{BODY_BYTES, HANDSHAKE_BYTES, Seal};
+use super::seal::{BODY_BYTES, HANDSHAKE_BYTES, Seal, Token};
 use crate::frame::Refusal;
 use crate::membership::Membership;
 

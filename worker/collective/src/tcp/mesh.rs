@@ -12,8 +12,8 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use socket2::{Domain, Socket, Type};
 
 use super::handshake::{Handshake, Kind};
-use super::seal::HANDSHAKE_BYTES;
-use super::{Listener, Token, local};
+use super::seal::{HANDSHAKE_BYTES, Token};
+use super::{Listener, local};
 use crate::error::Error;
 use crate::frame::{Body, Frame, Refusal};
 use crate::group::{Counters, Revoker};

@@ -8,7 +8,8 @@
 //! | 16..48 | the body |
 //! | 48..80 | BLAKE3 of bytes 0..48, keyed with a token that strangers do not know |
 
-use super::Token;
+use std::fmt;
+
 use crate::frame::Refusal;
 
 /// The length of a handshake.
@@ -19,6 +20,16 @@ pub const BODY_BYTES: usize = 32;
 
 const BODY_AT: usize = 16;
 const SIGNED_BYTES: usize = BODY_AT + BODY_BYTES;
+
+/// The secret that the ranks of one job share. It never crosses the wire: handshakes are signed with it.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub struct Token(pub [u8; 16]);
+
+impl fmt::Debug for Token {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Token(secret)")
+    }
+}
 
 /// Seals and opens the handshakes of one protocol, which no other protocol accepts.
 #[derive(Clone, Copy, Debug)]
