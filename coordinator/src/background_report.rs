@@ -1,4 +1,4 @@
-//! The reports to the driver from the threads and tasks that work in the background for it.
+//! Reports that background threads and tasks send to the driver.
 
 use muster_coordinator_core::consensus::{Mark, ReplicaId};
 
@@ -9,24 +9,24 @@ use crate::store::thread::StoreReport;
 /// A report to the driver.
 #[derive(Debug)]
 pub(crate) enum BackgroundReport {
-    /// The thread of the store reports.
+    /// A report from the log store thread.
     Store(StoreReport),
-    /// The events cannot be written any more.
+    /// Writing the event files failed.
     EventFilesFailed(EventFilesError),
-    /// A snapshot is written: where it ends, and the size of its file in bytes.
+    /// A snapshot write finished. Holds the snapshot's log position and its file size in bytes.
     SnapshotWritten(Result<(Mark, u64), SnapshotError>),
     /// The connection to a member failed.
     Unreachable(ReplicaId),
-    /// The attempt to send a member a snapshot is over; `is_there` says whether it arrived.
+    /// A snapshot transfer to a member finished; `is_there` is true if the snapshot arrived.
     SnapshotSent { to: ReplicaId, is_there: bool },
-    /// A member refuses to listen to this one.
+    /// Another member refused this member's connection.
     Refused(ReplicaId, PeerRefusal),
 }
 
-/// Why another member does not listen to this one.
+/// The reason why another member refused this member's connection.
 #[derive(Clone, Debug)]
 pub(crate) struct PeerRefusal {
     pub(crate) reason: String,
-    /// Whether this member is at fault, and must end.
+    /// Whether the problem is with this member, which must then exit.
     pub(crate) is_final: bool,
 }

@@ -1,9 +1,9 @@
-//! Backups: the state of a running group at one moment, written into a folder of its own; and new
-//! groups that begin with a backup.
+//! Backup and restore. A backup is a point-in-time copy of a running group's state in a separate
+//! directory; restoring it creates a new group.
 //!
 //! ```text
-//! DIR/backup.json        where in the log it was taken
-//! DIR/snapshot           the state, as in a coordinator's folder
+//! DIR/backup.json        the log position of the backup
+//! DIR/snapshot           the state, in the same format as in a data directory
 //! DIR/events/JOB.jsonl   the jobs' events
 //! ```
 
@@ -30,7 +30,7 @@ use crate::store::{Store, StoreError};
 
 const FORMAT: u32 = 1;
 
-/// The content of `backup.json`: where in the log the backup was taken.
+/// The contents of `backup.json`: the log position at which the backup was taken.
 #[derive(Debug, Serialize, Deserialize)]
 struct BackupInfo {
     format: u32,
@@ -38,51 +38,53 @@ struct BackupInfo {
     term: u64,
 }
 
-/// Why a backup cannot be taken or used.
+/// An error while taking or restoring a backup.
 #[derive(Debug, thiserror::Error)]
 pub enum BackupError {
-    /// The disk.
-    #[error("{}: cannot be read or written", .path.display())]
+    /// A disk operation failed.
+    #[error("{}: read or write failed", .path.display())]
     Io {
         /// The file or folder.
         path: PathBuf,
-        /// The system's error.
+        /// The underlying IO error.
         #[source]
         source: io::Error,
     },
-    /// The folder to write into has files already.
-    #[error("{}: it is not empty; give a folder that is, or that does not exist", .folder.display())]
+    /// The destination directory already contains files.
+    #[error("{}: the directory is not empty; specify an empty or new directory", .folder.display())]
     NotEmpty {
         /// The folder.
         folder: PathBuf,
     },
-    /// The coordinator stopped sending before the end.
-    #[error("the coordinator sent no whole backup ({0}); remove what is there, and take it again")]
+    /// The coordinator sent an incomplete backup.
+    #[error(
+        "the coordinator sent an incomplete backup ({0}); delete the partial backup and try again"
+    )]
     Broken(String),
-    /// The folder holds no backup, or a damaged one.
-    #[error("{}: {reason}; expected what `muster coordinator backup` writes", .path.display())]
+    /// The directory contains no backup, or a corrupt one.
+    #[error("{}: {reason}; expected a backup written by `muster coordinator backup`", .path.display())]
     Damaged {
         /// The file.
         path: PathBuf,
-        /// The fault that was found, such as a wrong checksum.
+        /// The problem that was found, such as a checksum mismatch.
         reason: String,
     },
     /// The snapshot cannot be written.
     #[error(transparent)]
     Snapshot(#[from] SnapshotError),
-    /// The log of the new member cannot be made.
+    /// The new member's log cannot be created.
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// The options for the new member make no sense.
+    /// The options for the new member are invalid.
     #[error(transparent)]
     Founding(#[from] FoundingError),
-    /// The file that says which member it is cannot be written.
+    /// The new member's identity file cannot be written.
     #[error(transparent)]
     Identity(#[from] IdentityError),
 }
 
 impl BackupError {
-    /// Whether the command asked for something impossible, so that nothing was written.
+    /// Whether the command's input was invalid, in which case nothing was written.
     #[must_use]
     pub fn is_bad_input(&self) -> bool {
         matches!(
@@ -97,21 +99,21 @@ fn io_error(path: &Path) -> impl FnOnce(io::Error) -> BackupError {
     move |source| BackupError::Io { path, source }
 }
 
-/// Sends the state at one moment, with the events up to it; the receiver sees whether all of it came.
+/// Streams a snapshot and the events that it covers, followed by an end marker.
 pub(crate) async fn send(
     taken: Taken,
     event_files: &EventFiles,
     sender: &mpsc::Sender<Result<v1::SnapshotPiece, Status>>,
 ) -> Result<(), Status> {
-    let gone = || Status::cancelled("whoever asked is gone");
-    let give = async |piece| {
+    let gone = || Status::cancelled("the client disconnected");
+    let send_piece = async |piece| {
         let piece = v1::SnapshotPiece { piece: Some(piece) };
         sender.send(Ok(piece)).await.map_err(|_| gone())
     };
-    let failed = |error: io::Error| Status::internal(format!("the events cannot be read: {error}"));
+    let failed = |error: io::Error| Status::internal(format!("cannot read the events: {error}"));
     let Taken { mark, snapshot } = taken;
     let lengths = lengths_of(&snapshot);
-    give(Piece::Head(v1::SnapshotHead {
+    send_piece(Piece::Head(v1::SnapshotHead {
         hello: None,
         index: mark.index,
         term: mark.term,
@@ -120,25 +122,25 @@ pub(crate) async fn send(
     let bytes = tokio::task::spawn_blocking(move || snapshots::bytes_of(&snapshot)).await;
     let bytes = bytes.map_err(|error| Status::internal(error.to_string()))?;
     for piece in bytes.chunks(PIECE_BYTES) {
-        give(Piece::File(piece.to_vec())).await?;
+        send_piece(Piece::File(piece.to_vec())).await?;
     }
     for (job, length) in lengths {
         let path = event_files::path_of(event_files.folder(), &job);
         let mut pieces = FilePieces::open(&path, 0..length).await.map_err(failed)?;
         while let Some((offset, bytes)) = pieces.next().await.map_err(failed)? {
             let job = job.clone();
-            give(Piece::Events(v1::EventPiece { job, offset, bytes })).await?;
+            send_piece(Piece::Events(v1::EventPiece { job, offset, bytes })).await?;
         }
     }
-    give(Piece::Message(Vec::new())).await
+    send_piece(Piece::Message(Vec::new())).await
 }
 
-/// Writes a backup that a coordinator sends into a folder, which must be empty; returns the last entry
-/// that it covers. The backup is durable and whole, or there is none. `understand` reads the jobs that an
-/// older build sends.
+/// Writes a backup streamed by a coordinator into an empty directory, and returns the index of the
+/// last log entry that it covers. The directory becomes a valid backup only once all data is
+/// durable. `understand` parses jobs sent by an older build.
 ///
 /// # Errors
-/// When the disk fails, or the stream.
+/// Returns an error if the disk or the stream fails.
 pub async fn receive(
     mut pieces: Streaming<v1::SnapshotPiece>,
     folder: &Path,
@@ -154,7 +156,8 @@ pub async fn receive(
     loop {
         let piece = pieces.message().await;
         let piece = piece.map_err(|status| BackupError::Broken(status.message().to_owned()))?;
-        let piece = piece.ok_or_else(|| BackupError::Broken("it ended too early".to_owned()))?;
+        let piece =
+            piece.ok_or_else(|| BackupError::Broken("the stream ended early".to_owned()))?;
         match piece.piece {
             Some(Piece::Head(head)) => {
                 info = Some(BackupInfo {
@@ -165,7 +168,7 @@ pub async fn receive(
             }
             Some(Piece::File(bytes)) => snapshot.write_all(&bytes).map_err(io_error(&path))?,
             Some(Piece::Events(piece)) => {
-                // The job's name becomes that of a file.
+                // Validate the job name, because it becomes a file name.
                 muster_proto::convert::job_name(&piece.job)
                     .map_err(|error| BackupError::Broken(error.to_string()))?;
                 let path = event_files::path_of(&events, &piece.job);
@@ -178,20 +181,19 @@ pub async fn receive(
             None => {}
         }
     }
-    let info = info.ok_or_else(|| BackupError::Broken("it has no head".to_owned()))?;
+    let info = info.ok_or_else(|| BackupError::Broken("the header is missing".to_owned()))?;
     drop(snapshot);
     let (snapshot, _) = read_snapshot(folder, understand)?;
     for (job, expected) in lengths_of(&snapshot) {
         let found = received.get(&job).copied().unwrap_or_default();
         if found != expected {
-            let reason =
-                format!("{found} bytes of the events of {job} came, and there are {expected}");
+            let reason = format!("received {found} of {expected} bytes of events for job {job}");
             return Err(BackupError::Broken(reason));
         }
     }
     let synced = File::open(folder).and_then(|folder| Ok(rustix::fs::syncfs(folder)?));
     synced.map_err(io_error(folder))?;
-    // The folder is a backup only once this file is there.
+    // Written last: this file marks the backup as complete.
     let path = folder.join("backup.json");
     let text = serde_json::to_vec(&info).map_err(io::Error::other);
     let written = text.and_then(|text| write_durably(&path, &text));
@@ -199,12 +201,12 @@ pub async fn receive(
     Ok(info.index)
 }
 
-/// Makes the data folder of a member of a new group that begins with a backup. Every member of the
-/// group is made from the same backup. Returns how many jobs there are. `understand` reads the jobs of a
-/// backup that an older build wrote.
+/// Creates the data directory for one member of a new group from a backup, and returns the number
+/// of jobs. Every member must be restored from the same backup. `understand` parses the jobs in a
+/// backup written by an older build.
 ///
 /// # Errors
-/// When the backup is damaged, the folder is not empty, or the disk fails.
+/// Returns an error if the backup is corrupt, the directory is not empty, or the disk fails.
 pub fn restore(
     backup: &Path,
     data: &Path,
@@ -213,8 +215,8 @@ pub fn restore(
     understand: &Understand,
 ) -> Result<usize, BackupError> {
     must_be_empty(data)?;
-    // The options are checked before anything is written. The log, whose id the identity needs, is
-    // made later.
+    // Validate the options before writing anything. The log does not exist yet, so use a
+    // placeholder for its id.
     founder(group, listens, [0; 16])?;
     let (info, snapshot, hash) = read(backup, understand)?;
     let lengths = lengths_of(&snapshot);
@@ -222,7 +224,7 @@ pub fn restore(
         let path = event_files::path_of(&backup.join("events"), job);
         let found = fs::metadata(&path).map_err(io_error(&path))?.len();
         if found < *expected {
-            let reason = format!("it has {found} bytes of {expected}");
+            let reason = format!("the file has only {found} of {expected} bytes");
             return Err(BackupError::Damaged { path, reason });
         }
     }
@@ -236,11 +238,15 @@ pub fn restore(
         fs::copy(&from, event_files::path_of(&events, job)).map_err(io_error(&from))?;
     }
     let (mut store, recovered, meta) = Store::open(&data.join("log"))?;
-    debug_assert_eq!(recovered, Recovered::default(), "the folder was empty");
+    debug_assert_eq!(
+        recovered,
+        Recovered::default(),
+        "the data directory was checked to be empty"
+    );
     let mut identity = founder(group, listens, meta.cluster_id)?;
-    // The new cluster gets another id than the one that the backup was taken of, though its members
-    // may have the same addresses: a member of the old cluster that comes back late, with votes and
-    // entries of its own, must not be taken for a member of the new one.
+    // The new cluster gets a different id than the original, even if the addresses are the same.
+    // Otherwise a member of the old cluster that comes back late, with its own votes and entries,
+    // could be mistaken for a member of the new one.
     identity.cluster_id = restored_cluster_id(identity.cluster_id, hash);
     let founders: Vec<ReplicaId> = identity.founders.keys().copied().collect();
     let snapshot = snapshot.in_group(identity.cluster_id, &identity.founders);
@@ -259,18 +265,19 @@ pub fn restore(
     synced.map_err(io_error(data))?;
     store.append(&[], Some(hard_state), Some(&mark))?;
     store.sync()?;
-    // Written last: a folder without it is refused, and a folder with it has all of its state.
+    // Written last: a directory without an identity is rejected, so a partial restore is never
+    // used.
     identity.write(data)?;
     Ok(lengths.len())
 }
 
-/// The cluster's id: the same for all members that are made from the same backup, and for no others.
+/// Derives a cluster id that is shared only by members restored from the same backup.
 fn restored_cluster_id(cluster_id: [u8; 16], snapshot: blake3::Hash) -> [u8; 16] {
     let mut hasher = blake3::Hasher::new();
     hasher.update(&cluster_id).update(snapshot.as_bytes());
-    let mut begun = [0; 16];
-    hasher.finalize_xof().fill(&mut begun);
-    begun
+    let mut restored_id = [0; 16];
+    hasher.finalize_xof().fill(&mut restored_id);
+    restored_id
 }
 
 fn read(
@@ -284,14 +291,17 @@ fn read(
         reason: error.to_string(),
     })?;
     if info.format != FORMAT {
-        let reason = format!("it has format {}, this program reads {FORMAT}", info.format);
+        let reason = format!(
+            "the backup has format {}, but this build reads format {FORMAT}",
+            info.format
+        );
         return Err(BackupError::Damaged { path, reason });
     }
     let (snapshot, hash) = read_snapshot(backup, understand)?;
     Ok((info, snapshot, hash))
 }
 
-/// The state in a backup, and the hash of its file.
+/// Reads the snapshot in a backup, and returns it with the hash of its file.
 fn read_snapshot(
     backup: &Path,
     understand: &Understand,

@@ -1,5 +1,5 @@
-//! The service for people and scripts: it takes submissions and other commands, and shows jobs, nodes,
-//! events and logs.
+//! The `Clients` gRPC service, which accepts job submissions and other commands, and serves jobs,
+//! nodes, events and logs.
 
 mod curves;
 mod follow;
@@ -20,24 +20,24 @@ use tonic::{Request, Response, Status};
 
 use crate::driver_handle::{Call, Handle};
 use crate::event_files::EventFiles;
-use crate::hooks::ToldUntil;
+use crate::hooks::DeliveredUntil;
 use crate::lazy_history::LazyHistory;
 use crate::logs::Logs;
 use crate::replies;
 
-/// Events or lines that may wait for one client.
+/// Maximum number of events or log lines queued for one client.
 const MAX_WAITING: usize = 256;
 
 type ReplyStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
-/// The service.
+/// The implementation of the `Clients` service.
 pub(crate) struct ClientsService {
     driver: Handle,
     event_files: EventFiles,
     logs: Logs,
     understand: Understand,
     history: LazyHistory,
-    told: ToldUntil,
+    delivered: DeliveredUntil,
 }
 
 impl ClientsService {
@@ -47,7 +47,7 @@ impl ClientsService {
         logs: Logs,
         understand: Understand,
         history: LazyHistory,
-        told: ToldUntil,
+        delivered: DeliveredUntil,
     ) -> Self {
         Self {
             driver,
@@ -55,12 +55,12 @@ impl ClientsService {
             logs,
             understand,
             history,
-            told,
+            delivered,
         }
     }
 
-    /// Has a command applied, and returns its effect and, for a submission, the number of its first
-    /// event.
+    /// Proposes a command and waits until it is applied. Returns its effect and, for a submission,
+    /// the sequence number of its first event.
     async fn apply(&self, request: &[u8], command: Command) -> Result<(Effect, u64), Status> {
         let request = convert::request_id(request)
             .map_err(|error| Status::invalid_argument(error.to_string()))?;
@@ -77,11 +77,13 @@ impl ClientsService {
                 Ok(effect) => Ok((effect, first_event)),
                 Err(refusal) => Err(Status::failed_precondition(refusal.to_string())),
             },
-            other => Err(Status::internal(format!("a command led to {other:?}"))),
+            other => Err(Status::internal(format!(
+                "unexpected reply to a command: {other:?}"
+            ))),
         }
     }
 
-    /// A job as people see it, or the refusal of a name that no job has.
+    /// Returns the view of a job, or a `NotFound` status if no job has this name.
     async fn existing_job(&self, is_stale: bool, job: &str) -> Result<v1::JobView, Status> {
         let name = job.to_owned();
         let view = self
@@ -107,13 +109,13 @@ impl Clients for ClientsService {
     ) -> Result<Response<v1::SubmitReply>, Status> {
         let request = request.into_inner();
         let Some(submit) = request.submit else {
-            return Err(Status::invalid_argument("there is no job in it"));
+            return Err(Status::invalid_argument("the request contains no job"));
         };
         let submission = Submission {
             rules: RULES,
             ..Submission::from(submit)
         };
-        // Understood here and not by the driver, so that other calls need not wait for it.
+        // Parse the job here rather than in the driver, so that it does not block other calls.
         let spec = (self.understand)(&submission, None).map_err(|error| {
             Status::failed_precondition(Refusal::BadJob(error.to_string()).to_string())
         })?;
@@ -131,7 +133,11 @@ impl Clients for ClientsService {
                 v1::SubmitStatus::AlreadyRunning,
                 muster_cluster::ids::Step(0),
             ),
-            other => return Err(Status::internal(format!("a submission led to {other:?}"))),
+            other => {
+                return Err(Status::internal(format!(
+                    "unexpected result of a submission: {other:?}"
+                )));
+            }
         };
         Ok(Response::new(v1::SubmitReply {
             job: job.to_string(),
@@ -148,7 +154,7 @@ impl Clients for ClientsService {
         let request = request.into_inner();
         let stop = request
             .stop
-            .ok_or_else(|| Status::invalid_argument("no job is named"))?;
+            .ok_or_else(|| Status::invalid_argument("the request does not specify a job"))?;
         let job = convert::job_name(&stop.job).map_err(invalid)?;
         let why = convert::stop_why(stop.why).map_err(invalid)?;
         let (effect, _) = self
@@ -161,8 +167,12 @@ impl Clients for ClientsService {
             )
             .await?;
         let message = match effect {
-            Effect::Stopping { at_rest: true, .. } => format!("job {job} had no ranks, and rests"),
-            _ => format!("job {job} is ending; a job with steps keeps them in a checkpoint"),
+            Effect::Stopping { at_rest: true, .. } => {
+                format!("job {job} had no ranks and is stopped")
+            }
+            _ => format!(
+                "job {job} is stopping; if it runs steps, its progress is saved in a checkpoint"
+            ),
         };
         Ok(Response::new(v1::StopReply { message }))
     }
@@ -174,7 +184,7 @@ impl Clients for ClientsService {
         let request = request.into_inner();
         let scale = request
             .scale
-            .ok_or_else(|| Status::invalid_argument("no job is named"))?;
+            .ok_or_else(|| Status::invalid_argument("the request does not specify a job"))?;
         let name = convert::job_name(&scale.job).map_err(invalid)?;
         let max = scale.max;
         self.apply(&request.request_id, Command::Scale { job: name, max })
@@ -195,7 +205,7 @@ impl Clients for ClientsService {
         let request = request.into_inner();
         let drain = request
             .drain
-            .ok_or_else(|| Status::invalid_argument("no node is named"))?;
+            .ok_or_else(|| Status::invalid_argument("the request does not specify a node"))?;
         let worker = convert::worker_name(&drain.worker).map_err(invalid)?;
         let drains = drain.drains;
         let command = Command::Drain {
@@ -225,7 +235,7 @@ impl Clients for ClientsService {
         let request = request.into_inner();
         let abandon = request
             .abandon
-            .ok_or_else(|| Status::invalid_argument("no job is named"))?;
+            .ok_or_else(|| Status::invalid_argument("the request does not specify a job"))?;
         let job = convert::job_name(&abandon.job).map_err(invalid)?;
         let before = self.existing_job(false, &abandon.job).await?;
         self.apply(&request.request_id, Command::AbandonState { job })
@@ -293,7 +303,7 @@ impl Clients for ClientsService {
             nodes,
             coordinator_pid: std::process::id(),
             now_ms: crate::system::wall_ms(),
-            hooks_told_ms: self.told.get(),
+            hooks_told_ms: self.delivered.get(),
         }))
     }
 
@@ -309,7 +319,9 @@ impl Clients for ClientsService {
         };
         let reply = self.driver.ask(call).await?;
         reply.map(Response::new).ok_or_else(|| {
-            Status::failed_precondition(format!("job {job} has no ranks now; `muster ps` says why"))
+            Status::failed_precondition(format!(
+                "job {job} currently has no ranks; `muster ps` shows why"
+            ))
         })
     }
 
@@ -330,7 +342,7 @@ impl Clients for ClientsService {
         let epoch = self.driver.leadership().borrow().epoch;
         let request = request.into_inner();
         self.existing_job(is_stale, &request.job).await?;
-        // Now the file has the events of all applied entries.
+        // Wait until the file contains the events of all applied entries.
         self.event_files.written().await;
         let (path, length) = self.event_files.stream(&request.job);
         let (sender, receiver) = mpsc::channel(MAX_WAITING);
@@ -341,7 +353,7 @@ impl Clients for ClientsService {
                 status = driver.deposed(epoch), if !is_stale => Err(status),
             };
             if let Err(status) = sent {
-                // The client may have gone meanwhile.
+                // The client may have disconnected.
                 let _ = sender.send(Err(status)).await;
             }
         });
@@ -359,7 +371,7 @@ impl Clients for ClientsService {
         let driver = self.driver.clone();
         let unreadable = |error| {
             Status::internal(format!(
-                "the log of job {} cannot be read: {error}",
+                "cannot read the log of job {}: {error}",
                 request.job
             ))
         };
@@ -389,8 +401,9 @@ impl Clients for ClientsService {
                     line = live.recv() => match line {
                         Ok(line) => line,
                         Err(RecvError::Lagged(_)) => {
-                            let behind = Status::unavailable("too far behind; ask again from there");
-                            let _ = sender.send(Err(behind)).await;
+                            let lagged = Status::unavailable("the client fell too far behind; request the log again from the \
+                                 last line received");
+                            let _ = sender.send(Err(lagged)).await;
                             return;
                         }
                         Err(RecvError::Closed) => return,
@@ -408,12 +421,12 @@ impl Clients for ClientsService {
     }
 }
 
-/// Whether a client is content with what this coordinator knows, which may be out of date.
+/// Whether the client accepts a stale read, which is served from this coordinator's local state.
 fn is_stale<T>(request: &Request<T>) -> bool {
     request.metadata().contains_key(leader::STALE)
 }
 
-#[expect(clippy::needless_pass_by_value, reason = "it is given to `map_err`")]
+#[expect(clippy::needless_pass_by_value, reason = "passed to `map_err`")]
 fn invalid(error: convert::BadMessage) -> Status {
     Status::invalid_argument(error.to_string())
 }

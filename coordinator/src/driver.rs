@@ -1,5 +1,5 @@
-//! The one task that owns the coordinator's state machine: it passes on what comes in, keeps the
-//! clock, and executes the outputs. Decides nothing.
+//! The driver: the single task that owns the coordinator's state machine. It feeds in inputs and
+//! clock ticks and executes the outputs, but makes no decisions itself.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -25,25 +25,25 @@ use crate::system::{millis, wall_ms};
 
 mod execute;
 
-/// Calls that are taken together: the state machine handles them in one go.
-const MAX_TAKEN: usize = 512;
+/// Maximum number of calls that the state machine handles in one batch.
+const MAX_BATCH_SIZE: usize = 512;
 
-/// How long a leader that is told to end waits for another one to lead.
+/// Time that a leader waits during shutdown for another member to take over.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How long a leader that is told to end waits for its workers to say that they end, too: a service
-/// manager tells all of them at the same moment.
+/// Time that a leader waits during shutdown for workers to report that they are shutting down too.
+/// A service manager signals all of them at the same time.
 const LEAVING_GRACE: Duration = Duration::from_millis(500);
 
-/// How long such a leader then waits, at most, until the ranks of these workers have left behind a
-/// checkpoint, which counts only when it is in the log.
+/// Maximum time that the leader then waits for those workers' ranks to save a checkpoint and leave.
+/// A checkpoint is valid only once it is committed to the log.
 const LEAVING_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// Acknowledgements that a slow worker's stream may be behind. A stream that is further behind is
-/// ended, and the worker sends its records again.
-const MAX_ACKS_BEHIND: usize = 4096;
+/// Maximum number of acknowledgements that a slow worker's stream may lag by. A stream that lags
+/// further is closed, and the worker resends its records.
+const MAX_ACK_LAG: usize = 4096;
 
-/// Why a driver ended by itself.
+/// An error that stops the driver.
 #[derive(Debug, thiserror::Error)]
 pub enum DriverError {
     /// The log cannot be written.
@@ -55,21 +55,21 @@ pub enum DriverError {
     /// A snapshot cannot be written.
     #[error(transparent)]
     Snapshot(#[from] SnapshotError),
-    /// The state machine refuses to go on.
-    #[error("the replicated log contradicts itself: {0}")]
+    /// The state machine found an inconsistency and cannot continue.
+    #[error("the replicated log is inconsistent: {0}")]
     Broken(String),
-    /// The other members refuse this one; the text says why.
+    /// The other members refused this member, for the given reason.
     #[error("{0}")]
     Refused(String),
-    /// An operator removed this member, which has this number.
-    #[error("member {0} was removed from the group; its data folder can go")]
+    /// An operator removed this member, whose id is given.
+    #[error("member {0} was removed from the group; its data directory can be deleted")]
     Removed(u64),
 }
 
 /// Sends the answer to a waiting service.
 type AnswerSender = tokio::sync::oneshot::Sender<Answer>;
 
-/// All that a driver owns: the state machine, and the threads and connections that it uses.
+/// The components that a driver owns: the state machine, and the threads and connections it uses.
 pub(crate) struct Parts {
     pub(crate) coordinator: Coordinator,
     pub(crate) store: StoreThread,
@@ -79,10 +79,10 @@ pub(crate) struct Parts {
     pub(crate) reports: mpsc::UnboundedReceiver<BackgroundReport>,
 }
 
-/// The state of the task.
+/// The state of the driver task.
 pub(crate) struct Driver {
     parts: Parts,
-    /// The ends of jobs go here, while this coordinator leads.
+    /// Passes job-finished events to the hooks while this coordinator is the leader.
     ends: mpsc::UnboundedSender<Event>,
     calls: mpsc::Receiver<Call>,
     peer_calls: mpsc::Receiver<PeerCall>,
@@ -92,31 +92,31 @@ pub(crate) struct Driver {
     sessions: BTreeMap<Session, OrderSender>,
     answers: BTreeMap<ReplyTo, AnswerSender>,
     next_answer: u64,
-    /// Reads of what is true now that wait until the leader's next confirmation is asked for.
+    /// Linearizable reads waiting for the next leadership confirmation to start.
     waiting_reads: Vec<StateRead>,
-    /// The reads that the confirmation under way is for.
-    reads_under_way: Option<(ReplyTo, Vec<StateRead>)>,
-    /// The snapshots that are written and that the log does not rest on yet: the index where each
-    /// ends, and the size of its file in bytes.
+    /// The reads covered by the leadership confirmation in progress.
+    reads_in_flight: Option<(ReplyTo, Vec<StateRead>)>,
+    /// Snapshots that are written but not yet recorded in the log store, as a map from last log
+    /// index to file size in bytes.
     snapshots: BTreeMap<u64, u64>,
-    /// The index where the newest snapshot ends that was received.
+    /// The last log index of the newest snapshot received from a leader.
     restored: u64,
-    /// How often this coordinator began or ceased to lead.
+    /// Number of times this coordinator has gained or lost leadership.
     epoch: u64,
     last_leader_change: LeaderChange,
-    /// The members that do not listen to this one, while nobody leads.
+    /// The members that have refused this member while there is no leader.
     refused_by: BTreeSet<ReplicaId>,
-    /// The members whose build would derive another state from the same log, and which are sent
-    /// nothing.
+    /// The members whose build would derive a different state from the same log. No messages are
+    /// sent to them.
     with_other_rules: BTreeSet<ReplicaId>,
     /// Inputs that the state machine has not handled yet.
     inputs: Vec<Input>,
 }
 
 impl Driver {
-    /// A driver, and the services' handle to it.
+    /// Creates a driver and the handle that services use to call it.
     pub(crate) fn new(parts: Parts, ends: mpsc::UnboundedSender<Event>) -> (Self, Handle) {
-        let (handle, calls, peer_calls, leadership) = Handle::new(MAX_ACKS_BEHIND);
+        let (handle, calls, peer_calls, leadership) = Handle::new(MAX_ACK_LAG);
         let driver = Self {
             parts,
             ends,
@@ -129,7 +129,7 @@ impl Driver {
             answers: BTreeMap::new(),
             next_answer: 1,
             waiting_reads: Vec::new(),
-            reads_under_way: None,
+            reads_in_flight: None,
             snapshots: BTreeMap::new(),
             restored: 0,
             epoch: 0,
@@ -141,8 +141,8 @@ impl Driver {
         (driver, handle)
     }
 
-    /// Runs until it is told to end, or cannot go on. `first` has the outputs of the state machine's
-    /// start.
+    /// Runs until shutdown is requested or a fatal error occurs. `first` holds the outputs that the
+    /// state machine produced at startup.
     pub(crate) async fn run(
         mut self,
         first: Vec<Output>,
@@ -153,37 +153,40 @@ impl Driver {
         self.execute(first)?;
         self.publish_leadership();
         let mut ticks = tokio::time::interval(Duration::from_millis(TICK_MS));
-        // After a delay the state machine must see the gap, not a burst of ticks that hides it.
+        // After a stall, the state machine must see the gap rather than a burst of ticks that hides
+        // it.
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let (mut told_at, mut ends_at) = (None::<Instant>, None::<Instant>);
+        let (mut shutdown_at, mut exit_deadline) = (None::<Instant>, None::<Instant>);
         let (mut reports, mut peers, mut calls) = (Vec::new(), Vec::new(), Vec::new());
         loop {
-            if ends_at.is_none() && told_at.is_some_and(|at| !self.is_needed(at.elapsed())) {
-                ends_at = Some(Instant::now() + TRANSFER_TIMEOUT);
+            if exit_deadline.is_none()
+                && shutdown_at.is_some_and(|at| !self.is_needed(at.elapsed()))
+            {
+                exit_deadline = Some(Instant::now() + TRANSFER_TIMEOUT);
                 if self.has_to_hand_over() {
                     self.inputs.push(Input::Transfer(None));
                 }
             }
-            if let Some(at) = ends_at
+            if let Some(at) = exit_deadline
                 && (!self.has_to_hand_over() || Instant::now() >= at)
             {
                 break;
             }
             tokio::select! {
                 biased;
-                () = shutdown.cancelled(), if told_at.is_none() => told_at = Some(Instant::now()),
-                1.. = self.parts.reports.recv_many(&mut reports, MAX_TAKEN) => {
+                () = shutdown.cancelled(), if shutdown_at.is_none() => shutdown_at = Some(Instant::now()),
+                1.. = self.parts.reports.recv_many(&mut reports, MAX_BATCH_SIZE) => {
                     for report in reports.drain(..) {
                         self.handle_report(report)?;
                     }
                 }
-                1.. = self.peer_calls.recv_many(&mut peers, MAX_TAKEN) => {
+                1.. = self.peer_calls.recv_many(&mut peers, MAX_BATCH_SIZE) => {
                     for call in peers.drain(..) {
                         self.handle_peer_call(call);
                     }
                 }
                 _ = ticks.tick() => self.inputs.push(Input::Tick),
-                1.. = self.calls.recv_many(&mut calls, MAX_TAKEN) => {
+                1.. = self.calls.recv_many(&mut calls, MAX_BATCH_SIZE) => {
                     for call in calls.drain(..) {
                         self.handle_call(call);
                     }
@@ -195,15 +198,15 @@ impl Driver {
         Ok(())
     }
 
-    /// Whether a leader that was told to end this long ago must go on, to hear from workers that end
-    /// as well.
+    /// Whether a leader must keep running to serve workers that are also shutting down. `since` is
+    /// the time since shutdown was requested.
     fn is_needed(&self, since: Duration) -> bool {
-        let may_be_told = !self.sessions.is_empty() && since < LEAVING_GRACE;
+        let in_grace_period = !self.sessions.is_empty() && since < LEAVING_GRACE;
         let is_left = self.parts.coordinator.is_left() && since < LEAVING_TIMEOUT;
-        self.parts.coordinator.is_leader() && (may_be_told || is_left)
+        self.parts.coordinator.is_leader() && (in_grace_period || is_left)
     }
 
-    /// Whether the other members would be without a leader if this one ended now.
+    /// Whether the other members would be left without a leader if this member exited now.
     fn has_to_hand_over(&self) -> bool {
         self.parts.coordinator.is_leader()
             && self.parts.coordinator.status().membership.voters.len() > 1
@@ -222,12 +225,12 @@ impl Driver {
             BackgroundReport::SnapshotWritten(written) => {
                 let (mark, num_bytes) = written?;
                 if mark.index <= self.restored {
-                    // The log rests on a newer one by now, which was received.
+                    // A newer snapshot has been received from the leader in the meantime.
                     self.inputs.push(Input::Snapshotted { mark, num_bytes });
                     return Ok(());
                 }
                 self.snapshots.insert(mark.index, num_bytes);
-                // When the thread has ended, its last report says why.
+                // If the store thread has exited, its last report contains the error.
                 let _ = self.parts.store.set_snapshot(mark);
                 return Ok(());
             }
@@ -239,8 +242,8 @@ impl Driver {
         Ok(())
     }
 
-    /// Another member does not listen to this one. Where this coordinator is at fault, it ends; else
-    /// it waits until the other one is mended.
+    /// Handles a refusal by another member. This coordinator exits if the problem is on its side;
+    /// otherwise it waits for the other member to be fixed.
     fn handle_refusal(
         &mut self,
         peer: ReplicaId,
@@ -254,14 +257,14 @@ impl Driver {
         self.refused_by.insert(peer);
         let num_members = coordinator.members().iter().count();
         let num_left = num_members.saturating_sub(self.refused_by.len());
-        // Without the members that refuse it, this one would never belong to a majority. A member that
-        // is to join knows of nobody yet.
+        // Exit if the members that have not refused this one cannot form a majority. A joining
+        // member does not know any members yet.
         if *is_final || num_members > 0 && num_left <= num_members / 2 {
             let peer = peer.0;
-            let reason = format!("member {peer} refuses this one: {reason}");
+            let reason = format!("member {peer} refused this member: {reason}");
             return Err(DriverError::Refused(reason));
         }
-        tracing::warn!("member {} refuses this one: {reason}", peer.0);
+        tracing::warn!("member {} refused this member: {reason}", peer.0);
         Ok(())
     }
 
@@ -279,7 +282,7 @@ impl Driver {
                     }
                     Err(_) => {}
                 }
-                // The connection may have ended meanwhile.
+                // The connection may have closed.
                 let _ = answer.send(admitted);
             }
             PeerCall::Messages { from, messages } => {
@@ -311,7 +314,8 @@ impl Driver {
                 self.inputs.push(input);
             }
             Call::Record { epoch, record } => {
-                // A record that came while another member led is sent again, over a new stream.
+                // Drop a record from an earlier leadership epoch; the worker resends it on a new
+                // stream.
                 if epoch == self.leadership.borrow().epoch {
                     self.inputs.push(Input::Record(record));
                 }
@@ -324,7 +328,7 @@ impl Driver {
             } => {
                 let leadership = self.leadership.borrow().clone();
                 let may_begin = leadership.require_leader();
-                // The stream may have ended meanwhile.
+                // The stream may have closed.
                 if answer.send(may_begin).is_ok() && leadership.is_leader {
                     self.sessions.insert(session, orders);
                     self.inputs.push(Input::Hello { session, hello });
@@ -371,7 +375,7 @@ impl Driver {
                     }
                     reply
                 });
-                // The caller may have gone meanwhile.
+                // The caller may have stopped waiting.
                 let _ = answer.send(reply);
             }
             Call::LastLeaderChange(answer) => {
@@ -394,7 +398,7 @@ impl Driver {
         }
     }
 
-    /// Has the state machine handle the inputs, and executes its outputs, until nothing is left.
+    /// Feeds pending inputs to the state machine and executes its outputs until no inputs remain.
     fn step(&mut self) -> Result<(), DriverError> {
         loop {
             self.begin_reads();
@@ -410,18 +414,18 @@ impl Driver {
         }
     }
 
-    /// Has the leader confirm once, for all reads that wait, that it still leads. Reads that come
-    /// meanwhile wait for the next confirmation.
+    /// Starts one leadership confirmation for all waiting reads. Reads that arrive during it wait
+    /// for the next confirmation.
     fn begin_reads(&mut self) {
-        if self.reads_under_way.is_none() && !self.waiting_reads.is_empty() {
+        if self.reads_in_flight.is_none() && !self.waiting_reads.is_empty() {
             let reply_to = ReplyTo(self.next_answer);
             self.next_answer += 1;
-            self.reads_under_way = Some((reply_to, std::mem::take(&mut self.waiting_reads)));
+            self.reads_in_flight = Some((reply_to, std::mem::take(&mut self.waiting_reads)));
             self.inputs.push(Input::Read { reply_to });
         }
     }
 
-    /// Tells the services who leads, where that has changed.
+    /// Notifies the services if leadership has changed.
     fn publish_leadership(&mut self) {
         let coordinator = &self.parts.coordinator;
         let is_leader = coordinator.is_leader();

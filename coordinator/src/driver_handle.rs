@@ -1,5 +1,5 @@
-//! The services' handle to the driver: the calls that they make, and who leads, as they see it. The
-//! driver itself is in `driver`.
+//! The handle that services use to call the driver and to watch leadership. The driver itself is in
+//! `driver`.
 
 use muster_cluster::command::{Command, RequestId};
 use muster_coordinator_core::consensus::{Change, ReplicaId};
@@ -11,13 +11,14 @@ use tonic::Status;
 
 use crate::leader_change::LeaderChange;
 
-/// Calls that may wait for the driver.
+/// Maximum number of calls queued for the driver.
 const MAX_WAITING_CALLS: usize = 1024;
 
-/// Frames of other members that may wait for the driver; they come before the calls.
+/// Maximum number of frames from other members queued for the driver. They take priority over
+/// calls.
 const MAX_WAITING_FRAMES: usize = 256;
 
-/// Orders that may wait for a slow worker. A stream that is further behind is ended.
+/// Maximum number of orders queued for a slow worker. Its stream is closed if the queue overflows.
 const MAX_WAITING_ORDERS: usize = 1024;
 
 /// The queue of orders to one worker.
@@ -26,13 +27,13 @@ pub(crate) type OrderSender = mpsc::Sender<v1::to_worker::Message>;
 /// The answer to a client's or an operator's call.
 pub(crate) type Answer = Result<Reply, Status>;
 
-/// Reads the coordinator's state and passes on what it read; it is given an error where the state
-/// cannot be read.
+/// A callback that reads the coordinator's state and forwards the result. It receives an error if
+/// the state cannot be read.
 pub(crate) type StateRead = Box<dyn FnOnce(Result<(&Coordinator, Now), Status>) + Send>;
 
-/// A call of a service to the driver.
+/// A call from a service to the driver.
 pub(crate) enum Call {
-    /// An input for the coordinator's state machine, which is not answered.
+    /// A state machine input that has no reply.
     Input(Input),
     /// The first message of a worker's control stream.
     Hello {
@@ -41,7 +42,8 @@ pub(crate) enum Call {
         orders: OrderSender,
         answer: oneshot::Sender<Result<(), Status>>,
     },
-    /// A rank's record of a step; `epoch` is that in which the worker's stream was accepted.
+    /// A rank's step record; `epoch` is the leadership epoch in which the worker's stream was
+    /// accepted.
     Record { epoch: u64, record: v1::StepRecord },
     /// A client's command.
     Request {
@@ -49,39 +51,40 @@ pub(crate) enum Call {
         command: Command,
         answer: oneshot::Sender<Answer>,
     },
-    /// An operator adds a member to the group, or removes one. `address` is where a new member is
-    /// reached.
+    /// An operator's request to add or remove a member. `address` is the address of a new member.
     Change {
         change: Change,
         address: String,
         answer: oneshot::Sender<Answer>,
     },
-    /// An operator has another member lead: the one that is named, or any.
+    /// An operator's request to transfer leadership to the given member, or to any other member.
     Transfer(Option<ReplicaId>),
-    /// Reads the state. A stale read sees what this member knows, and waits for no majority.
+    /// Reads the state. A stale read uses this member's local state and does not wait for a
+    /// majority.
     Read { read: StateRead, is_stale: bool },
-    /// Has what a job's processes are doing written into its log; the answer is `None` where it has none.
+    /// Asks a job's processes to dump their stacks to the job log. The reply is `None` if the job
+    /// has no processes.
     TellStacks {
         job: String,
         answer: oneshot::Sender<Option<v1::TellStacksReply>>,
     },
-    /// When and why the leader changed last.
+    /// Returns the time and reason of the last leader change.
     LastLeaderChange(oneshot::Sender<LeaderChange>),
 }
 
-/// A message of another member to the driver.
+/// A call to the driver on behalf of another member.
 pub(crate) enum PeerCall {
-    /// Another member asks to be heard.
+    /// Another member's connection handshake.
     Hello {
         hello: v1::PeerHello,
         answer: oneshot::Sender<Result<v1::Member, Stranger>>,
     },
-    /// Messages of the consensus, encoded.
+    /// Encoded Raft messages.
     Messages {
         from: ReplicaId,
         messages: Vec<Vec<u8>>,
     },
-    /// A snapshot that is durable here, and `bytes`, the consensus's message that came with it.
+    /// A received snapshot that is durable on local disk; `bytes` is the accompanying Raft message.
     Snapshot {
         from: ReplicaId,
         bytes: Vec<u8>,
@@ -89,20 +92,19 @@ pub(crate) enum PeerCall {
     },
 }
 
-/// Who leads. Streams that only a leader serves end when this changes.
+/// The current leadership status. Streams that only a leader serves are closed when it changes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Leadership {
-    /// Whether this coordinator leads.
+    /// Whether this coordinator is the leader.
     pub(crate) is_leader: bool,
-    /// How often `is_leader` has changed: streams that were accepted in an earlier epoch do not count
-    /// any more.
+    /// Number of times `is_leader` has changed. Streams accepted in an earlier epoch are stale.
     pub(crate) epoch: u64,
-    /// The address of another member that leads, if it is known.
+    /// The leader's address, if another member is the leader and its address is known.
     pub(crate) leader_address: Option<String>,
 }
 
 impl Leadership {
-    /// Refuses a call where this coordinator does not lead, and names the leader.
+    /// Returns a status that names the leader if this coordinator is not the leader.
     pub(crate) fn require_leader(&self) -> Result<(), Status> {
         if self.is_leader {
             return Ok(());
@@ -111,7 +113,7 @@ impl Leadership {
     }
 }
 
-/// The services' handle to the driver; clones are of the same driver.
+/// The handle that services use to call the driver. Clones refer to the same driver.
 #[derive(Clone, Debug)]
 pub(crate) struct Handle {
     calls: mpsc::Sender<Call>,
@@ -120,7 +122,7 @@ pub(crate) struct Handle {
     pub(crate) acks: broadcast::Sender<v1::RecordAck>,
 }
 
-/// The driver has ended.
+/// The error returned once the driver has stopped.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct DriverEnded;
 
@@ -139,12 +141,12 @@ type HandleAndEnds = (
 );
 
 impl Handle {
-    /// Makes the channels; `max_acks_behind` is how many acknowledgements a slow stream may be behind.
-    pub(crate) fn new(max_acks_behind: usize) -> HandleAndEnds {
+    /// Creates the channels. A slow stream may lag by up to `max_ack_lag` acknowledgements.
+    pub(crate) fn new(max_ack_lag: usize) -> HandleAndEnds {
         let (calls, call_receiver) = mpsc::channel(MAX_WAITING_CALLS);
         let (peers, peer_receiver) = mpsc::channel(MAX_WAITING_FRAMES);
         let (leadership_sender, leadership) = watch::channel(Leadership::default());
-        let acks = broadcast::Sender::new(max_acks_behind);
+        let acks = broadcast::Sender::new(max_ack_lag);
         let handle = Self {
             calls,
             peers,
@@ -172,8 +174,8 @@ impl Handle {
         receiver.await.map_err(|_| DriverEnded)
     }
 
-    /// Reads the coordinator's state: as it is true now, which only a leader with a majority can say,
-    /// or, for a stale read, as this member knows it.
+    /// Reads the coordinator's state. The read is linearizable, which requires a leader with a
+    /// majority, unless `is_stale` selects this member's local state.
     pub(crate) async fn read<T: Send + 'static>(
         &self,
         is_stale: bool,
@@ -181,20 +183,20 @@ impl Handle {
     ) -> Result<T, Status> {
         let (sender, receiver) = oneshot::channel();
         let read = Box::new(move |state: Result<(&Coordinator, Now), Status>| {
-            // The caller may have gone meanwhile.
+            // The caller may have stopped waiting.
             let _ = sender.send(state.map(|(coordinator, now)| read(coordinator, now)));
         });
         self.call(Call::Read { read, is_stale }).await?;
         receiver.await.map_err(|_| DriverEnded)?
     }
 
-    /// Who leads, now and from now on.
+    /// Returns a receiver that tracks the leadership status.
     pub(crate) fn leadership(&self) -> watch::Receiver<Leadership> {
         self.leadership.clone()
     }
 
-    /// Waits until this coordinator does not lead any more as it did in this epoch. Returns the status
-    /// that ends a stream, which names the new leader.
+    /// Waits until this coordinator's leadership in `epoch` ends. Returns the status with which to
+    /// close a stream; it names the new leader.
     pub(crate) async fn deposed(&self, epoch: u64) -> Status {
         let mut leadership = self.leadership.clone();
         let deposed = leadership
@@ -207,7 +209,7 @@ impl Handle {
     }
 }
 
-/// A queue of orders for one stream.
+/// Creates the order queue for one stream.
 pub(crate) fn order_queue() -> (OrderSender, mpsc::Receiver<v1::to_worker::Message>) {
     mpsc::channel(MAX_WAITING_ORDERS)
 }

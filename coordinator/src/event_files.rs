@@ -1,8 +1,8 @@
-//! The jobs' event streams on disk: one file a job, one JSON object a line, written by a thread of its
-//! own. The events follow from the log: those behind the snapshot that the log rests on are written
-//! over when the log is applied again, so that it does not matter how many of them a crash took.
-//! Readers of a file read no more than the length that is known here. The meaning of an event, and
-//! whether it was told before, are decided elsewhere.
+//! Job event streams on disk: one JSON Lines file per job, written by a dedicated thread.
+//!
+//! Events are derived from the replicated log. Those after the log's base snapshot are overwritten
+//! when the log is replayed, so losing them in a crash is harmless. Readers never read past the
+//! length tracked here. This module does not interpret or deduplicate events.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File, OpenOptions};
@@ -16,46 +16,46 @@ use std::thread;
 use muster_coordinator_core::Snapshot;
 use tokio::sync::{oneshot, watch};
 
-use crate::store::WAY_OUT;
+use crate::store::RECOVERY_ADVICE;
 
 mod staging;
 
 pub(crate) use staging::{StagedFile, staging_folder};
 
-/// Files that are open at once.
+/// Maximum number of files open at once.
 const MAX_OPEN_FILES: usize = 128;
 
-/// Beyond so many changed files, all files of their file system are synced at once.
+/// If more files than this have changed, the whole file system is synced with one call.
 const MAX_SINGLE_SYNCS: usize = 64;
 
-/// Why the events cannot be read or written.
+/// An error while reading or writing event files.
 #[derive(Debug, thiserror::Error)]
 pub enum EventFilesError {
-    /// The disk or the file system fails.
-    #[error("{}: the events cannot be read or written", .path.display())]
+    /// The disk or the file system failed.
+    #[error("{}: cannot read or write the events", .path.display())]
     Io {
         /// The file or folder.
         path: PathBuf,
-        /// The system's error.
+        /// The underlying IO error.
         #[source]
         source: io::Error,
     },
-    /// A job's file is shorter than the snapshot says.
-    #[error("{}: {found} bytes are there, and the snapshot counts {expected}; {}", .path.display(), WAY_OUT)]
+    /// A job's file is shorter than the length recorded in the snapshot.
+    #[error("{}: the file has {found} bytes, but the snapshot expects {expected}; {}", .path.display(), RECOVERY_ADVICE)]
     Short {
         /// The file.
         path: PathBuf,
-        /// Its length in bytes.
+        /// The actual length in bytes.
         found: u64,
-        /// The length by the snapshot, in bytes.
+        /// The length recorded in the snapshot, in bytes.
         expected: u64,
     },
 }
 
-/// How many bytes of events each job has once an entry of the log is applied.
+/// The length in bytes of each job's event file as of some applied log entry.
 pub(crate) type Lengths = BTreeMap<String, u64>;
 
-/// How many bytes of events a snapshot counts, by job.
+/// Returns the event file lengths recorded in a snapshot.
 pub(crate) fn lengths_of(snapshot: &Snapshot) -> Lengths {
     let lengths = snapshot.event_bytes();
     lengths
@@ -63,31 +63,31 @@ pub(crate) fn lengths_of(snapshot: &Snapshot) -> Lengths {
         .collect()
 }
 
-/// A request to the thread that writes; requests are done in their order.
+/// A request to the writer thread. Requests are processed in order.
 enum WriteRequest {
     Event {
         job: String,
         line: String,
     },
-    /// Make the files those of a snapshot that was received.
+    /// Update the files to match a received snapshot.
     Install {
         index: u64,
         lengths: Lengths,
     },
-    /// Answer when all earlier events are written.
+    /// Reply once all earlier events are written.
     Written(oneshot::Sender<()>),
-    /// Answer when all earlier events are durable.
+    /// Reply once all earlier events are durable.
     Durable(std::sync::mpsc::SyncSender<()>),
 }
 
 #[derive(Debug, Default)]
 struct Streams {
     lengths: Lengths,
-    /// The lengths for clients that follow a job's events, by job.
+    /// Per-job channels that publish the file length to clients following the job's events.
     followed: BTreeMap<String, watch::Sender<u64>>,
 }
 
-/// The files of all jobs' events; clones are of the same files.
+/// A handle to the event files of all jobs. Clones share the same files.
 #[derive(Clone, Debug)]
 pub(crate) struct EventFiles {
     folder: PathBuf,
@@ -96,9 +96,9 @@ pub(crate) struct EventFiles {
 }
 
 impl EventFiles {
-    /// Opens the files of a folder and starts the thread that writes them. Each file counts only as
-    /// far as `lengths` says, which come from the snapshot that the log rests on; `index` is where
-    /// that ends. `failed` is called once, on the thread, when the disk fails.
+    /// Opens the event files in a directory and starts the writer thread. Each file is valid only
+    /// up to its entry in `lengths`, which comes from the log's base snapshot at `index`. If the
+    /// disk fails, `failed` is called once on the writer thread.
     pub(crate) fn open(
         folder: &Path,
         index: u64,
@@ -130,32 +130,32 @@ impl EventFiles {
         })
     }
 
-    /// Has the line of an event written; waits for nothing.
+    /// Queues an event line for writing, without blocking.
     pub(crate) fn append(&self, job: String, line: String) {
-        // The thread ends only after a failure, which it reported.
+        // The thread exits only after a failure, which it has already reported.
         let _ = self.requests.send(WriteRequest::Event { job, line });
     }
 
-    /// Makes the files those of a snapshot that was received.
+    /// Updates the files to match a received snapshot.
     pub(crate) fn install(&self, index: u64, lengths: Lengths) {
         let _ = self.requests.send(WriteRequest::Install { index, lengths });
     }
 
-    /// Waits until all events so far are in the files.
+    /// Waits until all queued events are written to the files.
     pub(crate) async fn written(&self) {
         let (sender, receiver) = oneshot::channel();
         let _ = self.requests.send(WriteRequest::Written(sender));
         let _ = receiver.await;
     }
 
-    /// Waits until all events so far survive a loss of power; false if the disk has failed.
+    /// Waits until all queued events are durable. Returns false if the disk has failed.
     pub(crate) fn sync(&self) -> bool {
         let (sender, receiver) = sync_channel(1);
         let _ = self.requests.send(WriteRequest::Durable(sender));
         receiver.recv().is_ok()
     }
 
-    /// A job's file, and its length in bytes, which is updated as it grows.
+    /// Returns the path of a job's file and a receiver that tracks its length in bytes.
     pub(crate) fn stream(&self, job: &str) -> (PathBuf, watch::Receiver<u64>) {
         let mut streams = lock(&self.streams);
         let length = streams.lengths.get(job).copied().unwrap_or_default();
@@ -164,12 +164,12 @@ impl EventFiles {
         (path_of(&self.folder, job), stream.subscribe())
     }
 
-    /// The lengths of all jobs' files now.
+    /// Returns the current length of each job's file.
     pub(crate) fn lengths(&self) -> Lengths {
         lock(&self.streams).lengths.clone()
     }
 
-    /// The folder of the files.
+    /// Returns the directory that contains the files.
     pub(crate) fn folder(&self) -> &Path {
         &self.folder
     }
@@ -190,7 +190,7 @@ fn io_error(path: &Path, source: io::Error) -> EventFilesError {
     }
 }
 
-/// The state of the thread that writes.
+/// The state of the writer thread.
 struct Writer {
     folder: PathBuf,
     streams: Arc<Mutex<Streams>>,
@@ -202,7 +202,7 @@ struct Writer {
 impl Writer {
     fn run(mut self, requests: &Receiver<WriteRequest>, failed: impl FnOnce(EventFilesError)) {
         while let Ok(first) = requests.recv() {
-            // Waiting events of one file share one write.
+            // Batch the queued events into one write per file.
             let batch = std::iter::once(first).chain(requests.try_iter());
             if let Err(error) = self.handle(batch) {
                 failed(error);
@@ -232,7 +232,7 @@ impl Writer {
                 }
                 WriteRequest::Written(done) => {
                     self.write(&mut texts)?;
-                    // The caller may have gone.
+                    // The caller may have stopped waiting.
                     let _ = done.send(());
                 }
                 WriteRequest::Durable(done) => {
@@ -262,7 +262,7 @@ impl Writer {
             let mut options = OpenOptions::new();
             options.create(true).truncate(false).write(true);
             let file = options.open(&path).or_else(|error| {
-                // The process may open no more files: those that are open here are for speed alone.
+                // The process may be out of file descriptors. Close the cached files and retry.
                 if self.files.is_empty() {
                     return Err(error);
                 }

@@ -1,5 +1,5 @@
-//! Determines which member of which group a coordinator is: by its options when it is first started,
-//! and by its data folder from then on.
+//! Determines a coordinator's group and member id: from its options on the first start, and from
+//! its data directory after that. The founders are the initial members of a group.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -15,121 +15,131 @@ use muster_proto::{address, v1};
 
 use crate::identity::{Identity, IdentityError};
 use crate::options::{Group, Options};
-use crate::store::WAY_OUT;
+use crate::store::RECOVERY_ADVICE;
 
-/// How long a member that is to join tries to reach a member of the group, and how long it waits
-/// between two attempts.
+/// Total time that a joining member tries to reach the group, and the delay between attempts.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
 const JOIN_RETRY: Duration = Duration::from_millis(200);
 
-/// Why a coordinator cannot be the member that its options ask for.
+/// An error while determining a coordinator's group and member id.
 #[derive(Debug, thiserror::Error)]
 pub enum FoundingError {
-    /// The option says another number than the data folder.
+    /// `--id` differs from the id in the data directory.
     #[error(
-        "--id {told}: the data folder is that of member {is}; leave --id out, or give the folder that belongs to {told}"
+        "--id {requested}: the data directory belongs to member {recorded}; omit --id, or specify the \
+         directory of member {requested}"
     )]
     OtherId {
-        /// The number in the option.
-        told: u64,
-        /// The number in the data folder.
-        is: u64,
+        /// The id given in `--id`.
+        requested: u64,
+        /// The id in the data directory.
+        recorded: u64,
     },
-    /// The option names other members than those that founded the group.
+    /// `--peers` differs from the group's founding members.
     #[error(
-        "--peers {told} disagrees with the group that this data folder was founded with, {is}: leave --peers out (`muster \
-         coordinator add` and `remove` change a group), or say --moved where the same members have new addresses"
+        "--peers {requested} does not match the founding members recorded in the data directory, \
+         {recorded}: omit --peers (use `muster coordinator add` and `remove` to change a group), \
+         or pass --moved if the same members have new addresses"
     )]
     OtherPeers {
-        /// The members in the option.
-        told: String,
-        /// The founders in the data folder.
-        is: String,
+        /// The members given in `--peers`.
+        requested: String,
+        /// The founding members recorded in the data directory.
+        recorded: String,
     },
-    /// The option leaves out the member itself.
+    /// `--peers` does not include this member.
     #[error(
-        "--peers {peers} does not have member {id}: expected every member, this one included, such as --peers 1=10.0.0.1:4600,2=10.0.0.2:4600,3=10.0.0.3:4600"
+        "--peers {peers} does not include member {id}: list every member, including this \
+         one, such as --peers 1=10.0.0.1:4600,2=10.0.0.2:4600,3=10.0.0.3:4600"
     )]
-    NotAmong {
-        /// The member's number.
+    NotInPeers {
+        /// The member's id.
         id: u64,
-        /// The members in the option.
+        /// The members given in `--peers`.
         peers: String,
     },
-    /// An address such as 0.0.0.0, which leads every machine to itself.
+    /// A member was given a wildcard address such as 0.0.0.0, which other machines cannot connect
+    /// to.
     #[error(
-        "{address} is where member {id} listens, not where others reach it: give its host's address in --peers, and listen with --listen {address}"
+        "{address} is a wildcard address, at which other machines cannot reach member {id}: \
+         specify its host's address in --peers, and listen with --listen {address}"
     )]
-    Everywhere {
-        /// The member that is given this address.
+    WildcardAddress {
+        /// The member that was given this address.
         id: u64,
-        /// The address in the option.
+        /// The address given in `--peers`.
         address: String,
     },
     /// The group would have an even number of members, or too many.
     #[error(
-        "--peers has {0} members: a group is founded by 1, 3 or 5, of which a majority must be alive"
+        "--peers has {0} members: a new group needs 1, 3 or 5, and a majority of them must \
+         be running"
     )]
     Number(usize),
-    /// The options do not say which of the members this one is.
-    #[error("--peers needs --id: which of them is this one?")]
+    /// `--peers` was given without `--id`.
+    #[error("--peers needs --id to specify which member this is")]
     NoId,
-    /// No member of the group has answered that this one belongs to it.
+    /// No member of the group confirmed that this coordinator belongs to it.
     #[error("--join {join}: {reason}")]
     Join {
-        /// The addresses in the option.
+        /// The addresses given in `--join`.
         join: String,
-        /// Why the last attempt failed.
+        /// The reason why the last attempt failed.
         reason: String,
     },
-    /// The file that says which member this is cannot be used.
+    /// The identity file cannot be used.
     #[error(transparent)]
     Identity(#[from] IdentityError),
-    /// The data folder has a log, and nothing says which member's it is.
-    #[error("{folder}: there is a log, and identity.json is missing; {}", WAY_OUT)]
+    /// The data directory has a log but no identity file.
+    #[error(
+        "{folder}: a log exists, but identity.json is missing; {}",
+        RECOVERY_ADVICE
+    )]
     NoIdentity {
         /// The data folder.
         folder: String,
     },
-    /// The log in the data folder is not the one that the member was made with.
+    /// The log in the data directory is not the one that this member was created with.
     #[error(
-        "{folder}: identity.json belongs to another log: the folder was mixed up, or its log was lost. A member without its log comes back under a new number: `muster coordinator remove {id}`, then `muster coordinator add`, with an empty folder"
+        "{folder}: identity.json belongs to a different log, so directories were mixed up \
+         or the log was lost. A member that lost its log must rejoin with a new id: run \
+         `muster coordinator remove {id}`, then `muster coordinator add`, and start it with \
+         an empty directory"
     )]
     OtherLog {
         /// The data folder.
         folder: String,
-        /// The member's number.
+        /// The member's id.
         id: u64,
     },
 }
 
-/// The address on which the member of this data folder listens unless an option says another one:
-/// where it was reached when the group was founded. `None` where the folder has none.
+/// Returns the default listen address for a data directory: the member's address when it founded or
+/// joined the group. Returns `None` if the directory records no such address.
 #[must_use]
 pub fn listens_on(data: &Path) -> Option<String> {
-    // A damaged folder is reported when the coordinator starts.
+    // A corrupt directory is reported when the coordinator starts.
     let identity = Identity::read(data).ok()??;
     let is_group = identity.founders.len() > 1;
     let own = identity.founders.get(&identity.id).filter(|_| is_group);
     own.or(identity.address.as_ref()).cloned()
 }
 
-/// Refuses options that make no sense for a coordinator that is started for the first time, before it
-/// writes anything.
+/// Validates the options on a coordinator's first start, before anything is written.
 pub(crate) async fn check_first_start(
     options: &Options,
     listens: SocketAddr,
     data: &Path,
 ) -> Result<(), FoundingError> {
     if !data.join("log").exists() {
-        // The log, whose id the identity needs, is made later.
+        // The log does not exist yet, so use a placeholder for its id.
         first_identity(options, listens, [0; 16]).await?;
     }
     Ok(())
 }
 
-/// The options of the state machine, which say which member this is. On a first start its identity is
-/// made durable.
+/// Returns the state machine options that identify this member. On the first start, also persists
+/// its identity.
 pub(crate) async fn member(
     options: &Options,
     listens: SocketAddr,
@@ -163,10 +173,10 @@ pub(crate) async fn member(
     let own = moved
         .get(&identity.id)
         .or_else(|| identity.founders.get(&identity.id));
-    // The only member of a group is reached where it listens.
+    // A single-member group advertises its listen address.
     let is_alone = identity.founders.len() == 1 && group.peers.is_empty();
     let own = own.filter(|_| !is_alone).cloned();
-    // A member that listens on all addresses is reached at the one that the group was given for it.
+    // A member that listens on a wildcard address advertises the address that it was added with.
     let joined = identity.address.filter(|_| listens.ip().is_unspecified());
     let own = own.or(joined);
     Ok(Core {
@@ -189,13 +199,19 @@ fn check_options(
     store_id: [u8; 16],
 ) -> Result<(), FoundingError> {
     let group = &options.group;
-    let is = identity.id.0;
-    if let Some(told) = group.id.filter(|told| *told != is) {
-        return Err(FoundingError::OtherId { told, is });
+    let recorded = identity.id.0;
+    if let Some(requested) = group.id.filter(|requested| *requested != recorded) {
+        return Err(FoundingError::OtherId {
+            requested,
+            recorded,
+        });
     }
     if identity.store_id != store_id {
         let folder = data.display().to_string();
-        return Err(FoundingError::OtherLog { folder, id: is });
+        return Err(FoundingError::OtherLog {
+            folder,
+            id: recorded,
+        });
     }
     let peers = peers_of(&group.peers);
     let fits = if group.have_moved {
@@ -204,17 +220,20 @@ fn check_options(
         peers == identity.founders
     };
     if !peers.is_empty() && !fits {
-        let told = list(&peers);
-        let is = match identity.founders.is_empty() {
-            true => "none (it joined later)".to_owned(),
+        let requested = list(&peers);
+        let recorded = match identity.founders.is_empty() {
+            true => "none (this member joined later)".to_owned(),
             false => list(&identity.founders),
         };
-        return Err(FoundingError::OtherPeers { told, is });
+        return Err(FoundingError::OtherPeers {
+            requested,
+            recorded,
+        });
     }
     Ok(())
 }
 
-/// The identity of a coordinator that is started for the first time.
+/// Creates the identity of a coordinator on its first start.
 async fn first_identity(
     options: &Options,
     listens: SocketAddr,
@@ -226,7 +245,7 @@ async fn first_identity(
     founder(&options.group, listens, store_id)
 }
 
-/// The identity of a member that founds a group, alone or with others.
+/// Creates the identity of a member that founds a group, alone or with others.
 pub(crate) fn founder(
     group: &Group,
     listens: SocketAddr,
@@ -246,11 +265,11 @@ pub(crate) fn founder(
     let founders = peers_of(&group.peers);
     if !founders.contains_key(&id) {
         let peers = list(&founders);
-        return Err(FoundingError::NotAmong { id: id.0, peers });
+        return Err(FoundingError::NotInPeers { id: id.0, peers });
     }
     if let Some((id, address)) = founders.iter().find(|(_, one)| is_everywhere(one)) {
         let (id, address) = (id.0, address.clone());
-        return Err(FoundingError::Everywhere { id, address });
+        return Err(FoundingError::WildcardAddress { id, address });
     }
     if !matches!(founders.len(), 1 | 3 | 5) {
         return Err(FoundingError::Number(founders.len()));
@@ -264,14 +283,14 @@ pub(crate) fn founder(
     })
 }
 
-/// The id of the cluster that these members found. Members that are given another list get another id.
+/// Derives the cluster id from the founding members. A different member list gives a different id.
 fn cluster_id_of(founders: &BTreeMap<ReplicaId, String>) -> [u8; 16] {
     let hash = blake3::hash(format!("muster cluster {}", list(founders)).as_bytes());
     let (first, _) = hash.as_bytes().split_at(16);
-    first.try_into().expect("half of 32 bytes")
+    first.try_into().expect("the slice has 16 bytes")
 }
 
-/// The identity of a member that joins, from the answer of the group that has taken it in.
+/// Creates the identity of a joining member by querying the group that it was added to.
 async fn join(options: &Options, store_id: [u8; 16]) -> Result<Identity, FoundingError> {
     let group = &options.group;
     let failed = |reason: String| FoundingError::Join {
@@ -280,7 +299,8 @@ async fn join(options: &Options, store_id: [u8; 16]) -> Result<Identity, Foundin
     };
     let Some(id) = group.id else {
         return Err(failed(
-            "--id is missing: the number that `muster coordinator add` gave this member".to_owned(),
+            "--id is missing; pass the id that `muster coordinator add` assigned to this member"
+                .to_owned(),
         ));
     };
     let deadline = tokio::time::Instant::now() + JOIN_TIMEOUT;
@@ -300,7 +320,8 @@ async fn join(options: &Options, store_id: [u8; 16]) -> Result<Identity, Foundin
                     });
                 }
                 reason = format!(
-                    "member {id} does not belong to the group of {address}; take it in first: muster coordinator add {own} --id {id}",
+                    "member {id} does not belong to the group at {address}; add it first: \
+                     muster coordinator add {own} --id {id}",
                     own = match options.listen {
                         listen if listen.ip().is_unspecified() => format!("HOST:{}", listen.port()),
                         listen => listen.to_string(),

@@ -1,5 +1,7 @@
-//! Commands and addresses that are told when a job ends, and when something of the cluster needs a person. The leader tells;
-//! what a hook did not take is told again until it does, by the next leader too, so that a hook may hear of something twice.
+//! Hooks: commands and webhooks that are notified when a job ends or the cluster needs attention.
+//!
+//! The leader sends the notifications. Delivery is at least once: a failed notification is retried
+//! until it succeeds, even across a leader change, so a hook may receive duplicates.
 
 mod conditions;
 mod deliver;
@@ -22,53 +24,57 @@ use crate::driver_handle::Handle;
 use crate::event_files::EventFiles;
 use crate::system::{free_bytes, wall_ms};
 use conditions::Conditions;
-use deliver::{Queue, tell};
+use deliver::{Queue, deliver_once};
 use hook::Message;
 
 pub use hook::{Hook, When};
 
-/// Between two looks at the cluster.
-const EVERY: Duration = Duration::from_secs(2);
+/// Interval between checks of the cluster's health.
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
-/// How much of the end of a job's events is read for those that a leader before this one may not have told.
+/// Initial number of bytes read from the end of an event file to find events that the previous
+/// leader may not have delivered.
 const TAIL_BYTES: u64 = 64 << 10;
 
-/// An entry of the log is applied so soon after the time that it carries.
+/// Assumed upper bound on the delay between a log entry's timestamp and when it is applied.
 const APPLIED_WITHIN_MS: u64 = 10_000;
 
-/// By how much the clocks of two coordinators may differ.
-const CLOCKS_DIFFER_MS: u64 = 600_000;
+/// Maximum clock skew tolerated between coordinators.
+const MAX_CLOCK_SKEW_MS: u64 = 600_000;
 
-/// How long a hook may take that is tried: somebody waits.
+/// Timeout for a test notification. It is short because a user is waiting.
 const TEST_TIMEOUT: Duration = Duration::from_secs(7);
 
-/// Up to when all was told that there was to tell, in milliseconds since the epoch; clones are of the same.
+/// The time up to which all notifications have been delivered, in milliseconds since the Unix
+/// epoch. Clones share the same value.
 #[derive(Clone, Debug)]
-pub(crate) struct ToldUntil {
+pub(crate) struct DeliveredUntil {
     file: PathBuf,
     until: Arc<AtomicU64>,
 }
 
-impl ToldUntil {
-    /// As the file in the data folder says. What was before the first hooks, or while there were none, is nobody's news.
+impl DeliveredUntil {
+    /// Loads the time from the data directory. Events that occurred while no hooks were configured
+    /// are never delivered.
     pub(crate) fn open(data: &Path, has_hooks: bool) -> Self {
         let (file, now) = (data.join("hooks"), wall_ms());
         let until = fs::read_to_string(&file).ok().filter(|_| has_hooks);
         let until = until.and_then(|text| text.trim().parse::<u64>().ok());
-        let told = Self {
+        let delivered = Self {
             file,
             until: Arc::new(AtomicU64::new(until.unwrap_or(now).min(now))),
         };
-        told.write();
-        told
+        delivered.write();
+        delivered
     }
 
     pub(crate) fn get(&self) -> u64 {
         self.until.load(Ordering::Relaxed)
     }
 
-    /// All before this was told, here or by the leader, whose clock may be ahead.
-    pub(crate) fn rise(&self, until: u64) {
+    /// Advances the time to `until`, capped at the local time because the value may come from a
+    /// leader whose clock is ahead.
+    pub(crate) fn advance(&self, until: u64) {
         let until = until.min(wall_ms());
         if self.until.fetch_max(until, Ordering::Relaxed) < until {
             self.write();
@@ -78,24 +84,25 @@ impl ToldUntil {
     fn write(&self) {
         let unfinished = self.file.with_extension("new");
         let written = fs::write(&unfinished, self.get().to_string());
-        // Where it is not written, some of it is told again.
+        // A failed write only causes some notifications to be delivered twice.
         let _ = written.and_then(|()| fs::rename(&unfinished, &self.file));
     }
 }
 
-/// Tells hooks while this coordinator leads, until it is dropped. `ended` brings the ends of jobs.
+/// Notifies hooks whenever this coordinator is the leader; runs until dropped. `ended` receives
+/// job-finished events.
 pub(crate) async fn watch(
     hooks: Vec<Hook>,
     driver: Handle,
     event_files: EventFiles,
     disk: PathBuf,
-    told: ToldUntil,
+    delivered: DeliveredUntil,
     mut ended: mpsc::UnboundedReceiver<Event>,
 ) {
-    let mut ticks = tokio::time::interval(EVERY);
+    let mut ticks = tokio::time::interval(CHECK_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut conditions = Conditions::default();
-    // There while this coordinator leads.
+    // Empty unless this coordinator is the leader.
     let mut queues = Vec::new();
     loop {
         let message = tokio::select! {
@@ -109,9 +116,9 @@ pub(crate) async fn watch(
         if queues.is_empty() {
             conditions = Conditions::default();
             queues = hooks.iter().cloned().map(Queue::start).collect();
-            // Now the files have the events of all applied entries.
+            // Wait until the files contain the events of all applied entries.
             event_files.written().await;
-            let (folder, until) = (event_files.folder().to_owned(), told.get());
+            let (folder, until) = (event_files.folder().to_owned(), delivered.get());
             let missed = tokio::task::spawn_blocking(move || missed(&folder, until)).await;
             for message in missed.unwrap_or_default() {
                 queues.iter().for_each(|queue| queue.push(&message));
@@ -124,13 +131,13 @@ pub(crate) async fn watch(
         let seen = driver.read(true, |coordinator, now| {
             let status = coordinator.status();
             let voters = status.membership.voters;
-            let heard = status
+            let reachable = status
                 .peers
                 .iter()
                 .filter(|peer| peer.is_active && voters.contains(&peer.id));
             (
                 coordinator.node_views(now),
-                (heard.count() + 1, voters.len()),
+                (reachable.count() + 1, voters.len()),
             )
         });
         let Ok((nodes, members)) = seen.await else {
@@ -142,15 +149,15 @@ pub(crate) async fn watch(
         }
         let now = wall_ms().saturating_sub(APPLIED_WITHIN_MS);
         let waiting = queues.iter().filter_map(Queue::oldest_ms).min();
-        told.rise(waiting.map_or(now, |oldest| now.min(oldest.saturating_sub(1))));
+        delivered.advance(waiting.map_or(now, |oldest| now.min(oldest.saturating_sub(1))));
     }
 }
 
-/// The ends of jobs that may not have been told, oldest first.
+/// Returns the job-finished messages that may not have been delivered, oldest first.
 fn missed(folder: &Path, until_ms: u64) -> Vec<Message> {
     let files = fs::read_dir(folder).into_iter().flatten().flatten();
-    // The clock of the leader before this one may have been another.
-    let since = Duration::from_millis(until_ms.saturating_sub(CLOCKS_DIFFER_MS));
+    // Allow for clock skew between this leader and the previous one.
+    let since = Duration::from_millis(until_ms.saturating_sub(MAX_CLOCK_SKEW_MS));
     let is_new = |entry: &fs::DirEntry| {
         let changed = entry.metadata().and_then(|facts| facts.modified());
         let changed = changed.map(|changed| changed.duration_since(std::time::UNIX_EPOCH));
@@ -158,14 +165,14 @@ fn missed(folder: &Path, until_ms: u64) -> Vec<Message> {
     };
     let files = files.filter(is_new);
     let mut missed: Vec<Message> = files
-        .flat_map(|entry| ends_behind(&entry.path(), until_ms))
+        .flat_map(|entry| finished_after(&entry.path(), until_ms))
         .collect();
     missed.sort_by_key(|message| message.time_ms);
     missed
 }
 
-/// The ends in a job's events behind a time.
-fn ends_behind(path: &Path, until_ms: u64) -> Vec<Message> {
+/// Returns a message for each job-finished event in an event file that is later than `until_ms`.
+fn finished_after(path: &Path, until_ms: u64) -> Vec<Message> {
     let read = |num_bytes: u64| {
         let mut file = fs::File::open(path)?;
         let begin = file.metadata()?.len().saturating_sub(num_bytes);
@@ -192,18 +199,19 @@ fn ends_behind(path: &Path, until_ms: u64) -> Vec<Message> {
     }
 }
 
-/// Tells every hook that it is tried, and returns what each said.
+/// Sends a test notification to every hook and returns the results.
 pub(crate) async fn test(hooks: &[Hook]) -> v1::TestHooksReply {
-    let text = "this is a test: nothing happened";
+    let text = "this is a test notification; no action is needed";
     let mut message = Message::new(When::JobEnded, wall_ms(), "test", text);
     message.json["event"] = "test".into();
     let mut tries = JoinSet::new();
     for (number, hook) in (1..).zip(hooks.iter().cloned()) {
         let message = message.json.clone();
         tries.spawn(async move {
-            let told = tokio::time::timeout(TEST_TIMEOUT, tell(&hook.what, &message)).await;
-            let late = |_| Err(format!("it took more than {} s", TEST_TIMEOUT.as_secs()));
-            let failure = told.unwrap_or_else(late).err();
+            let result =
+                tokio::time::timeout(TEST_TIMEOUT, deliver_once(&hook.target, &message)).await;
+            let late = |_| Err(format!("timed out after {} s", TEST_TIMEOUT.as_secs()));
+            let failure = result.unwrap_or_else(late).err();
             (
                 format!("{number}. {}", hook.label()),
                 failure.unwrap_or_default(),
@@ -219,23 +227,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn how_far_all_was_told_outlives_a_process() {
+    fn delivery_progress_survives_a_restart() {
         let folder = tempfile::tempdir().unwrap();
         fs::write(folder.path().join("hooks"), "1000").unwrap();
-        let told = ToldUntil::open(folder.path(), true);
-        told.rise(2000);
-        told.rise(1500);
-        assert_eq!(ToldUntil::open(folder.path(), true).get(), 2000);
-        // A clock that was ahead, and a time without hooks.
-        told.rise(u64::MAX);
-        assert!(told.get() <= wall_ms());
+        let delivered = DeliveredUntil::open(folder.path(), true);
+        delivered.advance(2000);
+        delivered.advance(1500);
+        assert_eq!(DeliveredUntil::open(folder.path(), true).get(), 2000);
+        // Cover a clock that was ahead, then a period without hooks.
+        delivered.advance(u64::MAX);
+        assert!(delivered.get() <= wall_ms());
         fs::write(folder.path().join("hooks"), "1000").unwrap();
-        assert!(ToldUntil::open(folder.path(), false).get() > 1000);
-        assert!(ToldUntil::open(folder.path(), true).get() > 1000);
+        assert!(DeliveredUntil::open(folder.path(), false).get() > 1000);
+        assert!(DeliveredUntil::open(folder.path(), true).get() > 1000);
     }
 
     #[test]
-    fn an_end_is_found_behind_however_many_steps_came_after_it() {
+    fn finished_event_is_found_despite_many_later_events() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("a.jsonl");
         let end = |time: f64| {
@@ -246,9 +254,9 @@ mod tests {
         let step = r#"{"time":3.0,"job":"a","history":1,"event":"evaluated","step":1,"metrics":{"loss":1}}"#;
         let steps = vec![step; 5000].join("\n");
         fs::write(&path, [end(1.0), end(2.0), steps].join("\n")).unwrap();
-        let found = ends_behind(&path, 1500);
+        let found = finished_after(&path, 1500);
         let times: Vec<u64> = found.iter().map(|message| message.time_ms).collect();
         assert_eq!(times, [2000]);
-        assert_eq!(ends_behind(&path, 2500), []);
+        assert_eq!(finished_after(&path, 2500), []);
     }
 }

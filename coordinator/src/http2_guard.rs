@@ -1,6 +1,6 @@
-//! Guards the coordinator's port: a connection is served when its first bytes are those of HTTP/2,
-//! when a caller on this machine is a user whom the coordinator serves, and while the process may open
-//! more files. Everything else is refused before it reaches the services, and counted.
+//! Admission control for the coordinator's port. A connection is served only if it starts with the
+//! HTTP/2 preface, a local caller is an allowed user, and the process has file descriptors to
+//! spare. Other connections are refused before they reach the services, and counted.
 
 mod accept;
 mod socket_owner;
@@ -24,7 +24,7 @@ use tonic::{Request, Status};
 /// The first bytes of every HTTP/2 connection (RFC 9113, section 3.4).
 const PREFACE: &[u8; 24] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
-/// Counts what was refused at the coordinator's port: connections, and messages on them.
+/// Counts the connections and messages refused at the coordinator's port.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct RefusalCounter(Arc<AtomicU64>);
 
@@ -42,8 +42,7 @@ impl RefusalCounter {
     }
 }
 
-/// Which users of its own machine a coordinator serves. The users of other machines cannot be told
-/// apart.
+/// The local users that a coordinator serves. Users on other machines cannot be identified.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Users {
     /// The user who started the coordinator, and root.
@@ -52,16 +51,16 @@ pub enum Users {
     All,
 }
 
-/// Whether these users of this machine include the one at the other end of a connection.
+/// Checks that the user at the other end of a connection is one of `users`.
 ///
 /// # Errors
-/// Who is not served is told why.
+/// Returns an error with a message for the caller if the connection is refused.
 pub fn admits(users: Users, stream: &TcpStream) -> Result<(), String> {
     let refusal = accept::refusal_of(stream, users);
     refusal.map_or(Ok(()), |refusal| Err(refusal.message().to_owned()))
 }
 
-/// The connections to a listener, each of them checked until it has shown that it is HTTP/2.
+/// Accepts connections from a listener, and wraps each in a guard that checks the HTTP/2 preface.
 pub(crate) fn admit(
     listener: TcpListener,
     refusals: RefusalCounter,
@@ -73,7 +72,7 @@ pub(crate) fn admit(
     ReceiverStream::new(receiver)
 }
 
-/// Refuses the calls of a connection that is open only to be told why it is not served.
+/// Rejects calls on a refused connection, which stays open only to deliver the reason.
 pub(crate) fn refuse_unserved(mut request: Request<()>) -> Result<Request<()>, Status> {
     let caller = request.extensions_mut().remove::<Caller>();
     match caller {
@@ -89,25 +88,25 @@ pub(crate) fn refuse_unserved(mut request: Request<()>) -> Result<Request<()>, S
     }
 }
 
-/// The other end of a connection, and why it is not served, where it is not.
+/// The remote end of a connection, and the reason for refusing it, if any.
 #[derive(Clone, Debug)]
 pub(crate) struct Caller {
     tcp: TcpConnectInfo,
     refusal: Option<Status>,
 }
 
-/// A connection whose first bytes are compared with what HTTP/2 begins with.
+/// A connection whose first bytes are checked against the HTTP/2 preface.
 #[derive(Debug)]
 pub(crate) struct GuardedConnection {
     stream: TcpStream,
-    /// How many bytes of the preface have come.
+    /// Number of preface bytes received so far.
     num_seen: usize,
     refusals: RefusalCounter,
-    /// The answer to every call over a connection that is not served.
+    /// The status returned for every call if the connection is refused.
     refusal: Option<Status>,
-    /// When a connection that is not served is closed.
+    /// The deadline for closing a refused connection.
     closes_at: Option<Pin<Box<Sleep>>>,
-    /// Makes room for another connection when it is dropped.
+    /// Frees a slot for another connection when dropped.
     _permit: OwnedSemaphorePermit,
 }
 
@@ -116,7 +115,7 @@ impl GuardedConnection {
         let expected = &PREFACE[self.num_seen..];
         let num = bytes.len().min(expected.len());
         if bytes[..num] != expected[..num] {
-            let reason = "it does not begin as HTTP/2 does";
+            let reason = "the connection does not start with the HTTP/2 preface";
             self.refusals.count(self.stream.peer_addr().ok(), reason);
             return Err(io::Error::new(io::ErrorKind::InvalidData, reason));
         }
@@ -140,7 +139,7 @@ impl AsyncRead for GuardedConnection {
         ready!(Pin::new(&mut self.stream).poll_read(context, buffer))?;
         let checked = self.check_preface(&buffer.filled()[before..]);
         if checked.is_err() {
-            // A failed read has read nothing.
+            // A failed read must not return any bytes.
             buffer.set_filled(before);
         }
         Poll::Ready(checked)
@@ -195,7 +194,7 @@ mod tests {
 
     use super::*;
 
-    /// Sends these bytes; returns those that come through the guard, and the number of refusals.
+    /// Sends `bytes`, and returns the bytes that pass the guard and the number of refusals.
     async fn read(bytes: &[u8]) -> (io::Result<Vec<u8>>, u64) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
@@ -211,7 +210,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn http_2_gets_in_and_everything_else_is_counted() {
+    async fn http2_is_admitted_and_other_traffic_is_counted() {
         let good = [PREFACE, &[7; 100][..]].concat();
         let (got, num) = read(&good).await;
         assert_eq!((got.unwrap(), num), (good, 0));
@@ -226,11 +225,11 @@ mod tests {
                 (io::ErrorKind::InvalidData, 1)
             );
         }
-        // A connection that ends early broke no rule.
+        // A connection that closes early does not count as refused.
         assert_eq!(read(&PREFACE[..5]).await.1, 0);
     }
 
-    /// The message with which a call over a connection would be refused.
+    /// Returns the message with which a call on this connection would be refused.
     fn refusal_of(connection: io::Result<GuardedConnection>) -> Option<String> {
         let mut request = Request::new(());
         request
@@ -241,11 +240,11 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn beyond_the_limit_of_files_connections_are_told_so_and_make_room() {
+    async fn connections_over_the_file_limit_are_refused_until_a_slot_is_free() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let (sender, receiver) = accept::queue();
-        // Half of these files are for something else.
+        // Half of the four file descriptors are reserved for other uses.
         let run = accept::run(listener, RefusalCounter::default(), Users::Own, 4, sender);
         tokio::spawn(run);
         let mut connections = ReceiverStream::new(receiver);
@@ -256,7 +255,7 @@ mod tests {
         };
         let (first, second) = (next().await, next().await);
         let mut third = next().await.unwrap();
-        // The guard closes a refused connection by itself.
+        // The guard closes a refused connection automatically.
         assert_eq!(third.read(&mut [0; 8]).await.unwrap(), 0);
         let refusal = refusal_of(Ok(third)).unwrap();
         assert!(refusal.contains("only 4 files"), "{refusal}");

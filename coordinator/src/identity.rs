@@ -1,5 +1,5 @@
-//! A coordinator's identity, in a file beside its log: its cluster, its number and its disk. The file
-//! is written once, before the first vote, and never changed.
+//! A coordinator's identity file, stored next to its log: the cluster id, member id and log store
+//! id. The file is written once, before the first vote, and never changed.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -10,9 +10,9 @@ use hex::FromHex;
 use muster_coordinator_core::consensus::ReplicaId;
 use serde::{Deserialize, Serialize};
 
-use crate::store::WAY_OUT;
+use crate::store::RECOVERY_ADVICE;
 
-/// The format that this program writes and reads.
+/// The file format version that this build reads and writes.
 const FORMAT: u32 = 1;
 
 const NAME: &str = "identity.json";
@@ -22,15 +22,16 @@ const NAME: &str = "identity.json";
 pub(crate) struct Identity {
     pub(crate) cluster_id: [u8; 16],
     pub(crate) id: ReplicaId,
-    /// The id of the log that the member was made with.
+    /// The id of the log store that the member was created with.
     pub(crate) store_id: [u8; 16],
-    /// The members that founded the group, and where they were reached; empty for one that joined.
+    /// The group's founding members and their original addresses. Empty for a member that joined
+    /// later.
     pub(crate) founders: BTreeMap<ReplicaId, String>,
-    /// The address of a member that joined, as the group was told; `None` for a founder.
+    /// The address that a joining member was added with; `None` for a founding member.
     pub(crate) address: Option<String>,
 }
 
-/// The content of the file.
+/// The contents of the identity file.
 #[derive(Debug, Serialize, Deserialize)]
 struct IdentityFile {
     format: u32,
@@ -42,38 +43,40 @@ struct IdentityFile {
     address: Option<String>,
 }
 
-/// Why a coordinator's identity cannot be read or written.
+/// An error while reading or writing a coordinator's identity.
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityError {
-    /// The disk fails.
-    #[error("{}: cannot be read or written", .path.display())]
+    /// A disk operation failed.
+    #[error("{}: read or write failed", .path.display())]
     Io {
         /// The file.
         path: PathBuf,
-        /// The system's error.
+        /// The underlying IO error.
         #[source]
         source: io::Error,
     },
-    /// The file is not as it was written.
-    #[error("{}: {reason}; {}", .path.display(), WAY_OUT)]
+    /// The file is corrupt.
+    #[error("{}: {reason}; {}", .path.display(), RECOVERY_ADVICE)]
     Damaged {
         /// The file.
         path: PathBuf,
-        /// The fault that was found, such as a wrong checksum.
+        /// The problem that was found, such as invalid JSON.
         reason: String,
     },
-    /// Another version of this program wrote the file.
-    #[error("{}: it has format {found}, this program reads {FORMAT}; use the version that wrote it", .path.display())]
+    /// The file was written by a different version of Muster.
+    #[error("{}: the file has format {found}, but this build reads format {FORMAT}; use the version \
+         that wrote it", .path.display())]
     Version {
         /// The file.
         path: PathBuf,
-        /// The format that the file says.
+        /// The format version in the file.
         found: u32,
     },
 }
 
 impl Identity {
-    /// Reads the identity in a data folder; `None` where no coordinator has used the folder yet.
+    /// Reads the identity in a data directory. Returns `None` if no coordinator has used the
+    /// directory yet.
     pub(crate) fn read(data: &Path) -> Result<Option<Self>, IdentityError> {
         let path = data.join(NAME);
         let text = match fs::read_to_string(&path) {
@@ -91,7 +94,7 @@ impl Identity {
         match format.and_then(|format| u32::try_from(format).ok()) {
             Some(FORMAT) => {}
             Some(found) => return Err(IdentityError::Version { path, found }),
-            None => return Err(damaged("it says no format".to_owned())),
+            None => return Err(damaged("the format field is missing or invalid".to_owned())),
         }
         let written: IdentityFile =
             serde_json::from_value(value).map_err(|error| damaged(error.to_string()))?;
@@ -99,11 +102,11 @@ impl Identity {
         Ok(Some(Self {
             cluster_id: FromHex::from_hex(&written.cluster)
                 .ok()
-                .ok_or_else(|| damaged("cluster is no id".to_owned()))?,
+                .ok_or_else(|| damaged("the cluster field is not a valid id".to_owned()))?,
             id: ReplicaId(written.member),
             store_id: FromHex::from_hex(&written.store)
                 .ok()
-                .ok_or_else(|| damaged("store is no id".to_owned()))?,
+                .ok_or_else(|| damaged("the store field is not a valid id".to_owned()))?,
             founders: founders
                 .map(|(id, address)| (ReplicaId(id), address))
                 .collect(),
@@ -111,7 +114,7 @@ impl Identity {
         }))
     }
 
-    /// Writes the identity into a data folder, durably.
+    /// Durably writes the identity to a data directory.
     pub(crate) fn write(&self, data: &Path) -> Result<(), IdentityError> {
         let path = data.join(NAME);
         let founders = self.founders.iter();
@@ -132,13 +135,13 @@ impl Identity {
     }
 }
 
-/// Writes a whole file atomically: after a crash it has its new content or its old one.
+/// Writes a file atomically: after a crash, it has either its old or its new contents.
 pub(crate) fn write_durably(path: &Path, bytes: &[u8]) -> io::Result<()> {
     write_parts_durably(path, |file| file.write_all(bytes))
 }
 
-/// Writes a file as [`write_durably`] does, where its content is not in memory as a whole: `write` is
-/// given the file.
+/// Like [`write_durably`], but lets `write` stream the contents to the file, so that they need not
+/// all be in memory.
 pub(crate) fn write_parts_durably<T>(
     path: &Path,
     write: impl FnOnce(&mut File) -> io::Result<T>,
@@ -160,7 +163,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_identity_is_read_as_written_and_a_damaged_or_newer_one_is_refused() {
+    fn identity_round_trips_and_corrupt_or_newer_file_is_rejected() {
         let folder = tempfile::tempdir().unwrap();
         assert_eq!(Identity::read(folder.path()).unwrap(), None);
         let identity = Identity {

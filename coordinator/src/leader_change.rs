@@ -1,8 +1,8 @@
-//! The last change of the leader, as operators are told of it.
+//! Tracks the most recent leader change, for display to operators.
 
 use muster_coordinator_core::consensus::ReplicaId;
 
-/// When another member began to lead, as this member saw it, and why.
+/// The time and reason of the last leader change, as observed by this member.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct LeaderChange {
     /// Milliseconds since the Unix epoch.
@@ -13,7 +13,7 @@ pub(crate) struct LeaderChange {
 }
 
 impl LeaderChange {
-    /// Takes who leads now, and returns whether that is another member than before.
+    /// Records the current leader, and returns whether it differs from the previous one.
     pub(crate) fn update(&mut self, leader: Option<ReplicaId>, term: u64, at_ms: u64) -> bool {
         let Some(now) = leader else { return false };
         if leader == self.leader {
@@ -21,9 +21,10 @@ impl LeaderChange {
         }
         let (id, last_term) = (now.0, self.term);
         let reason = match self.leader {
-            None => format!("member {id} is the first that this member hears of, in term {term}"),
+            None => format!("member {id} is the first leader seen by this member, in term {term}"),
             Some(last) => format!(
-                "member {id} won term {term}: {last}, which had led term {last_term}, was not heard of, or had handed over",
+                "member {id} won term {term}: member {last}, the leader of term \
+                 {last_term}, stopped responding or transferred leadership",
                 last = last.0
             ),
         };

@@ -1,23 +1,26 @@
-//! The coordinator's shell: the network, the disk and the clock around the state machine of
-//! `muster-coordinator-core`, which decides everything.
+//! The coordinator's IO layer: networking, disk and clock around the state machine in
+//! `muster-coordinator-core`, which makes all decisions.
 //!
-//! 1. [`Options`]: what a coordinator is started with; one option is the function that understands jobs.
-//! 2. [`serve()`]: the process, from its start to its end.
+//! 1. [`Options`]: the startup options, including the function that parses jobs.
+//! 2. [`serve()`]: runs a coordinator from startup to shutdown.
 //! 3. [`store`]: the replicated log on disk.
 //!
-//! Inside: `founding` and `identity` say which member of which group a coordinator is; `driver` owns
-//! the state machine, `driver_handle` is how the services call it, and `background_report` how threads
-//! report to it; `http2_guard` admits connections; `workers`, `clients`, `peers` and `operators` are the
-//! services, and `backup` belongs to the last; `event_files` has the jobs' events, `snapshots` the state,
-//! `logs` the output of ranks; `machines` samples the workers' machines for the history; `traces` tells a
-//! collector what becomes of jobs, and `hooks` whoever asked to be told; `replies` has the answers to
-//! clients' commands.
+//! Internal modules:
 //!
-//! Promises:
+//! - `founding` and `identity` determine a coordinator's group and member id.
+//! - `driver` owns the state machine. Services call it through `driver_handle`, and background
+//!   threads report to it through `background_report`.
+//! - `http2_guard` admits connections to the gRPC services: `workers`, `clients` (with its reply
+//!   messages in `replies`), `peers` and `operators` (with `backup`).
+//! - `event_files` stores job events, `snapshots` the state, and `logs` the output of ranks.
+//! - `machines` samples the workers' resource usage into the metrics store.
+//! - `traces` exports job traces to an OpenTelemetry collector, and `hooks` sends notifications.
 //!
-//! - What was acknowledged survives a loss of power.
-//! - An event appears once.
-//! - Damage is named, never a panic.
+//! Guarantees:
+//!
+//! - Acknowledged writes survive a power loss.
+//! - Each event appears exactly once.
+//! - Corrupt data causes a descriptive error, never a panic.
 
 mod background_report;
 mod backup;

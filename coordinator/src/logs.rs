@@ -1,5 +1,6 @@
-//! The output of ranks, kept for people: a file of lines a job, and one older file. Nothing relies on
-//! it: a line that is lost is lost, and nothing waits for the disk.
+//! Stores the output of ranks for users to read, in one current and one rotated file per job. Logs
+//! are best effort: nothing depends on them, lost lines are not resent, and the files are never
+//! synced.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -12,31 +13,30 @@ use tokio::fs::{self, File, OpenOptions};
 use tokio::io::AsyncWriteExt as _;
 use tokio::sync::{Mutex, broadcast};
 
-/// A job's file is put aside when it is longer than this, and replaces the one that was put aside
-/// before.
+/// A job's file is rotated once it exceeds this size, replacing the previously rotated file.
 const MAX_FILE_BYTES: u64 = 8 << 20;
 
-/// Files that are open at once.
+/// Maximum number of files open at once.
 const MAX_OPEN_FILES: usize = 128;
 
-/// A longer line is cut.
+/// Longer lines are truncated.
 const MAX_LINE_BYTES: usize = 16 << 10;
 
-/// Lines that a follower may be behind. It misses older ones.
-const MAX_LINES_BEHIND: usize = 4096;
+/// Maximum number of lines that a subscriber may lag by before it misses older lines.
+const MAX_LINE_LAG: usize = 4096;
 
-/// A line of a job's file, as JSON.
+/// One JSON line in a job's log file.
 #[derive(Debug, Serialize, Deserialize)]
 struct StoredLine {
     time: f64,
     generation: u64,
     rank: u32,
     text: String,
-    /// Its number among the lines of the job, from 1.
+    /// The line's sequence number within the job, starting at 1.
     seq: u64,
 }
 
-/// The newest file of a job.
+/// A job's current log file.
 #[derive(Debug)]
 struct OpenFile {
     file: File,
@@ -48,9 +48,9 @@ struct OpenFile {
 struct Inner {
     folder: PathBuf,
     files: Mutex<BTreeMap<String, OpenFile>>,
-    /// All new lines, with their jobs, for clients.
+    /// Broadcasts every new line, with its job name, to clients.
     live: broadcast::Sender<(String, v1::LogRecord)>,
-    /// New lines that came from workers, for the other members.
+    /// Broadcasts new lines received from workers to the other members.
     from_workers: broadcast::Sender<(String, v1::LogRecord)>,
 }
 
@@ -61,19 +61,19 @@ pub(crate) struct Logs(Arc<Inner>);
 impl Logs {
     pub(crate) fn open(folder: &Path) -> io::Result<Self> {
         std::fs::create_dir_all(folder)?;
-        let live = broadcast::Sender::new(MAX_LINES_BEHIND);
+        let live = broadcast::Sender::new(MAX_LINE_LAG);
         Ok(Self(Arc::new(Inner {
             folder: folder.to_owned(),
             files: Mutex::new(BTreeMap::new()),
             live,
-            from_workers: broadcast::Sender::new(MAX_LINES_BEHIND),
+            from_workers: broadcast::Sender::new(MAX_LINE_LAG),
         })))
     }
 
-    /// Numbers and keeps a line that a rank printed.
+    /// Assigns a sequence number to a line that a rank printed, and stores it.
     pub(crate) async fn append(&self, line: &v1::LogLine) {
         let Some(key) = &line.key else { return };
-        // The job's name becomes that of a file.
+        // Validate the job name, because it becomes a file name.
         if convert::job_name(&key.job).is_err() {
             return;
         }
@@ -86,27 +86,28 @@ impl Logs {
             generation: key.generation,
             seq: 0,
         };
-        // Under the lock, so that followers get the lines in the order of their numbers.
+        // Hold the lock so that subscribers receive the lines in sequence order.
         let mut files = self.0.files.lock().await;
         if let Err(error) = self.write(&mut files, &key.job, &mut record).await {
-            tracing::warn!("a line of a rank's log of job {} is lost: {error}", key.job);
+            tracing::warn!("dropped a rank log line of job {}: {error}", key.job);
         }
-        // Nobody may be listening.
+        // There may be no subscribers.
         let _ = self.0.from_workers.send((key.job.clone(), record.clone()));
         let _ = self.0.live.send((key.job.clone(), record));
     }
 
-    /// The lines that come from workers from now on.
+    /// Subscribes to new lines from workers.
     pub(crate) fn subscribe(&self) -> broadcast::Receiver<(String, v1::LogRecord)> {
         self.0.from_workers.subscribe()
     }
 
-    /// Keeps a line that the leader has numbered, so that it is here when the leader is gone.
+    /// Stores a line that the leader has already numbered, so that it is available after a
+    /// failover.
     pub(crate) async fn append_numbered(&self, line: v1::PeerLine) {
         let Some(mut record) = line.record else {
             return;
         };
-        // The job's name becomes that of a file.
+        // Validate the job name, because it becomes a file name.
         if convert::job_name(&line.job).is_err() {
             return;
         }
@@ -115,15 +116,12 @@ impl Logs {
             open.next_seq = open.next_seq.max(record.seq);
         }
         if let Err(error) = self.write(&mut files, &line.job, &mut record).await {
-            tracing::warn!(
-                "a line of a rank's log of job {} is lost: {error}",
-                line.job
-            );
+            tracing::warn!("dropped a rank log line of job {}: {error}", line.job);
         }
         let _ = self.0.live.send((line.job, record));
     }
 
-    /// Numbers a line and appends it.
+    /// Assigns the next sequence number to a line and appends it.
     async fn write(
         &self,
         files: &mut BTreeMap<String, OpenFile>,
@@ -183,7 +181,7 @@ impl Logs {
         self.0.folder.join(format!("{job}.{extension}"))
     }
 
-    /// The lines of a job that are kept, oldest first, and the new lines of all jobs from now on.
+    /// Returns a job's stored lines, oldest first, and a subscription to the new lines of all jobs.
     pub(crate) async fn read(
         &self,
         job: &str,
@@ -191,13 +189,13 @@ impl Logs {
         Vec<v1::LogRecord>,
         broadcast::Receiver<(String, v1::LogRecord)>,
     )> {
-        // Under the lock, so that no line falls between the two.
+        // Hold the lock so that no line is missed between reading and subscribing.
         let _files = self.0.files.lock().await;
         let live = self.0.live.subscribe();
         Ok((self.kept(job).await?, live))
     }
 
-    /// The lines of a job's files, oldest first.
+    /// Reads the lines in a job's files, oldest first.
     async fn kept(&self, job: &str) -> io::Result<Vec<v1::LogRecord>> {
         let mut records = Vec::new();
         for extension in ["1.jsonl", "jsonl"] {
@@ -207,7 +205,7 @@ impl Logs {
                 Err(error) => return Err(error),
             };
             let lines = bytes.split(|byte| *byte == b'\n');
-            // A line that a crash tore is left out.
+            // Skip any line that was only partly written before a crash.
             records.extend(
                 lines
                     .filter_map(|line| serde_json::from_slice::<StoredLine>(line).ok())
@@ -245,7 +243,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn lines_keep_their_numbers_in_later_processes_and_files() {
+    async fn sequence_numbers_continue_after_restart_and_rotation() {
         let folder = tempfile::tempdir().unwrap();
         let logs = Logs::open(folder.path()).unwrap();
         logs.append(&line("one")).await;
@@ -256,7 +254,7 @@ mod tests {
         assert_eq!(live.recv().await.unwrap().1.seq, 2);
         let both = [(1, "one".to_owned()), (2, "two".to_owned())];
         assert_eq!(kept(&logs).await, both);
-        // The file is full, and put aside.
+        // Mark the file as full so that it is rotated.
         let mut files = logs.0.files.lock().await;
         files.get_mut("digits").unwrap().num_bytes = MAX_FILE_BYTES + 1;
         drop(files);

@@ -1,5 +1,5 @@
-//! Samples the workers' machines for the history. The leader hears of them; every other coordinator asks it, and takes from it
-//! what it has missed.
+//! Samples the resource usage of worker machines into the metrics store. Workers report to the
+//! leader; the other coordinators poll the leader and backfill any samples that they missed.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,32 +13,32 @@ use tonic::Status;
 use tonic::transport::Channel;
 
 use crate::driver_handle::Handle;
-use crate::hooks::ToldUntil;
+use crate::hooks::DeliveredUntil;
 use crate::lazy_history::LazyHistory;
 
-/// So much later than the last sample a machine has a gap.
+/// Time since a machine's last sample after which there is a gap to backfill.
 const GAP_S: u64 = 3 * SECONDS_A_SAMPLE;
 
-/// A worker that says nothing of its machine for so long has no sample.
-const LATELY_MS: u64 = 30_000;
+/// A worker is not sampled if its last usage report is older than this.
+const MAX_REPORT_AGE_MS: u64 = 30_000;
 
-/// After so many samples the store's size is looked at.
+/// Number of samples between checks of the store's size.
 const TRIM_EVERY: u32 = 360;
 
-/// How long the leader may take to answer.
+/// Timeout for requests to the leader.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Samples until it is dropped.
-pub(crate) async fn sample(history: LazyHistory, driver: Handle, told: ToldUntil) {
+/// Takes samples periodically until the future is dropped.
+pub(crate) async fn sample(history: LazyHistory, driver: Handle, delivered: DeliveredUntil) {
     let mut ticks = tokio::time::interval(Duration::from_secs(SECONDS_A_SAMPLE));
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut num_samples = 0;
     loop {
         ticks.tick().await;
         let Ok(history) = history.get() else { continue };
-        // While nobody leads, there is nothing to sample; the next sample fills the gap.
-        if let Err(status) = take(&history, &driver, &told).await {
-            tracing::debug!("no sample of the machines: {}", status.message());
+        // There is nothing to sample without a leader; the next sample backfills the gap.
+        if let Err(status) = take(&history, &driver, &delivered).await {
+            tracing::debug!("cannot sample the worker machines: {}", status.message());
         }
         num_samples += 1;
         if num_samples % TRIM_EVERY == 0 {
@@ -47,7 +47,11 @@ pub(crate) async fn sample(history: LazyHistory, driver: Handle, told: ToldUntil
     }
 }
 
-async fn take(history: &Arc<History>, driver: &Handle, told: &ToldUntil) -> Result<(), Status> {
+async fn take(
+    history: &Arc<History>,
+    driver: &Handle,
+    delivered: &DeliveredUntil,
+) -> Result<(), Status> {
     let leadership = driver.leadership().borrow().clone();
     let samples = if leadership.is_leader {
         let nodes = driver.read(true, Coordinator::node_views);
@@ -61,12 +65,15 @@ async fn take(history: &Arc<History>, driver: &Handle, told: &ToldUntil) -> Resu
             .list_nodes(v1::ListNodesRequest {})
             .await?
             .into_inner();
-        told.rise(nodes.hooks_told_ms);
+        delivered.advance(nodes.hooks_told_ms);
         let samples = samples(nodes.nodes, nodes.now_ms);
         for (worker, time, _) in &samples {
-            // What one machine lacks must not cost the others their samples.
+            // A failed backfill for one machine must not lose the samples of the others.
             if let Err(status) = fill(history, &mut leader, worker, *time).await {
-                tracing::debug!("a gap of {worker} stays: {}", status.message());
+                tracing::debug!(
+                    "cannot backfill the samples of {worker}: {}",
+                    status.message()
+                );
             }
         }
         samples
@@ -75,12 +82,13 @@ async fn take(history: &Arc<History>, driver: &Handle, told: &ToldUntil) -> Resu
     in_background(move || history.note(samples)).await
 }
 
-/// What the workers that are heard said of their machines lately, each with the second when the leader heard it.
+/// Returns the recent usage reports of connected workers, each with the time in seconds at which
+/// the leader received it.
 fn samples(nodes: Vec<v1::NodeView>, now_ms: u64) -> Vec<(String, u64, v1::MachineUse)> {
-    let heard = nodes.into_iter().filter(|node| node.connected);
-    let samples = heard.filter_map(|node| Some((node.worker, node.machine?)));
+    let connected = nodes.into_iter().filter(|node| node.connected);
+    let samples = connected.filter_map(|node| Some((node.worker, node.machine?)));
     samples
-        .filter(|(_, machine)| machine.heard_ms + LATELY_MS >= now_ms)
+        .filter(|(_, machine)| machine.heard_ms + MAX_REPORT_AGE_MS >= now_ms)
         .map(|(worker, machine)| (worker, machine.heard_ms / 1000, machine))
         .collect()
 }
@@ -92,7 +100,7 @@ async fn connect(leader: &str) -> Result<ClientsClient<Channel>, Status> {
     Ok(ClientsClient::new(channel))
 }
 
-/// Takes what the leader has of a machine since the last sample here.
+/// Backfills a machine's samples from the leader, starting after the last local sample.
 async fn fill(
     history: &Arc<History>,
     leader: &mut ClientsClient<Channel>,
@@ -118,6 +126,6 @@ async fn in_background<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, Error> + Send + 'static,
 ) -> Result<T, Status> {
     let done = tokio::task::spawn_blocking(work).await;
-    let done = done.map_err(|_| Status::internal("the history cannot be written"))?;
+    let done = done.map_err(|_| Status::internal("cannot write to the metrics store"))?;
     done.map_err(|error| Status::internal(error.to_string()))
 }

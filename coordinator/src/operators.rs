@@ -1,5 +1,5 @@
-//! The service for operators: it shows the state of the group, changes its members and its leader, and
-//! sends backups.
+//! The `Operators` gRPC service, which reports the group's status, changes its membership,
+//! transfers leadership, tests hooks and streams backups.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -24,11 +24,11 @@ use crate::snapshots;
 use crate::store::thread::SyncStats;
 use crate::system::free_bytes;
 
-/// How long an operator waits for another leader. A client that knows several coordinators waits
-/// longer for the answer of one, so that it hears the outcome.
+/// Timeout for a leadership transfer. It is shorter than a client's timeout per coordinator, so
+/// that the client receives the outcome.
 const TRANSFER_TIMEOUT: Duration = Duration::from_millis(1500);
 
-/// The folders and the store's figures that operators are shown.
+/// The directories and log store statistics reported to operators.
 #[derive(Clone, Debug)]
 pub(crate) struct Storage {
     pub(crate) data: PathBuf,
@@ -36,10 +36,10 @@ pub(crate) struct Storage {
     pub(crate) syncs: Arc<SyncStats>,
 }
 
-/// Pieces of a backup that may wait for the client that receives it.
+/// Maximum number of backup chunks queued for the client.
 const MAX_WAITING_PIECES: usize = 4;
 
-/// The service.
+/// The implementation of the `Operators` service.
 #[derive(Debug)]
 pub(crate) struct OperatorsService {
     driver: Handle,
@@ -114,7 +114,7 @@ impl Operators for OperatorsService {
         let event_files = self.event_files.clone();
         tokio::spawn(async move {
             if let Err(status) = backup::send(taken, &event_files, &sender).await {
-                // The client may have gone.
+                // The client may have disconnected.
                 let _ = sender.send(Err(status)).await;
             }
         });
@@ -122,7 +122,7 @@ impl Operators for OperatorsService {
     }
 }
 
-/// The state of the group and of this member's disk, as this coordinator knows them.
+/// Returns this coordinator's local view of the group, and its disk usage.
 async fn group_reply(driver: &Handle, storage: &Storage) -> Result<v1::GroupReply, Status> {
     let known = driver.read(true, |coordinator, _| {
         let options = coordinator.options();
@@ -182,7 +182,7 @@ fn member_view(id: ReplicaId, member: &Member, status: &Replica) -> v1::MemberVi
     }
 }
 
-/// The size of a coordinator's data, and the room on its disk.
+/// The size of a coordinator's data, and the free space on its disk.
 #[derive(Debug, Default)]
 struct DiskUsage {
     snapshot_age_ms: u64,
@@ -192,7 +192,7 @@ struct DiskUsage {
 }
 
 impl DiskUsage {
-    /// `index` is that of the newest snapshot.
+    /// Measures the disk usage. `index` is the log index of the newest snapshot.
     fn of(storage: &Storage, index: u64) -> Self {
         let snapshot = fs::metadata(snapshots::path_of(&storage.snapshots, index)).ok();
         let written = snapshot.as_ref().and_then(|file| file.modified().ok());
@@ -201,8 +201,8 @@ impl DiskUsage {
             snapshot_age_ms: age
                 .map_or(0, |age| u64::try_from(age.as_millis()).unwrap_or(u64::MAX)),
             snapshot_bytes: snapshot.map_or(0, |file| file.len()),
-            // Checkpoints, which may be many and far away, are not counted, nor is the output of
-            // ranks.
+            // Rank logs are not counted, and neither are checkpoints, which may be numerous and
+            // remote.
             used_bytes: ["log", "snapshots", "events"]
                 .map(|part| size_of(&storage.data.join(part)))
                 .iter()
@@ -212,7 +212,7 @@ impl DiskUsage {
     }
 }
 
-/// The sum of the sizes of a folder's files. Those that cannot be read are left out.
+/// Returns the total size of the files under a directory, skipping any that cannot be read.
 fn size_of(folder: &Path) -> u64 {
     let files = fs::read_dir(folder).into_iter().flatten().flatten();
     let sizes = files.map(|file| match file.metadata() {
@@ -235,37 +235,40 @@ async fn change_group(
             (Change::AddLearner(ReplicaId(add.id)), add.address)
         }
         Some(Wanted::Remove(id)) => (Change::Remove(ReplicaId(id)), String::new()),
-        None => return Err(Status::invalid_argument("no change is asked for")),
+        None => {
+            return Err(Status::invalid_argument(
+                "the request does not specify a change",
+            ));
+        }
     };
-    let told = address.clone();
+    let new_address = address.clone();
     let call = |answer| Call::Change {
         change,
         address,
         answer,
     };
-    // A group without a majority changes nothing, and the answer says so.
+    // A group without a majority cannot change its membership, and the reply reports that.
     let reply = driver.ask(call).await?;
     let Reply::Changed(membership) = reply? else {
-        return Err(Status::internal(
-            "a change of the group led to something else",
-        ));
+        return Err(Status::internal("unexpected reply to a membership change"));
     };
     let (voters, learners) = (membership.voters.len(), membership.learners.len());
     let newest = membership.learners.iter().max().map_or(0, |id| id.0);
     let message = match change {
         Change::Remove(id) => format!(
-            "member {} does not belong to the group any more; it has {voters} voters",
+            "member {} was removed from the group, which now has {voters} voters",
             id.0
         ),
         _ => format!(
-            "member {newest} belongs to the group, and votes once it has caught up ({voters} voters, {learners} learners); \
-             start it: muster coordinator --id {newest} --listen {told} --data FOLDER --join ADDRESS-OF-A-MEMBER"
+            "member {newest} was added to the group and will vote once it has caught up \
+             ({voters} voters, {learners} learners); start it: muster coordinator --id \
+             {newest} --listen {new_address} --data FOLDER --join ADDRESS-OF-A-MEMBER"
         ),
     };
     Ok(v1::ChangeGroupReply { message })
 }
 
-/// Has another member lead, and waits until it does.
+/// Transfers leadership to another member, and waits until this coordinator has stepped down.
 async fn transfer_leadership(driver: &Handle, to: u64) -> Result<v1::TransferReply, Status> {
     let leadership = driver.leadership().borrow().clone();
     leadership.require_leader()?;
@@ -278,12 +281,12 @@ async fn transfer_leadership(driver: &Handle, to: u64) -> Result<v1::TransferRep
     let deposed = tokio::time::timeout(TRANSFER_TIMEOUT, driver.deposed(leadership.epoch)).await;
     if deposed.is_err() {
         let who = to.map_or_else(
-            || "no other member has".to_owned(),
-            |id| format!("member {} has not", id.0),
+            || "no other member became".to_owned(),
+            |id| format!("member {} did not become", id.0),
         );
         return Err(Status::failed_precondition(format!(
-            "{who} taken the lead within {} ms: does it run, and has it caught up? `muster coordinator status` shows \
-             how each member does",
+            "{who} the leader within {} ms; check with `muster coordinator status` that the \
+             member is running and has caught up",
             TRANSFER_TIMEOUT.as_millis()
         )));
     }
@@ -293,19 +296,19 @@ async fn transfer_leadership(driver: &Handle, to: u64) -> Result<v1::TransferRep
         |id| format!("member {}", id.0),
     );
     Ok(v1::TransferReply {
-        message: format!("{leader} leads"),
+        message: format!("{leader} is now the leader"),
     })
 }
 
-/// Whether a member may lead in this leader's place; else why not.
+/// Checks that member `to` can take over from this leader.
 fn can_lead(to: ReplicaId, leader: &Replica) -> Result<(), String> {
     let id = to.0;
     if leader.leader == Some(to) {
-        return Err(format!("member {id} leads already"));
+        return Err(format!("member {id} is already the leader"));
     }
     if leader.membership.learners.contains(&to) {
         return Err(format!(
-            "member {id} does not vote yet, and cannot lead; it does once it has caught up"
+            "member {id} is not a voter yet and cannot become the leader until it has caught up"
         ));
     }
     if !leader.membership.voters.contains(&to) {

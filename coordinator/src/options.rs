@@ -1,5 +1,5 @@
-//! The options of a coordinator, and the limit on messages, which nobody sets. Whether the options fit the
-//! data folder is asked in `founding`.
+//! A coordinator's options and the fixed message size limit. `founding` checks the options against
+//! the data directory.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -11,31 +11,32 @@ use muster_cluster::plan::Timeouts;
 
 use crate::hooks::Hook;
 
-/// The longest message that a service takes, in bytes.
+/// Maximum size of a message that a service accepts, in bytes.
 pub(crate) const MAX_MESSAGE_BYTES: usize = 16 << 20;
 
 /// The options of a coordinator.
 #[derive(Clone)]
 pub struct Options {
-    /// The folder of its log, snapshots and events, and of the ranks' output.
+    /// The directory for the replicated log, snapshots, events and rank logs.
     pub data: PathBuf,
-    /// The address to listen on; port 0 takes a free one.
+    /// The address to listen on. Port 0 selects a free port.
     pub listen: SocketAddr,
-    /// Which member of which group it is.
+    /// The coordinator's group and member id.
     pub group: Group,
-    /// The folder of checkpoints for jobs that name none; `None`: `checkpoints` in `data`.
+    /// The checkpoint directory for jobs that do not specify one. Defaults to `checkpoints` in
+    /// `data`.
     pub checkpoints: Option<PathBuf>,
-    /// How long it waits for silent workers and ranks before it acts.
+    /// Timeouts for unresponsive workers and ranks.
     pub timeouts: Timeouts,
-    /// Who is told when a job ends, or something needs a person.
+    /// The hooks to notify when a job ends or the cluster needs attention.
     pub hooks: Vec<Hook>,
-    /// Understands the jobs that clients submit: the coordinator itself knows no model.
+    /// Parses the jobs that clients submit. The coordinator itself knows nothing about models.
     pub understand: Understand,
 }
 
 impl fmt::Debug for Options {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // A function has nothing to show.
+        // Skip the function, which has no useful debug output.
         let Self {
             data,
             listen,
@@ -56,16 +57,17 @@ impl fmt::Debug for Options {
     }
 }
 
-/// Which member of which group a coordinator is.
+/// The options that determine a coordinator's group and member id.
 #[derive(Clone, Debug, Default)]
 pub struct Group {
-    /// The coordinator's number; `None`: as its data folder says, or 1.
+    /// The member id. Defaults to the id in the data directory, or 1.
     pub id: Option<u64>,
-    /// The addresses of all members that found a group, this one included, by their numbers; empty for
-    /// a group of one.
+    /// The addresses of all founding members by id, including this one. Empty for a single-member
+    /// group.
     pub peers: BTreeMap<u64, String>,
-    /// Addresses of members of an existing group that has taken this one in.
+    /// Addresses of members of an existing group that this member was added to.
     pub join: Vec<String>,
-    /// Whether `peers` has new addresses of the founders, which replace those in the data folder.
+    /// Whether `peers` holds new addresses for the founding members, overriding those in the data
+    /// directory.
     pub have_moved: bool,
 }

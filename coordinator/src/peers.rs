@@ -1,5 +1,5 @@
-//! The other members of the group: a bounded queue and a connection for each. Messages may be lost:
-//! consensus sends them again. The list of members follows from the log.
+//! Connections to the other members of the group, each with a bounded queue. Messages may be
+//! dropped, because Raft resends them. The member list comes from the replicated log.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -30,27 +30,27 @@ mod send;
 pub(crate) use receive::CoordinatorsService;
 pub(crate) use send::{FilePieces, PIECE_BYTES};
 
-/// Messages that may wait for a connection. Beyond, they are dropped.
+/// Maximum number of messages queued for a connection. Further messages are dropped.
 const MAX_WAITING_MESSAGES: usize = 4096;
 
-/// The most messages, and the most of their bytes, that share a frame.
+/// Maximum number of messages, and of their bytes, in one frame.
 const MAX_FRAME_MESSAGES: usize = 256;
 const MAX_FRAME_BYTES: usize = 4 << 20;
 
-/// The wait between two attempts to connect: it begins with the first and doubles up to the second.
+/// Bounds of the exponential backoff between connection attempts.
 const MIN_WAIT: Duration = Duration::from_millis(20);
 const MAX_WAIT: Duration = Duration::from_millis(500);
 
-/// How long a connection between members may take to open.
+/// Timeout for connecting to another member.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How often the other end is asked whether it is there, and how long it may take to say so: a
-/// connection that a partition cut must not be waited for when the partition is over.
+/// Keepalive ping interval and timeout. They are short so that a connection broken by a network
+/// partition is replaced promptly once the partition ends.
 const PING_INTERVAL: Duration = Duration::from_millis(500);
 const PING_TIMEOUT: Duration = Duration::from_millis(1500);
 
-/// The metadata of a refusal by another member. Its value says whether the member that is refused must
-/// end.
+/// The gRPC metadata key that marks a refusal by another member. Its value specifies whether the
+/// refused member must exit.
 const REFUSED: &str = "muster-refused";
 
 /// The connections to the other members.
@@ -58,9 +58,9 @@ pub(crate) struct Peers {
     reports: mpsc::UnboundedSender<BackgroundReport>,
     event_files: EventFiles,
     logs: Logs,
-    /// The folder of snapshots.
+    /// The snapshot directory.
     snapshots: PathBuf,
-    /// Reads the jobs of old snapshots.
+    /// Parses the jobs in snapshots written by older builds.
     understand: Understand,
     peers: BTreeMap<ReplicaId, Peer>,
     /// The addresses of all members, this one included.
@@ -81,7 +81,7 @@ impl Drop for Peer {
 }
 
 impl Peers {
-    /// Connects to nobody yet.
+    /// Creates an empty set of connections.
     pub(crate) fn new(
         reports: mpsc::UnboundedSender<BackgroundReport>,
         event_files: EventFiles,
@@ -101,18 +101,18 @@ impl Peers {
         }
     }
 
-    /// Lets connections open from now on.
+    /// Provides the driver handle, which is required before any connection can be opened.
     pub(crate) fn start(&mut self, handle: Handle) {
         self.handle = Some(handle);
     }
 
-    /// The address of a member, as the log has it.
+    /// Returns a member's address as recorded in the log.
     pub(crate) fn address_of(&self, id: ReplicaId) -> Option<String> {
         self.addresses.get(&id).cloned()
     }
 
-    /// Takes the new list of members: ends the connections to those that are gone or have moved, and
-    /// connects to those that are new or have moved.
+    /// Updates the member list: disconnects from members that left or moved, and connects to
+    /// members that are new or moved.
     pub(crate) fn set_members(&mut self, me: ReplicaId, members: &Members) {
         let members = members.iter();
         self.addresses = members
@@ -142,13 +142,14 @@ impl Peers {
         }
     }
 
-    /// Queues a message for a member; false where its queue is full, and the message is dropped.
+    /// Queues a message for a member. Returns false if the queue is full and the message was
+    /// dropped.
     pub(crate) fn send(&self, to: ReplicaId, bytes: Vec<u8>) -> bool {
         let peer = self.peers.get(&to);
         peer.is_none_or(|peer| peer.messages.try_send(bytes).is_ok())
     }
 
-    /// Sends the snapshot behind an entry, and then the consensus's message that goes with it.
+    /// Sends the snapshot at log index `index`, followed by the accompanying Raft message.
     pub(crate) fn send_snapshot(
         &self,
         to: ReplicaId,
@@ -166,14 +167,14 @@ impl Peers {
             event_files: self.event_files.clone(),
         };
         let reports = self.reports.clone();
-        tracing::info!("sends member {} a snapshot of entry {index}", to.0);
+        tracing::info!("sending member {} a snapshot of entry {index}", to.0);
         tokio::spawn(async move {
             let sent = transfer.run().await;
             if let Err(reason) = &sent {
-                tracing::warn!("member {} did not take the snapshot: {reason}", to.0);
+                tracing::warn!("cannot send the snapshot to member {}: {reason}", to.0);
             }
             let is_there = sent.is_ok();
-            // The driver may have ended.
+            // The driver may have stopped.
             let _ = reports.send(BackgroundReport::SnapshotSent { to, is_there });
         });
     }
@@ -189,20 +190,20 @@ struct Connection {
 }
 
 impl Connection {
-    /// Keeps the connection open, until the coordinator ends.
+    /// Keeps the connection open, reconnecting as needed, until the coordinator shuts down.
     async fn run(self, mut messages: mpsc::Receiver<Vec<u8>>) {
         let mut wait = MIN_WAIT;
         loop {
             let began = tokio::time::Instant::now();
             match self.exchange(&mut messages).await {
-                // This coordinator ends, or the member has moved.
+                // This coordinator is shutting down, or the member has moved.
                 Ok(()) => return,
                 Err(reason) => {
                     tracing::debug!(
                         peer = self.to.0,
                         address = self.address,
                         reason,
-                        "a member is not reached"
+                        "member is unreachable"
                     );
                 }
             }
@@ -212,12 +213,12 @@ impl Connection {
             let _ = self.reports.send(BackgroundReport::Unreachable(self.to));
             tokio::time::sleep(wait).await;
             wait = (wait * 2).min(MAX_WAIT);
-            // Messages that waited meanwhile are out of date.
+            // Messages queued while disconnected are stale.
             while messages.try_recv().is_ok() {}
         }
     }
 
-    /// Connects and sends messages until the connection fails; an error says why.
+    /// Connects and sends messages until the connection fails. The error describes the failure.
     async fn exchange(&self, messages: &mut mpsc::Receiver<Vec<u8>>) -> Result<(), String> {
         let to = self.to;
         let Ok(hello) = self
@@ -232,7 +233,7 @@ impl Connection {
         let first = v1::PeerFrame {
             frame: Some(v1::peer_frame::Frame::Hello(hello)),
         };
-        // The queue is new and empty.
+        // Cannot fail: the queue is new and empty.
         let _ = frames.try_send(first);
         let exchange = client.exchange(ReceiverStream::new(receiver));
         tokio::pin!(exchange);
@@ -242,7 +243,7 @@ impl Connection {
             tokio::select! {
                 ended = &mut exchange => return Err(self.end_reason(ended)),
                 line = lines.recv() => {
-                    // Lines that the connection is too slow for are lost, as any line may be.
+                    // Logs are best effort, so drop lines if the connection is too slow.
                     if let Ok((job, record)) = line {
                         let line = v1::PeerLine { job, record: Some(record) };
                         let frame = Some(v1::peer_frame::Frame::Line(line));
@@ -264,7 +265,7 @@ impl Connection {
         }
     }
 
-    /// Why the connection ended; a refusal is also reported to the driver.
+    /// Returns the reason why the connection closed, and reports a refusal to the driver.
     fn end_reason(&self, outcome: Result<Response<v1::PeerReply>, Status>) -> String {
         let Err(status) = outcome else {
             return "the connection was closed".to_owned();
@@ -278,7 +279,7 @@ impl Connection {
     }
 }
 
-/// Puts messages into frames of a few megabytes at most, if no message is larger.
+/// Packs messages into frames of at most `MAX_FRAME_BYTES`. A larger message gets its own frame.
 fn frames_of(messages: impl Iterator<Item = Vec<u8>>) -> Vec<v1::PeerFrame> {
     let mut frames: Vec<(usize, Vec<Vec<u8>>)> = Vec::new();
     for message in messages {
@@ -312,7 +313,7 @@ fn reason_of(status: &Status) -> String {
     status.message().to_owned()
 }
 
-/// The refusal of a member that does not listen; `None` where the connection just broke.
+/// Extracts a member's refusal from a status. Returns `None` for an ordinary connection failure.
 fn refusal_of(status: &Status) -> Option<PeerRefusal> {
     let is_final = status.metadata().get(REFUSED)? == "final";
     Some(PeerRefusal {

@@ -1,16 +1,16 @@
-//! Replies to clients' commands, as sentences for people. Decides nothing: each reply says what the
-//! planner does with the state as it is now.
+//! Human-readable replies to client commands, and summaries of job events. The replies make no
+//! decisions; each describes what the planner will do given the current state.
 
 use muster_proto::event::What;
 use muster_proto::v1;
 
-/// A job's event for the coordinator's log; `None` for events that are no news to an operator, such as
-/// a step.
+/// Summarizes a job event for the coordinator's log. Returns `None` for routine events, such as
+/// steps.
 pub(crate) fn event_summary(what: &What) -> Option<String> {
     Some(match what {
-        What::Submitted { from_step: 0, .. } => "it was submitted".to_owned(),
+        What::Submitted { from_step: 0, .. } => "submitted".to_owned(),
         What::Submitted { from_step, .. } => {
-            format!("it was submitted, and goes on from step {from_step}")
+            format!("submitted; resuming from step {from_step}")
         }
         What::Generation {
             generation,
@@ -19,7 +19,7 @@ pub(crate) fn event_summary(what: &What) -> Option<String> {
             reason,
             ..
         } => format!(
-            "world {generation} begins with {} from step {from_step} ({reason})",
+            "world {generation} starts with {} from step {from_step} ({reason})",
             ranks(*world_size)
         ),
         What::Rank {
@@ -27,7 +27,7 @@ pub(crate) fn event_summary(what: &What) -> Option<String> {
         } => format!("rank {rank} runs on {worker} (pid {pid})"),
         What::Partition { name, reason, .. } => format!("partition: {name} ({reason})"),
         What::Checkpoint { step, path, .. } => {
-            format!("the checkpoint of step {step} counts; it is in {path}")
+            format!("committed the checkpoint of step {step} in {path}")
         }
         What::Damaged { step, reason } => {
             format!("the checkpoint of step {step} is damaged: {reason}")
@@ -39,74 +39,80 @@ pub(crate) fn event_summary(what: &What) -> Option<String> {
             reason,
             ..
         } => format!(
-            "there is no checkpoint of step {step}, since rank {rank} on {worker} cannot write its files: {reason}"
+            "skipped the checkpoint of step {step} because rank {rank} on {worker} cannot \
+             write its files: {reason}"
         ),
         What::Lost {
             rank,
             worker,
             reason,
-        } => format!("rank {rank} on {worker} is lost: {reason}"),
+        } => format!("lost rank {rank} on {worker}: {reason}"),
         What::Distrusted { worker, reason } => {
-            format!("worker {worker} is used no more: {reason}")
+            format!("worker {worker} will not be used again: {reason}")
         }
         What::Finished {
             state,
             step,
             reason,
             ..
-        } if reason.is_empty() => format!("it is over at step {step}: {state}"),
+        } if reason.is_empty() => format!("ended at step {step}: {state}"),
         What::Finished {
             state,
             step,
             reason,
             ..
-        } => format!("it is over at step {step}: {state}: {reason}"),
+        } => format!("ended at step {step}: {state}: {reason}"),
         _ => return None,
     })
 }
 
-/// The reply to a new maximum of workers.
+/// Returns the reply to changing a job's maximum number of ranks.
 pub(crate) fn scaled(job: &v1::JobView, max: u32) -> String {
     let (name, now) = (&job.job, ranks(job.world_size));
     match job.state.as_str() {
-        "queued" => format!("job {name} starts with at most {}", ranks(max)),
+        "queued" => format!("job {name} will start with at most {}", ranks(max)),
         "running" if job.world_size > max => {
-            format!("job {name} has {now}, and goes on with {max} from the next step boundary on")
+            format!("job {name} has {now} and will continue with {max} from the next step boundary")
         }
         "running" if job.world_size < max => {
             let more = max - job.world_size;
-            format!("job {name} has {now}, and takes in {more} more where workers are free")
+            format!("job {name} has {now} and will add {more} more when workers are free")
         }
-        "running" => format!("job {name} has {now}, and keeps to that"),
-        "stopping" => format!("job {name} ends at the next step boundary; nothing changes"),
+        "running" => format!("job {name} already has {now}; nothing changes"),
+        "stopping" => format!("job {name} is stopping at the next step boundary; nothing changes"),
         state => format!(
-            "job {name} has ended ({state}); a new submission says anew how many workers it may have"
+            "job {name} has ended ({state}); set the number of workers when you submit it again"
         ),
     }
 }
 
-/// The reply to draining a worker, or to giving it back. `jobs` are those that have a process there.
+/// Returns the reply to draining a worker or returning it to service. `jobs` are the jobs with a
+/// process on it.
 pub(crate) fn drained(worker: &str, drains: bool, jobs: &[v1::JobView]) -> String {
     if !drains {
-        return format!("worker {worker} is given back; jobs may use it again");
+        return format!("worker {worker} is back in service; jobs may use it again");
     }
     if jobs.is_empty() {
-        return format!("worker {worker} is free, and gets no ranks");
+        return format!("worker {worker} is free and will get no new ranks");
     }
     let parts: Vec<String> = jobs.iter().map(|job| leaves(worker, job)).collect();
-    format!("worker {worker} gets no more ranks; {}", parts.join("; "))
+    format!(
+        "worker {worker} will get no new ranks; {}",
+        parts.join("; ")
+    )
 }
 
-/// The reply to giving up the state that the missing ranks of a job hold. `job` is as it was before.
+/// Returns the reply to abandoning the state held by a job's missing ranks. `job` is the view from
+/// before the command.
 pub(crate) fn abandoned(job: &v1::JobView, committed_step: u64) -> String {
     format!(
-        "job {} waits no longer for the ranks that are missed; where nobody else has its state, it \
-         falls back to its checkpoint of step {committed_step} (it was at step {})",
+        "job {} has stopped waiting for its missing ranks; if no other rank has its state, \
+         it falls back to its checkpoint of step {committed_step} (it was at step {})",
         job.job, job.step
     )
 }
 
-/// How one job leaves a worker.
+/// Describes how one job will leave a draining worker.
 fn leaves(worker: &str, job: &v1::JobView) -> String {
     let name = &job.job;
     let (here, elsewhere): (Vec<_>, Vec<_>) =
@@ -114,18 +120,18 @@ fn leaves(worker: &str, job: &v1::JobView) -> String {
     let here = u32::try_from(here.len()).unwrap_or(u32::MAX);
     let elsewhere = u32::try_from(elsewhere.len()).unwrap_or(u32::MAX);
     if here == 0 {
-        format!("job {name} ends a process there that has not entered its world")
+        format!("job {name} will stop its standby process there")
     } else if job.state == "stopping" {
-        format!("job {name} ends at the next step boundary")
+        format!("job {name} is stopping at the next step boundary")
     } else if elsewhere >= job.workers_min {
         format!(
-            "job {name} goes on without its {} there from the next step boundary on",
+            "job {name} will continue without its {} there from the next step boundary",
             ranks(here)
         )
     } else {
         format!(
-            "job {name} needs at least {} and has {elsewhere} elsewhere, and keeps its {} there \
-             until other workers have room",
+            "job {name} needs at least {} but has {elsewhere} elsewhere, so it keeps its {} \
+             there until other workers have capacity",
             ranks(job.workers_min),
             ranks(here)
         )
@@ -156,42 +162,42 @@ mod tests {
     }
 
     #[test]
-    fn a_scaled_job_says_what_it_does_next() {
+    fn scale_reply_describes_what_the_job_does_next() {
         let running = job("running", &["a", "b"], 1);
         assert_eq!(
             scaled(&running, 1),
-            "job digits has 2 ranks, and goes on with 1 from the next step boundary on"
+            "job digits has 2 ranks and will continue with 1 from the next step boundary"
         );
         assert_eq!(
             scaled(&running, 4),
-            "job digits has 2 ranks, and takes in 2 more where workers are free"
+            "job digits has 2 ranks and will add 2 more when workers are free"
         );
-        assert!(scaled(&running, 2).ends_with("keeps to that"));
-        assert!(scaled(&job("queued", &[], 1), 3).ends_with("starts with at most 3 ranks"));
+        assert!(scaled(&running, 2).ends_with("already has 2 ranks; nothing changes"));
+        assert!(scaled(&job("queued", &[], 1), 3).ends_with("will start with at most 3 ranks"));
         assert!(scaled(&job("completed", &[], 1), 3).contains("has ended (completed)"));
     }
 
     #[test]
-    fn a_drained_node_says_when_it_will_be_free() {
+    fn drain_reply_describes_when_the_worker_will_be_free() {
         assert_eq!(
             drained("a", true, &[]),
-            "worker a is free, and gets no ranks"
+            "worker a is free and will get no new ranks"
         );
-        assert!(drained("a", false, &[]).contains("given back"));
+        assert!(drained("a", false, &[]).contains("back in service"));
         assert_eq!(
             drained("a", true, &[job("running", &["a", "b"], 1)]),
-            "worker a gets no more ranks; \
-             job digits goes on without its 1 rank there from the next step boundary on"
+            "worker a will get no new ranks; job digits will continue without its 1 rank \
+             there from the next step boundary"
         );
         let stuck = drained("a", true, &[job("running", &["a", "a"], 1)]);
         assert!(
             stuck.ends_with(
-                "job digits needs at least 1 rank and has 0 elsewhere, and keeps its 2 ranks there \
-                 until other workers have room"
+                "job digits needs at least 1 rank but has 0 elsewhere, so it keeps its 2 \
+                 ranks there until other workers have capacity"
             ),
             "{stuck}"
         );
         let waits = drained("c", true, &[job("running", &["a", "b"], 1)]);
-        assert!(waits.contains("has not entered its world"), "{waits}");
+        assert!(waits.contains("will stop its standby process"), "{waits}");
     }
 }

@@ -1,4 +1,5 @@
-//! The coordinator's process: what it opens, in which order, and how it ends.
+//! Coordinator startup and shutdown: opens the data directory, then runs the driver and the gRPC
+//! services.
 
 use std::io;
 use std::net::SocketAddr;
@@ -27,7 +28,7 @@ use crate::driver::{Driver, DriverError, Parts};
 use crate::driver_handle::Handle;
 use crate::event_files::{EventFiles, EventFilesError, lengths_of};
 use crate::founding::{self, FoundingError};
-use crate::hooks::{self, ToldUntil};
+use crate::hooks::{self, DeliveredUntil};
 use crate::http2_guard::{self, RefusalCounter, Users};
 use crate::lazy_history::LazyHistory;
 use crate::logs::Logs;
@@ -37,18 +38,18 @@ use crate::options::{MAX_MESSAGE_BYTES, Options};
 use crate::peers::{CoordinatorsService, Peers};
 use crate::snapshots::{self, SnapshotError, Snapshotter};
 use crate::store::thread::StoreThread;
-use crate::store::{Store, StoreError, WAY_OUT};
+use crate::store::{RECOVERY_ADVICE, Store, StoreError};
 use crate::workers::WorkersService;
 
-/// How often a silent client is asked whether it is there, and how long it may take to say so: a
-/// client whose machine vanished closes no connection.
+/// Keepalive ping interval and timeout for idle clients. Pings are needed because a client whose
+/// machine disappears never closes its connection.
 const PING_INTERVAL: Duration = Duration::from_secs(10);
 const PING_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The name by which health checks ask for the coordinator that leads.
+/// The gRPC health check service name that only the leader reports as serving.
 const LEADER: &str = "leader";
 
-/// Why a coordinator cannot start, or go on.
+/// An error that prevents a coordinator from starting or continuing.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// The coordinator cannot listen on the address.
@@ -56,9 +57,9 @@ pub enum Error {
         "cannot listen on {address}: {source}; is another coordinator running there? Choose another address with --listen, or with --port of `muster up`"
     )]
     Listen {
-        /// The address, as it was given.
+        /// The requested address.
         address: SocketAddr,
-        /// The system's error.
+        /// The underlying IO error.
         source: io::Error,
     },
     /// The log cannot be opened.
@@ -70,41 +71,41 @@ pub enum Error {
     /// A snapshot cannot be read.
     #[error(transparent)]
     Snapshot(#[from] SnapshotError),
-    /// The options do not fit the group or the data folder.
+    /// The options do not match the group or the data directory.
     #[error(transparent)]
     Founding(#[from] FoundingError),
-    /// The log makes no sense.
-    #[error("{}: {reason}; {}", .folder.display(), WAY_OUT)]
+    /// The log is inconsistent.
+    #[error("{}: {reason}; {}", .folder.display(), RECOVERY_ADVICE)]
     Recover {
-        /// The store's folder.
+        /// The log store's directory.
         folder: PathBuf,
-        /// The contradiction that was found in it.
+        /// The inconsistency that was found.
         reason: String,
     },
-    /// The messages cannot be described to clients that ask for them.
-    #[error("the description of the messages is damaged: {0}")]
-    Described(String),
-    /// The driver had to stop.
+    /// The gRPC reflection service cannot be built.
+    #[error("the protobuf descriptors for gRPC reflection are invalid: {0}")]
+    Reflection(String),
+    /// The driver stopped with an error.
     #[error(transparent)]
     Driver(#[from] DriverError),
-    /// The network failed.
+    /// The gRPC server failed.
     #[error("the server failed")]
     Server(#[from] tonic::transport::Error),
-    /// The system failed.
-    #[error("{}: cannot be used", .path.display())]
+    /// An operating system call failed.
+    #[error("{}: cannot access this path", .path.display())]
     Io {
         /// The file or folder.
         path: PathBuf,
-        /// The system's error.
+        /// The underlying IO error.
         source: io::Error,
     },
 }
 
-/// Runs a coordinator until `shutdown`. Of callers at a loopback address it serves only the user who
-/// started it, and root. `ready` is called with the address when connections are accepted.
+/// Runs a coordinator until `shutdown` is cancelled. On a loopback address, it serves only root and
+/// the user who started it. `ready` is called with the bound address once connections are accepted.
 ///
 /// # Errors
-/// When it cannot start or go on; nothing that was acknowledged is lost.
+/// Returns an error if the coordinator cannot start or continue. No acknowledged write is lost.
 pub async fn serve(
     options: Options,
     shutdown: CancellationToken,
@@ -113,10 +114,10 @@ pub async fn serve(
     serve_users(Users::Own, options, shutdown, ready).await
 }
 
-/// Runs a coordinator as [`serve`] does, for these users of its own machine.
+/// Like [`serve`], but serves the given set of local users.
 ///
 /// # Errors
-/// As [`serve`].
+/// Returns an error in the same cases as [`serve`].
 pub async fn serve_users(
     users: Users,
     options: Options,
@@ -142,7 +143,7 @@ pub async fn serve_users(
     let event_files = parts.event_files.clone();
     let (ends, ended) = mpsc::unbounded_channel();
     let (driver, handle) = Driver::new(parts, ends);
-    let told = ToldUntil::open(&storage.data, !options.hooks.is_empty());
+    let delivered = DeliveredUntil::open(&storage.data, !options.hooks.is_empty());
     let _hooks = (!options.hooks.is_empty()).then(|| {
         let (handle, files) = (handle.clone(), event_files.clone());
         let hooks = hooks::watch(
@@ -150,7 +151,7 @@ pub async fn serve_users(
             handle,
             files,
             storage.data.clone(),
-            told.clone(),
+            delivered.clone(),
             ended,
         );
         AbortOnDrop(tokio::spawn(hooks))
@@ -171,23 +172,26 @@ pub async fn serve_users(
         logs,
         understand,
         history.clone(),
-        told.clone(),
+        delivered.clone(),
     );
-    let sampled = machines::sample(history, handle.clone(), told);
+    let sampled = machines::sample(history, handle.clone(), delivered);
     let _sampler = AbortOnDrop(tokio::spawn(sampled));
     let operators =
         OperatorsService::new(handle.clone(), event_files, storage, options.hooks.clone());
     let (health, healthy) = tonic_health::server::health_reporter();
-    let _health = AbortOnDrop(tokio::spawn(tell_who_leads(health, handle.clone())));
-    let described = || {
+    let _health = AbortOnDrop(tokio::spawn(report_leader_health(health, handle.clone())));
+    let reflection_builder = || {
         let builder = tonic_reflection::server::Builder::configure();
         let builder = builder.register_encoded_file_descriptor_set(muster_proto::DESCRIPTORS);
         builder.register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
     };
-    let undescribed = |error: tonic_reflection::server::Error| Error::Described(error.to_string());
-    let reflection = described().build_v1().map_err(undescribed)?;
-    // Most clients ask by this one first.
-    let reflection_before = described().build_v1alpha().map_err(undescribed)?;
+    let reflection_error =
+        |error: tonic_reflection::server::Error| Error::Reflection(error.to_string());
+    let reflection = reflection_builder().build_v1().map_err(reflection_error)?;
+    // Most clients try the v1alpha reflection API first.
+    let reflection_v1alpha = reflection_builder()
+        .build_v1alpha()
+        .map_err(reflection_error)?;
     let server = Server::builder()
         .http2_keepalive_interval(Some(PING_INTERVAL))
         .http2_keepalive_timeout(Some(PING_TIMEOUT))
@@ -198,15 +202,16 @@ pub async fn serve_users(
         .add_service(OperatorsServer::new(operators))
         .add_service(healthy)
         .add_service(reflection)
-        .add_service(reflection_before)
+        .add_service(reflection_v1alpha)
         .serve_with_incoming(http2_guard::admit(listener, refusals.clone(), users));
     let data = options.data.display();
-    tracing::info!("the coordinator serves on {address}, and keeps its data in {data}");
+    tracing::info!("the coordinator is listening on {address} and stores its data in {data}");
     ready(address);
-    // As a task of its own the driver is woken where the services' tasks run, mostly on the same
-    // thread.
+    // Spawn the driver as a task so that it is woken on the threads that run the services, usually
+    // on the caller's own thread.
     let mut driver = AbortOnDrop(tokio::spawn(driver.run(first, handle, shutdown)));
-    // Streams last as long as their workers: a server that waited for them would never end.
+    // No graceful server shutdown: it would wait forever, because streams last as long as their
+    // workers.
     tokio::select! {
         ended = &mut driver.0 => match ended {
             Ok(ended) => Ok(ended?),
@@ -219,8 +224,8 @@ pub async fn serve_users(
     }
 }
 
-/// Tells health checks that this coordinator serves, and whether it has the services of a leader.
-async fn tell_who_leads(health: HealthReporter, driver: Handle) {
+/// Keeps the `leader` health check status in sync with this coordinator's leadership.
+async fn report_leader_health(health: HealthReporter, driver: Handle) {
     let mut leadership = driver.leadership();
     loop {
         let leads = leadership.borrow_and_update().is_leader;
@@ -245,17 +250,17 @@ impl<T> Drop for AbortOnDrop<T> {
     }
 }
 
-/// All that is open before the first connection is accepted.
+/// The resources that are opened before the first connection is accepted.
 struct Opened {
     parts: Parts,
     logs: Logs,
     storage: Storage,
     history: LazyHistory,
-    /// The outputs of the state machine's start.
+    /// The outputs that the state machine produced at startup.
     first: Vec<muster_coordinator_core::Output>,
 }
 
-/// Opens the data folder, and builds the state machine from its content.
+/// Opens the data directory and builds the state machine from its contents.
 async fn open(options: &Options, address: SocketAddr) -> Result<Opened, Error> {
     let io_error = |path: &Path| {
         let path = path.to_owned();
@@ -268,35 +273,35 @@ async fn open(options: &Options, address: SocketAddr) -> Result<Opened, Error> {
     let checkpoints = checkpoints.unwrap_or_else(|| data.join("checkpoints"));
     let checkpoints = std::path::absolute(&checkpoints).map_err(io_error(&checkpoints))?;
 
-    // The store first: its lock keeps a second coordinator from touching anything else.
+    // Open the store first: its lock stops a second coordinator from touching anything else.
     let folder = data.join("log");
     let (mut store, recovered, meta) = Store::open(&folder)?;
     let me = founding::member(options, address, &data, meta.cluster_id, &recovered).await?;
-    let folder_of_snapshots = data.join("snapshots");
-    std::fs::create_dir_all(&folder_of_snapshots).map_err(io_error(&folder_of_snapshots))?;
-    snapshots::remove_unfinished(&folder_of_snapshots).map_err(io_error(&folder_of_snapshots))?;
+    let snapshot_folder = data.join("snapshots");
+    std::fs::create_dir_all(&snapshot_folder).map_err(io_error(&snapshot_folder))?;
+    snapshots::remove_unfinished(&snapshot_folder).map_err(io_error(&snapshot_folder))?;
     let recovered = write_genesis(&mut store, recovered, &me)?;
     let start = recovered.start.index;
-    let is_behind_a_snapshot = start > GENESIS_INDEX;
-    let load = || snapshots::load(&folder_of_snapshots, start, &options.understand);
-    let snapshot = is_behind_a_snapshot.then(load);
+    let has_snapshot = start > GENESIS_INDEX;
+    let load = || snapshots::load(&snapshot_folder, start, &options.understand);
+    let snapshot = has_snapshot.then(load);
     let snapshot = snapshot.transpose()?;
     let lengths = snapshot.as_ref().map(lengths_of).unwrap_or_default();
 
     let (reports, receiver) = mpsc::unbounded_channel();
-    // The driver may have ended when something is reported.
+    // Send errors are ignored below, because the driver may have stopped.
     let failed = reports.clone();
     let event_files = EventFiles::open(&data.join("events"), start, lengths, move |error| {
         let _ = failed.send(BackgroundReport::EventFilesFailed(error));
     })?;
     let logs = data.join("logs");
     let logs = Logs::open(&logs).map_err(io_error(&logs))?;
-    let options_of_core = CoreOptions {
+    let core_options = CoreOptions {
         checkpoints: checkpoints.display().to_string(),
         ..me
     };
     let mut first = Vec::new();
-    let coordinator = Coordinator::new(options_of_core, recovered, snapshot, &mut first);
+    let coordinator = Coordinator::new(core_options, recovered, snapshot, &mut first);
     let coordinator = coordinator
         .map_err(|reason| Error::Recover {
             folder: folder.clone(),
@@ -312,11 +317,11 @@ async fn open(options: &Options, address: SocketAddr) -> Result<Opened, Error> {
     let done = move |done| {
         let _ = written.send(BackgroundReport::SnapshotWritten(done));
     };
-    let snapshotter = Snapshotter::spawn(folder_of_snapshots.clone(), event_files.clone(), done);
+    let snapshotter = Snapshotter::spawn(snapshot_folder.clone(), event_files.clone(), done);
     let snapshotter = snapshotter.map_err(io_error(&data))?;
     let storage = Storage {
         data,
-        snapshots: folder_of_snapshots.clone(),
+        snapshots: snapshot_folder.clone(),
         syncs: store.syncs(),
     };
     let history = LazyHistory::open(storage.data.join("history"));
@@ -324,7 +329,7 @@ async fn open(options: &Options, address: SocketAddr) -> Result<Opened, Error> {
         reports,
         event_files.clone(),
         logs.clone(),
-        folder_of_snapshots,
+        snapshot_folder,
         Arc::clone(&options.understand),
     );
     let parts = Parts {
@@ -344,8 +349,8 @@ async fn open(options: &Options, address: SocketAddr) -> Result<Opened, Error> {
     })
 }
 
-/// Begins the log of a member that founds a group behind entry 1, which is in no log: so every member
-/// that comes later begins with a snapshot.
+/// Initializes a founding member's log to start after entry 1. No log contains that entry, so every
+/// member that joins later starts from a snapshot.
 fn write_genesis(
     store: &mut Store,
     recovered: Recovered,

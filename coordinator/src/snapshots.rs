@@ -1,8 +1,8 @@
-//! Snapshots as files: `snapshot-INDEX` holds the state once that entry of the log is applied. A file
-//! is written as a whole, and is durable before anything relies on it.
+//! Snapshot files. `snapshot-INDEX` holds the state after that log entry is applied. Each file is
+//! written atomically, and is durable before anything depends on it.
 //!
 //! ```text
-//! "muster snapshot 2\n" | the message | BLAKE3 of all before it, 32 bytes
+//! "muster snapshot 2\n" | encoded snapshot | BLAKE3 of all preceding bytes (32 bytes)
 //! ```
 
 use std::fs;
@@ -17,30 +17,30 @@ use muster_coordinator_core::{Snapshot, Taken};
 
 use crate::event_files::EventFiles;
 use crate::identity::write_parts_durably;
-use crate::store::WAY_OUT;
+use crate::store::RECOVERY_ADVICE;
 
 const MAGIC: &[u8] = b"muster snapshot 2\n";
 const HASH_BYTES: usize = 32;
 const BUFFER_BYTES: usize = 1 << 16;
 
-/// Why a snapshot cannot be read or written.
+/// An error while reading or writing a snapshot.
 #[derive(Debug, thiserror::Error)]
 pub enum SnapshotError {
-    /// The disk fails.
-    #[error("{}: the snapshot cannot be read or written", .path.display())]
+    /// A disk operation failed.
+    #[error("{}: cannot read or write the snapshot", .path.display())]
     Io {
         /// The file.
         path: PathBuf,
-        /// The system's error.
+        /// The underlying IO error.
         #[source]
         source: io::Error,
     },
-    /// The file is not as it was written.
-    #[error("{}: the snapshot is damaged: {reason}; {}", .path.display(), WAY_OUT)]
+    /// The file is corrupt.
+    #[error("{}: the snapshot is damaged: {reason}; {}", .path.display(), RECOVERY_ADVICE)]
     Damaged {
         /// The file.
         path: PathBuf,
-        /// The fault that was found, such as a wrong checksum.
+        /// The problem that was found, such as a checksum mismatch.
         reason: String,
     },
 }
@@ -49,7 +49,7 @@ pub(crate) fn path_of(folder: &Path, index: u64) -> PathBuf {
     folder.join(format!("snapshot-{index}"))
 }
 
-/// Reads the snapshot behind an entry.
+/// Reads the snapshot at log index `index`.
 pub(crate) fn load(
     folder: &Path,
     index: u64,
@@ -64,27 +64,29 @@ pub(crate) fn load(
     }
 }
 
-/// A snapshot from the bytes of a file. Commit 1d10ca6 wrote jobs as their texts, which are understood anew.
+/// Verifies and decodes a snapshot file. Older builds stored jobs as text, which `understand`
+/// parses.
 pub(crate) fn parse(bytes: &[u8], understand: &Understand) -> Result<Snapshot, String> {
     let end = bytes.len().saturating_sub(HASH_BYTES);
     let (content, hash) = bytes.split_at(end);
     if blake3::hash(content).as_bytes() != hash {
-        return Err("its hash does not fit".to_owned());
+        return Err("checksum mismatch".to_owned());
     }
     match content.strip_prefix(MAGIC) {
         Some(message) => Snapshot::decode(message, understand),
-        None => Err("another version wrote it; use that one".to_owned()),
+        None => Err("it was written by a different version of muster; use that version".to_owned()),
     }
 }
 
-/// The bytes of a snapshot's file.
+/// Encodes a snapshot in the file format.
 pub(crate) fn bytes_of(snapshot: &Snapshot) -> Vec<u8> {
     let mut bytes = Vec::new();
-    write_to(&mut bytes, snapshot).expect("a vector takes all");
+    write_to(&mut bytes, snapshot).expect("writing to a vector cannot fail");
     bytes
 }
 
-/// Writes the bytes of a snapshot's file, part by part; returns how many they are.
+/// Writes a snapshot in the file format, one part at a time, and returns the number of bytes
+/// written.
 fn write_to(to: &mut impl Write, snapshot: &Snapshot) -> io::Result<u64> {
     let mut hasher = blake3::Hasher::new();
     for part in std::iter::once(MAGIC.to_vec()).chain(snapshot.parts()) {
@@ -95,7 +97,7 @@ fn write_to(to: &mut impl Write, snapshot: &Snapshot) -> io::Result<u64> {
     Ok(hasher.count() + HASH_BYTES as u64)
 }
 
-/// Writes the snapshot behind an entry; returns the size of its file.
+/// Writes the snapshot at log index `index`, and returns its file size.
 pub(crate) fn write(folder: &Path, index: u64, snapshot: &Snapshot) -> Result<u64, SnapshotError> {
     let path = path_of(folder, index);
     let written = write_parts_durably(&path, |file| {
@@ -107,8 +109,8 @@ pub(crate) fn write(folder: &Path, index: u64, snapshot: &Snapshot) -> Result<u6
     written.map_err(|source| SnapshotError::Io { path, source })
 }
 
-/// Removes the snapshots that are older than the one that the log rests on, but for the newest of
-/// them, which a member may be receiving.
+/// Removes the snapshots older than the log's base snapshot at `index`, except the newest of them,
+/// which may still be in transfer to a member.
 fn remove_old(folder: &Path, index: u64) -> io::Result<()> {
     let mut found = Vec::new();
     for file in fs::read_dir(folder)? {
@@ -128,18 +130,18 @@ fn remove_old(folder: &Path, index: u64) -> io::Result<()> {
     Ok(())
 }
 
-/// The handle of the thread that writes snapshots.
+/// A handle to the snapshot writer thread.
 #[derive(Clone, Debug)]
 pub(crate) struct Snapshotter(Sender<SnapshotRequest>);
 
 #[derive(Debug)]
 enum SnapshotRequest {
     Write(Box<Taken>),
-    /// The log rests on the snapshot behind this entry: remove older ones.
+    /// Remove snapshots older than the log's base snapshot at this index.
     RemoveBelow(u64),
 }
 
-/// Removes the files that a coordinator had begun to write when it died.
+/// Removes temporary files left by a coordinator that crashed while writing a snapshot.
 pub(crate) fn remove_unfinished(folder: &Path) -> io::Result<()> {
     for file in fs::read_dir(folder)? {
         let path = file?.path();
@@ -151,8 +153,8 @@ pub(crate) fn remove_unfinished(folder: &Path) -> io::Result<()> {
 }
 
 impl Snapshotter {
-    /// Starts the thread. `done` is called for each snapshot, with where it ends and the size of its
-    /// file in bytes.
+    /// Starts the thread. `done` is called for each snapshot with its log position and file size in
+    /// bytes.
     pub(crate) fn spawn(
         folder: PathBuf,
         event_files: EventFiles,
@@ -165,14 +167,13 @@ impl Snapshotter {
         Ok(Self(sender))
     }
 
-    /// Has a snapshot written.
+    /// Queues a snapshot for writing.
     pub(crate) fn write(&self, taken: Box<Taken>) {
-        // The thread ends only when the events cannot be written, which their own thread reports.
+        // The thread exits only if writing the events fails, which the event writer thread reports.
         let _ = self.0.send(SnapshotRequest::Write(taken));
     }
 
-    /// Has the snapshots removed that are older than the one behind this entry, on which the log rests
-    /// now.
+    /// Queues the removal of snapshots older than the log's new base snapshot at `index`.
     pub(crate) fn remove_below(&self, index: u64) {
         let _ = self.0.send(SnapshotRequest::RemoveBelow(index));
     }
@@ -189,13 +190,16 @@ fn run(
             SnapshotRequest::Write(taken) => taken,
             SnapshotRequest::RemoveBelow(index) => {
                 if let Err(error) = remove_old(folder, index) {
-                    tracing::warn!("old snapshots stay in {}: {error}", folder.display());
+                    tracing::warn!(
+                        "cannot remove old snapshots from {}: {error}",
+                        folder.display()
+                    );
                 }
                 continue;
             }
         };
         let Taken { mark, snapshot } = *taken;
-        // The events that a snapshot counts must be durable before it is.
+        // The events that a snapshot covers must be durable before the snapshot is.
         if !event_files.sync() {
             return;
         }

@@ -1,15 +1,14 @@
-//! The log and the hard state of one coordinator on disk, in a raft-engine.
+//! The log store: one coordinator's Raft log and hard state on disk, backed by raft-engine.
 //!
-//! Only this module, `format`, `error` and `file_system` know of raft-engine. `format` has the bytes
-//! of the values, `durable` makes durable what a killed process left, `file_system` notices a sync
-//! that fails, `watermark` notices a loss, `lock` admits one opener at a time, and the thread in
-//! [`thread`] shares one sync among waiting batches. The meaning of an entry, and whether the log
-//! makes sense, are for consensus to judge.
+//! Only this module, `format`, `error` and `file_system` depend on raft-engine. `format` encodes
+//! the values, `durable` syncs data left by a killed process, `file_system` detects failed syncs,
+//! `watermark` detects lost batches, `lock` allows one process at a time, and [`thread`] implements
+//! group commit. Interpreting entries and validating the log are left to the consensus layer.
 //!
-//! Appended entries wait in memory until [`Store::sync`] writes all of them in one batch of the engine
-//! and syncs the file. So there is never more than one batch on the disk that is not durable, and it
-//! is the last one: the engine checks all bytes of the last batch as it opens, and takes no other
-//! batch that is torn for whole.
+//! Appended entries are buffered in memory until [`Store::sync`] writes them as one engine batch
+//! and syncs the file. So at most one batch on disk is not durable, and it is the last one. This
+//! matters because the engine verifies every byte of only the last batch when it opens, and no
+//! earlier batch can be torn.
 
 mod durable;
 mod error;
@@ -29,25 +28,25 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use muster_coordinator_core::consensus::{Entry, HardState, Mark, Recovered};
 use raft_engine::{Command, Config, LogBatch, ReadableSize};
 
+pub(crate) use error::RECOVERY_ADVICE;
 pub use error::StoreError;
-pub(crate) use error::WAY_OUT;
 use file_system::CheckedFileSystem;
 use format::{Head, Value};
 use watermark::Watermark;
 
 type Engine = raft_engine::Engine<CheckedFileSystem>;
 
-/// The engine can keep the logs of many groups; this store has one.
+/// The Raft group id. The engine supports many groups, but this store uses only one.
 const GROUP: u64 = 1;
-/// The folder of the engine's files, below the store's folder.
+/// The subdirectory that holds the engine's files.
 const ENTRIES: &str = "entries";
 
-/// How large the engine's files become.
+/// Size limits for the engine's files.
 #[derive(Clone, Copy, Debug)]
 struct Sizes {
-    /// Bytes of one file before the next is begun.
+    /// Size in bytes at which the engine starts a new file.
     file: u64,
-    /// Bytes of all files before those are removed that have only discarded entries.
+    /// Total size in bytes at which files that hold only discarded entries are removed.
     all: u64,
 }
 
@@ -56,25 +55,25 @@ const SIZES: Sizes = Sizes {
     all: 32 << 20,
 };
 
-/// Bytes that may wait for [`Store::sync`]; beyond, they are synced at once.
+/// Maximum number of bytes buffered for [`Store::sync`]. Exceeding it triggers a sync.
 const MAX_WAITING_BYTES: usize = 16 << 20;
 
-/// An open store, which keeps others from opening its folder.
+/// An open log store, which holds an exclusive lock on its directory.
 pub struct Store {
     folder: PathBuf,
     engine: Engine,
     file_system: CheckedFileSystem,
     watermark: Watermark,
-    /// The head as it is once the waiting batch is written.
+    /// The head record, including the changes in the pending batch.
     head: Head,
-    /// Changes that wait for the next sync.
+    /// Changes buffered for the next sync.
     batch: LogBatch,
     /// Whether there is anything to write.
     is_waiting: bool,
-    /// Whether entries are discarded since files were last removed.
+    /// Whether entries have been discarded since files were last purged.
     has_discarded: bool,
     num_syncs: Arc<AtomicU64>,
-    /// Released last.
+    /// Declared last so that it is released last.
     _lock: lock::Lock,
 }
 
@@ -87,20 +86,20 @@ impl std::fmt::Debug for Store {
     }
 }
 
-/// Facts about a store that never change.
+/// A store's immutable metadata.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Meta {
-    /// A random id, drawn when the store was made.
+    /// A random id generated when the store was created.
     pub cluster_id: [u8; 16],
 }
 
 impl Store {
-    /// Opens the store of a folder, or makes one there, and reads all of it. Each value comes back as
-    /// it was written; whether they are a log is for consensus to say.
+    /// Opens or creates the store in a directory and reads all of it. Values are returned exactly
+    /// as written; the consensus layer checks that they form a valid log.
     ///
     /// # Errors
-    /// When another process has it open, when it was written by another version, when a value is
-    /// damaged or missing, or when the disk fails.
+    /// Returns an error if another process has the store open, a different version wrote it, a
+    /// value is corrupt or missing, or the disk fails.
     pub fn open(folder: &Path) -> Result<(Self, Recovered, Meta), StoreError> {
         Self::open_sized(folder, SIZES)
     }
@@ -126,7 +125,7 @@ impl Store {
         let is_new = head.is_none();
         let head = match head {
             Some(head) => head,
-            None => Head::new(draw_cluster_id()?),
+            None => Head::new(generate_cluster_id()?),
         };
         let entries = read_log(folder, &engine, &head)?;
         let mut store = Self {
@@ -141,7 +140,7 @@ impl Store {
             num_syncs: Arc::new(AtomicU64::new(0)),
             _lock: lock,
         };
-        // The first batch of a new store: from here on, an empty store is one that was lost.
+        // Write a new store's first batch, so that an empty store later indicates data loss.
         store.sync()?;
         let recovered = Recovered {
             hard_state: store.head.hard_state,
@@ -152,12 +151,13 @@ impl Store {
         Ok((store, recovered, Meta { cluster_id }))
     }
 
-    /// Takes one batch. The log then ends with the last of the entries: those that were at their
-    /// places or behind are gone. Where the batch restores a snapshot, which is durable elsewhere, the
-    /// whole log is gone before. [`Store::sync`] writes the batch, all of it or nothing.
+    /// Buffers one batch. The new entries replace any existing entries at or after their indexes.
+    /// If the batch restores a snapshot, which must already be durable, the whole log is dropped
+    /// first. [`Store::sync`] writes the batch atomically.
     ///
     /// # Errors
-    /// When the entries are not neighbours or leave a gap behind the log, or when the engine fails.
+    /// Returns an error if the entries are not consecutive or leave a gap after the log, or if the
+    /// engine fails.
     pub fn append(
         &mut self,
         entries: &[Entry],
@@ -181,8 +181,8 @@ impl Store {
             expected += 1;
         }
         if let Some(mark) = restore {
-            // Old entries behind the snapshot stay until new ones are written over them. Until then
-            // they lie behind `last`, and are not read.
+            // Old entries after the snapshot remain until they are overwritten. They are past
+            // `last`, so they are never read.
             let index = mark.index + 1;
             self.batch.add_command(GROUP, Command::Compact { index });
             self.has_discarded = true;
@@ -204,19 +204,18 @@ impl Store {
         Ok(())
     }
 
-    /// Has the log rest on a snapshot from now on, which is durable elsewhere and covers entries that
-    /// are in the log. They stay until [`Store::discard`]. The change is durable after
-    /// [`Store::sync`].
+    /// Sets the log's base snapshot, which must already be durable and cover entries in the log.
+    /// Those entries remain until [`Store::discard`]. The change is durable after [`Store::sync`].
     pub fn set_snapshot(&mut self, mark: &Mark) {
-        // A newer snapshot may have been received meanwhile.
+        // A newer snapshot may have been received in the meantime.
         if mark.index > self.head.start.index {
             self.head.start = mark.clone();
             self.is_waiting = true;
         }
     }
 
-    /// Removes the entries up to one that the snapshot covers, with the next [`Store::sync`]. Whether
-    /// they come back after a loss of power makes no difference.
+    /// Removes the entries up to `through` that the snapshot covers, at the next [`Store::sync`].
+    /// It is harmless if they reappear after a power loss.
     pub fn discard(&mut self, through: u64) {
         let index = through.min(self.head.start.index) + 1;
         self.batch.add_command(GROUP, Command::Compact { index });
@@ -224,10 +223,10 @@ impl Store {
         self.is_waiting = true;
     }
 
-    /// Writes all that waits, and returns when it survives a loss of power.
+    /// Writes all buffered changes, and returns once they are durable.
     ///
     /// # Errors
-    /// When the disk fails. Its content is unknown then: open the store anew.
+    /// Returns an error if the disk fails. The on-disk state is then unknown, so reopen the store.
     pub fn sync(&mut self) -> Result<(), StoreError> {
         if !self.is_waiting {
             return Ok(());
@@ -255,7 +254,7 @@ impl Store {
         Ok(())
     }
 
-    /// How often [`Store::sync`] had something to write since the store was opened.
+    /// Returns the number of [`Store::sync`] calls that wrote data since the store was opened.
     #[must_use]
     pub fn num_syncs(&self) -> u64 {
         self.num_syncs.load(Ordering::SeqCst)
@@ -263,20 +262,20 @@ impl Store {
 }
 
 fn open_engine(folder: &Path, sizes: Sizes) -> Result<(Engine, CheckedFileSystem), StoreError> {
-    let folder_of_entries = folder.join(ENTRIES);
-    let dir = folder_of_entries.to_str().ok_or_else(|| StoreError::Io {
+    let entry_folder = folder.join(ENTRIES);
+    let dir = entry_folder.to_str().ok_or_else(|| StoreError::Io {
         folder: folder.to_owned(),
-        source: io::Error::new(io::ErrorKind::InvalidInput, "its path is not UTF-8"),
+        source: io::Error::new(io::ErrorKind::InvalidInput, "the path is not valid UTF-8"),
     })?;
     let config = Config {
         dir: dir.to_owned(),
-        // Entries are small: to compress them costs more than it saves.
+        // Entries are small, so compression costs more than it saves.
         batch_compression_threshold: ReadableSize(0),
         target_file_size: ReadableSize(sizes.file),
         purge_threshold: ReadableSize(sizes.all),
-        // A file is removed, and never has another's bytes in it.
+        // Delete files instead of reusing them, so that a file never contains stale bytes.
         enable_log_recycle: false,
-        // There are few files, and they are read in their order.
+        // There are few files, and they are read in order.
         recovery_threads: 1,
         ..Config::default()
     };
@@ -288,7 +287,7 @@ fn open_engine(folder: &Path, sizes: Sizes) -> Result<(Engine, CheckedFileSystem
     })
 }
 
-/// Refuses a folder of the formats 1 to 3, which were kept in sled.
+/// Rejects a directory in formats 1 to 3, which used sled.
 fn refuse_sled(folder: &Path) -> Result<(), StoreError> {
     match folder.join("db").exists() && folder.join("conf").exists() {
         true => Err(StoreError::Version {
@@ -324,7 +323,7 @@ fn read_head(folder: &Path, engine: &Engine) -> Result<Option<Head>, StoreError>
 fn read_log(folder: &Path, engine: &Engine, head: &Head) -> Result<Vec<Entry>, StoreError> {
     let (start, last) = (head.start.index, head.last);
     let first = catch_panic(folder, || Ok(engine.first_index(GROUP)))?;
-    // Entries behind the last one are left from before a snapshot was restored.
+    // Entries past the last index are left over from before a snapshot was restored.
     let first = first.filter(|first| *first <= last).unwrap_or(last + 1);
     if first > last.min(start) + 1 {
         let reason = format!("entries {} to {} are missing", start + 1, first - 1);
@@ -343,7 +342,7 @@ fn read_log(folder: &Path, engine: &Engine, head: &Head) -> Result<Vec<Entry>, S
         .collect()
 }
 
-fn draw_cluster_id() -> Result<[u8; 16], StoreError> {
+fn generate_cluster_id() -> Result<[u8; 16], StoreError> {
     let source = Path::new("/dev/urandom");
     let mut cluster_id = [0; 16];
     File::open(source)
@@ -363,8 +362,8 @@ fn damaged(folder: &Path, what: &str, reason: String) -> StoreError {
     }
 }
 
-/// Calls the engine, and turns its panics into errors: it panics on some damaged files, and where it
-/// can neither write nor take back what it wrote.
+/// Calls the engine and converts its panics into errors. The engine panics on some corrupt files,
+/// and when it can neither complete nor roll back a write.
 fn catch_panic<T>(
     folder: &Path,
     call: impl FnOnce() -> raft_engine::Result<T>,
@@ -376,7 +375,7 @@ fn catch_panic<T>(
             folder: folder(),
             source,
         }),
-        // The engine has tried in another file, too.
+        // The engine has already retried with a new file.
         Ok(Err(raft_engine::Error::TryAgain(reason))) => Err(StoreError::Io {
             folder: folder(),
             source: io::Error::new(io::ErrorKind::StorageFull, reason),

@@ -7,13 +7,14 @@ pub(crate) fn millis(time: Duration) -> u64 {
     u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// Milliseconds since the Unix epoch, by this machine's clock.
+/// Returns the milliseconds since the Unix epoch, according to this machine's clock.
 pub(crate) fn wall_ms() -> u64 {
     let wall = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
     wall.map(millis).unwrap_or_default()
 }
 
-/// What is free on the disk under a folder; `None` where the system does not say.
+/// Returns the free space on the file system that contains `folder`, or `None` if it cannot be
+/// determined.
 pub(crate) fn free_bytes(folder: &Path) -> Option<u64> {
     let disk = rustix::fs::statvfs(folder).ok()?;
     Some(disk.f_bavail.saturating_mul(disk.f_frsize))

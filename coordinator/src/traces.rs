@@ -1,5 +1,5 @@
-//! A submission as a trace: what the leader tells a collector as events become true. A later leader goes on where the one before
-//! it was, since all follows from the replicated state.
+//! Exports each job submission as an OpenTelemetry trace. The leader emits spans as events are
+//! applied. Spans are derived from the replicated state, so a new leader continues the same trace.
 
 use std::time::{Duration, SystemTime};
 
@@ -8,8 +8,8 @@ use muster_proto::event::{Event, What};
 use muster_proto::v1::{JobView, LedgerView};
 use muster_telemetry::{Attribute, Part, Span, Trace};
 
-/// Tells of the spans that an event ends.
-pub(crate) fn tell(coordinator: &Coordinator, event: &Event) {
+/// Exports the spans that an event completes.
+pub(crate) fn export(coordinator: &Coordinator, event: &Event) {
     if !muster_telemetry::is_on() || matches!(event.what, What::Step { .. } | What::Rank { .. }) {
         return;
     }
@@ -27,7 +27,7 @@ fn at(ms: u64) -> SystemTime {
     SystemTime::UNIX_EPOCH + Duration::from_millis(ms)
 }
 
-/// The spans that an event of this job ends.
+/// Returns the spans that an event of this job completes.
 fn spans<'a>(event: &'a Event, job: &JobView) -> Vec<Span<'a>> {
     let now = at((event.time * 1000.0).round().max(0.0) as u64);
     let submitted = at(job.submitted_ms);
@@ -76,7 +76,7 @@ fn spans<'a>(event: &'a Event, job: &JobView) -> Vec<Span<'a>> {
         }
         What::Checkpoint { step, bytes, .. } => vec![Span {
             attributes: vec![("muster.bytes", Attribute::Whole(*bytes))],
-            ..moment(format!("checkpoint of step {step} counts"), present)
+            ..moment(format!("checkpoint of step {step} committed"), present)
         }],
         What::Lost { rank, reason, .. } => vec![Span {
             failed: Some(reason),
@@ -128,7 +128,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn worlds_follow_the_queue_and_a_job_has_them_all() {
+    fn trace_has_queue_world_and_job_spans() {
         let world = |generation: u64, stamp_ms: u64| LedgerView {
             generation,
             stamp_ms,
@@ -136,20 +136,20 @@ mod tests {
         };
         let job = JobView {
             submitted_ms: 1000,
-            // The first one is of a submission before.
+            // The first world belongs to an earlier submission.
             ledger: vec![world(1, 500), world(2, 1500), world(3, 4000)],
             ..JobView::default()
         };
-        let told = |time: f64, what: &str| {
+        let spans_at = |time: f64, what: &str| {
             let text = format!(r#"{{"time":{time},"job":"digits","history":1,{what}}}"#);
-            let event: Event = serde_json::from_str(&text).expect("an event");
+            let event: Event = serde_json::from_str(&text).expect("the event is valid JSON");
             let millis = |time: SystemTime| {
                 let since = time.duration_since(SystemTime::UNIX_EPOCH);
-                since.expect("it is later").as_millis()
+                since.expect("the time is after the Unix epoch").as_millis()
             };
             let spans = spans(&event, &job).into_iter();
-            let told = spans.map(|span| (span.name, millis(span.begin), millis(span.end)));
-            told.collect::<Vec<_>>()
+            let timed = spans.map(|span| (span.name, millis(span.begin), millis(span.end)));
+            timed.collect::<Vec<_>>()
         };
         let generation = |number: u64| {
             format!(
@@ -157,11 +157,11 @@ mod tests {
             )
         };
         assert_eq!(
-            told(1.5, &generation(2)),
+            spans_at(1.5, &generation(2)),
             [("queued".to_owned(), 1000, 1500)]
         );
         assert_eq!(
-            told(4.0, &generation(3)),
+            spans_at(4.0, &generation(3)),
             [("world 2".to_owned(), 1500, 4000)]
         );
         let finished = r#""event":"finished","state":"completed","step":9,"steps_run":9,"arena_hash":"",
@@ -170,6 +170,6 @@ mod tests {
             ("world 3".to_owned(), 4000, 9000),
             ("job digits".to_owned(), 1000, 9000),
         ];
-        assert_eq!(told(9.0, finished), last);
+        assert_eq!(spans_at(9.0, finished), last);
     }
 }

@@ -1,5 +1,5 @@
-//! The service for workers: one stream for control, one for records and logs. Passes on their
-//! messages; the driver knows who is connected.
+//! The `Workers` gRPC service, with one stream for control and one for step records and logs. It
+//! only forwards messages; the driver tracks which workers are connected.
 
 mod registration;
 
@@ -24,22 +24,22 @@ use crate::driver_handle::{Call, Handle, OrderSender, order_queue};
 use crate::http2_guard::RefusalCounter;
 use crate::logs::Logs;
 
-/// Acknowledgements that may wait for one stream.
+/// Maximum number of acknowledgements queued for one stream.
 const MAX_WAITING_ACKS: usize = 64;
 
-/// Warnings that are remembered. Beyond, they are forgotten, and may be logged again.
+/// Maximum number of warnings remembered. At this limit the set is cleared, so warnings may repeat.
 const MAX_WARNINGS: usize = 1_000;
 
 type ReplyStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
-/// The service.
+/// The implementation of the `Workers` service.
 #[derive(Debug)]
 pub(crate) struct WorkersService {
     driver: Handle,
     logs: Logs,
     refusals: RefusalCounter,
     num_sessions: AtomicU64,
-    /// Warnings that were logged already: workers connect again and again.
+    /// Warnings already logged, so that they are not repeated each time a worker reconnects.
     warnings: Mutex<BTreeSet<String>>,
 }
 
@@ -65,7 +65,7 @@ impl WorkersService {
     }
 }
 
-/// A worker's side of one control stream.
+/// The inbound half of one worker's control stream.
 struct ControlSession {
     driver: Handle,
     session: Session,
@@ -73,7 +73,7 @@ struct ControlSession {
 }
 
 impl ControlSession {
-    /// Registers the worker with the leader, which gives its orders to `orders`.
+    /// Registers the worker with the leader, which then sends its orders to `orders`.
     async fn register(&self, hello: v1::WorkerHello, orders: OrderSender) -> Result<(), Status> {
         let hello = |answer| Call::Hello {
             session: self.session,
@@ -84,7 +84,7 @@ impl ControlSession {
         self.driver.ask(hello).await?
     }
 
-    /// Passes on all further messages until either side ends the stream.
+    /// Forwards all further messages to the driver until either side closes the stream.
     async fn forward(mut self) {
         let session = self.session;
         while let Ok(Some(message)) = self.messages.message().await {
@@ -97,7 +97,7 @@ impl ControlSession {
             }
         }
         let gone = Input::WorkerGone { session };
-        // The driver may have ended.
+        // The driver may have stopped.
         let _ = self.driver.call(Call::Input(gone)).await;
     }
 }
@@ -147,7 +147,7 @@ impl Workers for WorkersService {
                     reason,
                     ..v1::Refused::default()
                 };
-                // The queue is new and empty.
+                // Cannot fail: the queue is new and empty.
                 let _ = orders.try_send(To::Refused(refused));
             }
         };
@@ -159,11 +159,10 @@ impl Workers for WorkersService {
                 let refusal = registration::wait_for_rival(rival, &driver, &worker);
                 match refusal.await {
                     Some(reason) => refuse(reason),
-                    // Where this coordinator leads no more, the stream ends with a status that says
-                    // so.
+                    // If this coordinator has lost leadership, the stream closes with a status that
+                    // reports it.
                     None => {
-                        // The stream lasts as long as there is a sender of orders, and `refuse` has
-                        // one.
+                        // Drop the order sender held by `refuse`, which would keep the stream open.
                         drop(refuse);
                         if control.register(hello, orders).await.is_ok() {
                             control.forward().await;
@@ -222,8 +221,9 @@ impl Workers for WorkersService {
                         }
                     }
                     Err(RecvError::Lagged(_)) => {
-                        let behind = Status::resource_exhausted("too far behind; connect again");
-                        let _ = sender.send(Err(behind)).await;
+                        let lagged =
+                            Status::resource_exhausted("the stream fell too far behind; reconnect");
+                        let _ = sender.send(Err(lagged)).await;
                         return;
                     }
                     Err(RecvError::Closed) => return,

@@ -1,10 +1,10 @@
-//! Tests of groups of coordinators over real sockets and disks, in one process: acknowledged jobs stay
-//! when the leader changes; members come, go and are replaced; and members of other groups are
-//! refused.
+//! In-process tests of coordinator groups with real sockets and disks. They cover failover without
+//! losing acknowledged jobs; adding, removing and replacing members; and refusing members of other
+//! groups.
 
 #![allow(
     clippy::unwrap_used,
-    reason = "a test that cannot go on fails, and says where"
+    reason = "a panic fails the test and reports the location"
 )]
 
 mod common;
@@ -14,7 +14,7 @@ use muster_proto::leader::named_by;
 use muster_proto::v1;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_acknowledged_survives_its_leader() {
+async fn acknowledged_jobs_survive_leader_failure() {
     let mut cluster = Cluster::new(3);
     let first = cluster.leader().await;
     for number in 0..20 {
@@ -26,20 +26,20 @@ async fn what_is_acknowledged_survives_its_leader() {
     cluster.start(first);
     cluster.agree(&[1, 2, 3]).await;
     let stale = cluster.stale_jobs(first).await;
-    assert_eq!(stale.len(), 21, "the one that was dead has caught up");
+    assert_eq!(stale.len(), 21, "the restarted member has caught up");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_that_does_not_lead_refuses_and_names_the_leader() {
+async fn follower_refuses_requests_and_names_the_leader() {
     let cluster = Cluster::new(3);
-    // A member that has just started may not have heard of the leader, and the leader may change.
+    // A newly started member may not know the leader yet, and the leader may change.
     let named = async |cluster: &Cluster, other: u64| {
         let mut client = cluster.client(other);
         let read = client.list_jobs(v1::ListJobsRequest::default()).await;
         read.err().and_then(|status| named_by(&status))
     };
     cluster
-        .until("the others name the leader", async |cluster| {
+        .until("the followers name the leader", async |cluster| {
             let leader = cluster.leader().await;
             for other in [1, 2, 3].into_iter().filter(|id| *id != leader) {
                 if named(cluster, other).await.as_deref() != Some(cluster.address(leader)) {
@@ -51,30 +51,33 @@ async fn one_that_does_not_lead_refuses_and_names_the_leader() {
         .await;
     for id in [1, 2, 3] {
         let stale = cluster.stale_jobs(id).await;
-        assert!(stale.is_empty(), "a stale look is answered");
+        assert!(stale.is_empty(), "a stale read succeeds");
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_health_check_finds_the_leader_and_the_next_one() {
+async fn health_check_finds_the_leader_before_and_after_failover() {
     let mut cluster = Cluster::new(3);
     let first = cluster.leader().await;
     cluster
-        .until("the leader alone is healthy as such", async |cluster| {
+        .until("only the leader passes the health check", async |cluster| {
             cluster.healthy_leaders().await == [cluster.leader().await]
         })
         .await;
     cluster.kill(first).await;
     cluster
-        .until("so is the next one", async |cluster| {
-            let healthy = cluster.healthy_leaders().await;
-            healthy == [cluster.leader().await] && healthy != [first]
-        })
+        .until(
+            "only the new leader passes the health check",
+            async |cluster| {
+                let healthy = cluster.healthy_leaders().await;
+                healthy == [cluster.leader().await] && healthy != [first]
+            },
+        )
         .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_request_that_is_made_again_at_the_next_leader_is_done_once() {
+async fn request_retried_at_a_new_leader_is_applied_once() {
     let mut cluster = Cluster::new(3);
     let (first, reply) = cluster.submit("once").await;
     assert_eq!(reply.status(), v1::SubmitStatus::Queued);
@@ -83,13 +86,13 @@ async fn a_request_that_is_made_again_at_the_next_leader_is_done_once() {
     assert_eq!(
         again.status(),
         v1::SubmitStatus::Queued,
-        "the first answer, not `already running`"
+        "the retry gets the original reply, not `already running`"
     );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_that_is_told_to_end_hands_over() {
-    // On a machine that is busy, the next one may be elected at its second attempt.
+async fn leader_transfers_leadership_on_shutdown() {
+    // On a busy machine, the successor may need a second election.
     const ATTEMPTS: usize = 5;
     let mut cluster = Cluster::new(3);
     let mut terms = Vec::new();
@@ -106,11 +109,11 @@ async fn a_leader_that_is_told_to_end_hands_over() {
         terms.push((before, after));
         cluster.start(first);
     }
-    panic!("an election of its own followed each time: {terms:?}");
+    panic!("every shutdown was followed by an extra election: {terms:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_whose_disk_is_lost_comes_back_as_a_new_one() {
+async fn member_that_lost_its_disk_rejoins_with_a_new_id() {
     let mut cluster = Cluster::new(3);
     cluster.submit("a").await;
     cluster.agree(&[1, 2, 3]).await;
@@ -120,7 +123,7 @@ async fn a_member_whose_disk_is_lost_comes_back_as_a_new_one() {
     cluster.kill(lost).await;
     cluster.lose_disk(lost);
     cluster.start(lost);
-    let reason = cluster.end_of(lost).await;
+    let reason = cluster.exit_error(lost).await;
     assert!(reason.contains("known with another disk"), "{reason}");
 
     let remove = v1::ChangeGroupRequest {
@@ -143,7 +146,7 @@ async fn a_member_whose_disk_is_lost_comes_back_as_a_new_one() {
     assert_eq!(new, 4);
     let alive: Vec<u64> = [1, 2, 3, 4].into_iter().filter(|id| *id != lost).collect();
     cluster
-        .until("member 4 votes", async |cluster| {
+        .until("member 4 is a voter", async |cluster| {
             let leader = cluster.leader().await;
             let group = cluster.group(leader).await;
             group.is_some_and(|group| {
@@ -157,7 +160,7 @@ async fn a_member_whose_disk_is_lost_comes_back_as_a_new_one() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_minority_answers_nothing_that_must_be_true_and_changes_nothing() {
+async fn minority_rejects_linearizable_reads_and_membership_changes() {
     let mut cluster = Cluster::new(3);
     let (leader, _) = cluster.submit("a").await;
     cluster.agree(&[1, 2, 3]).await;
@@ -167,7 +170,7 @@ async fn a_minority_answers_nothing_that_must_be_true_and_changes_nothing() {
         }
     }
     cluster
-        .until("it knows of no leader", async |cluster| {
+        .until("the remaining member has no leader", async |cluster| {
             let group = cluster.group(leader).await;
             group.is_some_and(|group| group.role != "leader" && group.leader == 0)
         })
@@ -188,18 +191,18 @@ async fn a_minority_answers_nothing_that_must_be_true_and_changes_nothing() {
     assert_eq!(
         cluster.stale_jobs(leader).await.len(),
         1,
-        "a stale look is answered"
+        "a stale read succeeds"
     );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn members_that_were_given_other_peers_refuse_each_other() {
+async fn members_with_different_peer_lists_refuse_each_other() {
     let mut cluster = Cluster::addressed(3);
     cluster.start(1);
     cluster.start(2);
-    cluster.give_other_peers(3);
+    cluster.set_different_peers(3);
     cluster.start(3);
-    let reason = cluster.end_of(3).await;
+    let reason = cluster.exit_error(3).await;
     assert!(reason.contains("--peers differ"), "{reason}");
     cluster.leader().await;
 }

@@ -1,11 +1,11 @@
-//! Tests of lists with more jobs than a message holds.
+//! Tests of job lists that are too large for one message.
 
 #![allow(
     clippy::unwrap_used,
-    reason = "a test that cannot go on fails, and says where"
+    reason = "a panic fails the test and reports the location"
 )]
 
-#[allow(dead_code, reason = "it is for other tests, too")]
+#[allow(dead_code, reason = "the harness is shared with other tests")]
 mod common;
 
 use common::Cluster;
@@ -13,13 +13,14 @@ use muster_proto::v1;
 use muster_proto::v1::clients_client::ClientsClient;
 use tonic::transport::Channel;
 
-/// How many jobs are submitted and cancelled; the variable `JOBS` sets it.
+/// Returns the number of jobs to submit and cancel, which the `JOBS` environment variable
+/// overrides.
 fn num_jobs() -> usize {
     let given = std::env::var("JOBS").ok();
     given.map_or(1_200, |number| number.parse().unwrap())
 }
 
-/// Jobs that are submitted at once.
+/// Number of jobs submitted concurrently.
 const AT_ONCE: usize = 64;
 
 async fn submit_and_cancel(mut client: ClientsClient<Channel>, number: usize) {
@@ -39,28 +40,28 @@ async fn submit_and_cancel(mut client: ClientsClient<Channel>, number: usize) {
     client.stop_job(stop).await.unwrap();
 }
 
-/// All jobs in pieces, and the number of pieces.
+/// Fetches all jobs page by page, and returns them with the number of pages.
 async fn all(cluster: &Cluster, leader: u64, whole: bool) -> (Vec<v1::JobView>, usize) {
     let mut jobs: Vec<v1::JobView> = Vec::new();
-    for num_pieces in 1.. {
+    for num_pages in 1.. {
         let request = v1::ListJobsRequest {
             limit: 500,
             behind: jobs.last().map(|job| job.job.clone()).unwrap_or_default(),
             whole,
         };
-        // A client takes messages of 4 MiB unless it is told otherwise.
+        // By default, a client accepts messages of up to 4 MiB.
         let reply = cluster.client(leader).list_jobs(request).await;
         let reply = reply.unwrap().into_inner();
         jobs.extend(reply.jobs);
         if !reply.more {
-            return (jobs, num_pieces);
+            return (jobs, num_pages);
         }
     }
     unreachable!()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn thousands_of_jobs_that_are_over_are_listed_in_pieces() {
+async fn thousands_of_finished_jobs_are_listed_in_pages() {
     let cluster = Cluster::new(1);
     let leader = cluster.leader().await;
     let client = cluster.client(leader);
@@ -76,20 +77,20 @@ async fn thousands_of_jobs_that_are_over_are_listed_in_pieces() {
         .map(|number| format!("job-{number:06}"))
         .collect();
     for whole in [false, true] {
-        let (jobs, num_pieces) = all(&cluster, leader, whole).await;
-        assert!(num_pieces >= num_jobs() / 500, "{num_pieces}");
+        let (jobs, num_pages) = all(&cluster, leader, whole).await;
+        assert!(num_pages >= num_jobs() / 500, "{num_pages}");
         assert!(jobs.iter().all(|job| job.state == "cancelled"));
         let names: Vec<String> = jobs.into_iter().map(|job| job.job).collect();
         assert_eq!(names, expected);
     }
-    // A client that knows of no pieces gets the whole list in one answer, if it can take that.
+    // A client that does not paginate gets the whole list in one reply, if it fits.
     let old = cluster.client(leader).max_decoding_message_size(64 << 20);
     let reply = { old }.list_jobs(v1::ListJobsRequest::default()).await;
     let reply = reply.unwrap().into_inner();
     assert_eq!((reply.jobs.len(), reply.more), (num_jobs(), false));
 }
 
-/// Waits for all of them.
+/// Waits for all of the futures to complete.
 async fn join_all(futures: impl Iterator<Item = impl Future<Output = ()>>) {
     let mut futures: Vec<_> = futures.map(Box::pin).collect();
     std::future::poll_fn(|context| {

@@ -1,4 +1,4 @@
-//! Reads curves from the history, which takes up the newest events of a job first.
+//! Reads metric curves from the metrics store, which first ingests the job's latest events.
 
 use muster_history::Error;
 use muster_proto::v1;
@@ -17,7 +17,7 @@ impl ClientsService {
             match (request.job.as_str(), request.worker.as_str()) {
                 (job, "") => {
                     self.existing_job(is_stale, job).await?;
-                    // Now the file has the events of all applied entries.
+                    // Wait until the file contains the events of all applied entries.
                     self.event_files.written().await;
                     let (path, length) = self.event_files.stream(job);
                     let end = *length.borrow();
@@ -31,20 +31,20 @@ impl ClientsService {
                     });
                     if !is_known.await? {
                         return Err(Status::not_found(format!(
-                            "no worker is named {worker:?}; `muster nodes` lists them"
+                            "no worker is named {worker:?}; `muster nodes` lists the workers"
                         )));
                     }
                     Box::new(move || history.worker(&request.worker, &request))
                 }
                 _ => {
                     return Err(Status::invalid_argument(
-                        "curves are of a job or of a worker, not of both",
+                        "request curves for either a job or a worker, not both",
                     ));
                 }
             };
-        // The store's library may panic on a disk that fails.
+        // The database library (sled) may panic if the disk fails.
         let read = tokio::task::spawn_blocking(read).await;
-        let read = read.map_err(|_| Status::internal("the history cannot be read"))?;
+        let read = read.map_err(|_| Status::internal("cannot read the metrics store"))?;
         read.map_err(|error| Status::internal(muster_cluster::error_chain(&error)))
     }
 }

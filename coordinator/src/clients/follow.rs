@@ -1,6 +1,6 @@
-//! Sends the events of a job to clients, those so far and, to a client that follows the job, all that
-//! come. No file is open while a client waits, nor while it receives: there may be as many followers
-//! as connections.
+//! Streams a job's events to clients: the existing events and, in follow mode, new ones as they are
+//! written. No file stays open while a client waits or receives, because every connection may be a
+//! follower.
 
 use std::io::{self, SeekFrom};
 use std::path::{Path, PathBuf};
@@ -11,13 +11,13 @@ use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncSeekExt as _, BufR
 use tokio::sync::{Semaphore, mpsc, watch};
 use tonic::Status;
 
-/// Files that are open at once for all clients; further ones wait for a moment.
+/// Limits the number of files open at once across all clients; other readers wait briefly.
 static FILES: Semaphore = Semaphore::const_new(32);
 
-/// Bytes that are read at once, to which the rest of the last line is added.
+/// Bytes to read per batch. The last line is always read to its end.
 const MAX_READ_BYTES: u64 = 256 << 10;
 
-/// Sends the lines of a job's file, and, where the client follows the job, those that are added.
+/// Sends the lines of a job's event file and, in follow mode, the lines appended later.
 pub(super) async fn send_events(
     path: PathBuf,
     mut length: watch::Receiver<u64>,
@@ -27,13 +27,13 @@ pub(super) async fn send_events(
     let unreadable = |error: io::Error| Status::internal(format!("{}: {error}", path.display()));
     let (mut position, mut seq) = (0, 0);
     loop {
-        // Bytes behind this length may be written over.
+        // Bytes past this length may still be overwritten.
         let end = *length.borrow_and_update();
         while position < end {
             let lines = read_lines(&path, position, end).await.map_err(unreadable)?;
             if lines.is_empty() {
                 return Err(Status::internal(format!(
-                    "{}: the file became shorter",
+                    "{}: the file was truncated",
                     path.display()
                 )));
             }
@@ -60,7 +60,8 @@ pub(super) async fn send_events(
     }
 }
 
-/// The next lines of a file between two places, with their ends; none where the file is not so long.
+/// Reads the next batch of lines between two offsets, with their line endings. Returns no lines if
+/// the file is too short.
 async fn read_lines(path: &Path, from: u64, to: u64) -> io::Result<Vec<String>> {
     // The semaphore is never closed.
     let _permit = FILES.acquire().await;
@@ -85,10 +86,10 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_follower_gets_every_line_once_and_keeps_no_file_open() {
+    async fn follower_gets_every_line_once_and_keeps_no_file_open() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("job.jsonl");
-        // More than is read at once, and a line that nobody may see yet.
+        // More data than one batch, followed by a line that clients must not see yet.
         let long = "x".repeat(100 << 10);
         let seen: String = (0..9).map(|number| format!("{number}{long}\n")).collect();
         std::fs::write(&path, format!("{seen}unfinished")).unwrap();

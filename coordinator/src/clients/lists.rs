@@ -1,5 +1,5 @@
-//! The list of jobs, in pieces that fit into messages. A job's details, which are its ranks, worlds and
-//! checkpoints, are in the list only for clients that ask for them.
+//! Paginates the job list so that each page fits in a message. A job's details (ranks, worlds and
+//! checkpoints) are included only if the client asks for them.
 
 use muster_coordinator_core::Coordinator;
 use muster_proto::v1;
@@ -8,29 +8,30 @@ use tonic::Status;
 
 use crate::driver_handle::Handle;
 
-/// Jobs that one call of the driver reads: it must not miss its ticks for a long list.
+/// Maximum number of jobs read per driver call, so that a long list does not delay the driver's
+/// ticks.
 const MAX_VIEWS_AT_ONCE: usize = 100;
 
-/// An answer ends with the job that makes it longer than this.
+/// A page ends with the first job that takes it over this size.
 const MAX_BYTES: usize = 3 << 20;
 
-/// The longest answer that older builds take, which do not ask for pieces.
-const MAX_BYTES_OF_OLD: usize = 60 << 20;
+/// Maximum reply size for older builds, which do not paginate.
+const MAX_LEGACY_REPLY_BYTES: usize = 60 << 20;
 
-/// A piece of the list, or, for an older build that knows of no pieces, all of it.
+/// Returns one page of the job list, or the whole list for an older build that does not paginate.
 pub(super) async fn jobs(
     driver: &Handle,
     is_stale: bool,
     request: v1::ListJobsRequest,
 ) -> Result<v1::ListJobsReply, Status> {
-    let is_old = request.limit == 0;
+    let is_legacy = request.limit == 0;
     let limit = match request.limit {
         0 => usize::MAX,
         limit => limit as usize,
     };
-    let behind = request.behind;
+    let after = request.behind;
     let names = driver.read(is_stale, move |coordinator, _| {
-        coordinator.jobs_behind(&behind, limit)
+        coordinator.jobs_behind(&after, limit)
     });
     let (names, mut more) = names.await?;
     let mut jobs: Vec<v1::JobView> = Vec::new();
@@ -42,11 +43,11 @@ pub(super) async fn jobs(
             views.collect()
         };
         for job in driver.read(true, views).await? {
-            if !is_old && num_bytes > MAX_BYTES {
+            if !is_legacy && num_bytes > MAX_BYTES {
                 more = true;
                 break 'list;
             }
-            let job = if is_old || request.whole {
+            let job = if is_legacy || request.whole {
                 job
             } else {
                 without_details(job)
@@ -55,13 +56,13 @@ pub(super) async fn jobs(
             jobs.push(job);
         }
     }
-    if is_old && num_bytes > MAX_BYTES_OF_OLD {
+    if is_legacy && num_bytes > MAX_LEGACY_REPLY_BYTES {
         jobs = jobs.into_iter().map(without_details).collect();
         let num_bytes: usize = jobs.iter().map(v1::JobView::encoded_len).sum();
-        if num_bytes > MAX_BYTES_OF_OLD {
+        if num_bytes > MAX_LEGACY_REPLY_BYTES {
             return Err(Status::failed_precondition(format!(
-                "there are {} jobs, more than this older build of muster can take in one answer: use the build \
-                 that the coordinator runs",
+                "there are {} jobs, more than this older build of muster can receive in one \
+                 reply; use the same build as the coordinator",
                 jobs.len()
             )));
         }
@@ -69,7 +70,7 @@ pub(super) async fn jobs(
     Ok(v1::ListJobsReply { jobs, more })
 }
 
-/// A job as a list shows it.
+/// Removes the details that the job list omits.
 fn without_details(job: v1::JobView) -> v1::JobView {
     v1::JobView {
         ranks: Vec::new(),

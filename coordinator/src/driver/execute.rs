@@ -1,4 +1,4 @@
-//! Executes the outputs of the coordinator's state machine: writes, sends, answers and logs.
+//! Executes the state machine's outputs: disk writes, outgoing messages, replies and log lines.
 
 use muster_coordinator_core::{Input, Output, Reply, ReplyTo, Session};
 use muster_proto::event::{Event, What};
@@ -13,8 +13,8 @@ use crate::traces;
 
 impl Driver {
     pub(super) fn execute(&mut self, outputs: Vec<Output>) -> Result<(), DriverError> {
-        // The state machine has handled all inputs that led to these outputs already. So a read could
-        // see their effects, and waits until all of them are executed.
+        // The state machine has already handled all inputs that produced these outputs. A read
+        // could observe their effects, so it is deferred until every output has been executed.
         let mut confirmed = Vec::new();
         for output in outputs {
             match output {
@@ -26,7 +26,7 @@ impl Driver {
                 } => {
                     let restored = restore.as_ref().map_or(0, |mark| mark.index);
                     self.restored = self.restored.max(restored);
-                    // When the thread has ended, its last report says why.
+                    // If the store thread has exited, its last report contains the error.
                     let _ = self.parts.store.write(Batch {
                         batch,
                         entries,
@@ -36,8 +36,8 @@ impl Driver {
                 }
                 Output::Reply { reply_to, reply } => self.reply(reply_to, reply),
                 Output::Readable { reply_to } => {
-                    let under_way = &mut self.reads_under_way;
-                    if let Some((_, reads)) = under_way.take_if(|(known, _)| *known == reply_to) {
+                    let in_flight = &mut self.reads_in_flight;
+                    if let Some((_, reads)) = in_flight.take_if(|(known, _)| *known == reply_to) {
                         confirmed.extend(reads);
                     }
                 }
@@ -47,7 +47,7 @@ impl Driver {
                     self.parts.event_files.append(event.job, line);
                 }
                 Output::Ack(ack) => {
-                    // Nobody listens while no worker is connected.
+                    // There are no receivers while no worker is connected.
                     let _ = self.acks.send(ack);
                 }
                 Output::Send { to, bytes } => {
@@ -75,13 +75,14 @@ impl Driver {
                 Output::Leads(leads) => {
                     self.epoch += 1;
                     let now = if leads {
-                        "leads now"
+                        "is now the leader"
                     } else {
-                        "does not lead any more"
+                        "is no longer the leader"
                     };
                     tracing::info!("this coordinator {now}");
                     if !leads {
-                        // Each stream ends with a refusal that names the new leader; see `workers`.
+                        // Each stream closes with a status that names the new leader; see
+                        // `workers`.
                         self.sessions.clear();
                     }
                 }
@@ -113,40 +114,39 @@ impl Driver {
             Reply::Refused(reason) => Err(Status::failed_precondition(reason)),
             reply => Ok(reply),
         };
-        let under_way = &mut self.reads_under_way;
-        if let Some((_, reads)) = under_way.take_if(|(known, _)| *known == reply_to) {
+        let in_flight = &mut self.reads_in_flight;
+        if let Some((_, reads)) = in_flight.take_if(|(known, _)| *known == reply_to) {
             for read in reads {
-                read(Err(answer
-                    .clone()
-                    .err()
-                    .unwrap_or_else(|| Status::internal("no read"))));
+                read(Err(answer.clone().err().unwrap_or_else(|| {
+                    Status::internal("unexpected reply to a read")
+                })));
             }
         } else if let Some(to) = self.answers.remove(&reply_to) {
-            // The client may have gone meanwhile.
+            // The client may have disconnected.
             let _ = to.send(answer);
         }
     }
 
-    /// Writes a job's event into the leader's own log, for operators.
+    /// On the leader, logs a job event for operators and forwards it to traces and hooks.
     fn log_event(&self, event: &Event) {
         if !self.parts.coordinator.is_leader() {
             return;
         }
-        traces::tell(&self.parts.coordinator, event);
+        traces::export(&self.parts.coordinator, event);
         if event.what.is_last() {
-            // Nobody listens where there are no hooks.
+            // There is no receiver if no hooks are configured.
             let _ = self.ends.send(event.clone());
         }
         let job = &event.job;
         match (&event.what, replies::event_summary(&event.what)) {
             (_, Some(summary)) => tracing::info!("job {job}: {summary}"),
-            (What::Step { step, .. }, None) => tracing::debug!("job {job}: step {step} is applied"),
+            (What::Step { step, .. }, None) => tracing::debug!("job {job}: applied step {step}"),
             (_, None) => {}
         }
     }
 
-    /// Gives an order to a stream. A stream that is behind by a thousand orders is ended: the
-    /// worker connects again, and gets the orders that hold then.
+    /// Queues an order on a worker's stream. If the queue is full, the stream is closed; the worker
+    /// then reconnects and receives the current orders.
     pub(super) fn send_order(&mut self, session: Session, message: v1::to_worker::Message) {
         let is_last = matches!(message, v1::to_worker::Message::Refused(_));
         let Some(orders) = self.sessions.get(&session) else {

@@ -1,6 +1,6 @@
-//! Events that came with a snapshot, on their way into the jobs' files: `incoming-INDEX/JOB@OFFSET`
-//! holds the events behind the first OFFSET bytes of the job's file. They are durable before the
-//! snapshot counts; moving them into the jobs' files may be repeated.
+//! Staging area for events received with a snapshot. `incoming-INDEX/JOB@OFFSET` holds the events
+//! that follow the first OFFSET bytes of the job's file. Staged events are made durable before the
+//! snapshot takes effect, and moving them into the job files is idempotent.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions};
@@ -9,15 +9,15 @@ use std::path::{Path, PathBuf};
 
 use super::{EventFilesError, Lengths, io_error, path_of};
 
-/// The beginning of the names of such folders.
+/// The name prefix of staging directories.
 const STAGING: &str = "incoming-";
 
-/// The folder where the events wait that come with the snapshot behind an entry.
+/// Returns the staging directory for the snapshot at log index `index`.
 pub(crate) fn staging_folder(events: &Path, index: u64) -> PathBuf {
     events.join(format!("{STAGING}{index}"))
 }
 
-/// A file that continues the one of a job; its name says from which byte on.
+/// A file that continues a job's event file from the byte offset given in its name.
 pub(crate) struct StagedFile;
 
 impl StagedFile {
@@ -31,9 +31,9 @@ impl StagedFile {
     }
 }
 
-/// Makes the files at least as long as `lengths` says, with the events that came with the snapshot
-/// behind the entry `index`, and removes those that came with older snapshots. Bytes beyond stay, and
-/// are written over when the log is applied again: to cut thousands of files takes seconds.
+/// Extends the files to at least `lengths` with the events staged for the snapshot at `index`, and
+/// removes the events staged for older snapshots. Extra bytes are left to be overwritten when the
+/// log is replayed, because truncating thousands of files takes seconds.
 pub(super) fn install(folder: &Path, index: u64, lengths: &Lengths) -> Result<(), EventFilesError> {
     let staging = staging_folder(folder, index);
     let staged = list(&staging).map_err(|source| io_error(&staging, source))?;
@@ -53,7 +53,7 @@ pub(super) fn install(folder: &Path, index: u64, lengths: &Lengths) -> Result<()
             let length = fs::metadata(&path).map_err(|source| io_error(&path, source))?;
             found.insert(job.to_owned(), length.len());
         } else if let Some(other) = name.strip_prefix(STAGING) {
-            // The events of a newer snapshot may be arriving.
+            // Keep the events of a newer snapshot, which may still be arriving.
             let other = other.parse().unwrap_or(index);
             if other <= index && path != staging {
                 old.push(path);
@@ -98,7 +98,7 @@ fn continue_file(path: &Path, offset: u64, staged: &Path) -> io::Result<()> {
     let file = OpenOptions::new().create(true).append(true).open(path)?;
     if file.metadata()?.len() < offset {
         return Err(io::Error::other(format!(
-            "it has less than the {offset} bytes that are to be continued"
+            "the file is shorter than offset {offset}, where the received events start"
         )));
     }
     file.set_len(offset)?;

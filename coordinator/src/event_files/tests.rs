@@ -1,4 +1,4 @@
-//! The files after a restart, and after a snapshot is installed.
+//! Tests of the event files after a restart and after a snapshot is installed.
 
 use super::*;
 
@@ -19,14 +19,14 @@ fn text(folder: &Path, job: &str) -> String {
 }
 
 #[test]
-fn files_go_back_to_what_the_snapshot_counts() {
+fn files_roll_back_to_snapshot_lengths() {
     let folder = tempfile::tempdir().unwrap();
     let event_files = open(folder.path(), 1, &[]).unwrap();
     append(&event_files, "a", "one\n");
     append(&event_files, "a", "two\n");
     append(&event_files, "b", "three\n");
     assert_eq!(event_files.lengths()["a"], 8);
-    // The log rests on a snapshot that counts one line; a crash tore what came later.
+    // The base snapshot covers one line; a crash corrupted the data after it.
     fs::write(path_of(folder.path(), "a"), "one\n\0w").unwrap();
     let event_files = open(folder.path(), 9, &[("a", 4)]).unwrap();
     assert_eq!(event_files.lengths(), [("a".to_owned(), 4)].into());
@@ -39,13 +39,13 @@ fn files_go_back_to_what_the_snapshot_counts() {
     assert!(
         error
             .to_string()
-            .contains("8 bytes are there, and the snapshot counts 100"),
+            .contains("the file has 8 bytes, but the snapshot expects 100"),
         "{error}"
     );
 }
 
 #[test]
-fn what_comes_with_a_snapshot_continues_the_files() {
+fn staged_events_are_appended_to_the_files() {
     let folder = tempfile::tempdir().unwrap();
     let event_files = open(folder.path(), 1, &[]).unwrap();
     append(&event_files, "a", "one\n");
@@ -64,7 +64,7 @@ fn what_comes_with_a_snapshot_continues_the_files() {
     assert_eq!(text(folder.path(), "new"), "first\n");
     append(&event_files, "new", "second\n");
     assert!(!staging.exists() && !staging_folder(folder.path(), 3).exists());
-    // The process died while it moved the events into the files: it does so again.
+    // Simulate a crash while the events were being moved into the files: the move is repeated.
     fs::create_dir(&staging).unwrap();
     fs::write(staging.join(StagedFile::name("a", 4)), "two\n").unwrap();
     fs::write(path_of(folder.path(), "a"), "one\ntw").unwrap();

@@ -1,4 +1,5 @@
-//! What needs a person for as long as it lasts: told once it has lasted for a while, and again when it comes back.
+//! Detects ongoing conditions that need an operator's attention. A condition is reported once after
+//! it has persisted for a while, and again if it clears and then recurs.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,39 +7,41 @@ use muster_proto::v1;
 
 use super::hook::{Message, When};
 
-/// So long a worker is silent before it counts as gone: one that is started anew is back by then.
+/// Time without contact after which a worker counts as gone. A restarted worker reconnects sooner.
 const GONE_MS: u64 = 30_000;
 
-/// Less than this is nearly nothing, for a coordinator in bytes, and for a worker as a part of its disk.
-const FEW_BYTES: u64 = 5_000_000_000;
-const SMALL_PART: f64 = 0.05;
+/// Low disk space thresholds: free bytes for a coordinator, and the free fraction of the disk for a
+/// worker.
+const MIN_FREE_BYTES: u64 = 5_000_000_000;
+const MIN_FREE_FRACTION: f64 = 0.05;
 
-/// Of so many looks in a row each must see a condition before it is told, and none before it is over: members are unheard for
-/// a moment again and again, and disks are nearly full for hours.
-const LOOKS_TO_TELL: u32 = 5;
-const LOOKS_TO_END: u32 = 150;
+/// Number of consecutive checks in which a condition must be present to be reported, and absent to
+/// be cleared. Members often drop out briefly, and disks can hover near full for hours.
+const CHECKS_TO_REPORT: u32 = 5;
+const CHECKS_TO_CLEAR: u32 = 150;
 
-/// What a condition is about, behind its kind.
+/// A condition's kind and subject.
 type Key = (u8, String);
 
-/// How long a condition is seen, or is not seen any more.
+/// Counts of the consecutive checks in which a condition was present or absent.
 #[derive(Debug, Default)]
 struct Seen {
     in_a_row: u32,
     missing: u32,
-    is_told: bool,
+    is_reported: bool,
 }
 
-/// The conditions that hold.
+/// Tracks the active conditions.
 #[derive(Debug, Default)]
 pub(super) struct Conditions {
     seen: BTreeMap<Key, Seen>,
-    /// The workers that this leader has heard: the others may have left long ago.
-    heard: BTreeSet<String>,
+    /// The workers that have connected to this leader. Other workers may have left long ago.
+    known_workers: BTreeSet<String>,
 }
 
 impl Conditions {
-    /// Looks again, and returns what is to be told. Of the members that vote, the leader hears some.
+    /// Runs one check and returns the messages to send. `members` holds the number of reachable
+    /// voters and the total number of voters.
     pub(super) fn changed(
         &mut self,
         nodes: &[v1::NodeView],
@@ -53,30 +56,31 @@ impl Conditions {
                 seen.missing += 1;
             }
         }
-        self.seen
-            .retain(|_, seen| seen.missing < LOOKS_TO_END && (seen.is_told || seen.in_a_row > 0));
+        self.seen.retain(|_, seen| {
+            seen.missing < CHECKS_TO_CLEAR && (seen.is_reported || seen.in_a_row > 0)
+        });
         for key in present.keys() {
             let seen = self.seen.entry(key.clone()).or_default();
             seen.in_a_row += 1;
             seen.missing = 0;
         }
-        let mut told = Vec::new();
+        let mut messages = Vec::new();
         for (key, seen) in &mut self.seen {
-            if seen.in_a_row >= LOOKS_TO_TELL
-                && !seen.is_told
+            if seen.in_a_row >= CHECKS_TO_REPORT
+                && !seen.is_reported
                 && let Some((when, text)) = present.remove(key)
             {
-                seen.is_told = true;
-                told.push(Message::new(when, now_ms, &key.1, &text));
+                seen.is_reported = true;
+                messages.push(Message::new(when, now_ms, &key.1, &text));
             }
         }
-        told
+        messages
     }
 
     fn present(
         &mut self,
         nodes: &[v1::NodeView],
-        (heard, voters): (usize, usize),
+        (reachable, voters): (usize, usize),
         free_bytes: u64,
     ) -> BTreeMap<Key, (When, String)> {
         let mut present = BTreeMap::new();
@@ -86,36 +90,42 @@ impl Conditions {
         for node in nodes {
             let name = &node.worker;
             if node.connected {
-                self.heard.insert(name.clone());
+                self.known_workers.insert(name.clone());
             }
-            let is_missed = self.heard.contains(name) || !node.jobs.is_empty();
+            let is_missed = self.known_workers.contains(name) || !node.jobs.is_empty();
             if !node.connected && !node.draining && is_missed && node.last_seen_ms_ago >= GONE_MS {
                 add(
                     When::WorkerGone,
                     name,
-                    format!("worker {name} is not heard any more"),
+                    format!("worker {name} is not responding"),
                 );
             }
             let machine = node.machine.clone().unwrap_or_default();
             let part = machine.disk_free_bytes as f64 / machine.disk_total_bytes as f64;
-            if node.connected && part < SMALL_PART {
+            if node.connected && part < MIN_FREE_FRACTION {
                 add(
                     When::Disk,
                     name,
-                    format!("the disk of worker {name} is {:.0} % free", 100.0 * part),
+                    format!(
+                        "worker {name} is low on disk space: {:.0}% free",
+                        100.0 * part
+                    ),
                 );
             }
         }
-        if free_bytes < FEW_BYTES {
+        if free_bytes < MIN_FREE_BYTES {
             let free = free_bytes as f64 / 1e9;
             let text = format!(
-                "the coordinator that leads has {free:.1} GB of disk left, and ends when it is full"
+                "the leader coordinator has {free:.1} GB of disk space left and will exit \
+                 if the disk fills up"
             );
             add(When::Disk, "coordinator", text);
         }
-        if voters > 1 && heard <= voters / 2 + 1 {
-            let text =
-                format!("{heard} of {voters} coordinators are heard: with one less, nobody leads");
+        if voters > 1 && reachable <= voters / 2 + 1 {
+            let text = format!(
+                "{reachable} of {voters} coordinators are reachable: one more failure leaves \
+                     the group without a leader"
+            );
             add(When::NoSpare, "group", text);
         }
         present
@@ -127,7 +137,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_lasts_is_told_once_and_again_when_it_comes_back() {
+    fn persistent_condition_is_reported_once_and_again_if_it_recurs() {
         let node = |silent_ms: u64| v1::NodeView {
             worker: "gpu-1".to_owned(),
             connected: silent_ms == 0,
@@ -135,28 +145,37 @@ mod tests {
             ..v1::NodeView::default()
         };
         let mut conditions = Conditions::default();
-        let mut look = |times: u32, silent_ms: u64, heard: usize| {
-            let looks = (0..times).flat_map(|_| {
-                let told = conditions.changed(&[node(silent_ms)], (heard, 3), u64::MAX, 7);
-                told.into_iter()
+        let mut check = |times: u32, silent_ms: u64, reachable: usize| {
+            let checks = (0..times).flat_map(|_| {
+                let messages = conditions.changed(&[node(silent_ms)], (reachable, 3), u64::MAX, 7);
+                messages
+                    .into_iter()
                     .map(|message| message.when)
                     .collect::<Vec<_>>()
             });
-            looks.collect::<Vec<_>>()
+            checks.collect::<Vec<_>>()
         };
-        assert_eq!(look(10, GONE_MS, 3), [], "it left before this leader led");
-        assert_eq!(look(1, 0, 3), []);
-        assert_eq!(look(LOOKS_TO_TELL - 1, GONE_MS, 2), []);
         assert_eq!(
-            look(1, GONE_MS, 3),
-            [When::WorkerGone],
-            "a member was unheard for a moment"
+            check(10, GONE_MS, 3),
+            [],
+            "the worker left before this leader was elected"
         );
-        assert_eq!(look(10, GONE_MS, 3), []);
-        assert_eq!(look(10, 0, 3), []);
-        assert_eq!(look(10, GONE_MS, 3), [], "it was not over for long");
-        assert_eq!(look(LOOKS_TO_END, 0, 3), []);
-        assert_eq!(look(10, GONE_MS, 3), [When::WorkerGone]);
-        assert_eq!(look(10, 0, 2), [When::NoSpare]);
+        assert_eq!(check(1, 0, 3), []);
+        assert_eq!(check(CHECKS_TO_REPORT - 1, GONE_MS, 2), []);
+        assert_eq!(
+            check(1, GONE_MS, 3),
+            [When::WorkerGone],
+            "a member was unreachable only briefly"
+        );
+        assert_eq!(check(10, GONE_MS, 3), []);
+        assert_eq!(check(10, 0, 3), []);
+        assert_eq!(
+            check(10, GONE_MS, 3),
+            [],
+            "the condition did not clear for long enough"
+        );
+        assert_eq!(check(CHECKS_TO_CLEAR, 0, 3), []);
+        assert_eq!(check(10, GONE_MS, 3), [When::WorkerGone]);
+        assert_eq!(check(10, 0, 2), [When::NoSpare]);
     }
 }

@@ -1,4 +1,4 @@
-//! Brings messages to one hook, in their order, until it takes each.
+//! Delivers messages to one hook in order, retrying each until it succeeds.
 
 use std::collections::VecDeque;
 use std::process::Stdio;
@@ -14,18 +14,19 @@ use tokio::task::AbortHandle;
 
 use super::hook::{Hook, Message};
 
-/// How long a hook may take.
+/// Timeout for one delivery attempt.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How long the last line of one that failed may take to come, and how much of its lines is kept.
-const LAST_WORDS: Duration = Duration::from_millis(200);
-const MAX_WORDS: usize = 64 << 10;
+/// Time to wait for the remaining stderr of a failed hook, and the maximum number of stderr bytes
+/// kept.
+const STDERR_TIMEOUT: Duration = Duration::from_millis(200);
+const MAX_STDERR_BYTES: usize = 64 << 10;
 
-/// The pause before a message is told again doubles from the first to the second value.
+/// Bounds of the exponential backoff between delivery attempts.
 const MIN_WAIT: Duration = Duration::from_secs(1);
 const MAX_WAIT: Duration = Duration::from_secs(60);
 
-/// The most messages that wait for one hook; the oldest go.
+/// Maximum number of messages queued for one hook. On overflow, the oldest is dropped.
 const MAX_WAITING: usize = 1000;
 
 type Waiting = Mutex<VecDeque<Message>>;
@@ -34,28 +35,28 @@ fn lock(waiting: &Waiting) -> MutexGuard<'_, VecDeque<Message>> {
     waiting.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// The messages that one hook has not taken yet; dropped, they are told no more.
+/// The undelivered messages of one hook. Dropping the queue stops delivery.
 #[derive(Debug)]
 pub(super) struct Queue {
     hook: Hook,
     waiting: Arc<(Waiting, Notify)>,
-    tells: AbortHandle,
+    delivery_task: AbortHandle,
 }
 
 impl Drop for Queue {
     fn drop(&mut self) {
-        self.tells.abort();
+        self.delivery_task.abort();
     }
 }
 
 impl Queue {
     pub(super) fn start(hook: Hook) -> Self {
         let waiting = Arc::<(Waiting, Notify)>::default();
-        let tells = tokio::spawn(tell_all(hook.clone(), Arc::clone(&waiting)));
+        let delivery_task = tokio::spawn(deliver_all(hook.clone(), Arc::clone(&waiting)));
         Self {
             hook,
             waiting,
-            tells: tells.abort_handle(),
+            delivery_task: delivery_task.abort_handle(),
         }
     }
 
@@ -71,14 +72,14 @@ impl Queue {
         self.waiting.1.notify_one();
     }
 
-    /// The time of the oldest message that waits.
+    /// Returns the timestamp of the oldest undelivered message.
     pub(super) fn oldest_ms(&self) -> Option<u64> {
         let waiting = lock(&self.waiting.0);
         waiting.iter().map(|message| message.time_ms).min()
     }
 }
 
-async fn tell_all(hook: Hook, waiting: Arc<(Waiting, Notify)>) {
+async fn deliver_all(hook: Hook, waiting: Arc<(Waiting, Notify)>) {
     let mut wait = MIN_WAIT;
     loop {
         let next = lock(&waiting.0).front().cloned();
@@ -86,18 +87,18 @@ async fn tell_all(hook: Hook, waiting: Arc<(Waiting, Notify)>) {
             waiting.1.notified().await;
             continue;
         };
-        match tell(&hook.what, &message.json).await {
+        match deliver_once(&hook.target, &message.json).await {
             Ok(()) => {
                 wait = MIN_WAIT;
                 let mut waiting = lock(&waiting.0);
-                // It may have gone for those that came meanwhile.
+                // The message may have been evicted by newer ones during delivery.
                 if waiting.front() == Some(&message) {
                     waiting.pop_front();
                 }
             }
             Err(why) => {
                 let (hook, seconds) = (hook.label(), wait.as_secs());
-                tracing::warn!("the hook {hook} is told again in {seconds} s: {why}");
+                tracing::warn!("hook {hook} failed, retrying in {seconds} s: {why}");
                 tokio::time::sleep(wait).await;
                 wait = (wait * 2).min(MAX_WAIT);
             }
@@ -105,26 +106,26 @@ async fn tell_all(hook: Hook, waiting: Arc<(Waiting, Notify)>) {
     }
 }
 
-/// The processes of a hook that did not end: they end when this is dropped.
+/// The process group of a running hook, which is killed on drop.
 struct Group(Option<Pid>);
 
 impl Drop for Group {
     fn drop(&mut self) {
         if let Some(leader) = self.0 {
-            // They may have ended by themselves.
+            // The processes may have exited already.
             let _ = kill_process_group(leader, Signal::KILL);
         }
     }
 }
 
-/// Tells a hook once; an error says why it did not take the message.
-pub(super) async fn tell(what: &str, message: &Value) -> Result<(), String> {
-    let is_address = what.starts_with("http://") || what.starts_with("https://");
+/// Makes one delivery attempt. The error describes why it failed.
+pub(super) async fn deliver_once(target: &str, message: &Value) -> Result<(), String> {
+    let is_address = target.starts_with("http://") || target.starts_with("https://");
     let mut command = if is_address {
-        // It knows certificates and proxies as the rest of the machine does.
+        // curl picks up the machine's certificate and proxy settings.
         let mut curl = Command::new("curl");
         curl.args(["--fail", "--silent", "--show-error", "--max-time", "30"]);
-        // Elsewhere nobody takes the message.
+        // Treat a redirect as a failure, because the message was not delivered.
         curl.args(["--location", "--max-redirs", "0"]);
         curl.args([
             "--header",
@@ -132,12 +133,12 @@ pub(super) async fn tell(what: &str, message: &Value) -> Result<(), String> {
             "--data-binary",
             "@-",
             "--",
-            what,
+            target,
         ]);
         curl
     } else {
         let mut shell = Command::new("sh");
-        shell.args(["-c", what]);
+        shell.args(["-c", target]);
         shell
     };
     command
@@ -146,44 +147,47 @@ pub(super) async fn tell(what: &str, message: &Value) -> Result<(), String> {
         .stderr(Stdio::piped())
         .process_group(0);
     let mut child = command.spawn().map_err(|error| match is_address {
-        true => format!("curl cannot be started: {error}"),
+        true => format!("cannot start curl: {error}"),
         false => error.to_string(),
     })?;
     let leader = child.id().and_then(|pid| Pid::from_raw(pid.cast_signed()));
     let mut group = Group(leader);
     let (stdin, stderr) = (child.stdin.take(), child.stderr.take());
-    let words = Arc::<Mutex<Vec<u8>>>::default();
-    let told = Arc::clone(&words);
-    // What a hook leaves behind may hold this open for long.
-    let listening = tokio::spawn(async move {
+    let stderr_bytes = Arc::<Mutex<Vec<u8>>>::default();
+    let captured = Arc::clone(&stderr_bytes);
+    // A background process started by the hook may keep stderr open for a long time.
+    let stderr_reader = tokio::spawn(async move {
         let Some(mut stderr) = stderr else { return };
         let mut bytes = [0; 4096];
         while let Ok(read @ 1..) = stderr.read(&mut bytes).await {
-            let mut told = told.lock().unwrap_or_else(PoisonError::into_inner);
-            let room = MAX_WORDS.saturating_sub(told.len());
-            told.extend(&bytes[..read.min(room)]);
+            let mut captured = captured.lock().unwrap_or_else(PoisonError::into_inner);
+            let capacity = MAX_STDERR_BYTES.saturating_sub(captured.len());
+            captured.extend(&bytes[..read.min(capacity)]);
         }
     });
     let run = async {
         if let Some(mut stdin) = stdin {
-            // A command need not read it.
+            // The command is not required to read its stdin.
             let _ = stdin.write_all(format!("{message}\n").as_bytes()).await;
         }
         child.wait().await
     };
     let ended = tokio::time::timeout(TIMEOUT, run).await;
-    let ended = ended.map_err(|_| format!("it took more than {} s", TIMEOUT.as_secs()))?;
-    // What it started in the background goes on.
+    let ended = ended.map_err(|_| format!("timed out after {} s", TIMEOUT.as_secs()))?;
+    // Let any background processes started by the hook keep running.
     group.0 = None;
     let status = ended.map_err(|error| error.to_string())?;
     if status.success() {
-        listening.abort();
+        stderr_reader.abort();
         return Ok(());
     }
-    let _ = tokio::time::timeout(LAST_WORDS, listening).await;
-    let words = words.lock().unwrap_or_else(PoisonError::into_inner);
-    let words = String::from_utf8_lossy(&words);
-    let last = words.lines().rev().find(|line| !line.trim().is_empty());
+    let _ = tokio::time::timeout(STDERR_TIMEOUT, stderr_reader).await;
+    let stderr_bytes = stderr_bytes.lock().unwrap_or_else(PoisonError::into_inner);
+    let stderr_bytes = String::from_utf8_lossy(&stderr_bytes);
+    let last = stderr_bytes
+        .lines()
+        .rev()
+        .find(|line| !line.trim().is_empty());
     let last = last.map(|line| format!(": {}", line.trim()));
     Err(format!("{status}{}", last.unwrap_or_default()))
 }
@@ -194,16 +198,16 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_message_is_told_until_it_is_taken_and_then_the_next() {
+    async fn message_is_retried_until_delivered_before_the_next_is_sent() {
         let folder = tempfile::tempdir().unwrap();
         let (taken, tried) = (folder.path().join("taken"), folder.path().join("tried"));
-        // Fails at the first try.
-        let what = format!(
+        // This hook fails on the first attempt.
+        let target = format!(
             "job-ended=test -e {tried} || {{ touch {tried}; echo 'not yet' >&2; exit 1; }}; cat >> {taken}",
             tried = tried.display(),
             taken = taken.display()
         );
-        let queue = Queue::start(what.parse().unwrap());
+        let queue = Queue::start(target.parse().unwrap());
         for (time_ms, about) in [(1, "a"), (2, "b")] {
             queue.push(&Message::new(When::JobEnded, time_ms, about, ""));
             queue.push(&Message::new(When::Disk, time_ms, "unwanted", ""));
@@ -221,12 +225,12 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_hook_that_fails_says_why() {
-        let why = tell("echo broken >&2; exit 3", &Value::Null)
+    async fn failed_hook_reports_the_reason() {
+        let why = deliver_once("echo broken >&2; exit 3", &Value::Null)
             .await
             .unwrap_err();
         assert_eq!(why, "exit status: 3: broken");
-        // What it leaves in the background is no failure.
-        assert_eq!(tell("sleep 5 &", &Value::Null).await, Ok(()));
+        // Leaving a background process running is not a failure.
+        assert_eq!(deliver_once("sleep 5 &", &Value::Null).await, Ok(()));
     }
 }

@@ -5,8 +5,8 @@ use std::str::FromStr;
 use muster_proto::event::{Event, What};
 use serde_json::{Value, json};
 
-/// What a hook can be told of, with the word for it.
-const WHENS: [(&str, When); 5] = [
+/// The conditions that a hook can subscribe to, by name.
+const CONDITION_NAMES: [(&str, When); 5] = [
     ("job-ended", When::JobEnded),
     ("job-failed", When::JobFailed),
     ("worker-gone", When::WorkerGone),
@@ -14,27 +14,27 @@ const WHENS: [(&str, When); 5] = [
     ("disk", When::Disk),
 ];
 
-/// Something that a hook can be told of.
+/// A condition that triggers a hook.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum When {
-    /// A job is over, however it ended.
+    /// A job ended, with any outcome.
     JobEnded,
     /// A job failed.
     JobFailed,
-    /// A worker that is not drained is not heard any more.
+    /// A worker that is not being drained stopped responding.
     WorkerGone,
-    /// The group has no leader if it loses another member.
+    /// The group will lose its quorum if one more member fails.
     NoSpare,
-    /// A disk is nearly full, of the leader or of a worker.
+    /// The leader's or a worker's disk is nearly full.
     Disk,
 }
 
-/// A command or an address, and what it is told of.
+/// A command or webhook URL, and the conditions that trigger it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Hook {
-    whens: Vec<When>,
-    /// For `sh`, with the message on standard input; or an address that it is sent to.
-    pub(super) what: String,
+    conditions: Vec<When>,
+    /// An `sh` command that receives the message on stdin, or a URL that the message is posted to.
+    pub(super) target: String,
 }
 
 impl FromStr for Hook {
@@ -42,49 +42,53 @@ impl FromStr for Hook {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let expected = || {
-            let words: Vec<&str> = WHENS.iter().map(|(word, _)| *word).collect();
+            let names: Vec<&str> = CONDITION_NAMES.iter().map(|(name, _)| *name).collect();
             format!(
-                "expected WHEN=COMMAND, such as 'job-failed=https://example.org/hook'; WHEN is some of {}, or all",
-                words.join(",")
+                "expected WHEN=COMMAND, such as 'job-failed=https://example.org/hook'; WHEN \
+                 is one or more of {}, or all",
+                names.join(",")
             )
         };
-        let (whens, what) = text.split_once('=').ok_or_else(expected)?;
-        let when = |word: &str| {
-            let known = WHENS.iter().find(|(known, _)| *known == word.trim());
+        let (conditions, target) = text.split_once('=').ok_or_else(expected)?;
+        let when = |name: &str| {
+            let known = CONDITION_NAMES
+                .iter()
+                .find(|(known, _)| *known == name.trim());
             known
                 .map(|(_, when)| *when)
-                .ok_or_else(|| format!("{word:?} is none; {}", expected()))
+                .ok_or_else(|| format!("unknown condition {name:?}; {}", expected()))
         };
-        let whens = match whens {
-            "all" => WHENS.map(|(_, when)| when).to_vec(),
-            whens => whens.split(',').map(when).collect::<Result<_, _>>()?,
+        let conditions = match conditions {
+            "all" => CONDITION_NAMES.map(|(_, when)| when).to_vec(),
+            conditions => conditions.split(',').map(when).collect::<Result<_, _>>()?,
         };
-        match what.trim() {
+        match target.trim() {
             "" => Err(expected()),
-            what => Ok(Self {
-                whens,
-                what: what.to_owned(),
+            target => Ok(Self {
+                conditions,
+                target: target.to_owned(),
             }),
         }
     }
 }
 
-/// Something that hooks are told.
+/// A notification sent to hooks.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Message {
     pub(super) when: When,
-    /// Milliseconds since the epoch.
+    /// Milliseconds since the Unix epoch.
     pub(super) time_ms: u64,
     pub(super) json: Value,
 }
 
 impl Message {
-    /// `about` names the thing, so that what is told twice is known for it.
+    /// Creates a message. `about` names its subject and is part of the id, which lets receivers
+    /// detect duplicates.
     pub(super) fn new(when: When, time_ms: u64, about: &str, text: &str) -> Self {
-        let word = WHENS.iter().find(|(_, known)| *known == when);
-        let word = word.map_or("", |(word, _)| word);
-        let id = format!("{word}/{about}/{time_ms}");
-        let json = json!({ "event": word, "id": id, "time": time_ms as f64 / 1000.0, "about": about, "text": text });
+        let name = CONDITION_NAMES.iter().find(|(_, known)| *known == when);
+        let name = name.map_or("", |(name, _)| name);
+        let id = format!("{name}/{about}/{time_ms}");
+        let json = json!({ "event": name, "id": id, "time": time_ms as f64 / 1000.0, "about": about, "text": text });
         Self {
             when,
             time_ms,
@@ -92,7 +96,7 @@ impl Message {
         }
     }
 
-    /// The message about the end of a job; `None` for other events.
+    /// Returns the message for a job-finished event, or `None` for other events.
     pub(super) fn of(event: &Event) -> Option<Self> {
         let What::Finished { state, reason, .. } = &event.what else {
             return None;
@@ -103,12 +107,12 @@ impl Message {
             When::JobEnded
         };
         let time_ms = (event.time * 1000.0).round().max(0.0) as u64;
-        let behind = if reason.is_empty() {
+        let suffix = if reason.is_empty() {
             String::new()
         } else {
             format!(": {reason}")
         };
-        let text = format!("job {} {state}{behind}", event.job);
+        let text = format!("job {} {state}{suffix}", event.job);
         let mut message = Self::new(when, time_ms, &event.job, &text);
         message.json["state"] = state.as_str().into();
         Some(message)
@@ -116,27 +120,30 @@ impl Message {
 }
 
 impl Hook {
-    /// What people are shown of it: the rest of an address or a command may be a secret.
+    /// Returns a label for display. Most of the URL or command is omitted because it may contain a
+    /// secret.
     pub(super) fn label(&self) -> String {
-        let words = WHENS.iter().filter(|(_, when)| self.whens.contains(when));
-        let words: Vec<&str> = words.map(|(word, _)| *word).collect();
-        let parts: Vec<&str> = self.what.splitn(4, '/').collect();
+        let names = CONDITION_NAMES
+            .iter()
+            .filter(|(_, when)| self.conditions.contains(when));
+        let names: Vec<&str> = names.map(|(name, _)| *name).collect();
+        let parts: Vec<&str> = self.target.splitn(4, '/').collect();
         let shown = match parts.as_slice() {
             [scheme @ ("http:" | "https:"), "", host, ..] => format!("{scheme}//{host}/..."),
             _ => self
-                .what
+                .target
                 .split_whitespace()
                 .take(1)
                 .chain(["..."])
                 .collect::<Vec<_>>()
                 .join(" "),
         };
-        format!("{}={shown}", words.join(","))
+        format!("{}={shown}", names.join(","))
     }
 
     pub(super) fn wants(&self, message: &Message) -> bool {
-        let is_end = message.when == When::JobFailed && self.whens.contains(&When::JobEnded);
-        is_end || self.whens.contains(&message.when)
+        let is_end = message.when == When::JobFailed && self.conditions.contains(&When::JobEnded);
+        is_end || self.conditions.contains(&message.when)
     }
 }
 
@@ -145,10 +152,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_hook_says_when_and_what() {
+    fn hook_parses_conditions_and_target() {
         let hook: Hook = "job-failed,disk=curl -d x=1 http://a".parse().unwrap();
-        assert_eq!(hook.what, "curl -d x=1 http://a");
-        assert_eq!(hook.whens, [When::JobFailed, When::Disk]);
+        assert_eq!(hook.target, "curl -d x=1 http://a");
+        assert_eq!(hook.conditions, [When::JobFailed, When::Disk]);
         for wrong in ["", "job-failed", "job-failed=", "jobs=true"] {
             let error = wrong.parse::<Hook>().unwrap_err();
             assert!(error.contains("worker-gone"), "{error}");
@@ -156,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn who_wants_the_ends_of_jobs_hears_of_failures_too() {
+    fn job_ended_hook_also_receives_failures() {
         let event = |state: &str| {
             let text = format!(
                 r#"{{"time":2.5,"job":"a","history":1,"event":"finished","state":"{state}","step":1,"steps_run":1,"arena_hash":"","optimizer_hash":"","trace":"","metrics":{{}},"goodput":1,"wall_s":1,"reason":"NaN","path":""}}"#
@@ -172,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn what_may_be_a_secret_is_not_shown() {
+    fn label_hides_possible_secrets() {
         let label = |text: &str| text.parse::<Hook>().unwrap().label();
         assert_eq!(
             label("job-failed=https://a.b/T0/key"),

@@ -1,5 +1,6 @@
-//! Accepts connections, as many as the process can have beside its files. Those beyond are told so and
-//! closed, and so are those of other users: connections that are open stay served.
+//! The accept loop. It accepts as many connections as the open file limit allows. Excess
+//! connections and those from other users receive an error and are closed; existing connections are
+//! unaffected.
 
 use std::io;
 use std::sync::Arc;
@@ -15,33 +16,33 @@ use tonic::{Code, Status};
 use super::socket_owner::{self, Owner};
 use super::{GuardedConnection, RefusalCounter, Users};
 
-/// Files that a coordinator opens beside its connections: events, ranks' logs, its own log, snapshots.
+/// File descriptors reserved for events, rank logs, the replicated log and snapshots.
 const NUM_FILES: u64 = 320;
 
-/// Connections that are open at once only to be told why they are not served.
+/// Maximum number of refused connections kept open at once to deliver their error.
 const MAX_REFUSED: usize = 16;
 
-/// How long a refused connection lasts: enough to ask, and to be answered.
-const REFUSED_FOR: Duration = Duration::from_secs(1);
+/// Time that a refused connection stays open: long enough for one request and its reply.
+const REFUSED_LINGER: Duration = Duration::from_secs(1);
 
-/// Connections that may wait for the server to take them over.
+/// Maximum number of accepted connections queued for the server.
 const MAX_WAITING: usize = 64;
 
-/// Between two attempts while the system has no room, and between two complaints about that.
+/// Delay between accept attempts, and between warnings, while the system is out of resources.
 const RETRY_WAIT: Duration = Duration::from_millis(100);
-const COMPLAIN_EVERY: Duration = Duration::from_secs(10);
+const WARN_INTERVAL: Duration = Duration::from_secs(10);
 
-/// When the system asks a silent other end whether it is there, how often, and how many times.
+/// TCP keepalive settings: idle time, probe interval and probe count.
 const KEEP_ALIVE_AFTER: Duration = Duration::from_secs(30);
 const KEEP_ALIVE_EVERY: Duration = Duration::from_secs(10);
-const KEEP_ALIVE_TIMES: u32 = 3;
+const KEEP_ALIVE_PROBES: u32 = 3;
 
-/// How many files the process may open.
+/// Returns the process's open file limit.
 pub(super) fn max_files() -> u64 {
     getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX)
 }
 
-/// Accepts connections until the server has dropped the queue.
+/// Accepts connections until the server drops the queue.
 pub(super) async fn run(
     listener: TcpListener,
     refusals: RefusalCounter,
@@ -52,8 +53,8 @@ pub(super) async fn run(
     let max = max_files - NUM_FILES.min(max_files / 2);
     let max = usize::try_from(max).unwrap_or(usize::MAX);
     let permits = Arc::new(Semaphore::new(max.min(Semaphore::MAX_PERMITS)));
-    let permits_of_refused = Arc::new(Semaphore::new(MAX_REFUSED));
-    let mut complained = None::<Instant>;
+    let refused_permits = Arc::new(Semaphore::new(MAX_REFUSED));
+    let mut last_warning = None::<Instant>;
     loop {
         let accepted = tokio::select! {
             accepted = listener.accept() => accepted,
@@ -62,20 +63,20 @@ pub(super) async fn run(
         let stream = match accepted {
             Ok((stream, _)) => stream,
             Err(error) if is_out_of_resources(&error) => {
-                if complained.is_none_or(|at| at.elapsed() > COMPLAIN_EVERY) {
-                    complained = Some(Instant::now());
+                if last_warning.is_none_or(|at| at.elapsed() > WARN_INTERVAL) {
+                    last_warning = Some(Instant::now());
                     tracing::warn!(
-                        "no further connection can be taken ({error}): this process may open \
-                         {max_files} files; `ulimit -n` or LimitNOFILE= raises that"
+                        "cannot accept more connections ({error}): this process may open \
+                         {max_files} files; raise the limit with `ulimit -n` or LimitNOFILE="
                     );
                 }
                 tokio::time::sleep(RETRY_WAIT).await;
                 continue;
             }
-            // The caller has gone again.
+            // The caller has already disconnected.
             Err(_) => continue,
         };
-        // A connection whose options cannot be set has ended already.
+        // If the options cannot be set, the connection is already closed.
         if set_options(&stream).is_err() {
             continue;
         }
@@ -83,16 +84,17 @@ pub(super) async fn run(
             Ok(permit) => (Ok(permit), refusal_of(&stream, users)),
             Err(_) => {
                 let full = Status::unavailable(format!(
-                    "this coordinator has {max} connections, and takes no more, since it may open \
-                     only {max_files} files; `ulimit -n` or LimitNOFILE= raises that where it is started"
+                    "this coordinator has reached its limit of {max} connections, because \
+                     it may open only {max_files} files; raise the limit with `ulimit -n` or \
+                     LimitNOFILE= when starting it"
                 ));
-                let permit = Arc::clone(&permits_of_refused).acquire_owned().await;
+                let permit = Arc::clone(&refused_permits).acquire_owned().await;
                 (permit, Some(full))
             }
         };
         let Ok(permit) = permit else { return };
-        // A caller that has gone again is not counted; the bytes that it sent are checked like all
-        // others.
+        // A caller that has already disconnected is not counted, but the bytes it sent are still
+        // checked.
         let counted = refusal.as_ref();
         if let Some(refusal) = counted.filter(|refusal| refusal.code() != Code::Cancelled) {
             refusals.count(stream.peer_addr().ok(), refusal.message());
@@ -104,7 +106,7 @@ pub(super) async fn run(
     }
 }
 
-/// A queue of connections between the task that takes them and the server.
+/// Creates the connection queue between the accept task and the server.
 pub(super) fn queue() -> (
     mpsc::Sender<io::Result<GuardedConnection>>,
     mpsc::Receiver<io::Result<GuardedConnection>>,
@@ -124,30 +126,31 @@ fn guard(
         num_seen: 0,
         refusals: refusals.clone(),
         refusal,
-        closes_at: is_refused.then(|| Box::pin(tokio::time::sleep(REFUSED_FOR))),
+        closes_at: is_refused.then(|| Box::pin(tokio::time::sleep(REFUSED_LINGER))),
         _permit: permit,
     }
 }
 
 fn set_options(stream: &TcpStream) -> io::Result<()> {
-    // Small orders must not wait for more to come.
+    // Disable Nagle's algorithm so that small orders are sent immediately.
     stream.set_nodelay(true)?;
-    // HTTP/2 asks too, but only behind its first frames.
+    // HTTP/2 has its own pings, but they start only after the first frames.
     sockopt::set_socket_keepalive(stream, true)?;
     sockopt::set_tcp_keepidle(stream, KEEP_ALIVE_AFTER)?;
     sockopt::set_tcp_keepintvl(stream, KEEP_ALIVE_EVERY)?;
-    sockopt::set_tcp_keepcnt(stream, KEEP_ALIVE_TIMES)?;
+    sockopt::set_tcp_keepcnt(stream, KEEP_ALIVE_PROBES)?;
     Ok(())
 }
 
-/// Whether the system has no room for another connection now.
+/// Whether the error means that the system is temporarily out of file descriptors or memory.
 fn is_out_of_resources(error: &io::Error) -> bool {
     let errors = [Errno::MFILE, Errno::NFILE, Errno::NOMEM, Errno::NOBUFS];
     Errno::from_io_error(error).is_some_and(|error| errors.contains(&error))
 }
 
-/// Why a caller is not served: it is another user of this machine, or may have been one and has closed
-/// the connection, in which case its calls would still be carried out.
+/// Returns the reason to refuse a caller, if any. Other local users are refused. So is a caller
+/// that has already closed its socket: its owner is unknown, and its buffered calls would otherwise
+/// still be executed.
 pub(super) fn refusal_of(stream: &TcpStream, users: Users) -> Option<Status> {
     if users == Users::All {
         return None;
@@ -155,24 +158,24 @@ pub(super) fn refusal_of(stream: &TcpStream, users: Users) -> Option<Status> {
     let own = rustix::process::geteuid().as_raw();
     let ends = stream.peer_addr().ok().zip(stream.local_addr().ok());
     let owner = ends.and_then(|(theirs, ours)| socket_owner::owner_of(theirs, ours));
-    let stranger = match owner {
+    let caller = match owner {
         Some(Owner::User(user)) if is_served(user, own) => return None,
         Some(Owner::User(user)) => user,
-        // Of a connection that was reset the system knows nothing, not even an address.
+        // The kernel knows nothing about a reset connection, not even the peer address.
         None if stream.peer_addr().is_ok() => return None,
-        Some(Owner::Nobody) | None => {
+        Some(Owner::Unknown) | None => {
             return Some(Status::cancelled("the caller has closed the connection"));
         }
     };
-    let (own, stranger) = (socket_owner::name_of(own), socket_owner::name_of(stranger));
+    let (own, caller) = (socket_owner::name_of(own), socket_owner::name_of(caller));
     Some(Status::permission_denied(format!(
-        "this coordinator is of user {own}, and serves nobody else at a loopback address, such as you, \
-         {stranger}: start a cluster of your own, with another --port or --listen, or ask for one that \
-         `muster coordinator --open` started"
+        "this coordinator belongs to user {own} and does not serve other users on a \
+         loopback address (you are {caller}): start your own cluster with a different \
+         --port or --listen, or ask for one started with `muster coordinator --open`"
     )))
 }
 
-/// Whether a coordinator of user `own` serves this user. Root can become any user.
+/// Whether a coordinator run by `own` serves `user`. Root is served because it can become any user.
 fn is_served(user: u32, own: u32) -> bool {
     user == own || user == 0
 }
@@ -182,7 +185,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_coordinator_serves_its_own_user_and_root() {
+    fn coordinator_serves_its_own_user_and_root() {
         let users = [0, 1000, 1001];
         assert_eq!(users.map(|user| is_served(user, 1000)), [true, true, false]);
         assert_eq!(users.map(|user| is_served(user, 0)), [true, false, false]);

@@ -1,6 +1,6 @@
-//! Finds the user who owns the other end of a connection by a loopback address: the system knows.
-//! Nobody knows that of a connection from another machine, so that a coordinator that listens on a
-//! network serves all who reach it there, users of its own machine among them.
+//! Asks the kernel which user owns the other end of a loopback connection. The owner of a remote
+//! socket cannot be determined, so a coordinator that listens on a network address serves everyone
+//! who connects to that address, including other local users.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -8,37 +8,38 @@ use rustix::net::{
     AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, netlink, recv, send, socket_with,
 };
 
-/// Who owns the other end of a connection.
+/// The owner of the other end of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Owner {
-    /// The user of this number.
+    /// The user with this uid.
     User(u32),
-    /// Nobody any more: the socket is closed, and the system has forgotten whose it was.
-    Nobody,
+    /// Unknown: the socket is closed, and the kernel has discarded its owner.
+    Unknown,
 }
 
 impl Owner {
-    /// A socket that is closed has no inode, and the system says that it is root's.
+    /// Creates the owner from kernel data. A closed socket has no inode and is reported as owned by
+    /// root.
     fn new(user: u32, inode: u32) -> Self {
         if inode == 0 {
-            Self::Nobody
+            Self::Unknown
         } else {
             Self::User(user)
         }
     }
 }
 
-/// Who owns the other end of a connection; `None` where the system does not say.
+/// Returns the owner of the other end of a connection, or `None` if it cannot be determined.
 pub(super) fn owner_of(theirs: SocketAddr, ours: SocketAddr) -> Option<Owner> {
     let (theirs, ours) = (canonical(theirs), canonical(ours));
     if !theirs.ip().is_loopback() {
         return None;
     }
-    // Netlink looks up this one socket; the table in /proc becomes long where there are many.
+    // Prefer netlink, which looks up a single socket; the table in /proc can be very long.
     ask_netlink(theirs, ours).or_else(|| read_table(theirs, ours))
 }
 
-/// A user's name, as in `/etc/passwd`, or its number.
+/// Returns a user's name from `/etc/passwd`, or the uid if there is no entry.
 pub(super) fn name_of(user: u32) -> String {
     let known = std::fs::read("/etc/passwd").unwrap_or_default();
     let known = String::from_utf8_lossy(&known);
@@ -47,16 +48,16 @@ pub(super) fn name_of(user: u32) -> String {
         let (name, _, number) = (fields.next()?, fields.next()?, fields.next()?);
         (number.parse() == Ok(user)).then(|| name.to_owned())
     });
-    names.next().unwrap_or_else(|| format!("number {user}"))
+    names.next().unwrap_or_else(|| format!("uid {user}"))
 }
 
-/// Turns an IPv4 address that an IPv6 socket reports back into an IPv4 address.
+/// Converts an IPv4-mapped IPv6 address back to an IPv4 address.
 fn canonical(address: SocketAddr) -> SocketAddr {
     SocketAddr::new(address.ip().to_canonical(), address.port())
 }
 
-/// Asks for the socket that has these ends, by `sock_diag(7)`: a header, `inet_diag_req_v2`, and as the
-/// answer a header and `inet_diag_msg`.
+/// Looks up the socket with these endpoints through `sock_diag(7)`. The request is a header and an
+/// `inet_diag_req_v2`; the reply is a header and an `inet_diag_msg`.
 fn ask_netlink(theirs: SocketAddr, ours: SocketAddr) -> Option<Owner> {
     const SOCK_DIAG_BY_FAMILY: u16 = 20;
     const NLM_F_REQUEST: u16 = 1;
@@ -78,13 +79,14 @@ fn ask_netlink(theirs: SocketAddr, ours: SocketAddr) -> Option<Owner> {
     request.extend(NLM_F_REQUEST.to_ne_bytes());
     request.extend([0; 8]);
     request.extend([family, IPPROTO_TCP, 0, 0]);
-    // A socket in any state.
+    // Match sockets in any state.
     request.extend([0xff; 4]);
     request.extend(theirs.port().to_be_bytes());
     request.extend(ours.port().to_be_bytes());
     request.extend(octets(theirs.ip()));
     request.extend(octets(ours.ip()));
-    // Over any interface; the last eight bytes say that no socket of a certain number is meant.
+    // Match any interface; the last eight bytes are `INET_DIAG_NOCOOKIE`, which matches any socket
+    // cookie.
     request.extend([0; 4]);
     request.extend([0xff; 8]);
 
@@ -93,7 +95,7 @@ fn ask_netlink(theirs: SocketAddr, ours: SocketAddr) -> Option<Owner> {
     let socket = socket_with(AddressFamily::NETLINK, SocketType::RAW, flags, protocol).ok()?;
     send(&socket, &request, SendFlags::empty()).ok()?;
     let mut answer = [0u8; 1024];
-    // The system has answered by the time that `send` returns.
+    // The kernel has already queued its reply when `send` returns.
     let (_, num_bytes) = recv(&socket, &mut answer[..], RecvFlags::DONTWAIT).ok()?;
     let kind = u16::from_ne_bytes([answer[4], answer[5]]);
     let answer = &answer[..num_bytes.min(answer.len())];
@@ -133,7 +135,7 @@ fn read_table(theirs: SocketAddr, ours: SocketAddr) -> Option<Owner> {
     })
 }
 
-/// An address as the table has it: words of four bytes as the processor reads them, and the port.
+/// Formats an address as in `/proc/net/tcp`: native-endian 32-bit words, followed by the port.
 fn in_table(address: SocketAddr) -> String {
     let octets = octets(address.ip());
     let num_words = if address.is_ipv4() { 1 } else { 4 };
@@ -152,10 +154,10 @@ mod tests {
     use std::net::{TcpListener, TcpStream};
 
     #[test]
-    fn the_system_knows_whose_a_connection_is() {
+    fn kernel_reports_the_owner_of_a_connection() {
         for address in ["127.0.0.1:0", "[::1]:0"] {
             let Ok(listener) = TcpListener::bind(address) else {
-                eprintln!("skipped: {address} cannot be listened on here");
+                eprintln!("skipped: cannot listen on {address}");
                 continue;
             };
             let client = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
@@ -163,18 +165,18 @@ mod tests {
             let ours = stream.local_addr().unwrap();
             let me = Some(Owner::User(rustix::process::geteuid().as_raw()));
             assert_eq!(owner_of(theirs, ours), me, "{address}");
-            assert_eq!(read_table(theirs, ours), me, "{address}, by the table");
-            let nobody = SocketAddr::new(theirs.ip(), 1);
-            assert_eq!(owner_of(nobody, ours), None);
-            // Closed, it could be anybody's, and is not taken for root's.
+            assert_eq!(read_table(theirs, ours), me, "{address}, from /proc");
+            let unused_port = SocketAddr::new(theirs.ip(), 1);
+            assert_eq!(owner_of(unused_port, ours), None);
+            // A closed socket could belong to any user, and must not be attributed to root.
             drop(client);
-            assert_eq!(owner_of(theirs, ours), Some(Owner::Nobody), "{address}");
+            assert_eq!(owner_of(theirs, ours), Some(Owner::Unknown), "{address}");
         }
     }
 
     #[test]
-    fn on_a_network_nobody_is_asked_for() {
-        // The second one is on the coordinator's machine.
+    fn owner_is_not_looked_up_for_network_addresses() {
+        // The second address is on the coordinator's own machine.
         for theirs in ["10.0.0.2:4000", "10.0.0.1:4000"] {
             let theirs = theirs.parse().unwrap();
             assert_eq!(owner_of(theirs, "10.0.0.1:4600".parse().unwrap()), None);
@@ -182,8 +184,8 @@ mod tests {
     }
 
     #[test]
-    fn users_have_names() {
+    fn uids_resolve_to_names() {
         assert_eq!(name_of(0), "root");
-        assert_eq!(name_of(4_000_000_000), "number 4000000000");
+        assert_eq!(name_of(4_000_000_000), "uid 4000000000");
     }
 }

@@ -1,4 +1,5 @@
-//! The service for other members: it takes their messages, ranks' lines and snapshots.
+//! The `Coordinators` gRPC service, which receives Raft messages, rank log lines and snapshots from
+//! other members.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -24,15 +25,15 @@ use crate::identity::write_durably;
 use crate::logs::Logs;
 use crate::snapshots;
 
-/// The service.
+/// The implementation of the `Coordinators` service.
 pub(crate) struct CoordinatorsService {
     driver: Handle,
     event_files: EventFiles,
     logs: Logs,
     snapshots: PathBuf,
-    /// Reads the jobs of a snapshot that an older build wrote.
+    /// Parses the jobs in snapshots written by older builds.
     understand: Understand,
-    /// Held while a snapshot arrives: one at a time.
+    /// Held while receiving a snapshot, so that only one is received at a time.
     receiving: Arc<Mutex<()>>,
 }
 
@@ -54,37 +55,37 @@ impl CoordinatorsService {
         }
     }
 
-    /// Admits a member by its hello, or refuses it with the reason.
+    /// Checks a member's hello, and returns its id or the reason for refusing it.
     async fn admit(&self, hello: Option<v1::PeerHello>) -> Result<ReplicaId, Status> {
         let Some(hello) = hello else {
             return Err(Status::invalid_argument(
-                "the first message of a member must be its hello",
+                "the first message from a member must be a hello",
             ));
         };
-        let speaker = hello.from.as_ref().map_or(0, |from| from.id);
+        let sender_id = hello.from.as_ref().map_or(0, |from| from.id);
         let (answer, receiver) = oneshot::channel();
         self.driver
             .peer_call(PeerCall::Hello { hello, answer })
             .await?;
         match receiver.await.map_err(|_| DriverEnded)? {
             Ok(member) => Ok(ReplicaId(member.id)),
-            Err(stranger) => {
-                tracing::warn!("member {speaker} is refused: {stranger}");
-                Err(refusal(speaker, &stranger))
+            Err(rejection) => {
+                tracing::warn!("refused member {sender_id}: {rejection}");
+                Err(refusal(sender_id, &rejection))
             }
         }
     }
 }
 
-/// The refusal of a member that is not admitted.
-fn refusal(speaker: u64, stranger: &Stranger) -> Status {
-    let is_final = match stranger {
-        Stranger::OtherDisk { id } | Stranger::NoMember(id) => *id == speaker,
+/// Builds the status returned to a member that is refused.
+fn refusal(sender_id: u64, rejection: &Stranger) -> Status {
+    let is_final = match rejection {
+        Stranger::OtherDisk { id } | Stranger::NoMember(id) => *id == sender_id,
         Stranger::OtherCluster { .. } | Stranger::NotMe { .. } | Stranger::OtherRules { .. } => {
             false
         }
     };
-    let mut status = Status::failed_precondition(stranger.to_string());
+    let mut status = Status::failed_precondition(rejection.to_string());
     let value = if is_final { "final" } else { "now" };
     if let Ok(value) = value.parse() {
         status.metadata_mut().insert(REFUSED, value);
@@ -142,26 +143,26 @@ impl Coordinators for CoordinatorsService {
         let mut pieces = request.into_inner();
         let first = pieces.message().await?.and_then(|first| first.piece);
         let Some(Piece::Head(head)) = first else {
-            return Err(Status::invalid_argument("a snapshot begins with its head"));
+            return Err(Status::invalid_argument(
+                "a snapshot must start with a header",
+            ));
         };
         let index = head.index;
         let from = self.admit(head.hello).await?;
         let Ok(_receiving) = self.receiving.try_lock() else {
-            return Err(Status::unavailable("another snapshot is arriving"));
+            return Err(Status::unavailable("another snapshot is being received"));
         };
         tracing::info!(
-            "receives a snapshot of entry {index} from member {}",
+            "receiving a snapshot of entry {index} from member {}",
             from.0
         );
         let failed =
-            |error: io::Error| Status::internal(format!("the snapshot cannot be kept: {error}"));
+            |error: io::Error| Status::internal(format!("cannot store the snapshot: {error}"));
         let staging = staging_folder(self.event_files.folder(), index);
         let mut arriving = IncomingSnapshot::new(staging).map_err(failed)?;
         let message = loop {
             let Some(piece) = pieces.message().await? else {
-                return Err(Status::invalid_argument(
-                    "the snapshot ended before its end",
-                ));
+                return Err(Status::invalid_argument("the snapshot stream ended early"));
             };
             match piece.piece {
                 Some(Piece::Message(message)) => break message,
@@ -185,13 +186,13 @@ impl Coordinators for CoordinatorsService {
     }
 }
 
-/// A snapshot that is arriving.
+/// A snapshot that is being received.
 struct IncomingSnapshot {
-    /// The folder where events wait until the snapshot is installed.
+    /// The directory where events are staged until the snapshot is installed.
     staging: PathBuf,
-    /// The bytes of the snapshot's file so far.
+    /// The bytes of the snapshot file received so far.
     file: Vec<u8>,
-    /// By job, the offsets in its file of events where the bytes that came begin and end.
+    /// For each job, the start and end offsets of the received bytes within its event file.
     events: BTreeMap<String, (u64, u64)>,
 }
 
@@ -213,14 +214,14 @@ impl IncomingSnapshot {
         match piece {
             Piece::File(bytes) => self.file.extend(bytes),
             Piece::Events(v1::EventPiece { job, offset, bytes }) => {
-                // The job's name becomes that of a file.
+                // Validate the job name, because it becomes a file name.
                 if muster_proto::convert::job_name(&job).is_err() {
-                    return Err(io::Error::other(format!("{job:?} is no job")));
+                    return Err(io::Error::other(format!("{job:?} is not a valid job name")));
                 }
                 let (start, end) = self.events.entry(job.clone()).or_insert((offset, offset));
                 if *end != offset {
                     return Err(io::Error::other(format!(
-                        "events of {job} have a gap at byte {end}"
+                        "the events of job {job} have a gap at byte {end}"
                     )));
                 }
                 let path = self.staging.join(StagedFile::name(&job, *start));
@@ -236,7 +237,7 @@ impl IncomingSnapshot {
         Ok(())
     }
 
-    /// Makes the snapshot durable, if it is whole; an error says what is wrong.
+    /// Verifies that the snapshot is complete and makes it durable.
     fn finish(
         self,
         folder: &Path,
@@ -247,7 +248,9 @@ impl IncomingSnapshot {
         let lengths = lengths_of(&snapshot);
         for (job, (_, end)) in &self.events {
             if lengths.get(job) != Some(end) {
-                return Err(format!("the events of {job} end at byte {end}"));
+                return Err(format!(
+                    "the events of job {job} end at byte {end}, which does not match the snapshot"
+                ));
             }
         }
         let io = |error: io::Error| error.to_string();

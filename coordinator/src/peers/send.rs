@@ -1,5 +1,5 @@
-//! Sends a snapshot to a member that is too far behind for the log, in pieces, with the events that
-//! the member lacks.
+//! Streams a snapshot, and any events that the receiver is missing, to a member that is too far
+//! behind to catch up from the log.
 
 use std::io;
 use std::ops::Range;
@@ -18,29 +18,29 @@ use super::{connect, reason_of};
 use crate::event_files::{self, EventFiles, lengths_of};
 use crate::snapshots;
 
-/// The most bytes of a file in one piece.
+/// Maximum number of file bytes in one chunk.
 pub(crate) const PIECE_BYTES: usize = 256 << 10;
 
-/// Pieces that may wait for the connection.
+/// Maximum number of chunks queued for the connection.
 const MAX_WAITING_PIECES: usize = 4;
 
 /// The transfer of one snapshot to one member.
 pub(super) struct SnapshotTransfer {
     pub(super) address: String,
     pub(super) hello: v1::PeerHello,
-    /// The entry behind which the snapshot was taken.
+    /// The index of the last log entry that the snapshot covers.
     pub(super) index: u64,
-    /// The consensus's message that goes with the snapshot.
+    /// The Raft message that accompanies the snapshot.
     pub(super) message: Vec<u8>,
-    /// The folder of snapshots.
+    /// The snapshot directory.
     pub(super) snapshots: PathBuf,
-    /// Reads the jobs of an old snapshot.
+    /// Parses the jobs in snapshots written by older builds.
     pub(super) understand: Understand,
     pub(super) event_files: EventFiles,
 }
 
 impl SnapshotTransfer {
-    /// Sends the snapshot; an error says why it did not arrive.
+    /// Sends the snapshot. The error describes why the transfer failed.
     pub(super) async fn run(self) -> Result<(), String> {
         let (folder, index) = (self.snapshots.clone(), self.index);
         let understand = Arc::clone(&self.understand);
@@ -75,16 +75,16 @@ impl SnapshotTransfer {
         lengths: &event_files::Lengths,
         pieces: mpsc::Sender<v1::SnapshotPiece>,
     ) -> Result<(), String> {
-        let give = async |piece| {
+        let send_piece = async |piece| {
             let piece = v1::SnapshotPiece { piece: Some(piece) };
-            // The receiver's status says why it ended the stream.
+            // The receiver's status contains the reason why it closed the stream.
             pieces
                 .send(piece)
                 .await
-                .map_err(|_| "the stream ended".to_owned())
+                .map_err(|_| "the stream was closed".to_owned())
         };
         let io = |error: io::Error| error.to_string();
-        give(Piece::Head(v1::SnapshotHead {
+        send_piece(Piece::Head(v1::SnapshotHead {
             hello: Some(self.hello.clone()),
             index: self.index,
             term: 0,
@@ -93,7 +93,7 @@ impl SnapshotTransfer {
         let path = snapshots::path_of(&self.snapshots, self.index);
         let mut pieces = FilePieces::open(&path, 0..u64::MAX).await.map_err(io)?;
         while let Some((_, bytes)) = pieces.next().await.map_err(io)? {
-            give(Piece::File(bytes)).await?;
+            send_piece(Piece::File(bytes)).await?;
         }
         for want in wants.from {
             let end = lengths.get(&want.job).copied().unwrap_or_default();
@@ -101,14 +101,14 @@ impl SnapshotTransfer {
             let mut pieces = FilePieces::open(&path, want.bytes..end).await.map_err(io)?;
             while let Some((offset, bytes)) = pieces.next().await.map_err(io)? {
                 let job = want.job.clone();
-                give(Piece::Events(v1::EventPiece { job, offset, bytes })).await?;
+                send_piece(Piece::Events(v1::EventPiece { job, offset, bytes })).await?;
             }
         }
-        give(Piece::Message(self.message.clone())).await
+        send_piece(Piece::Message(self.message.clone())).await
     }
 }
 
-/// Reads a part of a file in pieces, as far as the file goes.
+/// Reads a byte range of a file in chunks, stopping at the end of the file.
 pub(crate) struct FilePieces {
     file: Take<File>,
     offset: u64,
@@ -124,7 +124,7 @@ impl FilePieces {
         })
     }
 
-    /// The next one, and where it begins in the file.
+    /// Returns the next chunk and its offset in the file.
     pub(crate) async fn next(&mut self) -> io::Result<Option<(u64, Vec<u8>)>> {
         let mut bytes = vec![0; PIECE_BYTES];
         let num = self.file.read(&mut bytes).await?;

@@ -1,8 +1,8 @@
-//! Tests that a store keeps all that it acknowledged: when its process is killed, when the power
-//! fails, when its files are damaged, and when its disk is full.
+//! Tests that a store keeps every acknowledged write despite a killed process, a power loss,
+//! corrupt files or a full disk.
 //!
-//! All of them run the same [`writer`] in a process of its own, which is this test binary told to run
-//! that test, and know from the [`workload`] what the writer wrote.
+//! The tests run [`writer`] in a child process by starting this test binary with that test's name.
+//! The deterministic [`workload`] lets them reconstruct what it wrote.
 
 mod damage;
 mod disk;
@@ -25,10 +25,10 @@ use workload::{Op, Workload};
 const FOLDER: &str = "MUSTER_TEST_STORE_FOLDER";
 const SEED: &str = "MUSTER_TEST_STORE_SEED";
 const NUM_OPS: &str = "MUSTER_TEST_STORE_NUM_OPS";
-/// The beginning of a line of the writer's output that has the number of acknowledged operations.
+/// The prefix of the writer's output lines that report the number of acknowledged operations.
 const DURABLE: &str = "durable ";
 
-/// A process that will write a store.
+/// Returns the command that starts a writer process.
 fn writer_of(folder: &Path, seed: u64, num_ops: u64) -> Command {
     let mut command = Command::new(std::env::current_exe().unwrap());
     command
@@ -44,12 +44,13 @@ fn number_in(variable: &str) -> Option<u64> {
     std::env::var(variable).ok()?.parse().ok()
 }
 
-/// Whether the writer of this seed gives its batches to a thread.
+/// Whether the writer with this seed writes through a `StoreThread`.
 fn has_thread(seed: u64) -> bool {
     seed.is_multiple_of(4)
 }
 
-/// Files as large as those of users, or so small that a writer of this seed fills and removes many.
+/// Returns either the production file sizes, or sizes so small that the writer fills and removes
+/// many files.
 fn sizes(seed: u64) -> Sizes {
     match seed.is_multiple_of(3) {
         true => SIZES,
@@ -68,26 +69,26 @@ fn workload_of(seed: u64, content: Recovered) -> Workload {
     }
 }
 
-/// Writes so many operations, and prints how many of them are acknowledged, from 0 on, when the store
-/// is open. The process ends without closing the store.
+/// Runs the requested number of operations and prints how many are acknowledged, starting with 0
+/// once the store is open. The process exits without closing the store.
 #[test]
-#[ignore = "the process that the tests of durability run and kill"]
+#[ignore = "a child process that the durability tests start and kill"]
 fn writer() {
     let Some(folder) = std::env::var_os(FOLDER) else {
         return;
     };
     let (seed, num_ops) = (number_in(SEED).unwrap(), number_in(NUM_OPS).unwrap());
     let (mut store, recovered, _) = Store::open_sized(Path::new(&folder), sizes(seed)).unwrap();
-    // Not `println`, which the test harness may catch; and one call of the system for each line.
-    let tell = |num: u64| {
+    // Avoid `println`, which the test harness may capture, and use one system call per line.
+    let print_acknowledged = |num: u64| {
         let line = format!("{DURABLE}{num}\n");
         std::io::stdout().write_all(line.as_bytes()).unwrap();
     };
-    tell(0);
+    print_acknowledged(0);
     let mut workload = workload_of(seed, recovered);
     if has_thread(seed) {
         let thread = StoreThread::spawn(store, move |report| match report {
-            StoreReport::Durable { batch } => tell(batch),
+            StoreReport::Durable { batch } => print_acknowledged(batch),
             StoreReport::SnapshotSet { mark } => panic!("{mark:?}"),
             StoreReport::Failed(error) => fail(&error),
         });
@@ -107,7 +108,7 @@ fn writer() {
                     restore,
                 });
                 if written.is_err() {
-                    // The report of the failure ends the process.
+                    // The failure report callback exits the process.
                     loop {
                         std::thread::park();
                     }
@@ -119,7 +120,7 @@ fn writer() {
             let op = workload.step();
             op.apply(&mut store).unwrap_or_else(|error| fail(&error));
             if matches!(op, Op::Sync) {
-                tell(workload.num_ops());
+                print_acknowledged(workload.num_ops());
             }
         }
     }
@@ -131,13 +132,13 @@ fn fail(error: &super::StoreError) -> ! {
     std::process::exit(1);
 }
 
-/// How many operations a line says are acknowledged.
+/// Parses the number of acknowledged operations from an output line.
 fn acknowledged_in(line: &str) -> Option<u64> {
     line.strip_prefix(DURABLE)?.parse().ok()
 }
 
-/// Checks that the content that was found is what a writer with this seed leaves behind after at least
-/// `acknowledged` and at most `num_ops` operations; returns after how many.
+/// Checks that `found` matches the state of a writer with this seed after between `acknowledged`
+/// and `num_ops` operations, and returns that number of operations.
 fn find(
     seed: u64,
     initial: &Recovered,
@@ -161,8 +162,8 @@ fn find(
     }
 }
 
-/// Whether two contents are the same. The first entries that a snapshot covers may be missing in
-/// `found`: they are discarded a few at a time.
+/// Whether two store contents are equivalent. Leading entries covered by the snapshot may be
+/// missing from `found`, because they are discarded incrementally.
 fn is_same(expected: &Recovered, found: &Recovered) -> bool {
     let num_needed = |content: &Recovered| {
         let needed = content
@@ -177,14 +178,14 @@ fn is_same(expected: &Recovered, found: &Recovered) -> bool {
         && num_needed(expected) == num_needed(found)
 }
 
-/// A line about where two contents differ.
+/// Describes in one line how two store contents differ.
 fn difference(expected: &Recovered, found: &Recovered) -> String {
     let outline = |content: &Recovered| {
         let (entries, start) = (&content.entries, &content.start);
         let ends = entries.first().zip(entries.last());
         let ends = ends.map(|(first, last)| (first.index, last.index));
         format!(
-            "{:?}, start {} of {}, entries {ends:?}",
+            "{:?}, start {} in term {}, entries {ends:?}",
             content.hard_state, start.index, start.term
         )
     };
@@ -194,7 +195,7 @@ fn difference(expected: &Recovered, found: &Recovered) -> String {
         .find(|entry| !found.entries.contains(entry));
     let differs = differs.map(|entry| (entry.index, entry.term));
     format!(
-        "acknowledged: {}; found: {}; the first entry that is not as acknowledged, and its term: {differs:?}",
+        "acknowledged: {}; found: {}; index and term of the first differing entry: {differs:?}",
         outline(expected),
         outline(found)
     )

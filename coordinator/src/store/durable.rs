@@ -1,11 +1,11 @@
-//! Makes a store durable as it is opened: the names of its files, and the bytes that a killed process
-//! wrote and did not sync. From then on the engine syncs its writes.
+//! Makes a store durable when it is opened by syncing its directory entries and any data that a
+//! killed process left unsynced. After that, the engine syncs its own writes.
 
 use std::fs::{self, File};
 use std::io;
 use std::path::Path;
 
-/// Syncs the engine's files and the folders that have their names.
+/// Syncs the engine's files and the directories that contain them.
 pub(super) fn sync_all(folder: &Path, entries: &str) -> io::Result<()> {
     for place in [&folder.join(entries), folder] {
         for found in fs::read_dir(place)? {
@@ -19,7 +19,7 @@ pub(super) fn sync_all(folder: &Path, entries: &str) -> io::Result<()> {
     Ok(())
 }
 
-/// Makes the name of a new folder durable.
+/// Makes a new directory's entry in its parent durable.
 pub(super) fn sync_parent(folder: &Path) -> io::Result<()> {
     match folder.canonicalize()?.parent() {
         Some(parent) => File::open(parent)?.sync_all(),

@@ -1,62 +1,65 @@
-//! Why a store cannot be opened or written.
+//! Errors from opening or writing the log store.
 
 use std::io;
 use std::path::PathBuf;
 
-/// The advice in errors where a store is lost. An old copy of it is no way out: it has forgotten
-/// votes.
-pub(crate) const WAY_OUT: &str = "replace this member (`muster coordinator remove`, then `add` with a new id and a new folder), or begin anew from a backup if there is no other";
+/// The advice given in errors when a store is lost. Restoring an old copy is unsafe, because that
+/// copy is missing later votes.
+pub(crate) const RECOVERY_ADVICE: &str = "replace this member (`muster coordinator remove`, then `add` with a new id and a new \
+     directory), or restore from a backup if there is no other member";
 
-/// Why a store cannot be opened or written, with its folder.
+/// An error while opening or writing the log store. Every variant names the store's directory.
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
-    /// Another process, or this one, has it open.
-    #[error("{}: in use by another coordinator; stop it, or give this one a folder of its own", .folder.display())]
+    /// The store is already open, in this process or another.
+    #[error("{}: in use by another coordinator; stop it, or give this coordinator its own directory", .folder.display())]
     InUse {
         /// The store's folder.
         folder: PathBuf,
     },
-    /// Another version of this program wrote the store.
-    #[error("{}: the store has format {found}, this program reads {expected}; use the version that wrote it", .folder.display())]
+    /// The store was written by a different version of Muster.
+    #[error("{}: the store has format {found}, but this build reads format {expected}; use the \
+         version that wrote it", .folder.display())]
     Version {
         /// The store's folder.
         folder: PathBuf,
-        /// The version in the store.
+        /// The store's format version.
         found: u32,
-        /// The version of this program.
+        /// The format version of this build.
         expected: u32,
     },
-    /// A value is not what was written.
-    #[error("{}: {what} is damaged: {reason}; {}", .folder.display(), WAY_OUT)]
+    /// A stored value is corrupt.
+    #[error("{}: {what} is damaged: {reason}; {}", .folder.display(), RECOVERY_ADVICE)]
     Damaged {
         /// The store's folder.
         folder: PathBuf,
-        /// The value that is damaged; an entry is named by its index.
+        /// The name of the corrupt value. Entries are named by their index.
         what: String,
-        /// The fault that was found, such as a wrong checksum.
+        /// The problem that was found, such as a checksum mismatch.
         reason: String,
     },
-    /// The entries of a batch are not neighbours, or do not follow the log.
-    #[error("{}: entry {found} was given where entry {expected} belongs; nothing was written", .folder.display())]
+    /// The entries in a batch are not consecutive, or do not continue the log.
+    #[error("{}: expected entry {expected} but got entry {found}; nothing was written", .folder.display())]
     Gap {
         /// The store's folder.
         folder: PathBuf,
-        /// The index that belongs there.
+        /// The expected index.
         expected: u64,
         /// The index that was given.
         found: u64,
     },
-    /// The disk or the file system fails.
-    #[error("{}: the store cannot be read or written; see that its disk has room and can be written, then start again", .folder.display())]
+    /// The disk or the file system failed.
+    #[error("{}: cannot read or write the store; check that its disk has free space and is \
+         writable, then restart", .folder.display())]
     Io {
         /// The store's folder.
         folder: PathBuf,
-        /// The system's error.
+        /// The underlying IO error.
         #[source]
         source: io::Error,
     },
-    /// The engine reports an error, mostly about damaged files.
-    #[error("{}: the store's files are damaged or of another kind; {}", .folder.display(), WAY_OUT)]
+    /// The engine returned an error, usually because of corrupt files.
+    #[error("{}: the store's files are damaged or in an unknown format; {}", .folder.display(), RECOVERY_ADVICE)]
     Engine {
         /// The store's folder.
         folder: PathBuf,
@@ -65,11 +68,11 @@ pub enum StoreError {
         source: raft_engine::Error,
     },
     /// The engine panicked.
-    #[error("{}: the store cannot be read or written ({text}); if its disk is whole and has room, {}", .folder.display(), WAY_OUT)]
+    #[error("{}: cannot read or write the store ({text}); if its disk is healthy and has free space, {}", .folder.display(), RECOVERY_ADVICE)]
     Panicked {
         /// The store's folder.
         folder: PathBuf,
-        /// The message of the panic.
+        /// The panic message.
         text: String,
     },
 }

@@ -1,8 +1,8 @@
-//! The file system that the engine is given, which remembers whether a sync failed.
+//! A file system wrapper for raft-engine that records failed syncs.
 //!
-//! raft-engine panics where a sync fails, once more for each file as it closes, and so ends the
-//! process without a word. Here a sync that fails is remembered for the store, which asks before it
-//! relies on anything; from then on nothing is synced, and no file is removed.
+//! raft-engine panics when a sync fails, and again for each file that it closes, which aborts the
+//! process with no useful message. This wrapper records the failure instead, and the store checks
+//! for it before relying on any write. After a failure, nothing is synced and no file is removed.
 
 use std::io;
 use std::path::Path;
@@ -10,23 +10,26 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use raft_engine::env::{DefaultFileSystem, FileSystem, Handle, Permission};
 
-/// The files of one engine; clones share what they know of a failure.
+/// The file system of one engine. Clones share the recorded failure.
 #[derive(Clone, Default)]
 pub(super) struct CheckedFileSystem {
     failure: Arc<Failure>,
 }
 
 impl CheckedFileSystem {
-    /// Whether all syncs so far were done.
+    /// Checks that all syncs so far have succeeded.
     ///
     /// # Errors
-    /// The system's error for the first sync that failed.
+    /// Returns an error if any sync has failed, describing the first failure.
     pub(super) fn check(&self) -> io::Result<()> {
         match &*self.failure.lock() {
             Some(error) => {
                 let kind = error.kind();
-                // The engine's text is the name of the call; what the disk said is in the system's log.
-                let text = format!("{error} failed ({kind}); see the system's log, such as dmesg");
+                // The engine's error contains only the name of the call; the disk's own error is in
+                // the kernel log.
+                let text = format!(
+                    "{error} failed ({kind}); check the kernel log, for example with dmesg"
+                );
                 Err(io::Error::new(kind, text))
             }
             None => Ok(()),
@@ -34,7 +37,7 @@ impl CheckedFileSystem {
     }
 }
 
-/// The system's error for the first sync that failed.
+/// The error from the first failed sync.
 #[derive(Default)]
 struct Failure(Mutex<Option<io::Error>>);
 
@@ -44,7 +47,7 @@ impl Failure {
     }
 }
 
-/// An open file of the engine.
+/// An open engine file that records failed syncs.
 pub(super) struct CheckedFile {
     file: Arc<<DefaultFileSystem as FileSystem>::Handle>,
     failure: Arc<Failure>,

@@ -1,17 +1,18 @@
-//! The bytes of the store's values, version 4; the versions before it were kept in sled.
+//! The on-disk encoding of the store's values, format version 4. Earlier versions used sled.
 //!
-//! Numbers are little-endian. Each value has a CRC-32 (IEEE) of all that follows it: the engine's own
-//! checksums are of its batches, and are checked where it reads them, not where it puts them together.
+//! Numbers are little-endian. Each value has a CRC-32 (IEEE) over the bytes that follow it, because
+//! the engine's own checksums cover whole batches and are verified when it reads a batch, not when
+//! it assembles one.
 //!
 //! ```text
 //! entry   crc32  index: u64  version: u8  kind: u8  term: u64  data
 //! "head"  version: u32  crc32  cluster id: 16 bytes  batches: u64  last: u64
 //!         term: u64  vote: u64  commit: u64  start
-//!         start: index: u64  term: u64  voters  learners; each how many: u64, and their ids: u64
+//!         start: index: u64  term: u64  voters  learners; each is a count: u64, then ids: u64
 //! ```
 //!
-//! An entry lies in the engine as a protobuf message with one field of bytes, which is what it takes.
-//! The head is written with every batch, so that it is always in the engine's last file.
+//! The engine requires protobuf messages, so each entry is wrapped in one with a single bytes
+//! field. The head is written with every batch, so it is always in the engine's last file.
 
 use std::collections::BTreeSet;
 
@@ -20,30 +21,30 @@ use muster_coordinator_core::consensus::{
 };
 use protobuf::well_known_types::BytesValue;
 
-/// The version of a store's format.
+/// The store's format version.
 pub(super) const VERSION: u32 = 4;
 pub(super) const LAST_VERSION_IN_SLED: u32 = 3;
 
-/// The version of an entry.
+/// The format version of an entry.
 const ENTRY_VERSION: u8 = 1;
 
 pub(super) const KEY_HEAD: &[u8] = b"head";
 
-/// All that a store has beside its entries.
+/// All of a store's state other than its entries.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Head {
     pub(super) cluster_id: [u8; 16],
-    /// How many batches were ever written; the number of the last one.
+    /// Number of batches ever written, which is also the number of the last batch.
     pub(super) num_batches: u64,
-    /// The index of the last entry; in a log without entries, that where the snapshot ends.
+    /// The index of the last entry, or the snapshot's index if the log has no entries.
     pub(super) last: u64,
     pub(super) hard_state: HardState,
-    /// The end of the snapshot that the log rests on; the default where it rests on none.
+    /// The position of the log's base snapshot, or the default value if there is none.
     pub(super) start: Mark,
 }
 
 impl Head {
-    /// The head of an empty store.
+    /// Returns the head of an empty store.
     pub(super) fn new(cluster_id: [u8; 16]) -> Self {
         Self {
             cluster_id,
@@ -55,7 +56,7 @@ impl Head {
     }
 }
 
-/// Tells the engine the index of an entry.
+/// Lets the engine extract the index from an encoded entry.
 #[derive(Clone, Debug)]
 pub(super) struct Value;
 
@@ -68,7 +69,7 @@ impl raft_engine::MessageExt for Value {
     }
 }
 
-/// Checks the checksum at the beginning of a value, and returns the bytes behind it.
+/// Verifies the checksum at the start of a value, and returns the bytes after it.
 fn unseal(value: &[u8]) -> Result<&[u8], String> {
     let (crc, rest) = value
         .split_first_chunk()
@@ -76,22 +77,22 @@ fn unseal(value: &[u8]) -> Result<&[u8], String> {
     let (stored, computed) = (u32::from_le_bytes(*crc), crc32fast::hash(rest));
     if stored != computed {
         return Err(format!(
-            "its checksum is {stored:08x}, its bytes have {computed:08x}"
+            "its checksum is {stored:08x}, but its contents hash to {computed:08x}"
         ));
     }
     Ok(rest)
 }
 
-/// Takes bytes from the front of `rest`; an error says for which part it is too short.
+/// Takes `N` bytes from the front of `rest`. If there are too few, the error names the part `of`.
 fn take<'a, const N: usize>(rest: &mut &'a [u8], of: &str) -> Result<&'a [u8; N], String> {
-    let (front, behind) = rest
+    let (front, after) = rest
         .split_first_chunk()
         .ok_or_else(|| format!("it is too short for {of}"))?;
-    *rest = behind;
+    *rest = after;
     Ok(front)
 }
 
-/// The value of an entry.
+/// Encodes an entry.
 pub(super) fn encode_entry(entry: &Entry) -> BytesValue {
     let kind = match entry.kind {
         EntryKind::Normal => 0,
@@ -110,23 +111,23 @@ pub(super) fn encode_entry(entry: &Entry) -> BytesValue {
     value
 }
 
-/// The entry of this index.
+/// Decodes an entry and checks that it has the expected index.
 pub(super) fn decode_entry(index: u64, value: &BytesValue) -> Result<Entry, String> {
     let mut rest = unseal(value.get_value())?;
     let found = u64::from_le_bytes(*take(&mut rest, "an entry")?);
     if found != index {
-        return Err(format!("its bytes are those of entry {found}"));
+        return Err(format!("it contains the data of entry {found}"));
     }
     let [version, kind] = *take(&mut rest, "an entry")?;
     if version != ENTRY_VERSION {
         return Err(format!(
-            "it has version {version}, this program reads {ENTRY_VERSION}"
+            "it has version {version}, but this build reads version {ENTRY_VERSION}"
         ));
     }
     let kind = match kind {
         0 => EntryKind::Normal,
         1 => EntryKind::Config,
-        other => return Err(format!("its kind is {other}, which is none")),
+        other => return Err(format!("it has the unknown kind {other}")),
     };
     let term = u64::from_le_bytes(*take(&mut rest, "an entry")?);
     Ok(Entry {
@@ -137,16 +138,16 @@ pub(super) fn decode_entry(index: u64, value: &BytesValue) -> Result<Entry, Stri
     })
 }
 
-/// The value of the head.
+/// Encodes the head.
 pub(super) fn encode_head(head: &Head) -> Vec<u8> {
     let HardState { term, vote, commit } = head.hard_state;
     let Mark {
         index,
-        term: term_of_start,
+        term: start_term,
         membership: Membership { voters, learners },
     } = &head.start;
     let mut numbers = vec![head.num_batches, head.last, term, vote, commit];
-    numbers.extend([index, term_of_start]);
+    numbers.extend([index, start_term]);
     for ids in [voters, learners] {
         numbers.push(ids.len() as u64);
         numbers.extend(ids.iter().map(|id| id.0));
@@ -159,13 +160,13 @@ pub(super) fn encode_head(head: &Head) -> Vec<u8> {
     bytes
 }
 
-/// The version of a head, which may be another one than this program's.
+/// Returns the format version of an encoded head, which may differ from this build's.
 pub(super) fn version_in(head: &[u8]) -> Result<u32, String> {
     let mut rest = head;
     Ok(u32::from_le_bytes(*take(&mut rest, "a version")?))
 }
 
-/// Reads a head of this program's version.
+/// Decodes a head in this build's format version.
 pub(super) fn decode_head(value: &[u8]) -> Result<Head, String> {
     let mut rest = value;
     take::<4>(&mut rest, "a version")?;
@@ -185,7 +186,7 @@ pub(super) fn decode_head(value: &[u8]) -> Result<Head, String> {
     };
     let (voters, learners) = (ids()?, ids()?);
     if !rest.is_empty() {
-        return Err("it is longer than a head".to_owned());
+        return Err("it has trailing bytes".to_owned());
     }
     Ok(Head {
         cluster_id,

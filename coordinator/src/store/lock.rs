@@ -1,15 +1,15 @@
-//! One opener at a time, over all of a store's files.
+//! An exclusive file lock that allows a store to be opened only once at a time.
 
 use std::fs::{File, TryLockError};
 use std::io;
 use std::path::Path;
 
-/// Holds the folder until it is dropped, or the process dies.
+/// Holds the lock on a directory until dropped or until the process exits.
 #[derive(Debug)]
-pub(super) struct Lock(#[expect(dead_code, reason = "held, never used")] File);
+pub(super) struct Lock(#[expect(dead_code, reason = "held only to keep the lock")] File);
 
 impl Lock {
-    /// `None` if another opener has the folder.
+    /// Acquires the lock. Returns `None` if it is already held.
     pub(super) fn take(folder: &Path) -> io::Result<Option<Self>> {
         let file = File::options()
             .write(true)

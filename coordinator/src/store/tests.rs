@@ -1,5 +1,4 @@
-//! Tests of what a store gives back and refuses, and of batches that share a sync. Deaths of the
-//! process are in `durability`.
+//! Tests of the store's reads, error handling and group commit. Crash tests are in `durability`.
 
 mod group_commit;
 mod snapshots;
@@ -39,12 +38,12 @@ fn hard_state(term: u64) -> HardState {
     }
 }
 
-/// Opens the store again, and returns its content.
+/// Reopens the store and returns its contents.
 fn reopen(folder: &Path) -> Result<Recovered, StoreError> {
     Store::open(folder).map(|(_, recovered, _)| recovered)
 }
 
-/// A store with five entries, closed.
+/// Creates a closed store with five entries.
 fn five_entries() -> TempDir {
     let folder = tempfile::tempdir().unwrap();
     let (mut store, recovered, _) = Store::open(folder.path()).unwrap();
@@ -56,7 +55,7 @@ fn five_entries() -> TempDir {
     folder
 }
 
-/// Changes the store behind its back: the bytes of its entries, by their index from 1, and of its head.
+/// Modifies the encoded entries (starting at index 1) and head directly in the engine.
 fn tamper(folder: &Path, change: impl FnOnce(&mut Vec<Vec<u8>>, &mut Vec<u8>)) {
     let (engine, _) = open_engine(folder, SIZES).unwrap();
     let mut head = engine.get(GROUP, format::KEY_HEAD).unwrap();
@@ -77,9 +76,9 @@ fn tamper(folder: &Path, change: impl FnOnce(&mut Vec<Vec<u8>>, &mut Vec<u8>)) {
 }
 
 #[test]
-fn a_store_gives_back_what_was_appended() {
+fn store_returns_appended_entries() {
     let folder = tempfile::tempdir().unwrap();
-    // A folder that is not there yet, and a large value.
+    // Cover a directory that does not exist yet, and a large value.
     let path = folder.path().join("new/store");
     let (mut store, _, meta) = Store::open(&path).unwrap();
     let large = Entry {
@@ -111,12 +110,12 @@ fn a_store_gives_back_what_was_appended() {
     assert_ne!(
         Store::open(other.path()).unwrap().2,
         meta,
-        "each store draws an id of its own"
+        "each store generates its own id"
     );
 }
 
 #[test]
-fn the_log_ends_with_the_last_entry_of_a_batch() {
+fn log_ends_with_the_last_entry_of_a_batch() {
     let folder = five_entries();
     let (mut store, ..) = Store::open(folder.path()).unwrap();
     store.append(&entries(3..=4, 2), None, None).unwrap();
@@ -138,7 +137,7 @@ fn the_log_ends_with_the_last_entry_of_a_batch() {
 }
 
 #[test]
-fn a_batch_that_leaves_a_gap_is_not_written() {
+fn batch_that_leaves_a_gap_is_not_written() {
     let folder = five_entries();
     let (mut store, ..) = Store::open(folder.path()).unwrap();
     let gaps = [
@@ -164,7 +163,7 @@ fn a_batch_that_leaves_a_gap_is_not_written() {
 }
 
 #[test]
-fn a_second_open_says_who_is_in_the_way() {
+fn second_open_reports_that_the_store_is_in_use() {
     let folder = five_entries();
     let store = Store::open(folder.path()).unwrap();
     let error = Store::open(folder.path()).unwrap_err();
@@ -179,7 +178,7 @@ fn a_second_open_says_who_is_in_the_way() {
 }
 
 #[test]
-fn a_flipped_bit_is_reported_with_the_index() {
+fn flipped_bit_is_reported_with_the_entry_index() {
     let folder = five_entries();
     let num_bits = format::encode_entry(&entry(3, 1)).get_value().len() * 8;
     let flip = |bit: usize| {
@@ -187,7 +186,7 @@ fn a_flipped_bit_is_reported_with_the_index() {
             values[2][bit / 8] ^= 1 << (bit % 8);
         });
     };
-    // With another index in its bytes, the engine would put the entry elsewhere.
+    // Skip the index bytes: with a different index, the engine would store the entry elsewhere.
     for bit in (0..num_bits)
         .step_by(7)
         .filter(|bit| !(4..12).contains(&(bit / 8)))
@@ -201,14 +200,17 @@ fn a_flipped_bit_is_reported_with_the_index() {
 }
 
 #[test]
-fn damage_beside_the_log_is_reported() {
+fn corrupt_head_is_reported() {
     type Change = fn(&mut Vec<u8>);
     let cases: [(Change, &str); 5] = [
         (|head| head[30] ^= 1, "head is damaged: its checksum is"),
         (|head| head.truncate(20), "head is damaged: its checksum is"),
         (|head| head.truncate(6), "too short for a checksum"),
         (Vec::clear, "head is damaged: it is too short for a version"),
-        (|head| head[0] = 5, "has format 5, this program reads 4"),
+        (
+            |head| head[0] = 5,
+            "has format 5, but this build reads format 4",
+        ),
     ];
     for (change, expected) in cases {
         let folder = five_entries();
@@ -219,7 +221,7 @@ fn damage_beside_the_log_is_reported() {
 }
 
 #[test]
-fn entries_that_are_missing_are_reported() {
+fn missing_entries_are_reported() {
     let folder = five_entries();
     tamper(folder.path(), |_, head| {
         let longer = Head {
@@ -241,22 +243,22 @@ fn entries_that_are_missing_are_reported() {
 }
 
 #[test]
-fn a_store_of_an_older_format_is_refused() {
+fn store_in_an_older_format_is_rejected() {
     let folder = tempfile::tempdir().unwrap();
     for name in ["db", "conf"] {
         fs::write(folder.path().join(name), "sled").unwrap();
     }
     let text = reopen(folder.path()).unwrap_err().to_string();
     assert!(
-        text.contains("has format 3, this program reads 4"),
+        text.contains("has format 3, but this build reads format 4"),
         "{text}"
     );
 }
 
 #[test]
-fn a_lost_tail_is_reported() {
+fn lost_tail_is_reported() {
     let folder = five_entries();
-    // The engine cuts off what it cannot read, as if it had never been written.
+    // The engine silently truncates data that it cannot read, as if it had never been written.
     let file = folder.path().join(ENTRIES).join("0000000000000001.raftlog");
     let earlier = fs::read(&file).unwrap();
     let (mut store, ..) = Store::open(folder.path()).unwrap();
@@ -267,7 +269,7 @@ fn a_lost_tail_is_reported() {
     for _ in 0..2 {
         let text = reopen(folder.path()).unwrap_err().to_string();
         assert!(
-            text.contains("batch 3 was durable, but it ends with batch 2"),
+            text.contains("batch 3 was durable, but the log ends with batch 2"),
             "{text}"
         );
     }
@@ -279,24 +281,21 @@ fn a_lost_tail_is_reported() {
 }
 
 #[test]
-fn a_store_whose_first_opening_was_cut_short_can_be_opened() {
-    // The watermark after a loss of power when its name was durable and its bytes were not.
+fn store_opens_after_interrupted_creation() {
+    // After a power loss, the watermark's name may be durable while its contents are not.
     for unwritten in [&[][..], &[0; 12]] {
         let folder = tempfile::tempdir().unwrap();
         fs::write(folder.path().join("watermark"), unwritten).unwrap();
         assert_eq!(reopen(folder.path()).unwrap(), Recovered::default());
-        // But not where something was written.
+        // The same watermark is an error once the store has written a batch.
         fs::write(folder.path().join("watermark"), unwritten).unwrap();
         let text = reopen(folder.path()).unwrap_err().to_string();
-        assert!(
-            text.contains("watermark is not as it was written"),
-            "{text}"
-        );
+        assert!(text.contains("watermark is corrupt"), "{text}");
     }
 }
 
 #[test]
-fn an_entry_of_another_version_or_place_is_refused() {
+fn entry_with_wrong_version_or_index_is_rejected() {
     let recorded = [
         0xe9, 0x4f, 0xae, 0x2b, 5, 0, 0, 0, 0, 0, 0, 0, 1, 0, 6, 0, 0, 0, 0, 0, 0, 0, b'h', b'i',
     ];
@@ -315,16 +314,16 @@ fn an_entry_of_another_version_or_place_is_refused() {
     assert_eq!(
         format::decode_entry(5, &value(&recorded)),
         Ok(hi),
-        "version 1 as recorded; its checksum is zlib's"
+        "the recorded version 1 entry decodes; its checksum was computed with zlib"
     );
     let text = format::decode_entry(4, &value(&recorded)).unwrap_err();
-    assert_eq!(text, "its bytes are those of entry 5");
+    assert_eq!(text, "it contains the data of entry 5");
     let mut newer = recorded;
     newer[12] = 2;
     let crc = crc32fast::hash(&newer[4..]);
     newer[..4].copy_from_slice(&crc.to_le_bytes());
     let text = format::decode_entry(5, &value(&newer)).unwrap_err();
-    assert_eq!(text, "it has version 2, this program reads 1");
+    assert_eq!(text, "it has version 2, but this build reads version 1");
 }
 
 /// Copies the store's folder, with one file changed.
@@ -340,7 +339,7 @@ fn damaged_copy(from: &Path, file: &Path, change: impl FnOnce(&mut Vec<u8>)) -> 
     to
 }
 
-/// The names of a store's files, the engine's among them.
+/// Returns the names of a store's files, including the engine's.
 fn files_of(folder: &Path) -> Vec<PathBuf> {
     let list = |part: &str| {
         let names = fs::read_dir(folder.join(part))
@@ -357,7 +356,7 @@ fn files_of(folder: &Path) -> Vec<PathBuf> {
 }
 
 #[test]
-fn damaged_files_never_panic_and_never_lose_anything_unnoticed() {
+fn corrupt_files_never_cause_a_panic_or_silent_data_loss() {
     let folder = tempfile::tempdir().unwrap();
     let (mut store, ..) = Store::open(folder.path()).unwrap();
     let mut written = entries(1..=200, 1);
@@ -374,9 +373,9 @@ fn damaged_files_never_panic_and_never_lose_anything_unnoticed() {
     drop(store);
 
     let files = files_of(folder.path());
-    let is_there = |name: &str| files.iter().any(|file| file.ends_with(name));
+    let exists = |name: &str| files.iter().any(|file| file.ends_with(name));
     assert!(
-        is_there("0000000000000001.raftlog") && is_there("watermark"),
+        exists("0000000000000001.raftlog") && exists("watermark"),
         "{files:?}"
     );
     let expected = Recovered {
@@ -413,7 +412,7 @@ fn damaged_files_never_panic_and_never_lose_anything_unnoticed() {
             }
         }
     }
-    assert!(num_refused > 0, "no damage was noticed");
+    assert!(num_refused > 0, "no corruption was detected");
 }
 
 fn batch(batch: u64, entries: Vec<Entry>) -> Batch {
@@ -425,10 +424,10 @@ fn batch(batch: u64, entries: Vec<Entry>) -> Batch {
     }
 }
 
-/// A batch's number or what went wrong, and the number of syncs before it was reported.
+/// A batch number or an error, and the number of syncs at the time of the report.
 type Reported = (Result<u64, String>, u64);
 
-/// A thread on a new store that stops in its first report until told to go on.
+/// Starts a thread on a new store that blocks in its first report until the gate is opened.
 fn gated_thread(folder: &Path) -> (StoreThread, Sender<()>, Receiver<Reported>) {
     let (store, ..) = Store::open(folder).unwrap();
     let num_syncs = store.num_syncs.clone();
@@ -458,7 +457,7 @@ fn waiting_batches_share_one_sync_and_are_reported_after_it() {
         (Ok(1), before + 1),
         "one batch, one sync before its report"
     );
-    // The thread stands in its report while these arrive.
+    // The thread is blocked in its report callback while these batches arrive.
     for index in 2..=9 {
         thread
             .write(batch(index * 10, entries(index..=index, 1)))
@@ -478,7 +477,7 @@ fn waiting_batches_share_one_sync_and_are_reported_after_it() {
 }
 
 #[test]
-fn shutdown_writes_what_waits_and_closes_the_store() {
+fn shutdown_writes_queued_batches_and_closes_the_store() {
     let folder = tempfile::tempdir().unwrap();
     let (thread, open_gate, reports) = gated_thread(folder.path());
     drop(open_gate);
@@ -499,7 +498,7 @@ fn shutdown_writes_what_waits_and_closes_the_store() {
 }
 
 #[test]
-fn a_failure_is_reported_once_and_ends_the_thread() {
+fn failure_is_reported_once_and_stops_the_thread() {
     let folder = tempfile::tempdir().unwrap();
     let (thread, open_gate, reports) = gated_thread(folder.path());
     drop(open_gate);
@@ -508,10 +507,10 @@ fn a_failure_is_reported_once_and_ends_the_thread() {
     assert!(
         report
             .unwrap_err()
-            .contains("entry 4 was given where entry 1 belongs")
+            .contains("expected entry 1 but got entry 4")
     );
-    assert!(reports.recv().is_err(), "the thread has ended");
+    assert!(reports.recv().is_err(), "the thread has exited");
     assert_eq!(thread.write(batch(2, entries(1..=1, 1))), Err(Stopped));
-    // And the store is closed.
+    // The store has been closed too.
     assert_eq!(reopen(folder.path()).unwrap(), Recovered::default());
 }

@@ -1,6 +1,6 @@
-//! The thread that owns a store and lets waiting batches share one sync (group commit).
+//! The thread that owns the log store and lets queued batches share one sync (group commit).
 //!
-//! The caller decides what goes into a batch, and who is told when it is durable.
+//! The caller decides what goes into a batch and whom to notify once it is durable.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -14,67 +14,67 @@ use muster_coordinator_core::consensus::{Entry, HardState, Mark};
 
 use super::{Store, StoreError};
 
-/// Batches that may wait. When they do, [`StoreThread::write`] waits too: consensus must not run
-/// further ahead of its disk, and nothing that waits here is acknowledged to anybody.
+/// Maximum number of queued batches. When the queue is full, [`StoreThread::write`] blocks so that
+/// consensus cannot run further ahead of the disk. Queued batches have not been acknowledged.
 const MAX_WAITING_BATCHES: usize = 1024;
 
 /// Changes that must become durable together.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Batch {
-    /// The batch's number, which its report repeats.
+    /// The batch number, which is echoed in its report.
     pub batch: u64,
     /// Entries to append, without gaps; see [`Store::append`].
     pub entries: Vec<Entry>,
-    /// The new hard state; `None` leaves the old one.
+    /// The new hard state, or `None` to keep the current one.
     pub hard_state: Option<HardState>,
-    /// The end of a received snapshot that replaces the log; `None` where there is none.
+    /// The position of a received snapshot that replaces the log, if any.
     pub restore: Option<Mark>,
 }
 
-/// A request to the thread; requests are done in their order.
+/// A request to the thread. Requests are processed in order.
 #[derive(Debug)]
 enum StoreRequest {
     Append(Batch),
-    /// Have the log rest on the snapshot that ends here.
+    /// Set the log's base snapshot to the one at this position.
     SetSnapshot(Mark),
     /// Remove the entries up to this index.
     Discard(u64),
 }
 
-/// A report of the thread.
+/// A report from the store thread.
 #[derive(Debug)]
 pub enum StoreReport {
-    /// This batch is durable, and all that were written before it.
+    /// This batch and all earlier batches are durable.
     Durable {
-        /// The number of the batch.
+        /// The batch number.
         batch: u64,
     },
-    /// The log rests on the snapshot that ends here, also after a loss of power.
+    /// The log's new base snapshot is durably recorded.
     SnapshotSet {
-        /// The end of the snapshot.
+        /// The snapshot's log position.
         mark: Mark,
     },
-    /// The store failed, and the thread has ended. This is reported once. Only batches that were
-    /// reported durable can be relied on.
+    /// The store failed and the thread has exited. This is reported once. Only batches that were
+    /// reported as durable can be relied on.
     Failed(StoreError),
 }
 
-/// The thread has ended, after a failure that it has reported.
+/// The error returned once the thread has exited after reporting a failure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the store has failed and takes no more batches")]
+#[error("the store has failed and accepts no more batches")]
 pub struct Stopped;
 
-/// The handle of the thread. Dropping it writes the batches that wait, ends the thread and closes the
-/// store.
+/// A handle to the store thread. Dropping it writes the queued batches, stops the thread and closes
+/// the store.
 #[derive(Debug)]
 pub struct StoreThread {
-    /// `None` once the thread is told to end.
+    /// `None` once shutdown has been requested.
     requests: Option<SyncSender<StoreRequest>>,
     thread: Option<JoinHandle<()>>,
     syncs: Arc<SyncStats>,
 }
 
-/// How often a store was synced, and how long that took.
+/// The number and total duration of a store's syncs.
 #[derive(Debug, Default)]
 pub struct SyncStats {
     num: AtomicU64,
@@ -82,13 +82,13 @@ pub struct SyncStats {
 }
 
 impl SyncStats {
-    /// The number of syncs since the store was opened.
+    /// Returns the number of syncs since the store was opened.
     #[must_use]
     pub fn num(&self) -> u64 {
         self.num.load(Ordering::Relaxed)
     }
 
-    /// The mean time of a sync with the writes before it, in microseconds.
+    /// Returns the mean duration of a sync, including its preceding writes, in microseconds.
     #[must_use]
     pub fn mean_us(&self) -> u64 {
         let total_us = self.total_us.load(Ordering::Relaxed);
@@ -97,11 +97,11 @@ impl SyncStats {
 }
 
 impl StoreThread {
-    /// Gives a store to a thread of its own. `report` is called on that thread, in the order of the
-    /// batches; it must not wait for a caller of [`StoreThread::write`].
+    /// Moves a store to a dedicated thread. `report` is called on that thread in batch order, and
+    /// must not wait for a caller of [`StoreThread::write`].
     ///
     /// # Errors
-    /// When the system has no thread left.
+    /// Returns an error if the thread cannot be spawned.
     pub fn spawn(
         store: Store,
         report: impl FnMut(StoreReport) + Send + 'static,
@@ -120,26 +120,27 @@ impl StoreThread {
         })
     }
 
-    /// Hands over a batch. Waits while 1024 are waiting already.
+    /// Queues a batch. Blocks while 1024 batches are already queued.
     ///
     /// # Errors
-    /// When the thread has ended.
+    /// Returns an error if the thread has exited.
     pub fn write(&self, batch: Batch) -> Result<(), Stopped> {
         self.request(StoreRequest::Append(batch))
     }
 
-    /// Has the log rest on a snapshot, which is durable; see [`Store::set_snapshot`].
+    /// Queues a change of the log's base snapshot, which must be durable; see
+    /// [`Store::set_snapshot`].
     ///
     /// # Errors
-    /// When the thread has ended.
+    /// Returns an error if the thread has exited.
     pub fn set_snapshot(&self, mark: Mark) -> Result<(), Stopped> {
         self.request(StoreRequest::SetSnapshot(mark))
     }
 
-    /// Has entries removed that a snapshot covers; see [`Store::discard`].
+    /// Queues the removal of entries covered by the snapshot; see [`Store::discard`].
     ///
     /// # Errors
-    /// When the thread has ended.
+    /// Returns an error if the thread has exited.
     pub fn discard(&self, through: u64) -> Result<(), Stopped> {
         self.request(StoreRequest::Discard(through))
     }
@@ -149,14 +150,13 @@ impl StoreThread {
         requests.send(request).map_err(|_| Stopped)
     }
 
-    /// How often the store was synced, and how long that took.
+    /// Returns the store's sync statistics.
     #[must_use]
     pub fn syncs(&self) -> Arc<SyncStats> {
         Arc::clone(&self.syncs)
     }
 
-    /// Writes the waiting batches, ends the thread and closes the store, so that it can be opened
-    /// again.
+    /// Writes the queued batches, stops the thread and closes the store so that it can be reopened.
     pub fn shutdown(self) {
         drop(self);
     }
@@ -166,7 +166,7 @@ impl Drop for StoreThread {
     fn drop(&mut self) {
         self.requests = None;
         if let Some(thread) = self.thread.take() {
-            // The thread only panics where `report` does, and that panic has been printed already.
+            // The thread panics only if `report` does, and that panic has already been printed.
             let _ = thread.join();
         }
     }
@@ -180,7 +180,7 @@ fn run(
 ) {
     while let Ok(first) = requests.recv() {
         let began = Instant::now();
-        // No more than the bound at once, so that a steady stream still gets its reports.
+        // Limit the group size so that reports are still sent under a steady stream of requests.
         let rest = requests.try_iter().take(MAX_WAITING_BATCHES);
         let written = write_all(&mut store, std::iter::once(first).chain(rest));
         let took_us = u64::try_from(began.elapsed().as_micros()).unwrap_or(u64::MAX);
@@ -189,8 +189,8 @@ fn run(
         match written {
             Ok(reports) => reports.into_iter().for_each(&mut report),
             Err(error) => {
-                // The store is closed, and takes nothing more, before anybody can act on the report.
-                // An engine that panics as it closes must not take the report along.
+                // Close the store and its queue before anyone can act on the report. Catch a panic
+                // in the engine's shutdown so that the report is still sent.
                 let _ = catch_unwind(AssertUnwindSafe(|| drop(store)));
                 drop(requests);
                 report(StoreReport::Failed(error));
@@ -200,7 +200,7 @@ fn run(
     }
 }
 
-/// Does all requests, then syncs once, where somebody waits for that; returns the reports.
+/// Processes all requests, syncs once if any of them needs a report, and returns the reports.
 fn write_all(
     store: &mut Store,
     requests: impl Iterator<Item = StoreRequest>,

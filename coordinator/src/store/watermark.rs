@@ -1,13 +1,13 @@
-//! The number of the last batch that was synced, in a file of its own beside the engine's.
+//! The watermark: the number of the last synced batch, stored in a file next to the engine's files.
 //!
-//! The engine recovers up to the first batch it cannot read and cuts off the rest without a word,
-//! which is right for batches that were never synced and wrong for all others: a vote or an
-//! acknowledged entry must not be forgotten. So every batch has a number inside of the engine, and
-//! this file has the number of the last one that was synced. A store that comes back with fewer
-//! batches has lost something.
+//! The engine recovers up to the first batch that it cannot read and silently truncates the rest.
+//! That is correct only for batches that were never synced, because a vote or an acknowledged entry
+//! must not be lost. So each batch is numbered inside the engine, and this file records the last
+//! synced number. A store that recovers fewer batches has lost data.
 //!
-//! The file is 12 bytes, which no disk tears: a CRC-32 and the number, little-endian. It is written
-//! after each sync and not synced itself: with an older number, a smaller loss may go unnoticed.
+//! The file holds a CRC-32 and the number, little-endian. At 12 bytes, it cannot be torn. It is
+//! written after each sync but is not itself synced, so a small loss may go undetected if it is
+//! stale.
 
 use std::fs::File;
 use std::io;
@@ -17,13 +17,13 @@ use std::path::Path;
 const NAME: &str = "watermark";
 const LENGTH: usize = 12;
 
-/// The open file.
+/// The open watermark file.
 #[derive(Debug)]
 pub(super) struct Watermark(File);
 
 impl Watermark {
-    /// Opens the file beside a store that came back with this many batches, or makes it beside a
-    /// new store. The inner error says what does not fit.
+    /// Opens the watermark of a store that recovered `num_batches` batches, or creates it for a new
+    /// store. The inner error describes an inconsistency.
     pub(super) fn open(folder: &Path, num_batches: u64) -> io::Result<Result<Self, String>> {
         let path = folder.join(NAME);
         if !path.try_exists()? {
@@ -42,31 +42,32 @@ impl Watermark {
             Err(error) => return Err(error),
         }
         if num_batches == 0 && bytes == [0; LENGTH] {
-            // The power failed while a new store was made: the name was durable, its bytes were not.
+            // Power failed while the store was being created: the name was durable but the contents
+            // were not.
             let mut watermark = Self(file);
             watermark.begin(folder)?;
             return Ok(Ok(watermark));
         }
         let synced = number_in(&bytes);
         if bytes != encode(synced) {
-            return Ok(Err(format!("the file {NAME} is not as it was written")));
+            return Ok(Err(format!("the file {NAME} is corrupt")));
         }
         if num_batches < synced {
             return Ok(Err(format!(
-                "batch {synced} was durable, but it ends with batch {num_batches}"
+                "batch {synced} was durable, but the log ends with batch {num_batches}"
             )));
         }
         Ok(Ok(Self(file)))
     }
 
-    /// Makes the file of a new store durable, before anything else of it is.
+    /// Makes a new store's watermark durable, before any batch is written.
     fn begin(&mut self, folder: &Path) -> io::Result<()> {
         self.raise(0)?;
         self.0.sync_all()?;
         File::open(folder)?.sync_all()
     }
 
-    /// Writes down that this many batches are durable.
+    /// Records that `num_batches` batches are durable.
     pub(super) fn raise(&mut self, num_batches: u64) -> io::Result<()> {
         self.0.write_all_at(&encode(num_batches), 0)
     }
@@ -81,5 +82,5 @@ fn encode(num_batches: u64) -> [u8; LENGTH] {
 }
 
 fn number_in(bytes: &[u8; LENGTH]) -> u64 {
-    u64::from_le_bytes(bytes[4..].try_into().expect("8 of 12 bytes"))
+    u64::from_le_bytes(bytes[4..].try_into().expect("the slice has 8 bytes"))
 }

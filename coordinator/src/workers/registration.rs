@@ -1,6 +1,6 @@
-//! Checks the name and the address with which a worker registers: a worker that nobody could reach
-//! under its address is refused, and so is one whose name another living worker has. A living worker
-//! is never displaced.
+//! Validates a registering worker's name and address. A worker is refused if its address is
+//! unreachable from other machines, or if a live worker already has its name. A live worker is
+//! never displaced.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -10,11 +10,11 @@ use muster_proto::v1;
 
 use crate::driver_handle::Handle;
 
-/// How often to check whether the first worker of a name is still there.
-const CHECK_EVERY: Duration = Duration::from_millis(50);
+/// Interval between checks of whether the existing worker with the same name is still alive.
+const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Why other machines could not reach a worker: it runs on another machine than the coordinator, and
-/// gives a loopback address, which leads each machine to itself. `None` where they can.
+/// Returns the reason to refuse a remote worker that advertises a loopback address, which other
+/// machines cannot reach. Returns `None` for any other worker.
 pub(super) fn unreachable(
     worker: &v1::RegisterWorker,
     theirs: Option<SocketAddr>,
@@ -27,14 +27,14 @@ pub(super) fn unreachable(
     (is_loopback && !is_from_here).then(|| {
         let name = &worker.worker;
         format!(
-            "worker {name} says that others reach it at {host}, and it comes from {theirs}, another machine: \
-             start it with --host {theirs}"
+            "worker {name} advertises the loopback address {host} but connects from another \
+             machine, {theirs}: start it with --host {theirs}"
         )
     })
 }
 
-/// A warning for operators where a worker gives another address than the one that it connects from: it
-/// may have two networks, or be in one that others cannot reach, as containers are.
+/// Returns a warning if a worker advertises a different address than it connects from. It may be on
+/// two networks, or on one that other machines cannot reach, such as a container network.
 pub(super) fn address_warning(
     worker: &v1::RegisterWorker,
     theirs: Option<SocketAddr>,
@@ -46,8 +46,9 @@ pub(super) fn address_warning(
     (is_elsewhere && !host.is_loopback() && !theirs.is_loopback()).then(|| {
         let name = &worker.worker;
         format!(
-            "worker {name} says that others reach it at {host}, and it comes from {theirs}: if other machines do \
-             not reach it there, give its container the host's network, or say --host"
+            "worker {name} advertises {host} but connects from {theirs}: if other machines \
+             cannot reach the advertised address, run its container on the host network or \
+             pass --host"
         )
     })
 }
@@ -56,7 +57,7 @@ fn canonical(address: SocketAddr) -> IpAddr {
     address.ip().to_canonical()
 }
 
-/// Another worker that has the name of this one, if it is not known to be gone.
+/// Returns the existing worker with the same name, unless it is known to be gone.
 pub(super) async fn rival_of(driver: &Handle, worker: &v1::RegisterWorker) -> Option<Rival> {
     let worker = worker.clone();
     let rival = driver.read(true, move |coordinator, now| {
@@ -65,18 +66,18 @@ pub(super) async fn rival_of(driver: &Handle, worker: &v1::RegisterWorker) -> Op
     rival.await.ok().flatten()
 }
 
-/// Waits until the first worker of a name shows that it is alive, and returns the refusal of the
-/// second one. `None` where the first one is gone, or silent for too long: then it is the same worker,
-/// started anew.
+/// Waits for a sign of life from the existing worker with this name, and returns the reason to
+/// refuse the new one. Returns `None` if the existing worker disconnects or times out, in which
+/// case the new one is treated as its restart.
 pub(super) async fn wait_for_rival(
     first: Rival,
     driver: &Handle,
     worker: &v1::RegisterWorker,
 ) -> Option<String> {
     loop {
-        tokio::time::sleep(CHECK_EVERY).await;
+        tokio::time::sleep(CHECK_INTERVAL).await;
         let now = rival_of(driver, worker).await?;
-        // For a worker that is not connected `last_seen_ms` is the time of its end, and no sign of
+        // For a disconnected worker, `last_seen_ms` is the time of the disconnect, not a sign of
         // life.
         if now.is_connected && now.last_seen_ms > first.last_seen_ms {
             return Some(now.refusal(&worker.worker));
@@ -89,7 +90,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn both_addresses_are_named_of_a_worker_that_comes_from_another_one_than_it_gives() {
+    fn address_mismatch_warning_names_both_addresses() {
         let warning = |host: &str, theirs: &str| {
             let worker = v1::RegisterWorker {
                 worker: "a".to_owned(),
@@ -99,7 +100,8 @@ mod tests {
             address_warning(&worker, theirs.parse().ok())
         };
         let in_a_container = warning("172.17.0.2", "[::ffff:10.0.0.2]:5000").unwrap();
-        let names_both = in_a_container.contains("at 172.17.0.2, and it comes from 10.0.0.2");
+        let names_both =
+            in_a_container.contains("advertises 172.17.0.2 but connects from 10.0.0.2");
         assert!(names_both, "{in_a_container}");
         assert_eq!(warning("10.0.0.2", "[::ffff:10.0.0.2]:5000"), None);
         assert_eq!(warning("10.0.0.2", "127.0.0.1:5000"), None);
@@ -107,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn a_loopback_address_is_good_on_the_coordinators_machine_alone() {
+    fn loopback_address_is_accepted_only_on_the_coordinators_machine() {
         let refusal = |host: &str, theirs: &str| {
             let worker = v1::RegisterWorker {
                 worker: "a".to_owned(),
@@ -122,9 +124,9 @@ mod tests {
         assert_eq!(refusal("127.0.0.1", "10.0.0.1:5000"), None);
         for host in ["127.0.0.1", "127.0.1.1", "::1"] {
             let reason = refusal(host, "[::ffff:10.0.0.2]:5000").unwrap();
-            let way_out = "start it with --host 10.0.0.2";
+            let advice = "start it with --host 10.0.0.2";
             assert!(
-                reason.contains(host) && reason.ends_with(way_out),
+                reason.contains(host) && reason.ends_with(advice),
                 "{reason}"
             );
         }

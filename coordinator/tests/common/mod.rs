@@ -1,5 +1,4 @@
-//! Runs coordinators as tasks of a test, each with a folder and an address of its own. No test is
-//! here.
+//! A test harness that runs coordinators in process, each with its own directory and address.
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -26,18 +25,18 @@ use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_client::HealthClient;
 
-/// How long a test waits for a state before it fails: longer than any state takes on a busy machine.
+/// Timeout for waiting on a condition, generous enough for a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A coordinator that runs.
+/// A running coordinator.
 struct Running {
     task: JoinHandle<Result<(), Error>>,
-    /// A runtime of its own, so that a kill ends all of the coordinator's tasks at once.
+    /// A dedicated runtime, so that a kill stops all of the coordinator's tasks at once.
     runtime: Option<tokio::runtime::Runtime>,
     shutdown: CancellationToken,
 }
 
-/// A group of coordinators, by their numbers.
+/// A group of coordinators, keyed by member id.
 pub(crate) struct Cluster {
     folder: TempDir,
     addresses: BTreeMap<u64, String>,
@@ -46,27 +45,27 @@ pub(crate) struct Cluster {
     running: BTreeMap<u64, Running>,
 }
 
-/// An address of the loopback that this process has for itself: a port that is free there is given to
-/// nobody else until a member listens.
+/// Returns a loopback address unique to this process, so that no other test can take a free port on
+/// it before a member binds it.
 fn own_ip() -> Ipv4Addr {
     let [_, high, middle, low] = std::process::id().to_be_bytes();
     Ipv4Addr::new(127, high | 0x80, middle, low)
 }
 
-/// An address that nobody listens on.
+/// Returns an address with a free port.
 fn free_address(ip: Ipv4Addr) -> String {
     let listener = std::net::TcpListener::bind((ip, 0)).unwrap();
     listener.local_addr().unwrap().to_string()
 }
 
 impl Cluster {
-    /// A group with addresses on `localhost`, of which no member runs yet.
+    /// Creates a group with addresses on `localhost`, without starting any member.
     pub(crate) fn addressed(number: u64) -> Self {
         Self::addressed_at(number, Ipv4Addr::LOCALHOST)
     }
 
     fn addressed_at(number: u64, ip: Ipv4Addr) -> Self {
-        // The members' logs are shown where the test fails.
+        // Show the members' logs if the test fails.
         let shown = tracing_subscriber::fmt()
             .with_test_writer()
             .with_env_filter("muster_coordinator=debug");
@@ -74,7 +73,7 @@ impl Cluster {
         let mut addresses = BTreeMap::new();
         while addresses.len() < usize::try_from(number).unwrap() {
             let address = free_address(ip);
-            // A port that was given up may come again.
+            // A released port may be assigned again.
             if addresses.values().all(|other| *other != address) {
                 addresses.insert(addresses.len() as u64 + 1, address);
             }
@@ -92,7 +91,7 @@ impl Cluster {
         }
     }
 
-    /// A group whose members all run.
+    /// Creates a group and starts all of its members.
     pub(crate) fn new(number: u64) -> Self {
         let mut cluster = Self::addressed_at(number, own_ip());
         for id in 1..=number {
@@ -140,20 +139,20 @@ impl Cluster {
         self.running.insert(id, running);
     }
 
-    /// Ends all tasks of a member where they are, and waits until its store is closed.
+    /// Aborts all of a member's tasks, and waits until its store is closed.
     pub(crate) async fn kill(&mut self, id: u64) {
         let mut running = self.running.remove(&id).unwrap();
         running.task.abort();
         let _ = (&mut running.task).await;
         end(running.runtime.take().unwrap()).await;
-        self.until("its store is closed", async |cluster| {
+        self.until("the member's store is closed", async |cluster| {
             let lock = std::fs::File::open(cluster.data(id).join("log/lock"));
             lock.is_ok_and(|lock| lock.try_lock().is_ok())
         })
         .await;
     }
 
-    /// Tells a member to end, and waits until it has.
+    /// Shuts a member down gracefully, and waits until it has exited.
     pub(crate) async fn stop(&mut self, id: u64) {
         let mut running = self.running.remove(&id).unwrap();
         running.shutdown.cancel();
@@ -162,8 +161,8 @@ impl Cluster {
         end(running.runtime.take().unwrap()).await;
     }
 
-    /// Waits until a member ends by itself, and returns the reason.
-    pub(crate) async fn end_of(&mut self, id: u64) -> String {
+    /// Waits until a member exits with an error, and returns the error message.
+    pub(crate) async fn exit_error(&mut self, id: u64) -> String {
         let mut running = self.running.remove(&id).unwrap();
         let ended = tokio::time::timeout(TIMEOUT, &mut running.task).await;
         let reason = ended.unwrap().unwrap().unwrap_err().to_string();
@@ -175,12 +174,12 @@ impl Cluster {
         std::fs::remove_dir_all(self.data(id)).unwrap();
     }
 
-    pub(crate) fn give_other_peers(&mut self, id: u64) {
+    pub(crate) fn set_different_peers(&mut self, id: u64) {
         let peers = self.peers.get_mut(&id).unwrap();
         peers.insert(2, peers[&1].replace("127.0.0.1", "localhost"));
     }
 
-    /// Adds a member to the group and starts it; returns its number.
+    /// Adds a member to the group, starts it, and returns its id.
     pub(crate) async fn join(&mut self) -> u64 {
         let address = free_address(own_ip());
         let add = v1::AddMember {
@@ -205,7 +204,7 @@ impl Cluster {
         ClientsClient::new(endpoint.connect_lazy())
     }
 
-    /// The members that a health check takes for the leader.
+    /// Returns the members that pass the `leader` health check.
     pub(crate) async fn healthy_leaders(&self) -> Vec<u64> {
         let mut leaders = Vec::new();
         for id in 1..=self.addresses.len() as u64 {
@@ -227,22 +226,23 @@ impl Cluster {
         OperatorsClient::new(endpoint.connect_lazy())
     }
 
-    /// The state of the group as a member reports it, if it answers.
+    /// Returns the group status reported by a member, or `None` if it does not reply.
     pub(crate) async fn group(&self, id: u64) -> Option<v1::GroupReply> {
         let reply = self.operator(id).group(v1::GroupRequest {}).await;
         reply.ok().map(tonic::Response::into_inner)
     }
 
-    /// Waits until a condition holds; `what` names it where it never does.
-    pub(crate) async fn until(&self, what: &str, is_so: impl AsyncFn(&Self) -> bool) {
+    /// Waits until a condition holds. `what` describes it in the timeout message.
+    pub(crate) async fn until(&self, what: &str, condition: impl AsyncFn(&Self) -> bool) {
         let start = Instant::now();
-        while !is_so(self).await {
-            assert!(start.elapsed() < TIMEOUT, "it never came: {what}");
+        while !condition(self).await {
+            assert!(start.elapsed() < TIMEOUT, "timed out waiting until {what}");
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     }
 
-    /// Waits for a leader, which is a member that answers a read, and returns its number.
+    /// Waits until a member serves a linearizable read, which makes it the leader, and returns its
+    /// id.
     pub(crate) async fn leader(&self) -> u64 {
         let start = Instant::now();
         loop {
@@ -255,13 +255,13 @@ impl Cluster {
                     return *id;
                 }
             }
-            assert!(start.elapsed() < TIMEOUT, "nobody leads");
+            assert!(start.elapsed() < TIMEOUT, "timed out waiting for a leader");
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     }
 
-    /// Asks the leader, and the next one where it has lost the lead; returns the leader that answered,
-    /// and its answer.
+    /// Sends a request to the leader, retrying if leadership changes. Returns the id of the leader
+    /// that replied, and its reply.
     async fn ask<T>(
         &self,
         ask: impl AsyncFn(&Self, u64) -> Result<Response<T>, Status>,
@@ -270,15 +270,18 @@ impl Cluster {
         loop {
             let leader = self.leader().await;
             match ask(self, leader).await {
-                // This member may have lost the lead since.
+                // This member may have lost leadership in the meantime.
                 Err(status) if status.code() == Code::Unavailable => (),
                 answer => return answer.map(|answer| (leader, answer.into_inner())),
             }
-            assert!(start.elapsed() < TIMEOUT, "no leader answers");
+            assert!(
+                start.elapsed() < TIMEOUT,
+                "timed out waiting for a reply from a leader"
+            );
         }
     }
 
-    /// Changes the group; returns the leader that did so, and its answer.
+    /// Changes the group's membership. Returns the id of the leader that did so, and its reply.
     pub(crate) async fn change(
         &self,
         change: v1::ChangeGroupRequest,
@@ -289,8 +292,8 @@ impl Cluster {
         .await
     }
 
-    /// Submits a job, with a request id by its name, so that it may be submitted again; returns the
-    /// leader and its answer.
+    /// Submits a job with a request id derived from its name, so that retries are idempotent.
+    /// Returns the leader's id and its reply.
     pub(crate) async fn submit(&self, name: &str) -> (u64, v1::SubmitReply) {
         let mut request_id = name.as_bytes().to_vec();
         request_id.resize(16, 0);
@@ -303,7 +306,7 @@ impl Cluster {
             .unwrap()
     }
 
-    /// The jobs as the leader knows them.
+    /// Returns the leader's list of jobs.
     pub(crate) async fn jobs(&self) -> Vec<v1::JobView> {
         let jobs = self.ask(async |cluster, leader| {
             let all = v1::ListJobsRequest::default();
@@ -321,9 +324,9 @@ impl Cluster {
         jobs.unwrap().into_inner().jobs
     }
 
-    /// Waits until these members have applied the same entries, and all of them.
+    /// Waits until the given members have the same log length and have applied every entry.
     pub(crate) async fn agree(&self, ids: &[u64]) {
-        self.until("all agree", async |cluster| {
+        self.until("all members agree", async |cluster| {
             let mut applied = Vec::new();
             for id in ids {
                 let group = cluster.group(*id).await;
@@ -336,7 +339,7 @@ impl Cluster {
         .await;
     }
 
-    /// Waits until every member's disk is known to all.
+    /// Waits until every member's store id has been replicated to all members.
     pub(crate) async fn known_disks(&self) {
         self.until("all disks are known", async |cluster| {
             let leader = cluster.leader().await;
@@ -359,13 +362,13 @@ impl Drop for Cluster {
     }
 }
 
-/// Waits until all tasks of a member have ended, so that another one can be started in its place.
+/// Waits until all of a member's tasks have stopped, so that it can be restarted.
 async fn end(runtime: tokio::runtime::Runtime) {
     let ended = tokio::task::spawn_blocking(|| runtime.shutdown_timeout(TIMEOUT));
     ended.await.unwrap();
 }
 
-/// The smallest job: its text is its name.
+/// Returns a minimal submission whose job text is just its name.
 pub(crate) fn submit(name: &str) -> v1::Submit {
     v1::Submit {
         draft: name.to_owned(),
@@ -375,7 +378,7 @@ pub(crate) fn submit(name: &str) -> v1::Submit {
     }
 }
 
-/// Understands such a text.
+/// Parses a submission created by `submit`.
 fn understand(submission: &Submission, _known: Option<&JobSpec>) -> Result<JobSpec, job::Error> {
     let name = JobName::new(&submission.draft);
     Ok(JobSpec {

@@ -1,19 +1,19 @@
-//! Cuts a store's files and flips their bits: the store then opens with all that was acknowledged, or
-//! is refused with the folder's name and what to do.
+//! Truncates a store's files and flips bits in them. The store must then either open with every
+//! acknowledged write, or fail with an error that names the directory and a remedy.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::mpsc::channel;
 use std::time::Duration;
 
-use super::record::{Image, image_of, lay_out};
+use super::record::{Image, image_of, write_image};
 use super::workload::Random;
 use super::*;
 
-/// How long an opening may take; it takes milliseconds.
+/// Timeout for opening a store, which normally takes milliseconds.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// A store as its writer left it.
+/// The files of a store after its writer has exited.
 #[derive(Debug)]
 struct WrittenStore {
     seed: u64,
@@ -22,7 +22,7 @@ struct WrittenStore {
     num_ops: u64,
 }
 
-/// Lets a writer write, then closes the store or leaves it as a kill does.
+/// Runs a writer, then either closes the store cleanly or leaves it as after a kill.
 fn write_store(seed: u64, num_ops: u64, is_closed: bool) -> WrittenStore {
     let folder = tempfile::tempdir().unwrap();
     let output = writer_of(folder.path(), seed, num_ops).output().unwrap();
@@ -48,14 +48,14 @@ fn write_store(seed: u64, num_ops: u64, is_closed: bool) -> WrittenStore {
     }
 }
 
-/// The outcome of opening a store with one damage.
+/// The outcome of opening a store with one corruption.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Outcome {
     Same,
     Refused,
-    /// Opened with something else than was acknowledged.
+    /// Opened with contents that differ from the acknowledged writes.
     Altered,
-    /// Refused without the folder's name or what to do.
+    /// Rejected with an error that omits the directory or the remedy.
     Unhelpful,
     Panicked,
     Hung,
@@ -69,7 +69,7 @@ fn open_damaged(
     let mut image = written.image.clone();
     change(image.get_mut(name).unwrap());
     let copy = tempfile::tempdir().unwrap();
-    lay_out(&image, copy.path());
+    write_image(&image, copy.path());
     let folder = copy.path().to_owned();
     let (sender, opened) = channel();
     std::thread::spawn(move || {
@@ -104,14 +104,14 @@ fn open_damaged(
     }
 }
 
-/// Damages each file so many times, and counts the outcomes.
+/// Corrupts each file `per_file` times and counts the outcomes.
 fn damage(written: &WrittenStore, per_file: u64, random: &mut Random) -> BTreeMap<Outcome, u64> {
     let mut counts = BTreeMap::new();
     for (name, bytes) in &written.image {
         if bytes.is_empty() {
             continue;
         }
-        // The engine's log has all that matters, and is damaged more often.
+        // The engine's log holds all the important data, so corrupt it more often.
         let is_log = name.extension().is_some_and(|end| end == "raftlog");
         let times = if is_log { 10 * per_file } else { per_file };
         for _ in 0..times {
@@ -128,7 +128,7 @@ fn damage(written: &WrittenStore, per_file: u64, random: &mut Random) -> BTreeMa
             *counts.entry(outcome).or_insert(0) += 1;
             if outcome > Outcome::Refused {
                 let what = if is_cut {
-                    "cut".to_owned()
+                    "truncated".to_owned()
                 } else {
                     format!("bit {bit:#x} flipped")
                 };
@@ -157,7 +157,7 @@ fn damage_stores(per_file: u64, seed: u64) -> BTreeMap<Outcome, u64> {
 }
 
 #[test]
-fn damage_is_refused_or_does_not_matter() {
+fn corruption_is_detected_or_harmless() {
     let counts = damage_stores(
         number_in("PER_FILE").unwrap_or(3),
         number_in("SEED").unwrap_or(1),

@@ -1,6 +1,6 @@
-//! A disk that is full, and one that cannot be written.
+//! Tests with a full disk and a read-only disk.
 //!
-//! The disk is a small one in memory, mounted in a namespace that ends with the test.
+//! The disk is a small tmpfs, mounted in a namespace that lasts only as long as the test.
 
 use std::process::Command;
 use std::sync::mpsc::channel;
@@ -9,7 +9,8 @@ use super::*;
 
 const DISK: &str = "MUSTER_TEST_STORE_DISK";
 
-/// Runs an ignored test of this file on a disk of its own; false where that is not permitted.
+/// Runs one of this file's ignored tests on its own tmpfs. Returns false if mounting is not
+/// permitted.
 fn on_small_disk(test: &str) -> bool {
     let place = tempfile::tempdir().unwrap();
     let namespace = ["--user", "--map-root-user", "--mount"];
@@ -38,7 +39,7 @@ fn on_small_disk(test: &str) -> bool {
         [output.stdout, output.stderr].map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
     let text = text.concat();
     if !output.status.success() && !text.contains("running 1 test") {
-        println!("SKIPPED: a disk in memory is not permitted here: {text}");
+        println!("SKIPPED: mounting a tmpfs is not permitted here: {text}");
         return false;
     }
     assert!(output.status.success(), "{text}");
@@ -58,14 +59,14 @@ fn remount(options: &str, disk: &Path) {
     );
 }
 
-/// An error with its cause.
+/// Formats an error with its source.
 fn text_of(error: &dyn std::error::Error) -> String {
     let cause = error.source().map(|cause| format!(": {cause}"));
     format!("{error}{}", cause.unwrap_or_default())
 }
 
 #[test]
-#[ignore = "the half of `a_full_disk_stops_the_replica_and_loses_nothing` that has a disk"]
+#[ignore = "the child process of `full_disk_stops_the_replica_without_data_loss`"]
 fn full() {
     let Some(disk) = std::env::var_os(DISK) else {
         return;
@@ -76,7 +77,7 @@ fn full() {
     for round in 0..10 {
         let (store, found, _) = Store::open(&folder).unwrap();
         assert_eq!(found, content, "round {round}");
-        // Room for a little more.
+        // Fill the disk, leaving only a little free space.
         let filler = Path::new(&disk).join("filler");
         let mut file = std::fs::File::create(&filler).unwrap();
         while file.write_all(&[1; 4096]).is_ok() {}
@@ -117,16 +118,16 @@ fn full() {
                 StoreReport::Failed(error) => failure = Some(error),
             }
         }
-        let text = text_of(&failure.expect("a report of the failure"));
+        let text = text_of(&failure.expect("the failure is reported"));
         println!("round {round}, {acknowledged} acknowledged: {text}");
         assert!(
-            text.contains(folder.to_str().unwrap()) && text.contains("room"),
+            text.contains(folder.to_str().unwrap()) && text.contains("free space"),
             "{text}"
         );
-        // While the disk is full the store is refused, or opens and has lost nothing.
+        // While the disk is full, the store either fails to open or opens with no data lost.
         match Store::open(&folder) {
             Ok(_) => println!("opened while full"),
-            Err(error) => println!("refused while full: {}", text_of(&error)),
+            Err(error) => println!("failed to open while full: {}", text_of(&error)),
         }
         std::fs::remove_file(filler).unwrap();
         let (_, found, _) = Store::open(&folder).unwrap();
@@ -144,7 +145,7 @@ fn full() {
 }
 
 #[test]
-#[ignore = "the half of `a_disk_that_cannot_be_written_is_reported` that has a disk"]
+#[ignore = "the child process of `read_only_disk_is_reported`"]
 fn read_only() {
     let Some(disk) = std::env::var_os(DISK) else {
         return;
@@ -161,7 +162,7 @@ fn read_only() {
     let text = text_of(&Store::open(&folder).unwrap_err());
     println!("{text}");
     assert!(
-        text.contains(folder.to_str().unwrap()) && text.contains("can be written"),
+        text.contains(folder.to_str().unwrap()) && text.contains("is writable"),
         "{text}"
     );
     remount("remount,rw", Path::new(&disk));
@@ -169,11 +170,11 @@ fn read_only() {
 }
 
 #[test]
-fn a_full_disk_stops_the_replica_and_loses_nothing() {
+fn full_disk_stops_the_replica_without_data_loss() {
     on_small_disk("full");
 }
 
 #[test]
-fn a_disk_that_cannot_be_written_is_reported() {
+fn read_only_disk_is_reported() {
     on_small_disk("read_only");
 }

@@ -1,7 +1,7 @@
-//! Kills a process that writes, again and again, and checks that all it acknowledged is there.
+//! Repeatedly kills a writer process and checks that every acknowledged write survives.
 //!
-//! A kill leaves the kernel's cache as it is, so that this finds acknowledgements that come too
-//! early within the process and batches that are torn; `power` drops the cache, too.
+//! A kill leaves the page cache intact, so these tests catch premature acknowledgements within the
+//! process and torn batches. `power` also simulates losing the cache.
 
 use std::io::{BufRead as _, BufReader};
 use std::path::Path;
@@ -12,15 +12,15 @@ use std::time::Duration;
 use super::workload::Random;
 use super::*;
 
-/// The outcome of a number of kills.
+/// Statistics from a series of kills.
 #[derive(Debug, Default)]
 struct KillStats {
     num_kills: u64,
     /// Kills before the writer had opened its store.
     num_in_open: u64,
     num_acknowledged: u64,
-    /// Operations beyond the last acknowledged one that were there, too.
-    num_beyond: u64,
+    /// Operations that survived although they were not yet acknowledged.
+    num_unacknowledged: u64,
 }
 
 /// Runs the writer, kills it at a random moment, and checks the store that it left.
@@ -45,7 +45,7 @@ fn kill_once(
         }
     });
     let mut acknowledged = None;
-    // Every fourth dies while it starts, opens or recovers, or soon after.
+    // Kill a quarter of the writers during startup or recovery, or shortly after.
     let pause = if random.one_in(4) {
         random.below(60_000)
     } else {
@@ -64,9 +64,9 @@ fn kill_once(
     let (initial, known) = before.unwrap_or_else(|| (Recovered::default(), meta));
     assert!(
         meta == known || (first && acknowledged.is_none()),
-        "another store"
+        "the store's metadata changed"
     );
-    // The writer cannot be further ahead of its last line than it may write unsynced.
+    // The writer can be ahead of its last report by at most the amount it may leave unsynced.
     let at_least = acknowledged.unwrap_or(0);
     let num_ops = match find(seed, &initial, at_least, at_least + 20_000, &found) {
         Ok(num_ops) => num_ops,
@@ -75,12 +75,12 @@ fn kill_once(
     let again = Store::open(folder).unwrap().1;
     assert_eq!(
         again, found,
-        "seed {seed}: the second opening finds something else"
+        "seed {seed}: opening the store again gave different contents"
     );
     stats.num_kills += 1;
     stats.num_in_open += u64::from(acknowledged.is_none());
     stats.num_acknowledged += at_least;
-    stats.num_beyond += num_ops - at_least;
+    stats.num_unacknowledged += num_ops - at_least;
     (found, meta)
 }
 
@@ -90,24 +90,24 @@ fn kill(num_kills: u64, seed: u64) {
     while stats.num_kills < num_kills {
         let folder = tempfile::tempdir().unwrap().keep();
         let mut before = None;
-        // A store that lives long has reused its files many times.
+        // Reuse the store, so that its files are replaced many times.
         for _ in 0..num_kills.min(50) {
             before = Some(kill_once(&folder, &mut random, before, &mut stats));
         }
-        // Kept where a check fails.
+        // Not reached if a check fails, so the directory is kept for inspection.
         std::fs::remove_dir_all(folder).unwrap();
     }
     println!("seed {seed}: {stats:?}");
 }
 
 #[test]
-fn what_was_acknowledged_survives_kills() {
+fn acknowledged_writes_survive_kills() {
     kill(30, 1);
 }
 
 #[test]
 #[ignore = "long: KILLS=500 cargo test --release -p muster-coordinator -- --ignored many_kills"]
-fn what_was_acknowledged_survives_many_kills() {
+fn acknowledged_writes_survive_many_kills() {
     kill(
         number_in("KILLS").unwrap_or(500),
         number_in("SEED").unwrap_or(2),

@@ -1,4 +1,4 @@
-//! How fast a store is, beside the least that any log on a disk must do.
+//! Benchmarks the store against a baseline that only appends to a plain file and syncs it.
 
 use std::fs::File;
 use std::io::Write as _;
@@ -19,7 +19,7 @@ fn entry(index: u64) -> Entry {
     }
 }
 
-/// Times of so many rounds: the median, the 99th percentile and the sum.
+/// Times `num` rounds, and returns the median, the 99th percentile and the total.
 fn times(num: u64, mut round: impl FnMut(u64)) -> (Duration, Duration, Duration) {
     let mut times: Vec<_> = (0..num)
         .map(|number| {
@@ -34,7 +34,7 @@ fn times(num: u64, mut round: impl FnMut(u64)) -> (Duration, Duration, Duration)
 }
 
 #[test]
-#[ignore = "a measurement: cargo test --release -p muster-coordinator -- --ignored --nocapture pace"]
+#[ignore = "benchmark: cargo test --release -p muster-coordinator -- --ignored --nocapture pace"]
 fn pace() {
     for per_sync in [1, 16, 64, 256] {
         let num_rounds = number_in("ROUNDS").unwrap_or(1500);

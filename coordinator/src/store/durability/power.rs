@@ -1,13 +1,14 @@
-//! Cuts the power at any moment: bytes that were not synced are gone, or there in part.
+//! Simulates a power loss at arbitrary moments, in which unsynced data is partly or fully lost.
 //!
-//! A writer runs with `record.c` preloaded. At random moments, the folder is made as the disk may have
-//! it after a loss of power, opened, and compared with what was acknowledged before that moment. One
-//! of these folders is the beginning of the next round.
+//! A writer runs with `record.c` preloaded. At random points in the recording, the test builds a
+//! directory that a power loss could have left, opens it, and compares it with the writes
+//! acknowledged before that point. One of these directories seeds the next round.
 
 use std::process::Output;
 
 use super::record::{
-    Event, Forgets, Image, SimulatedDisk, Unsynced, compile, image_of, lay_out, preload, read,
+    Event, IgnoredSyncs, Image, SimulatedDisk, Unsynced, compile, image_of, preload, read,
+    write_image,
 };
 use super::workload::Random;
 use super::*;
@@ -16,9 +17,9 @@ use super::*;
 struct Plan {
     seed: u64,
     num_rounds: u64,
-    /// About how many losses of power to try for each process that writes.
+    /// Approximate number of power losses to simulate per writer process.
     num_crashes: u64,
-    forgets: Forgets,
+    ignored_syncs: IgnoredSyncs,
 }
 
 #[derive(Debug, Default)]
@@ -26,13 +27,13 @@ struct PowerStats {
     num_crashes: u64,
     num_events: usize,
     num_acknowledged: u64,
-    /// Operations beyond the last acknowledged one that were there, too.
-    num_beyond: u64,
-    /// Crashes while the store was first made, after which it must be removed by hand.
-    num_unborn: u64,
+    /// Operations that survived although they were not yet acknowledged.
+    num_unacknowledged: u64,
+    /// Crashes during the store's creation, after which it must be removed manually.
+    num_during_creation: u64,
 }
 
-/// One process that wrote, and all that it did to its files.
+/// One run of a writer process, with all of its recorded file operations.
 #[derive(Debug)]
 struct WriterRun {
     seed: u64,
@@ -41,10 +42,10 @@ struct WriterRun {
     events: Vec<Event>,
 }
 
-/// Opens a folder like this one.
+/// Opens a store from a disk image and returns its contents.
 fn found_in(image: &Image) -> Result<Recovered, String> {
     let copy = tempfile::tempdir().unwrap();
-    lay_out(image, copy.path());
+    write_image(image, copy.path());
     let opened = Store::open(copy.path());
     opened
         .map(|(_, found, _)| found)
@@ -77,14 +78,14 @@ fn run_writer(library: &Path, folder: &Path, initial: Recovered, random: &mut Ra
     }
 }
 
-/// Checks that an image has all that this run acknowledged.
+/// Checks that an image contains every write that this run acknowledged.
 fn check(run: &WriterRun, acknowledged: u64, image: &Image) -> Result<(Recovered, u64), String> {
     let found = found_in(image)?;
     let num_ops = find(run.seed, &run.initial, acknowledged, run.num_ops, &found)?;
     Ok((found, num_ops))
 }
 
-/// Cuts the power many times; an error says which time something was lost.
+/// Simulates many power losses. The error identifies the one that lost data.
 fn cut(plan: Plan, library: &Path) -> Result<PowerStats, String> {
     let mut random = Random(plan.seed);
     let mut stats = PowerStats::default();
@@ -92,16 +93,16 @@ fn cut(plan: Plan, library: &Path) -> Result<PowerStats, String> {
     for round in 0..plan.num_rounds {
         let place = tempfile::tempdir().unwrap();
         let folder = place.path().canonicalize().unwrap().join("store");
-        lay_out(&begin.0, &folder);
-        let mut disk = SimulatedDisk::of(&folder, plan.forgets);
+        write_image(&begin.0, &folder);
+        let mut disk = SimulatedDisk::of(&folder, plan.ignored_syncs);
         let first = run_writer(library, &folder, begin.1.clone(), &mut random);
         let between = found_in(&image_of(&folder))?;
         let second = run_writer(library, &folder, between, &mut random);
         let runs = [first, second];
 
-        // The run that acknowledged something last, and how many of its operations.
+        // The run with the latest acknowledgement, and its number of acknowledged operations.
         let mut acknowledged = (0, 0);
-        let mut is_born = !begin.0.is_empty();
+        let mut is_created = !begin.0.is_empty();
         for (number, run) in runs.iter().enumerate() {
             let odds = (run.events.len() as u64 / plan.num_crashes).max(1);
             for (at, event) in run.events.iter().enumerate() {
@@ -110,7 +111,7 @@ fn cut(plan: Plan, library: &Path) -> Result<PowerStats, String> {
                     && let Some(num) = text.lines().rev().find_map(acknowledged_in)
                 {
                     acknowledged = (number, num);
-                    is_born = true;
+                    is_created = true;
                 }
                 if !random.one_in(odds) {
                     continue;
@@ -127,15 +128,15 @@ fn cut(plan: Plan, library: &Path) -> Result<PowerStats, String> {
                 stats.num_crashes += 1;
                 match check(&runs[of], num, &image) {
                     Ok((found, num_ops)) => {
-                        stats.num_beyond += num_ops - num;
-                        if is_born && random.one_in(plan.num_crashes) {
+                        stats.num_unacknowledged += num_ops - num;
+                        if is_created && random.one_in(plan.num_crashes) {
                             begin = (image, found);
                         }
                     }
-                    Err(_) if !is_born => stats.num_unborn += 1,
+                    Err(_) if !is_created => stats.num_during_creation += 1,
                     Err(reason) => {
                         let kept = tempfile::tempdir().unwrap().keep();
-                        lay_out(&image, &kept);
+                        write_image(&image, &kept);
                         return Err(format!(
                             "seed {}, round {round}, run {number}, event {at} of {} ({}), \
                              {unsynced:?}: after {num} operations of run {of}: {reason}; \
@@ -154,7 +155,7 @@ fn cut(plan: Plan, library: &Path) -> Result<PowerStats, String> {
         let (replayed, real) = (disk.now(), image_of(&folder));
         assert!(
             replayed == real,
-            "round {round}: the record has not all that was done"
+            "round {round}: the recording is missing some file operations"
         );
     }
     Ok(stats)
@@ -167,13 +168,13 @@ fn outline(event: &Event) -> String {
     }
 }
 
-/// Compiles the recorder; `None` where this machine has no C compiler.
+/// Compiles the recorder. Returns `None` if this machine has no working C compiler.
 fn recorder() -> Option<(tempfile::TempDir, std::path::PathBuf)> {
     let place = tempfile::tempdir().unwrap();
     match compile(place.path()) {
         Ok(library) => Some((place, library)),
         Err(reason) => {
-            println!("SKIPPED: no C compiler makes the recorder of writes: {reason}");
+            println!("SKIPPED: cannot compile the write recorder: {reason}");
             None
         }
     }
@@ -184,13 +185,13 @@ fn plan() -> Plan {
         seed: number_in("SEED").unwrap_or(1),
         num_rounds: number_in("ROUNDS").unwrap_or(4),
         num_crashes: 20,
-        forgets: Forgets::Nothing,
+        ignored_syncs: IgnoredSyncs::Nothing,
     }
 }
 
-/// The variables `ROUNDS` and `SEED` set its length and its random choices.
+/// The `ROUNDS` and `SEED` environment variables set the test's length and random seed.
 #[test]
-fn what_was_acknowledged_survives_losses_of_power() {
+fn acknowledged_writes_survive_power_loss() {
     let Some((_place, library)) = recorder() else {
         return;
     };
@@ -198,32 +199,32 @@ fn what_was_acknowledged_survives_losses_of_power() {
 }
 
 #[test]
-fn a_sync_that_is_left_out_is_noticed() {
+fn skipped_sync_is_detected() {
     let Some((_place, library)) = recorder() else {
         return;
     };
-    for forgets in [Forgets::Fdatasync, Forgets::FsyncOfFolders] {
+    for ignored_syncs in [IgnoredSyncs::Fdatasync, IgnoredSyncs::DirectoryFsync] {
         let plan = Plan {
             seed: 3,
             num_rounds: 8,
             num_crashes: 20,
-            forgets,
+            ignored_syncs,
         };
-        let lost = cut(plan, &library).expect_err(&format!("{forgets:?} is not noticed"));
-        println!("{forgets:?}: {lost}");
+        let lost = cut(plan, &library).expect_err(&format!("{ignored_syncs:?} was not detected"));
+        println!("{ignored_syncs:?}: {lost}");
     }
 }
 
-/// A disk that cannot be written any more says so when it is synced. All that was
-/// acknowledged before is there, and nothing is acknowledged afterwards.
+/// A failing disk reports its error on sync. Every write acknowledged before then survives, and
+/// nothing is acknowledged afterwards.
 #[test]
-fn a_sync_that_fails_stops_the_replica_and_loses_nothing() {
+fn failed_sync_stops_the_replica_without_data_loss() {
     let Some((place, library)) = recorder() else {
         return;
     };
     for seed in [4, 5, 8, 9] {
         let folder = place.path().join(format!("store-{seed}"));
-        // The thread decides how many operations share a sync. So the writer goes on until a sync
+        // The store thread decides how many operations share a sync, so run the writer until a sync
         // fails.
         let mut writer = writer_of(&folder, seed, u64::MAX);
         preload(&mut writer, &library, &folder, &place.path().join("record"));
@@ -235,7 +236,7 @@ fn a_sync_that_fails_stops_the_replica_and_loses_nothing() {
         let failed = failed.unwrap_or_else(|| panic!("seed {seed}: no report: {text}{errors}"));
         let has = |part: &str| failed.contains(part);
         assert!(
-            has(folder.to_str().unwrap()) && has("cannot be read or written"),
+            has(folder.to_str().unwrap()) && has("cannot read or write"),
             "{failed}"
         );
         let acknowledged = text.lines().rev().find_map(acknowledged_in).unwrap();

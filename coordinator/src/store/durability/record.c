@@ -1,17 +1,17 @@
 /*
- * Records what a process does to the files of one folder, in the order in which it is done.
+ * Records a process's operations on the files in one directory, in order.
  *
- * Preloaded into the process that writes a store. One lock is held over each call and its record, so
- * that the order in the record is the order of the calls. `power.rs` reads the record; a call that
- * is missing here makes its comparison with the real folder fail.
+ * This library is preloaded into the process that writes a store. A single lock is held across each
+ * call and its record, so records are in call order. `power.rs` replays the recording and compares
+ * the result with the real directory, so it fails if the store uses a call that is not wrapped here.
  *
- * MUSTER_RECORD_FOLDER  the folder, as an absolute path
- * MUSTER_RECORD_TO      the file that the records are appended to
- * MUSTER_RECORD_EIO     the number of the first fdatasync of such a file that fails, as all do behind
- *                       it; none fails without
+ * MUSTER_RECORD_FOLDER  the directory, as an absolute path
+ * MUSTER_RECORD_TO      the file that records are appended to
+ * MUSTER_RECORD_EIO     if set to N, the Nth fdatasync of a recorded file and all later ones fail
+ *                       with EIO
  *
- * A record: kind (1 byte), inode (8), offset or length (8), length of the path (4) and of the data
- * (4), path, data. Numbers are little-endian.
+ * Record format: kind (1 byte), inode (8), offset or length (8), path length (4), data length (4),
+ * path, data. Numbers are little-endian.
  */
 #define _GNU_SOURCE
 #include <dlfcn.h>
@@ -31,9 +31,9 @@
 static pthread_mutex_t lock = PTHREAD_MUTEX_INITIALIZER;
 static const char *folder;
 static int to = -1;
-/* Calls of fdatasync that are left until they fail; negative where they never do. */
+/* Number of fdatasync calls left until they start to fail; negative if they never fail. */
 static long until_eio = -1;
-/* The path below the folder of each open file; NULL for all others. */
+/* The relative path of each open file in the directory, by descriptor; NULL for other files. */
 static char *paths[MAX_FDS];
 
 __attribute__((constructor)) static void begin(void) {
@@ -45,7 +45,7 @@ __attribute__((constructor)) static void begin(void) {
         to = syscall(SYS_openat, AT_FDCWD, path, O_WRONLY | O_CREAT | O_APPEND | O_CLOEXEC, 0644);
 }
 
-/* Nothing is done behind the last record. */
+/* Takes the lock at exit so that no operation happens after the last record. */
 __attribute__((destructor)) static void end(void) { pthread_mutex_lock(&lock); }
 
 static void put(const void *bytes, size_t length) {
@@ -73,7 +73,7 @@ static void record(char kind, uint64_t inode, uint64_t number, const char *path,
     put(data, num_data);
 }
 
-/* The path below the folder, or NULL. */
+/* Returns the path relative to the directory, or NULL if it is outside. */
 static const char *below(const char *path) {
     size_t length;
     if (to < 0 || !path)
@@ -185,7 +185,7 @@ PWRITE(pwrite64)
 TRUNCATE(ftruncate)
 TRUNCATE(ftruncate64)
 
-/* Only what makes a file longer is recorded; nothing else is used. */
+/* Records only calls that extend a file; the store uses fallocate for nothing else. */
 #define ALLOCATE(name)                                                                             \
     int name(int fd, int mode, off_t at, off_t length) {                                           \
         pthread_mutex_lock(&lock);                                                                 \

@@ -1,10 +1,11 @@
-//! Reads what `record.c` recorded of a process's changes to the files of a folder, and simulates what
-//! a loss of power leaves of them.
+//! Reads the file operations that `record.c` recorded for a directory, and simulates the state that
+//! a power loss leaves on disk.
 //!
-//! The disk of this model promises no more than POSIX: the content of a file is durable once `fsync`
-//! or `fdatasync` of the file returns, a name once `fsync` of its folder does. Of all else any part
-//! may be there or not, each sector of 512 bytes for itself. `sync_file_range` promises nothing: it
-//! neither empties the disk's cache nor writes a file's length.
+//! The simulated disk guarantees only what POSIX does: a file's contents are durable once `fsync`
+//! or `fdatasync` on the file returns, and a name is durable once `fsync` on its directory returns.
+//! Everything else may or may not survive, independently for each 512-byte sector.
+//! `sync_file_range` guarantees nothing: it neither flushes the disk's cache nor persists a file's
+//! length.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -16,7 +17,7 @@ use super::workload::Random;
 
 const SECTOR: usize = 512;
 
-/// One call of a process that changes files, or one write to its standard output.
+/// One recorded call that changes files, or one write to standard output.
 #[derive(Debug)]
 pub(super) enum Event {
     Create {
@@ -51,7 +52,7 @@ pub(super) enum Event {
     Output(String),
 }
 
-/// Compiles the recorder; the inner error says why it cannot be used here.
+/// Compiles the recorder. The error explains why it is unavailable on this machine.
 pub(super) fn compile(folder: &Path) -> Result<PathBuf, String> {
     let (source, library) = (folder.join("record.c"), folder.join("record.so"));
     fs::write(&source, include_str!("record.c")).unwrap();
@@ -67,7 +68,7 @@ pub(super) fn compile(folder: &Path) -> Result<PathBuf, String> {
     }
 }
 
-/// Makes a process record its changes to a folder.
+/// Configures a command to record its changes to a directory.
 pub(super) fn preload(command: &mut Command, library: &Path, folder: &Path, to: &Path) {
     command
         .env("LD_PRELOAD", library)
@@ -75,7 +76,7 @@ pub(super) fn preload(command: &mut Command, library: &Path, folder: &Path, to: 
         .env("MUSTER_RECORD_TO", to);
 }
 
-/// Reads a record.
+/// Reads a recording.
 pub(super) fn read(path: &Path) -> Vec<Event> {
     let bytes = fs::read(path).unwrap();
     let mut rest = bytes.as_slice();
@@ -108,22 +109,22 @@ pub(super) fn read(path: &Path) -> Vec<Event> {
             },
             b'u' => Event::Unlink { name },
             b'x' => Event::Output(String::from_utf8_lossy(data).into_owned()),
-            other => panic!("record of kind {other}"),
+            other => panic!("unknown record kind {other}"),
         });
         rest = body;
     }
     events
 }
 
-/// The syncs that the simulated disk ignores, to see that the tests notice.
+/// The syncs that the simulated disk ignores, to verify that the tests detect a missing sync.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Forgets {
+pub(super) enum IgnoredSyncs {
     Nothing,
     Fdatasync,
-    FsyncOfFolders,
+    DirectoryFsync,
 }
 
-/// Which of the changes that were not synced a loss of power leaves.
+/// The unsynced changes that survive a power loss.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Unsynced {
     /// None of them.
@@ -136,7 +137,7 @@ pub(super) enum Unsynced {
     SomeSectors,
 }
 
-/// The files of a folder: their content by path.
+/// A disk image: the contents of a directory's files, by path.
 pub(super) type Image = BTreeMap<PathBuf, Vec<u8>>;
 
 #[derive(Debug, Default)]
@@ -153,7 +154,7 @@ enum Pending {
 }
 
 #[derive(Debug)]
-enum Naming {
+enum DirectoryOp {
     Link {
         name: PathBuf,
         file: usize,
@@ -168,22 +169,22 @@ enum Naming {
     },
 }
 
-/// A disk that remembers what of its content is durable.
+/// A simulated disk that tracks which of its contents are durable.
 #[derive(Debug)]
 pub(super) struct SimulatedDisk {
-    forgets: Forgets,
+    ignored_syncs: IgnoredSyncs,
     files: Vec<File>,
     by_inode: BTreeMap<u64, usize>,
     names: BTreeMap<PathBuf, usize>,
     durable_names: BTreeMap<PathBuf, usize>,
-    pending_names: Vec<Naming>,
+    pending_names: Vec<DirectoryOp>,
 }
 
 impl SimulatedDisk {
-    /// A disk with the content of a folder, all of it durable.
-    pub(super) fn of(folder: &Path, forgets: Forgets) -> Self {
+    /// Creates a disk with the contents of a directory, all of them durable.
+    pub(super) fn of(folder: &Path, ignored_syncs: IgnoredSyncs) -> Self {
         let mut disk = Self {
-            forgets,
+            ignored_syncs,
             files: Vec::new(),
             by_inode: BTreeMap::new(),
             names: BTreeMap::new(),
@@ -212,7 +213,7 @@ impl SimulatedDisk {
                 self.by_inode.insert(*inode, file);
                 self.names.insert(name.clone(), file);
                 let name = name.clone();
-                self.pending_names.push(Naming::Link { name, file });
+                self.pending_names.push(DirectoryOp::Link { name, file });
             }
             Event::Write { inode, at, data } => {
                 let file = self.file(*inode);
@@ -226,13 +227,13 @@ impl SimulatedDisk {
                 file.pending.push(Pending::Truncate { length });
             }
             Event::Fdatasync { inode } => {
-                if self.forgets != Forgets::Fdatasync {
+                if self.ignored_syncs != IgnoredSyncs::Fdatasync {
                     self.file(*inode).sync();
                 }
             }
             Event::Fsync { inode, name } => {
                 if !self.by_inode.contains_key(inode) {
-                    if self.forgets != Forgets::FsyncOfFolders {
+                    if self.ignored_syncs != IgnoredSyncs::DirectoryFsync {
                         self.sync_names(name);
                     }
                 } else {
@@ -243,12 +244,13 @@ impl SimulatedDisk {
                 let file = self.names.remove(from).unwrap();
                 self.names.insert(to.clone(), file);
                 let (from, to) = (from.clone(), to.clone());
-                self.pending_names.push(Naming::Rename { from, to, file });
+                self.pending_names
+                    .push(DirectoryOp::Rename { from, to, file });
             }
             Event::Unlink { name } => {
                 self.names.remove(name).unwrap();
                 self.pending_names
-                    .push(Naming::Unlink { name: name.clone() });
+                    .push(DirectoryOp::Unlink { name: name.clone() });
             }
             Event::Folder | Event::Output(_) => {}
         }
@@ -260,32 +262,32 @@ impl SimulatedDisk {
 
     fn sync_names(&mut self, folder: &Path) {
         let pending = std::mem::take(&mut self.pending_names);
-        for naming in pending {
-            if naming.name().parent() == Some(folder) {
-                naming.apply(&mut self.durable_names);
+        for op in pending {
+            if op.name().parent() == Some(folder) {
+                op.apply(&mut self.durable_names);
             } else {
-                self.pending_names.push(naming);
+                self.pending_names.push(op);
             }
         }
     }
 
-    /// All files, as the process sees them.
+    /// Returns all files as the process sees them.
     pub(super) fn now(&self) -> Image {
         let now = self.names.iter();
         now.map(|(name, file)| (name.clone(), self.files[*file].now.clone()))
             .collect()
     }
 
-    /// The files after a loss of power at this moment.
+    /// Returns the files as they might be after a power loss at this moment.
     pub(super) fn after_power_loss(&self, unsynced: Unsynced, random: &mut Random) -> Image {
         let mut names = self.durable_names.clone();
-        // A file system keeps the order of what it does to its names.
+        // File systems persist directory operations in order.
         let num_names = match unsynced {
             Unsynced::Gone => 0,
             _ => random.below(self.pending_names.len() as u64 + 1) as usize,
         };
-        for naming in &self.pending_names[..num_names] {
-            naming.apply(&mut names);
+        for op in &self.pending_names[..num_names] {
+            op.apply(&mut names);
         }
         names
             .into_iter()
@@ -300,7 +302,7 @@ impl File {
         self.pending.clear();
     }
 
-    /// The durable content, with some of the changes that are not durable.
+    /// Returns the durable contents with a random subset of the unsynced changes applied.
     fn some(&self, unsynced: Unsynced, random: &mut Random) -> Vec<u8> {
         let mut bytes = self.durable.clone();
         let num_kept = match unsynced {
@@ -327,7 +329,7 @@ impl File {
                 Pending::Truncate { length } => bytes.resize(*length, 0),
             }
         }
-        // A length may be on the disk before the bytes.
+        // A file's new length may reach the disk before its data.
         if !matches!(unsynced, Unsynced::Gone) && random.one_in(2) && bytes.len() < self.now.len() {
             bytes.resize(self.now.len(), 0);
         }
@@ -335,7 +337,7 @@ impl File {
     }
 }
 
-impl Naming {
+impl DirectoryOp {
     fn name(&self) -> &Path {
         match self {
             Self::Link { name, .. } | Self::Unlink { name } => name,
@@ -363,7 +365,8 @@ fn put(bytes: &mut Vec<u8>, at: usize, data: &[u8]) {
     bytes[at..end].copy_from_slice(data);
 }
 
-/// The inodes and the bytes of a folder's files, the engine's among them.
+/// Returns the inode and contents of each file in a store's directory, including the engine's
+/// files.
 fn contents(folder: &Path) -> BTreeMap<PathBuf, (u64, Vec<u8>)> {
     use std::os::unix::fs::MetadataExt as _;
     let mut found = BTreeMap::new();
@@ -380,7 +383,7 @@ fn contents(folder: &Path) -> BTreeMap<PathBuf, (u64, Vec<u8>)> {
     found
 }
 
-/// A folder's files.
+/// Reads a store's directory into an image.
 pub(super) fn image_of(folder: &Path) -> Image {
     contents(folder)
         .into_iter()
@@ -388,8 +391,8 @@ pub(super) fn image_of(folder: &Path) -> Image {
         .collect()
 }
 
-/// Makes a folder that has these files.
-pub(super) fn lay_out(image: &Image, folder: &Path) {
+/// Writes an image to a directory.
+pub(super) fn write_image(image: &Image, folder: &Path) {
     fs::create_dir_all(folder.join(ENTRIES)).unwrap();
     for (name, bytes) in image {
         fs::write(folder.join(name), bytes).unwrap();

@@ -1,5 +1,5 @@
-//! The operations that are written to a store: a sequence that a seed and the content at its beginning
-//! determine, so that the writer need not tell a test more than how far it came.
+//! Generates the operations that the durability tests apply to a store. A seed and the initial
+//! contents determine the sequence, so the writer only has to report its progress.
 
 use muster_coordinator_core::consensus::{
     Entry, EntryKind, HardState, Mark, Membership, Recovered, ReplicaId,
@@ -20,12 +20,12 @@ impl Random {
         mixed ^ (mixed >> 31)
     }
 
-    /// A number below the bound.
+    /// Returns a number in `0..bound`.
     pub(super) fn below(&mut self, bound: u64) -> u64 {
         self.number() % bound
     }
 
-    /// True once in so many times.
+    /// Returns true with probability `1 / times`.
     pub(super) fn one_in(&mut self, times: u64) -> bool {
         self.below(times) == 0
     }
@@ -40,7 +40,7 @@ impl Random {
     }
 }
 
-/// One call of a store.
+/// One operation on a store.
 #[derive(Debug)]
 pub(super) enum Op {
     Append {
@@ -74,17 +74,17 @@ impl Op {
     }
 }
 
-/// The sequence; it has no end.
+/// An infinite sequence of operations.
 #[derive(Debug)]
 pub(super) struct Workload {
     random: Random,
-    /// Only batches and syncs, as they come from [`crate::store::thread`].
+    /// Whether to generate only appends and syncs, for use with [`crate::store::thread`].
     only_batches: bool,
-    /// The content of the store after the operations so far.
+    /// The store's expected contents after the operations so far.
     content: Recovered,
     /// The number of operations so far.
     num_ops: u64,
-    /// Operations until a sync while many are written without one.
+    /// Number of operations left in the current burst, during which there is no sync.
     burst: u64,
 }
 
@@ -113,7 +113,7 @@ impl Workload {
         self.num_ops
     }
 
-    /// Returns the next operation, and changes `content` as if it were done.
+    /// Returns the next operation and applies it to `content`.
     pub(super) fn step(&mut self) -> Op {
         self.num_ops += 1;
         let (start, last) = (self.content.start.index, self.last());
@@ -140,7 +140,7 @@ impl Workload {
 
     fn append(&mut self) -> Op {
         let last = self.last();
-        // A log that only grows would make a long run slow.
+        // Restore a snapshot when the log gets long, to keep long runs fast.
         let is_long = self.content.entries.len() > 600;
         let restore = (is_long || self.random.one_in(150)).then(|| {
             let index = last + self.random.below(20);

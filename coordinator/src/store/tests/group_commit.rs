@@ -1,23 +1,23 @@
-//! Tests of batches that share a sync.
+//! Tests of group commit, in which several batches share one sync.
 
 use super::*;
 
 #[test]
-fn waiting_batches_leave_the_log_that_each_alone_would_leave() {
+fn grouped_batches_produce_the_same_log_as_separate_batches() {
     let folder = tempfile::tempdir().unwrap();
     let (thread, open_gate, reports) = gated_thread(folder.path());
     thread.write(batch(1, entries(1..=5, 1))).unwrap();
     reports.recv().unwrap().0.unwrap();
-    let promise = |batch, term| Batch {
+    let vote = |batch, term| Batch {
         hard_state: Some(hard_state(term)),
         ..self::batch(batch, Vec::new())
     };
-    // A promise, another tail, its continuation, and a tail of that one.
+    // Queue hard state updates, a replaced tail, its continuation, and another replacement.
     let waiting = [
-        promise(2, 2),
+        vote(2, 2),
         batch(3, entries(4..=5, 2)),
         batch(4, entries(6..=7, 2)),
-        promise(5, 3),
+        vote(5, 3),
         batch(6, entries(6..=6, 3)),
     ];
     for batch in waiting {

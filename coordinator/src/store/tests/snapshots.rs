@@ -1,4 +1,4 @@
-//! Tests of a log that rests on a snapshot.
+//! Tests of a log that starts from a snapshot.
 
 use super::super::Sizes;
 use super::*;
@@ -15,11 +15,11 @@ fn mark(index: u64, term: u64) -> Mark {
 }
 
 #[test]
-fn a_log_that_rests_on_a_snapshot_begins_where_it_was_cut() {
+fn log_with_a_snapshot_starts_after_the_discarded_entries() {
     let folder = five_entries();
     let (mut store, ..) = Store::open(folder.path()).unwrap();
     store.set_snapshot(&mark(4, 1));
-    // Fewer entries than the snapshot covers.
+    // Discard fewer entries than the snapshot covers.
     store.discard(2);
     store.append(&entries(6..=6, 1), None, None).unwrap();
     store.sync().unwrap();
@@ -43,7 +43,7 @@ fn a_log_that_rests_on_a_snapshot_begins_where_it_was_cut() {
 }
 
 #[test]
-fn a_snapshot_that_is_restored_takes_the_place_of_the_whole_log() {
+fn restored_snapshot_replaces_the_whole_log() {
     let folder = five_entries();
     let (mut store, ..) = Store::open(folder.path()).unwrap();
     let later = mark(40, 3);
@@ -62,7 +62,7 @@ fn a_snapshot_that_is_restored_takes_the_place_of_the_whole_log() {
 }
 
 #[test]
-fn old_entries_behind_a_snapshot_that_is_restored_do_not_come_back() {
+fn old_entries_after_a_restored_snapshot_do_not_reappear() {
     let folder = five_entries();
     let (mut store, ..) = Store::open(folder.path()).unwrap();
     store.append(&[], None, Some(&mark(3, 2))).unwrap();
