@@ -15,7 +15,6 @@ use crate::arguments::{DEFAULT_PORT, address, at_least_one, member, peers, state
 use crate::dashboard::{self, Dashboard};
 use crate::failure::{Failure, Outcome};
 use crate::group::GroupCommand;
-use crate::jobfile::understand;
 use crate::local::signals;
 use crate::output::print_lines;
 use crate::startup::{self, OWN_PROGRAM, prepare_process};
@@ -152,7 +151,7 @@ impl Coordinator {
                 fallback_after_ms: self.fallback_after_ms,
             },
             hooks: self.hook,
-            understand: understand(),
+            understand: muster_job::resolver(),
         };
         let dashboard = Dashboard::listen(self.dashboard.as_deref(), self.tree).await?;
         // Until the coordinator ends, commands without an address find it.

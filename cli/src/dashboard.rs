@@ -79,7 +79,7 @@ fn understand(text: &str) -> Result<Understood, String> {
     };
     let prepared = prepare_text(text, &arguments, Path::new(""), |_| Ok(None));
     let prepared = prepared.map_err(|failure| failure.text)?;
-    let spec = &prepared.spec;
+    let spec = &prepared.job.spec;
     let workers = match (spec.workers.min, spec.workers.max) {
         (1, 1) => "1 rank".to_owned(),
         (min, max) if min == max => format!("{max} ranks"),
@@ -92,7 +92,7 @@ fn understand(text: &str) -> Result<Understood, String> {
         job: spec.name.to_string(),
         facts: [workers]
             .into_iter()
-            .chain(prepared.remarks.clone())
+            .chain(prepared.job.remarks.clone())
             .chain(settings)
             .collect(),
         submit: prepared.submit(),

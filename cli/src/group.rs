@@ -16,7 +16,6 @@ use v1::change_group_request::Change;
 use crate::arguments::{DEFAULT_PORT, member, peers};
 use crate::connect::ClusterArguments;
 use crate::failure::{Failure, Outcome};
-use crate::jobfile::understand;
 use crate::output::print_lines;
 
 /// The exit code of `status` where a member does not answer or nobody leads.
@@ -165,7 +164,7 @@ pub(crate) struct Restore {
 impl Backup {
     async fn run(self) -> Outcome {
         let pieces = self.to.client()?.backup().await?;
-        let understand = understand();
+        let understand = muster_job::resolver();
         let written = muster_coordinator::receive_backup(pieces, &self.folder, &understand).await;
         let index = written.map_err(|error| failure(&error))?;
         let folder = self.folder.display();
@@ -183,7 +182,8 @@ impl Restore {
         };
         let listens = SocketAddr::from((Ipv4Addr::LOCALHOST, DEFAULT_PORT));
         let (backup, data) = (&self.backup, &self.data);
-        let restored = muster_coordinator::restore(backup, data, &group, listens, &understand());
+        let restored =
+            muster_coordinator::restore(backup, data, &group, listens, &muster_job::resolver());
         let num_jobs = restored.map_err(|error| failure(&error))?;
         let data = self.data.display();
         print_message(format!(

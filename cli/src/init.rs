@@ -77,6 +77,7 @@ impl Init {
             }
         }
         prepared
+            .job
             .remarks
             .iter()
             .for_each(|remark| eprint_line(remark));

@@ -9,7 +9,7 @@ use muster_proto::v1;
 
 use crate::connect::ClusterArguments;
 use crate::failure::{Failure, INTERRUPTED, Outcome};
-use crate::jobfile::{JobArguments, PreparedJob, prepare};
+use crate::jobfile::{JobArguments, JobRequest, prepare};
 use crate::output::print_lines;
 use crate::sweep;
 
@@ -48,7 +48,7 @@ impl Submit {
         Ok(ExitCode::SUCCESS)
     }
 
-    async fn submit(&self, prepared: &PreparedJob) -> Outcome {
+    async fn submit(&self, prepared: &JobRequest) -> Outcome {
         let client = self.to.client_for_lasting_cluster()?;
         let reply = client.submit(prepared.submit()).await?;
         let status = json::submitted(reply.status());

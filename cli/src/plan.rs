@@ -74,8 +74,8 @@ impl Plan {
             )))
         })?;
         let refused = |why: &str| Err(Failure::bad_input(format!("{}: {why}", job.file.display())));
-        let spec = &prepared.spec;
-        if prepared.is_program() {
+        let spec = &prepared.job.spec;
+        if prepared.job.is_program() {
             return refused(
                 "each rank of a program has all of its state, so there is nothing to plan",
             );
@@ -107,9 +107,7 @@ impl Plan {
                 threads.get().into()
             });
         let is_timed = |model: &Model| self.gpu_memory.is_none() && can_be_tried(model, free);
-        let (model, timings) =
-            muster_rank::costs(spec, muster_models::build, threads as usize, is_timed)
-                .map_err(Failure::bad_input)?;
+        let (model, timings) = muster_job::costs(spec, threads as usize, is_timed)?;
         let room = Room {
             host_bytes: self.memory.unwrap_or(free / u64::from(num_sharing)),
             device_bytes: self.gpu_memory,

@@ -6,7 +6,7 @@ use std::path::Path;
 use muster_cluster::job::Kind;
 
 use crate::failure::Failure;
-use crate::jobfile::{self, JobArguments, PreparedJob};
+use crate::jobfile::{self, JobArguments, JobRequest};
 use crate::output::{eprint_line, plain};
 
 const MAX_RUNS: usize = 1000;
@@ -21,7 +21,7 @@ pub(crate) struct Variant {
     pub(crate) values: Values,
     /// All that it sets, its name included.
     pub(crate) set: Vec<String>,
-    pub(crate) prepared: PreparedJob,
+    pub(crate) prepared: JobRequest,
 }
 
 /// Whether any setting has several values.
@@ -31,7 +31,7 @@ pub(crate) fn is_sweep(job: &JobArguments) -> bool {
 
 /// The jobs, each of them checked, and what their names begin with.
 pub(crate) fn variants(job: &JobArguments, runs: &Path) -> Result<(String, Vec<Variant>), Failure> {
-    let (text, mut said) = (jobfile::read(&job.file)?, BTreeSet::new());
+    let (text, mut said) = (muster_job::read_text(&job.file)?, BTreeSet::new());
     let fixed: Vec<String> = job
         .set
         .iter()
@@ -50,6 +50,7 @@ pub(crate) fn variants(job: &JobArguments, runs: &Path) -> Result<(String, Vec<V
         let job = JobArguments { set, ..job.clone() };
         let prepared = jobfile::prepare_text(&text, &job, runs, |_| Ok(None))?;
         prepared
+            .job
             .remarks
             .iter()
             .filter(|remark| said.insert((*remark).clone()))

@@ -106,22 +106,22 @@ impl Train {
         })?;
         let (gpus, remark) =
             allocation.map_or_else(Default::default, |found| (found.gpus, found.remark));
-        let all = prepared.spec.workers.max + prepared.spec.workers.spares;
+        let all = prepared.job.spec.workers.max + prepared.job.spec.workers.spares;
         let (workers, memory_remark) = match gpus.len() {
             // A number that was given is taken as it is, whatever memory there is.
             0 if self.workers.is_some() => (all, None),
             // What a program needs nobody knows.
-            0 if prepared.is_program() => (all, None),
+            0 if prepared.job.is_program() => (all, None),
             // Fewer ranks of a divided model need more each; they say so themselves where it does not fit.
-            0 if prepared.spec.workers.partition.is_divided() => (all, None),
-            0 => limit_by_memory(&prepared.spec, all, &Memory::of_this_process()),
+            0 if prepared.job.spec.workers.partition.is_divided() => (all, None),
+            0 => limit_by_memory(&prepared.job.spec, all, &Memory::of_this_process()),
             number => (u32::try_from(number).unwrap_or(u32::MAX), None),
         };
         if memory_remark.is_some() {
-            prepared.limit_processes(workers)?;
+            prepared.job.limit_processes(workers)?;
         }
         let workers = meeting.map_or(workers, |meeting| meeting.share(workers));
-        let ranks = workers.min(prepared.spec.workers.max);
+        let ranks = workers.min(prepared.job.spec.workers.max);
         let job = LocalJob {
             prepared,
             options: self.here,

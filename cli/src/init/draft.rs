@@ -5,9 +5,9 @@ use std::path::Path;
 use muster_data::formats::csv::{Fill, Label};
 use muster_data::look::{self, Found, Role};
 use muster_data::{DataHints, Format, listed};
+use muster_job::image_shape;
 
 use crate::failure::Failure;
-use crate::jobfile::image_shape;
 use crate::output::plain;
 
 /// What is the same for all data: the defaults, written out.

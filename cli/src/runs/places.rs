@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use muster_client::Client;
 use muster_cluster::ids::JobName;
+use muster_job::ModelLocation;
 use muster_proto::v1;
 
 use crate::arguments::state_folder;
@@ -26,14 +27,6 @@ pub(crate) struct Places {
     pub(crate) state: Option<PathBuf>,
     #[command(flatten)]
     pub(crate) at: ReadArguments,
-}
-
-/// Where the files of a model are.
-#[derive(Debug)]
-pub(crate) struct Located {
-    pub(crate) path: PathBuf,
-    /// Whether a job may write newer ones.
-    pub(crate) is_running: bool,
 }
 
 impl Places {
@@ -57,15 +50,15 @@ impl Places {
     /// The settings of a run on this machine, by its last checkpoint.
     pub(crate) fn settings_here(&self, job: &str) -> Option<Settings> {
         let folder = past_runs::checkpoints(&past_runs::events_of(job, self.state.as_deref())?)?;
-        Some(muster_rank::settings_in(
+        Some(muster_job::checkpoint_settings(
             folder.parent()?,
             &JobName::new(job).ok()?,
         ))
     }
 
     /// The model that a person means: a file at `path`, or else the job called `name`, or else a folder at `path`.
-    pub(crate) fn model(&self, name: &str, path: &Path) -> Result<Located, Failure> {
-        let as_it_is = Located {
+    pub(crate) fn model(&self, name: &str, path: &Path) -> Result<ModelLocation, Failure> {
+        let as_it_is = ModelLocation {
             path: path.to_owned(),
             is_running: false,
         };
@@ -82,7 +75,7 @@ impl Places {
     }
 
     /// The checkpoints of a job. One of a cluster that is named comes before one of this machine.
-    pub(crate) fn job(&self, job: &str) -> Result<Located, Failure> {
+    pub(crate) fn job(&self, job: &str) -> Result<ModelLocation, Failure> {
         let here = past_runs::events_of(job, self.state.as_deref());
         let asks = self.at.is_named() || here.is_none() && !self.at.finds_no_cluster();
         let (folder, is_running) = match (asks.then(|| self.ledger(job)), here) {
@@ -113,7 +106,7 @@ impl Places {
                 "job {job} has no checkpoint yet; let it train first"
             ))
         };
-        Ok(Located {
+        Ok(ModelLocation {
             path: folder.ok_or_else(none)?,
             is_running,
         })

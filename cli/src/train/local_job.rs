@@ -13,7 +13,7 @@ use super::report::{EventFormatter, OutputFormat, Reporter};
 use super::run::Run;
 use crate::arguments::state_folder;
 use crate::failure::{Failure, Outcome};
-use crate::jobfile::PreparedJob;
+use crate::jobfile::JobRequest;
 use crate::local::{END_TIMEOUT, Signals, Supervisor, lock, num_before};
 use crate::output::eprint_line;
 use crate::tasks::Meeting;
@@ -74,7 +74,7 @@ impl LocalOptions {
 
 /// A job, and how it is to run here.
 pub(crate) struct LocalJob<'a> {
-    pub(crate) prepared: PreparedJob,
+    pub(crate) prepared: JobRequest,
     pub(crate) options: LocalOptions,
     /// The option that gives the job another name.
     pub(crate) name_option: &'static str,
@@ -102,12 +102,12 @@ impl LocalJob<'_> {
             muster_rank::end_with_the_tree()?;
         }
         let prepared = &self.prepared;
-        let has_steps = prepared.spec.restarts.is_none();
+        let has_steps = prepared.job.spec.restarts.is_none();
         let folder = self.options.runs(has_steps)?;
-        let folder = folder.join(prepared.spec.name.to_string());
-        let checkpoints = prepared.spec.checkpoint.folder.clone();
+        let folder = folder.join(prepared.job.spec.name.to_string());
+        let checkpoints = prepared.job.spec.checkpoint.folder.clone();
         let checkpoints = checkpoints.unwrap_or_else(|| folder.join("checkpoints"));
-        muster_rank::check_checkpoint_folder(&checkpoints).map_err(Failure::bad_input)?;
+        muster_job::check_checkpoint_folder(&checkpoints)?;
         let otherwise = format!(", or a name of its own with {}", self.name_option);
         let _lock = lock(&folder, &otherwise)?;
 
@@ -122,7 +122,7 @@ impl LocalJob<'_> {
             reporter.say("starts over; the last run is kept until this one has a checkpoint");
         }
         let mut supervisor = Supervisor::new(END_TIMEOUT)?;
-        let shows_output = prepared.is_program() && !self.options.json;
+        let shows_output = prepared.job.is_program() && !self.options.json;
         let mut run = Run {
             prepared,
             folder: &folder,
@@ -135,7 +135,7 @@ impl LocalJob<'_> {
             threads: self.threads,
             reporter,
             output: shows_output
-                .then(|| Output::new(prepared.spec.workers.max > 1, self.shown_ranks.clone())),
+                .then(|| Output::new(prepared.job.spec.workers.max > 1, self.shown_ranks.clone())),
             last: None,
             previous,
             removal: None,
@@ -191,15 +191,15 @@ impl LocalJob<'_> {
         let format = match self.options.json {
             true => OutputFormat::Json,
             // A program's own lines go between the remarks.
-            false if self.prepared.is_program() => OutputFormat::Lines,
+            false if self.prepared.job.is_program() => OutputFormat::Lines,
             false => OutputFormat::for_people(),
         };
-        let data = DataSpec::of(&self.prepared.spec.work.table);
-        let formatter = match self.prepared.spec.restarts {
+        let data = DataSpec::of(&self.prepared.job.spec.work.table);
+        let formatter = match self.prepared.job.spec.restarts {
             Some(_) => EventFormatter::of_program(),
             None => EventFormatter::with_classes(data.map_or(0, |data| data.num_classes)),
         };
-        let has = |key| self.prepared.spec.work.table.get(key).is_some();
+        let has = |key| self.prepared.job.spec.work.table.get(key).is_some();
         Reporter::new(
             format,
             formatter.sparing(has("train.best") || has("train.patience")),
@@ -208,7 +208,7 @@ impl LocalJob<'_> {
 
     /// How many coordinators the folder's last run had, and the run that this one replaces.
     fn previous(&self, folder: &Path) -> Result<(u32, Option<PreviousRun>), Failure> {
-        if self.prepared.spec.restarts.is_some() {
+        if self.prepared.job.spec.restarts.is_some() {
             let number = num_before(folder);
             // Nothing goes on from it.
             PreviousRun::discard(folder)?;

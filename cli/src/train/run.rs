@@ -16,7 +16,7 @@ use super::output::{JobFailure, Output};
 use super::previous_run::PreviousRun;
 use super::report::Reporter;
 use crate::failure::{Failure, INTERRUPTED, Outcome};
-use crate::jobfile::PreparedJob;
+use crate::jobfile::JobRequest;
 use crate::local::signals::{Signals, StopRequest};
 use crate::local::{CoordinatorGroup, Supervisor, addresses, worker_spec};
 use crate::manage::exit_code_of;
@@ -27,7 +27,7 @@ const COORDINATOR_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A run of one job, from the first child to the job's end.
 pub(super) struct Run<'a> {
-    pub(super) prepared: &'a PreparedJob,
+    pub(super) prepared: &'a JobRequest,
     pub(super) folder: &'a Path,
     pub(super) workers: u32,
     /// The GPU of each worker; empty where ranks compute on processors.
@@ -75,7 +75,7 @@ impl Run<'_> {
             _ = signals.next() => return Ok(self.ended_before_it_began()),
         };
         let join = addresses(&members);
-        let what = format!("train {}", self.prepared.spec.name);
+        let what = format!("train {}", self.prepared.job.spec.name);
         let _announcement = announce(&what, &join);
         let options = Options {
             timeout: COORDINATOR_TIMEOUT,
@@ -86,7 +86,7 @@ impl Run<'_> {
             ..Options::default()
         };
         let client = Client::new(join.clone(), options)?;
-        let job = self.prepared.spec.name.to_string();
+        let job = self.prepared.job.spec.name.to_string();
         let mut has_workers = false;
         loop {
             let submit = v1::Submit {

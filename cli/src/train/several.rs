@@ -56,7 +56,7 @@ impl Train {
                     let Some(ended) = ended else { break };
                     let (number, end) = ended.map_err(std::io::Error::from)?;
                     let why = if end.state == "failed" { format!(": {}", plain(&end.reason)) } else { String::new() };
-                    eprint_line(&format!("{} {}{why}", jobs[number].prepared.spec.name, end.state));
+                    eprint_line(&format!("{} {}{why}", jobs[number].prepared.job.spec.name, end.state));
                     ends[number] = end;
                 }
                 request = signals.next() => {
@@ -73,7 +73,7 @@ impl Train {
 
     /// Refuses a job whose name has a run with other settings, but for a later end: it would be ranked as what it is not.
     fn check_earlier_run(&self, job: &Variant) -> Result<(), Failure> {
-        let spec = &job.prepared.spec;
+        let spec = &job.prepared.job.spec;
         let old = self
             .job
             .places
@@ -109,13 +109,13 @@ impl Train {
 
     /// The ranks of a job on processors. One on GPUs takes what it would alone.
     fn num_ranks(&self, job: &Variant) -> Option<u32> {
-        let workers = &job.prepared.spec.workers;
+        let workers = &job.prepared.job.spec.workers;
         (workers.device == DeviceSpec::Cpu).then(|| self.workers.unwrap_or(workers.min))
     }
 
     /// For how many such jobs this machine has processors and memory.
     fn num_at_once(&self, job: &Variant, num_processors: u32) -> usize {
-        let spec = &job.prepared.spec;
+        let spec = &job.prepared.job.spec;
         let wanted = num_processors as usize / self.threads.map_or(1, NonZero::get);
         let (processes, _) = limit_by_memory(spec, wanted as u32, &Memory::of_this_process());
         self.num_ranks(job).map_or(1, |ranks| {
@@ -151,12 +151,12 @@ impl Train {
     /// Prints the runs, the best one first.
     fn conclude(&self, jobs: &[Variant], mut ends: Vec<Listed>) -> Outcome {
         for (end, job) in ends.iter_mut().zip(jobs) {
-            (end.job, end.place) = (job.prepared.spec.name.to_string(), "local");
+            (end.job, end.place) = (job.prepared.job.spec.name.to_string(), "local");
             end.settings = job.values.iter().cloned().collect();
         }
         let is_by_accuracy = jobs
             .iter()
-            .all(|job| job.prepared.spec.work.table.get("train.best") == Some("accuracy"));
+            .all(|job| job.prepared.job.spec.work.table.get("train.best") == Some("accuracy"));
         ends.sort_by(|one, other| one.rank(other, is_by_accuracy));
         runs::print(&ends, self.here.is_json());
         if ends

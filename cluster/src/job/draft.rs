@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 
 use toml_edit::Document;
 
-use self::reading::Reading;
+use self::reading::{Reading, place_in};
 use super::error::{Error, plain, quoted};
 use super::schema::Schema;
 
@@ -84,6 +84,21 @@ impl JobDraft {
         default_name: &str,
         overrides: &[Override],
     ) -> Result<Self, Error> {
+        Self::parse_with(|_| schema, text, file_name, default_name, overrides)
+    }
+
+    /// Like [`JobDraft::parse`], but `schema_for` chooses the schema from the text's top-level
+    /// keys and section names.
+    ///
+    /// # Errors
+    /// Returns the errors of [`JobDraft::parse`].
+    pub fn parse_with<'a>(
+        schema_for: impl FnOnce(&[&str]) -> &'a Schema,
+        text: &str,
+        file_name: &str,
+        default_name: &str,
+        overrides: &[Override],
+    ) -> Result<Self, Error> {
         let file_name = plain(file_name);
         if text.len() > Self::MAX_BYTES {
             let message = format!(
@@ -93,29 +108,25 @@ impl JobDraft {
             );
             return Err(Error::new(&file_name, message));
         }
-        let draft = JobDraft {
+        let document = Document::parse(text).map_err(|error| {
+            let place = place_in(&file_name, text, error.span());
+            Error::new(&place, format!("invalid TOML: {}", error.message()))
+        })?;
+        let keys: Vec<&str> = document.iter().map(|(key, _)| key).collect();
+        let mut draft = JobDraft {
             file_name,
             values: BTreeMap::new(),
             sections: BTreeMap::new(),
         };
         let mut reading = Reading {
-            schema,
+            schema: schema_for(&keys),
             text,
-            draft,
+            draft: &mut draft,
             error: Error::default(),
         };
-        match Document::parse(text) {
-            Ok(document) => reading.document(document.as_table()),
-            Err(error) => {
-                let place = reading.place(error.span());
-                let message = format!("this is not TOML: {}; mend this line", error.message());
-                return Err(Error::new(&place, message));
-            }
-        }
+        reading.document(document.as_table());
         reading.overrides(overrides);
-        let Reading {
-            mut draft, error, ..
-        } = reading;
+        let error = reading.error;
         let place = draft.file_name.clone();
         let name = || Written {
             value: Value::Text(default_name.to_owned()),
@@ -123,6 +134,21 @@ impl JobDraft {
         };
         draft.values.entry("name".to_owned()).or_insert_with(name);
         error.or(draft)
+    }
+
+    /// Applies further overrides, with the same rules as [`JobDraft::parse`].
+    ///
+    /// # Errors
+    /// Returns an error for unknown keys and values of the wrong type.
+    pub fn merge(&mut self, schema: &Schema, overrides: &[Override]) -> Result<(), Error> {
+        let mut reading = Reading {
+            schema,
+            text: "",
+            draft: self,
+            error: Error::default(),
+        };
+        reading.overrides(overrides);
+        reading.error.or(())
     }
 
     /// The canonical text: what [`JobDraft::parse`] reads back to an equal draft, the name filled

@@ -5,9 +5,7 @@
 //! 2. [`class`] and [`probe`]: what decides its bits beside the job.
 //! 3. [`end_with_the_tree`]: how a process notices that the root of its process tree is gone; [`leave`]:
 //!    how a rank ends when its worker tells it to.
-//! 4. [`validate`]: whether a job fits its data, before anything is started; [`verify`]: whether a
-//!    ledger is true, at any time; [`found`]: which checkpoints on disk, unknown to any log, a
-//!    job may go on from.
+//! 4. [`verify`]: checks a ledger against the data and the checkpoints.
 //!
 //! Promises:
 //!
@@ -29,7 +27,6 @@ mod devices;
 mod failpoints;
 mod fault_injection;
 mod feed;
-mod found;
 mod leave;
 mod life;
 mod memory;
@@ -44,7 +41,6 @@ mod resources;
 mod shared;
 mod traced;
 mod transport;
-mod validate;
 mod verify;
 
 /// NCCL's self-check, for programs that start ranks on GPUs.
@@ -56,11 +52,9 @@ pub mod nccl {
 }
 
 pub use class::{class, probe};
-pub use found::{found, settings_in};
 pub use leave::leave;
 pub use parent_watch::end_with_the_tree;
 pub use prepare::Build;
 pub use process::rank_main;
 pub use resources::{FreeMemory, Heap};
-pub use validate::{DataSummary, check_checkpoint_folder, costs, validate};
 pub use verify::{Verified, verify};

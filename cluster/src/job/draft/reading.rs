@@ -14,25 +14,28 @@ use crate::job::schema::{Schema, Section};
 pub(super) struct Reading<'a> {
     pub(super) schema: &'a Schema,
     pub(super) text: &'a str,
-    pub(super) draft: JobDraft,
+    pub(super) draft: &'a mut JobDraft,
     pub(super) error: Error,
 }
 
+/// Returns `file:line` for a span of `text`.
+pub(super) fn place_in(file_name: &str, text: &str, span: Option<Range<usize>>) -> String {
+    let Some(span) = span else {
+        return file_name.to_owned();
+    };
+    // An error at the end of the text belongs to the last line, not to the one after it.
+    let start = span.start.min(text.trim_end().len());
+    let line = 1 + text
+        .bytes()
+        .take(start)
+        .filter(|byte| *byte == b'\n')
+        .count();
+    format!("{file_name}:{line}")
+}
+
 impl Reading<'_> {
-    /// `file:line` of a span of the text.
-    pub(super) fn place(&self, span: Option<Range<usize>>) -> String {
-        let Some(span) = span else {
-            return self.draft.file_name.clone();
-        };
-        // What is missing at the end is missing on the last line, not on the one after it.
-        let start = span.start.min(self.text.trim_end().len());
-        let line = 1 + self
-            .text
-            .bytes()
-            .take(start)
-            .filter(|byte| *byte == b'\n')
-            .count();
-        format!("{}:{line}", self.draft.file_name)
+    fn place(&self, span: Option<Range<usize>>) -> String {
+        place_in(&self.draft.file_name, self.text, span)
     }
 
     /// Takes the sections and keys of the file.

@@ -3,74 +3,48 @@
 use std::path::Path;
 use std::time::Instant;
 
+use muster_cluster::Device;
 use muster_cluster::job::JobSpec;
 use muster_cluster::job::spec::Partition;
 use muster_cluster::partition::{Model, Timings};
-use muster_cluster::{Device, error_chain};
 use muster_trainer::checkpoint;
 use muster_trainer::recipe::Recipe;
 use muster_trainer::{Dataset, Trainer};
 
-use crate::prepare::Build;
+use crate::error::Error;
 
-/// What a job's data amounts to.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct DataSummary {
-    /// Samples to train on.
-    pub train: u64,
-    /// Samples that are held out.
-    pub heldout: u64,
-    /// How many steps the job has.
-    pub total_steps: u64,
-    /// How many parameters and buffers the model has.
-    pub num_elements: usize,
-    /// What a person may want to change, a line each.
-    pub warnings: Vec<String>,
-}
-
-/// Reads the data of a job and builds its model.
-///
-/// # Errors
-/// When a row is wrong, the data is not the job's, or model and data do not fit; the text says
-/// where.
-pub fn validate(spec: &JobSpec, build: Build) -> Result<DataSummary, String> {
-    let recipe = Recipe::of(spec).map_err(|error| error.to_string())?;
-    let dataset = Dataset::load(&recipe.data).map_err(|error| error_chain(&error))?;
-    let (train, heldout) = (dataset.train_len(), dataset.heldout_len());
+/// Loads the job's data, builds its model, and checks that they fit. Returns warnings.
+pub(crate) fn validate(spec: &JobSpec) -> Result<Vec<String>, Error> {
+    let recipe = Recipe::of(spec).map_err(Error::of)?;
+    let dataset = Dataset::load(&recipe.data).map_err(Error::of)?;
     if let Some(fault) = fault_of_length(&recipe, &dataset) {
-        return Err(fault);
+        return Err(Error(fault));
     }
     let warnings = warnings(&recipe, &dataset);
-    let trainer = without_state(&recipe, dataset, build)?;
+    let trainer = without_state(&recipe, dataset)?;
     if spec.workers.partition.is_divided() {
-        let model = trainer.sizes().map_err(|error| error_chain(&error))?;
+        let model = trainer.sizes().map_err(Error::of)?;
         check_stages(spec.workers.partition, &model)?;
     }
-    Ok(DataSummary {
-        train,
-        heldout,
-        total_steps: trainer.total_steps(),
-        num_elements: trainer.num_elements(),
-        warnings,
-    })
+    Ok(warnings)
 }
 
 /// A trainer that has no parameters: they may be more than this machine has room for.
-fn without_state(recipe: &Recipe, dataset: Dataset, build: Build) -> Result<Trainer, String> {
+fn without_state(recipe: &Recipe, dataset: Dataset) -> Result<Trainer, Error> {
     // Whether the model fits the data is the same on every device, and this machine may have no other.
-    let learner = build(recipe, Device::Cpu).map_err(|error| error.to_string())?;
-    Trainer::divided(recipe, learner, dataset).map_err(|error| error_chain(&error))
+    let learner = muster_models::build(recipe, Device::Cpu).map_err(Error::of)?;
+    Trainer::divided(recipe, learner, dataset).map_err(Error::of)
 }
 
 /// Refuses more stages than a model has sections.
-fn check_stages(partition: Partition, model: &Model) -> Result<(), String> {
+fn check_stages(partition: Partition, model: &Model) -> Result<(), Error> {
     let number = model.sections.len();
     match partition.stages() {
-        Some(stages) if stages as usize > number => Err(format!(
+        Some(stages) if stages as usize > number => Err(Error(format!(
             "workers.stages = {stages} is more than the {number} sections that this model can be cut into ({}); write \
              stages = {number} or fewer, or leave it out",
             model.names(&(0..number))
-        )),
+        ))),
         _ => Ok(()),
     }
 }
@@ -79,23 +53,19 @@ fn check_stages(partition: Partition, model: &Model) -> Result<(), String> {
 /// them for these sizes.
 ///
 /// # Errors
-/// As [`validate`].
+/// Returns an error if the data cannot be loaded or the model cannot be built.
 pub fn costs(
     spec: &JobSpec,
-    build: Build,
     num_threads: usize,
     is_timed: impl FnOnce(&Model) -> bool,
-) -> Result<(Model, Option<Timings>), String> {
+) -> Result<(Model, Option<Timings>), Error> {
     muster_trainer::use_threads(num_threads);
-    let recipe = Recipe::of(spec).map_err(|error| error.to_string())?;
-    let dataset = Dataset::load(&recipe.data).map_err(|error| error_chain(&error))?;
-    let mut trainer = without_state(&recipe, dataset, build)?;
-    let (model, begun) = (
-        trainer.sizes().map_err(|error| error_chain(&error))?,
-        Instant::now(),
-    );
+    let recipe = Recipe::of(spec).map_err(Error::of)?;
+    let dataset = Dataset::load(&recipe.data).map_err(Error::of)?;
+    let mut trainer = without_state(&recipe, dataset)?;
+    let (model, begun) = (trainer.sizes().map_err(Error::of)?, Instant::now());
     let trial = is_timed(&model).then(|| trainer.try_sections(&|| begun.elapsed()));
-    let trial = trial.transpose().map_err(|error| error_chain(&error))?;
+    let trial = trial.transpose().map_err(Error::of)?;
     Ok((model, trial.map(|trial| trial.timings)))
 }
 
@@ -155,6 +125,6 @@ fn warnings(recipe: &Recipe, dataset: &Dataset) -> Vec<String> {
 ///
 /// # Errors
 /// When not; the text says why.
-pub fn check_checkpoint_folder(folder: &Path) -> Result<(), String> {
-    checkpoint::check_writable(folder).map_err(|error| error_chain(&error))
+pub fn check_checkpoint_folder(folder: &Path) -> Result<(), Error> {
+    checkpoint::check_writable(folder).map_err(Error::of)
 }

@@ -1,14 +1,34 @@
 //! Completes a job that starts from a saved model: where that is, its hash, and what it says of itself.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use muster_cluster::job::{JobDraft, Override};
 use muster_data::formats::csv::NewRows;
 use muster_inference::{Card, SavedModel, Which};
 use muster_models::FAMILIES;
 
-use crate::failure::Failure;
-use crate::runs::Places;
+use crate::error::Error;
+
+/// The location of a saved model's files.
+#[derive(Debug)]
+pub struct ModelLocation {
+    /// An exported model file, or a folder of checkpoints.
+    pub path: PathBuf,
+    /// Whether a running job may still write and delete checkpoints there.
+    pub is_running: bool,
+}
+
+/// Treats `model.from` as a path. For callers of [`crate::JobFile::check`] that do not look up
+/// jobs by name.
+///
+/// # Errors
+/// Never fails; a missing file is reported when it is opened.
+pub fn model_at_path(_name: &str, path: &Path) -> Result<ModelLocation, String> {
+    Ok(ModelLocation {
+        path: path.to_owned(),
+        is_running: false,
+    })
+}
 
 /// How a model's inputs are made, and which it has not seen. Shape and classes are those of the new data.
 const OF_DATA: [&str; 7] = [
@@ -22,24 +42,22 @@ const OF_DATA: [&str; 7] = [
 ];
 
 /// Adds to `set` what a job takes over, and returns the description of its saved model.
-pub(super) fn inherit(
+pub(crate) fn inherit(
     draft: &JobDraft,
     base_dir: &Path,
-    places: &Places,
+    locate: impl FnOnce(&str, &Path) -> Result<ModelLocation, String>,
     set: &mut Vec<Override>,
-) -> Result<Option<Card>, Failure> {
+) -> Result<Option<Card>, Error> {
     let Some(from) = draft.text("model.from") else {
         return Ok(None);
     };
-    let refused = |why: String| Failure::bad_input(format!("{}: {why}", draft.place("model.from")));
+    let refused = |why: String| Error(format!("{}: {why}", draft.place("model.from")));
     if from == draft.name() {
         return Err(refused(format!(
             "job {from:?} cannot start from itself; give this one another name"
         )));
     }
-    let located = places
-        .model(from, &base_dir.join(from))
-        .map_err(|failure| refused(failure.text))?;
+    let located = locate(from, &base_dir.join(from)).map_err(refused)?;
     if located.is_running {
         return Err(refused(format!(
             "job {from} runs, and its checkpoints come and go; start from a file of `muster export {from} FILE`"

@@ -2,8 +2,6 @@
 //! there are added to the draft.
 
 use std::path::Path;
-use std::sync::{Mutex, PoisonError};
-use std::time::{Duration, Instant};
 
 use muster_cluster::job::draft::Value;
 use muster_cluster::job::{JobDraft, Override};
@@ -13,23 +11,22 @@ use muster_data::spec::has_hints;
 use muster_inference::Card;
 use muster_models::{FAMILIES, Takes};
 
-use crate::failure::Failure;
-use crate::output::eprint_line;
+use crate::error::Error;
 
 /// The findings about a job's data file.
 #[derive(Debug)]
-pub(super) struct InspectedData {
+pub(crate) struct InspectedData {
     /// BLAKE3 of the file, in hex.
-    pub(super) digest: String,
+    pub(crate) digest: String,
     /// The values to add to the draft.
-    pub(super) found: Vec<Override>,
+    pub(crate) found: Vec<Override>,
     /// Remarks for the user, one line each.
-    pub(super) remarks: Vec<String>,
+    pub(crate) remarks: Vec<String>,
 }
 
 /// Placeholders for the values that only the data file can say, so that all others can be checked
 /// before that file is read.
-pub(super) fn placeholders(draft: &JobDraft, hints: &DataHints) -> Vec<Override> {
+pub(crate) fn placeholders(draft: &JobDraft, hints: &DataHints) -> Vec<Override> {
     let mut placeholders = Vec::new();
     if hints.format.is_tokens() {
         return placeholders;
@@ -62,7 +59,7 @@ fn takes(draft: &JobDraft) -> Takes {
 }
 
 /// The format of the data, for a model of tokens whose job names none.
-pub(super) fn format(draft: &JobDraft, base_dir: &Path) -> Option<Override> {
+pub(crate) fn format(draft: &JobDraft, base_dir: &Path) -> Option<Override> {
     let is_open = takes(draft) == Takes::Tokens && draft.value("data.format").is_none();
     let source = base_dir.join(draft.text("data.source").filter(|_| is_open)?);
     // A file that cannot be read is refused for that, later.
@@ -70,35 +67,17 @@ pub(super) fn format(draft: &JobDraft, base_dir: &Path) -> Option<Override> {
     (name != "csv").then(|| Override::found("data.format", name))
 }
 
-/// How often a line tells how far a large file is read, and how long reading takes before the first
-/// one.
-const PROGRESS_EVERY: Duration = Duration::from_secs(2);
-
-/// Prints how far a large file is read.
-fn print_progress(file: &Path, done: u64, total: u64) {
-    static LAST: Mutex<Option<Instant>> = Mutex::new(None);
-    let mut last = LAST.lock().unwrap_or_else(PoisonError::into_inner);
-    if last.get_or_insert_with(Instant::now).elapsed() < PROGRESS_EVERY {
-        return;
-    }
-    *last = Some(Instant::now());
-    let name = file.file_name().unwrap_or_default().to_string_lossy();
-    let percent = done.saturating_mul(100) / total.max(1);
-    eprint_line(&format!("reading {}: {percent} %", name.escape_debug()));
-}
-
 /// Reads the data file of a job, and finds out what it holds.
-pub(super) fn inspect(
+pub(crate) fn inspect(
     source: &Path,
     draft: &JobDraft,
     hints: &DataHints,
     saved: Option<&Card>,
-) -> Result<InspectedData, Failure> {
-    muster_data::listen(print_progress);
+) -> Result<InspectedData, Error> {
     let place = draft.place("data.source");
     let about_file = |error: muster_data::DataError| {
         let reason = muster_cluster::error_chain(&error);
-        Failure::bad_input(format!("{place}: {reason}"))
+        Error(format!("{place}: {reason}"))
     };
     let digest = muster_data::digest_file(source).map_err(about_file)?;
     // A fault inside the data file is reported by its line there, not by the line of the job file.
@@ -131,7 +110,7 @@ fn overrides(
     hints: &DataHints,
     found: &Found,
     saved: Option<&Card>,
-) -> Result<Vec<Override>, Failure> {
+) -> Result<Vec<Override>, Error> {
     let mut overrides = Vec::new();
     if !hints.format.is_tokens() {
         if hints.num_features.is_none() {
@@ -153,11 +132,7 @@ fn overrides(
 }
 
 /// The shape of a sample, for a job that does not say it.
-fn shape(
-    draft: &JobDraft,
-    num_features: usize,
-    saved: Option<&Card>,
-) -> Result<Vec<usize>, Failure> {
+fn shape(draft: &JobDraft, num_features: usize, saved: Option<&Card>) -> Result<Vec<usize>, Error> {
     let fits = |card: &&Card| {
         card.inputs
             .as_ref()
@@ -170,7 +145,7 @@ fn shape(
                 draft.place("data.shape"),
                 draft.missing("data.shape", "shape = [1, 8, 16]"),
             );
-            Failure::bad_input(format!(
+            Error(format!(
                 "{place}: {num_features} features are no square image, and {missing}"
             ))
         }),
@@ -179,7 +154,8 @@ fn shape(
 }
 
 /// The square image of one channel or three that has so many values.
-pub(crate) fn image_shape(num_features: usize) -> Option<[usize; 3]> {
+#[must_use]
+pub fn image_shape(num_features: usize) -> Option<[usize; 3]> {
     let shapes = [1, 3].map(|channels| {
         [
             channels,

@@ -15,8 +15,7 @@ use muster_trainer::checkpoint::{self, Description};
 ///
 /// `project` is the folder of the job's file. A job that is called after it has another name when the
 /// folder is renamed: then what lies in the project counts, if it is of a job with the same bits.
-#[must_use]
-pub fn found(spec: &JobSpec, project: &Path) -> Option<v1::Found> {
+pub(crate) fn resumable_checkpoints(spec: &JobSpec, project: &Path) -> Option<v1::Found> {
     let folder = spec.checkpoint.folder.as_ref()?;
     let settings = spec.work.table.settings();
     let is_own = |description: &Description| {
@@ -37,7 +36,7 @@ pub fn found(spec: &JobSpec, project: &Path) -> Option<v1::Found> {
 
 /// The settings of a job by the newest checkpoint that it left in a folder of checkpoints, by key; none where there is none.
 #[must_use]
-pub fn settings_in(folder: &Path, job: &JobName) -> BTreeMap<String, String> {
+pub fn checkpoint_settings(folder: &Path, job: &JobName) -> BTreeMap<String, String> {
     let newest = checkpoint::newest(folder, Some(job), |one| one.job == *job);
     let settings = newest
         .map(|description| description.settings)
@@ -103,7 +102,7 @@ mod tests {
         write(&of("train.seed=1"), "0a", 300, 1_000);
         write(&of("train.seed=9"), "0b", 500, 2_000);
         let step = |set: &str| {
-            let found = found(&of(set), Path::new("/project"))?;
+            let found = resumable_checkpoints(&of(set), Path::new("/project"))?;
             found.manifests.last().map(|newest| newest.step)
         };
         assert_eq!(step("train.seed=1"), Some(300));

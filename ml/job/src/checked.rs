@@ -1,0 +1,147 @@
+//! Checks a job in two stages: first its own keys, then its data and model.
+
+use std::path::Path;
+
+use muster_cluster::job::spec::WorkersSpec;
+use muster_cluster::job::{JobDraft, JobSpec};
+use muster_data::DataHints;
+use muster_inference::Card;
+
+use crate::error::Error;
+use crate::file::JobFile;
+use crate::kind::Kind;
+use crate::prepared::PreparedJob;
+use crate::saved_model::{self, ModelLocation};
+use crate::{data, validate};
+
+/// A job whose keys are valid. Its data file, which may be large, has not been inspected yet.
+#[derive(Debug)]
+pub struct CheckedJob {
+    file: JobFile,
+    /// Resolved with placeholders for the values that depend on the data.
+    provisional: JobSpec,
+    /// `None` for a program.
+    hints: Option<DataHints>,
+    /// The model card of the model that `model.from` names.
+    saved: Option<Card>,
+}
+
+impl JobFile {
+    /// Validates the job's keys. If the job has `model.from`, `locate` receives its value and the
+    /// path that the value would mean, and finds the model; see [`crate::model_at_path`].
+    ///
+    /// # Errors
+    /// Returns an error if a key is missing or invalid, or the saved model cannot be used.
+    pub fn check(
+        mut self,
+        locate: impl FnOnce(&str, &Path) -> Result<ModelLocation, String>,
+    ) -> Result<CheckedJob, Error> {
+        let (mut saved, mut hints) = (None, None);
+        if self.kind == Kind::Model {
+            let mut inherited = Vec::new();
+            saved = saved_model::inherit(&self.draft, &self.base_dir, locate, &mut inherited)?;
+            self.merge(&inherited)?;
+            self.merge(data::format(&self.draft, &self.base_dir).as_slice())?;
+            hints = Some(muster_data::spec::hints(&self.draft)?);
+        }
+        let mut draft = self.draft.clone();
+        if let Some(hints) = &hints {
+            draft.merge(self.kind.schema(), &data::placeholders(&self.draft, hints))?;
+        }
+        Ok(CheckedJob {
+            provisional: self.kind.resolve(&draft, &self.base_dir, "")?,
+            file: self,
+            hints,
+            saved,
+        })
+    }
+}
+
+impl CheckedJob {
+    /// Returns the job's `[workers]` settings.
+    #[must_use]
+    pub fn workers(&self) -> &WorkersSpec {
+        &self.provisional.workers
+    }
+
+    /// Sets `workers.max`, and lowers `workers.min` to it if necessary.
+    ///
+    /// # Errors
+    /// Returns an error if the number is not valid for these keys.
+    pub fn set_max_ranks(&mut self, max: u32) -> Result<(), Error> {
+        let min = self.workers().min.min(max);
+        self.file
+            .set_numbers([("workers.min", min), ("workers.max", max)])
+    }
+
+    /// Inspects the data file, adds the values found there, and checks that the model fits them.
+    ///
+    /// # Errors
+    /// Returns an error if the data cannot be read, or does not fit the job.
+    pub fn prepare(self) -> Result<PreparedJob, Error> {
+        let mut file = self.file;
+        let Some(hints) = &self.hints else {
+            return PreparedJob::new(file, String::new(), Vec::new());
+        };
+        let source = self
+            .provisional
+            .work
+            .table
+            .get("data.source")
+            .unwrap_or_default();
+        let inspected = data::inspect(Path::new(source), &file.draft, hints, self.saved.as_ref())?;
+        file.merge(&inspected.found)?;
+        let mut job = PreparedJob::new(file, inspected.digest, inspected.remarks)?;
+        let (draft, spec, remarks) = (&job.file.draft, &job.spec, &mut job.remarks);
+        remarks.extend(validate::validate(spec)?);
+        remarks.extend(muster_models::start::remarks(spec).map_err(Error::of)?);
+        remarks.extend(describe_defaults(draft, spec));
+        let is_unset = |key| draft.value(key).is_none();
+        if draft.text("model.family") == Some("gpt")
+            && is_unset("model.layers")
+            && is_unset("model.width")
+        {
+            remarks.push(
+                "warning: the default gpt is as large as GPT-2; `muster init` writes a job that \
+                 is small enough for a CPU"
+                    .to_owned(),
+            );
+        }
+        Ok(job)
+    }
+}
+
+/// Lists the defaults in effect, one line per section, if the job leaves a main hyperparameter unset.
+fn describe_defaults(draft: &JobDraft, spec: &JobSpec) -> Option<String> {
+    const MAIN_KEYS: [&str; 5] = [
+        "train.global_batch_size",
+        "train.logical_shards",
+        "train.epochs",
+        "optimizer.kind",
+        "optimizer.learning_rate",
+    ];
+    let settings = spec.work.table.settings();
+    let is_default = |key: &str| draft.value(key).is_none() && settings.get(key).is_some();
+    let line = |section: &str| {
+        let defaults = settings
+            .iter()
+            .filter(|(key, _)| is_default(key) && *key != "data.digest");
+        let defaults = defaults.filter_map(|(key, entry)| {
+            Some(format!(
+                "{} = {}",
+                key.strip_prefix(section)?.strip_prefix('.')?,
+                entry.text
+            ))
+        });
+        let defaults = defaults.collect::<Vec<_>>().join(", ");
+        (!defaults.is_empty()).then(|| format!("\n  {section:<10} {defaults}"))
+    };
+    let lines: String = ["model", "data", "train", "optimizer", "schedule"]
+        .into_iter()
+        .filter_map(line)
+        .collect();
+    MAIN_KEYS
+        .into_iter()
+        .any(is_default)
+        .then(|| format!("using these defaults:{lines}"))
+}

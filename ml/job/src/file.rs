@@ -1,0 +1,100 @@
+//! Reads and parses a job file.
+
+use std::io::Read as _;
+use std::path::{Path, PathBuf};
+
+use muster_cluster::job::{JobDraft, Override};
+
+use crate::error::Error;
+use crate::kind::Kind;
+
+/// A parsed job: it has only known keys, with values of the right types.
+#[derive(Debug)]
+pub struct JobFile {
+    pub(crate) draft: JobDraft,
+    pub(crate) kind: Kind,
+    /// The absolute directory against which relative paths in the job are resolved.
+    pub(crate) base_dir: PathBuf,
+}
+
+impl JobFile {
+    /// Reads and parses the job file at `path`. The job is called `default_name` unless the file
+    /// or an override names it.
+    ///
+    /// # Errors
+    /// Returns an error if the file cannot be read, and the errors of [`JobFile::parse`].
+    pub fn read(path: &Path, default_name: &str, overrides: &[Override]) -> Result<Self, Error> {
+        let absolute = std::path::absolute(path).map_err(Error::of)?;
+        let base_dir = absolute.parent().unwrap_or(Path::new("/"));
+        let origin = path.display().to_string();
+        Self::parse(
+            &read_text(path)?,
+            &origin,
+            base_dir,
+            default_name,
+            overrides,
+        )
+    }
+
+    /// Parses the text of a job. Error messages refer to the text as `origin`.
+    ///
+    /// # Errors
+    /// Returns an error for invalid TOML, unknown keys, and values of the wrong type.
+    pub fn parse(
+        text: &str,
+        origin: &str,
+        base_dir: &Path,
+        default_name: &str,
+        overrides: &[Override],
+    ) -> Result<Self, Error> {
+        let mut kind = Kind::Model;
+        let schema_for = |keys: &[&str]| {
+            kind = Kind::of(keys);
+            kind.schema()
+        };
+        let draft = JobDraft::parse_with(schema_for, text, origin, default_name, overrides)?;
+        let base_dir = base_dir.to_owned();
+        Ok(Self {
+            draft,
+            kind,
+            base_dir,
+        })
+    }
+
+    /// Returns the name of the job, which has not been validated yet.
+    #[must_use]
+    pub fn name(&self) -> &str {
+        self.draft.name()
+    }
+
+    pub(crate) fn merge(&mut self, overrides: &[Override]) -> Result<(), Error> {
+        Ok(self.draft.merge(self.kind.schema(), overrides)?)
+    }
+
+    /// Overrides keys with numbers, as `--set` does.
+    pub(crate) fn set_numbers(&mut self, numbers: [(&str, u32); 2]) -> Result<(), Error> {
+        let [a, b] = numbers.map(|(key, number)| Override::parse(&format!("{key}={number}")));
+        self.merge(&[a?, b?])
+    }
+}
+
+/// Reads the text of a job file, in any encoding that data files may have.
+///
+/// # Errors
+/// Returns an error if the file cannot be read or is not text.
+pub fn read_text(path: &Path) -> Result<String, Error> {
+    let unreadable = |error: std::io::Error| {
+        Error(format!(
+            "{}: {error}; expected a job file, such as examples/digits/job.toml",
+            path.display()
+        ))
+    };
+    let opened = std::fs::File::open(path).map_err(unreadable)?;
+    let mut bytes = Vec::new();
+    opened
+        .take(JobDraft::MAX_BYTES as u64 + 1)
+        .read_to_end(&mut bytes)
+        .map_err(unreadable)?;
+    let text = muster_data::text_of(&bytes);
+    text.map_err(|problem| Error(format!("{}: {problem}; expected TOML", path.display())))
+}

@@ -1,0 +1,56 @@
+//! The two kinds of job: a built-in model or a user's program. Each has its own schema.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use muster_cluster::command::Understand;
+use muster_cluster::job::{self, JobDraft, JobSpec, Schema};
+use muster_program::jobs as programs;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Kind {
+    Model,
+    Program,
+}
+
+impl Kind {
+    /// Returns the kind of a job file with these top-level keys and sections.
+    pub(crate) fn of(top_level_keys: &[&str]) -> Self {
+        match top_level_keys.contains(&"program") {
+            true => Self::Program,
+            false => Self::Model,
+        }
+    }
+
+    pub(crate) fn schema(self) -> &'static Schema {
+        match self {
+            Self::Model => muster_models::schema(),
+            Self::Program => programs::schema(),
+        }
+    }
+
+    /// Validates a draft and fills in its defaults. `digest` is the hex digest of the data file,
+    /// or empty if it is not known yet.
+    pub(crate) fn resolve(
+        self,
+        draft: &JobDraft,
+        base_dir: &Path,
+        digest: &str,
+    ) -> Result<JobSpec, job::Error> {
+        match self {
+            Self::Model => muster_models::check(draft, base_dir, digest),
+            Self::Program => programs::check(draft, base_dir),
+        }
+    }
+}
+
+/// Returns the function with which a coordinator resolves submitted jobs of both kinds.
+#[must_use]
+pub fn resolver() -> Understand {
+    Arc::new(
+        |submission, known| match programs::is_program(&submission.draft) {
+            true => programs::understand(submission),
+            false => muster_models::resolve_job(submission, known),
+        },
+    )
+}

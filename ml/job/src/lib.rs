@@ -1,0 +1,45 @@
+//! Job preparation: turns a job file into a submission, and finds every error in it before
+//! anything is written or started.
+//!
+//! ```no_run
+//! use muster_job::JobFile;
+//!
+//! # fn main() -> Result<(), muster_job::Error> {
+//! let file = JobFile::read("examples/digits/job.toml".as_ref(), "digits", &[])?;
+//! let job = file.check(muster_job::model_at_path)?.prepare()?;
+//! let request = job.submission("owner".to_owned(), false);
+//! # Ok(())
+//! # }
+//! ```
+//!
+//! A job is parsed once and then passes through three types:
+//!
+//! 1. [`JobFile`]: the parsed text with its overrides.
+//! 2. [`CheckedJob`]: all keys are valid, and the settings of a saved model are inherited. The
+//!    caller can now choose the number of ranks.
+//! 3. [`PreparedJob`]: the data file was inspected and the model fits it.
+//!
+//! The crate also has the [`resolver`] that coordinators apply to submissions, the model [`costs`]
+//! for partition planning, and the discovery of existing checkpoints ([`checkpoint_settings`]).
+//!
+//! Nothing here prints or contacts a coordinator.
+
+mod checked;
+mod data;
+mod discover;
+mod error;
+mod file;
+mod kind;
+mod prepared;
+mod saved_model;
+mod validate;
+
+pub use checked::CheckedJob;
+pub use data::image_shape;
+pub use discover::checkpoint_settings;
+pub use error::Error;
+pub use file::{JobFile, read_text};
+pub use kind::resolver;
+pub use prepared::PreparedJob;
+pub use saved_model::{ModelLocation, model_at_path};
+pub use validate::{check_checkpoint_folder, costs};

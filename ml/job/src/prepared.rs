@@ -1,0 +1,109 @@
+//! A job that is ready to be submitted.
+
+use muster_cluster::job::JobSpec;
+use muster_proto::v1;
+
+use crate::discover::resumable_checkpoints;
+use crate::error::Error;
+use crate::file::JobFile;
+use crate::kind::Kind;
+
+/// A job that passed all checks.
+#[derive(Debug)]
+pub struct PreparedJob {
+    /// The job as the coordinator will resolve it.
+    pub spec: JobSpec,
+    /// Notes and warnings for the user.
+    pub remarks: Vec<String>,
+    pub(crate) file: JobFile,
+    /// BLAKE3 of the data file, in hex; empty for a program.
+    digest: String,
+}
+
+impl PreparedJob {
+    pub(crate) fn new(file: JobFile, digest: String, remarks: Vec<String>) -> Result<Self, Error> {
+        Ok(Self {
+            spec: file.kind.resolve(&file.draft, &file.base_dir, &digest)?,
+            remarks,
+            file,
+            digest,
+        })
+    }
+
+    /// Returns whether the job runs a user's program instead of a built-in model.
+    #[must_use]
+    pub fn is_program(&self) -> bool {
+        self.file.kind == Kind::Program
+    }
+
+    /// Limits the job to this many processes, including spares, so that it does not wait for more.
+    ///
+    /// # Errors
+    /// Returns an error if the job needs more ranks.
+    pub fn limit_processes(&mut self, processes: u32) -> Result<(), Error> {
+        let ranks = self.spec.workers.max.min(processes);
+        let spares = self.spec.workers.spares.min(processes - ranks);
+        let file = &mut self.file;
+        file.set_numbers([("workers.max", ranks), ("workers.spares", spares)])?;
+        self.spec = file
+            .kind
+            .resolve(&file.draft, &file.base_dir, &self.digest)?;
+        Ok(())
+    }
+
+    /// Returns the request that submits this job. Unless `fresh` is set, it lists the checkpoints
+    /// in the job's `checkpoint.folder` from which the job can resume.
+    #[must_use]
+    pub fn submission(&self, owner: String, fresh: bool) -> v1::Submit {
+        let file = &self.file;
+        v1::Submit {
+            draft: file.draft.to_toml(file.kind.schema()),
+            base_dir: file.base_dir.display().to_string(),
+            data_digest: self.digest.clone(),
+            owner,
+            fresh,
+            found: (!fresh)
+                .then(|| resumable_checkpoints(&self.spec, &file.base_dir))
+                .flatten(),
+            ..v1::Submit::default()
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+
+    use muster_cluster::job::Override;
+    use muster_cluster::job::spec::WorkersSpec;
+
+    use super::*;
+
+    fn job(text: &str, overrides: &[Override]) -> PreparedJob {
+        let file = JobFile::parse(text, "job.toml", Path::new("/project"), "digits", overrides);
+        PreparedJob::new(file.unwrap(), "d1be57".to_owned(), Vec::new()).unwrap()
+    }
+
+    #[test]
+    fn limiting_processes_changes_both_the_spec_and_the_submission() {
+        let text = include_str!("../../../examples/digits/job.toml");
+        let set = ["workers.spares=2", "train.seed=7"].map(|one| Override::parse(one).unwrap());
+        let mut prepared = job(text, &set);
+        let spec = prepared.spec.clone();
+        for (processes, ranks, spares) in [(6, 4, 2), (5, 4, 1), (3, 3, 0), (1, 1, 0)] {
+            prepared.limit_processes(processes).unwrap();
+            let workers = WorkersSpec {
+                max: ranks,
+                spares,
+                ..spec.workers
+            };
+            let expected = JobSpec {
+                workers,
+                ..spec.clone()
+            };
+            assert_eq!(prepared.spec, expected);
+            let submitted = prepared.submission(String::new(), true).draft;
+            assert_eq!(job(&submitted, &[]).spec, expected);
+        }
+    }
+}
