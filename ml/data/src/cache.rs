@@ -1,12 +1,12 @@
-//! A cache of files that a machine derives from other files once, and that all its processes map into memory.
+//! A per-machine cache of derived files, which are built once and memory-mapped by every process.
 //!
-//! An entry's name depends on everything that decides its contents, so that an entry is never outdated and
-//! never changed. When the cache is too large, the entries that were not used for the longest time are
-//! removed. Where the folder cannot be written, a process keeps an entry in a temporary file of its own.
+//! An entry's name depends on every input that affects its contents, so an entry is immutable and
+//! never stale. When the cache grows too large, the least recently used entries are evicted. If the
+//! folder is not writable, each process keeps the entry in a private temporary file.
 //!
-//! A process locks the files that it writes or uses, and locked files are never removed to make room.
-//! Otherwise another machine that shares the folder would lose the pages that it has mapped, and a file
-//! that is being written would lose its name.
+//! A process locks the files that it writes or uses, and locked files are never evicted. Otherwise
+//! another machine that shares the folder would lose its mapped pages, and a file could be unlinked
+//! while it is being written.
 
 use std::env;
 use std::fs::{self, File, OpenOptions};
@@ -19,16 +19,16 @@ use memmap2::{Mmap, MmapMut};
 use rustix::fs::{FlockOperation, flock, statvfs};
 use rustix::io::Errno;
 
-/// The share of its file system that a cache takes at most, beside its newest entry.
+/// The cache uses at most `1 / SHARE` of its file system, not counting the newest entry.
 const SHARE: u64 = 10;
 
-/// The prefix of the names of temporary files.
+/// The name prefix of temporary files.
 const TEMP_PREFIX: &str = "part-";
 
-/// A temporary file that was not written to for this long, and is not locked, was left by a killed process.
-const MIN_WASTE_AGE: Duration = Duration::from_secs(3600);
+/// An unlocked temporary file that has been idle this long was left by a killed process.
+const MIN_ORPHAN_AGE: Duration = Duration::from_secs(3600);
 
-/// A cache in a folder.
+/// A cache stored in one folder.
 #[derive(Clone, Debug)]
 pub struct Cache {
     folder: PathBuf,
@@ -37,14 +37,14 @@ pub struct Cache {
 /// The contents of an entry.
 #[derive(Debug)]
 pub struct Entry {
-    /// The mapped file; `None` where it is empty.
+    /// The mapped file, or `None` if it is empty.
     map: Option<Mmap>,
-    /// Keeps the file locked as long as the entry is used.
+    /// Holds the file lock while the entry is in use.
     _file: File,
 }
 
 impl Entry {
-    /// The bytes, aligned to a page.
+    /// Returns the contents, which are page-aligned.
     #[must_use]
     pub fn bytes(&self) -> &[u8] {
         self.map.as_deref().unwrap_or_default()
@@ -52,7 +52,7 @@ impl Entry {
 }
 
 impl Cache {
-    /// The cache of this user: `MUSTER_CACHE`, or `muster` in the XDG cache folder.
+    /// Returns the current user's cache: `MUSTER_CACHE`, or `muster` in the XDG cache folder.
     #[must_use]
     pub fn of_user() -> Self {
         let set = |name| {
@@ -70,7 +70,7 @@ impl Cache {
         Self { folder }
     }
 
-    /// The cache in `folder`.
+    /// Returns the cache stored in `folder`.
     #[must_use]
     pub fn at(folder: &Path) -> Self {
         Self {
@@ -78,17 +78,17 @@ impl Cache {
         }
     }
 
-    /// The folder of the cache.
+    /// Returns the cache folder.
     #[must_use]
     pub fn folder(&self) -> &Path {
         &self.folder
     }
 
-    /// The entry `name`. Where there is none, `make` writes it, and other processes that want it wait
-    /// meanwhile.
+    /// Returns the entry `name`. If it does not exist, `make` writes it while other processes that
+    /// request it wait.
     ///
     /// # Errors
-    /// Those of `make`, and those of the system, which `to_error` converts.
+    /// Returns the error from `make`, or an IO error converted by `to_error`.
     pub fn get<E>(
         &self,
         name: &str,
@@ -99,25 +99,25 @@ impl Cache {
             return Ok(entry);
         }
         let Some(lock) = self.lock(name) else {
-            // No folder: the entry is this process's own, and goes with it.
+            // The folder is unusable, so use a private file that is deleted when the process exits.
             let file = tempfile::tempfile().map_err(&to_error)?;
             make(&file)?;
             return Entry::of(file).map_err(to_error);
         };
-        // Another process may have made the entry while this one waited.
+        // Another process may have created the entry while this one waited for the lock.
         let found = self.find(name);
         let entry = match found {
             Some(entry) => Ok(entry),
             None => self.make(name, &to_error, make),
         };
-        // The lock's file can be removed: processes that wait for the lock hold it open, and find the entry.
+        // Removing the lock file is safe: waiting processes hold it open and will find the entry.
         let _ = fs::remove_file(self.folder.join(format!("{name}.lock")));
         drop(lock);
         entry
     }
 
-    /// Removes a damaged entry.
-    pub(crate) fn forget(&self, name: &str) {
+    /// Removes a corrupt entry.
+    pub(crate) fn remove(&self, name: &str) {
         let _ = fs::remove_file(self.folder.join(name));
     }
 
@@ -133,29 +133,28 @@ impl Cache {
             .map_err(to_error)?;
         let _ = flock(part.as_file(), FlockOperation::NonBlockingLockExclusive);
         make(part.as_file())?;
-        // The file must be durable before it gets the entry's name, or a loss of power could leave a
-        // part of it.
+        // Sync before renaming, or a power loss could leave a partial file under the entry's name.
         part.as_file().sync_data().map_err(to_error)?;
-        let place = self.folder.join(name);
+        let position = self.folder.join(name);
         let file = part
-            .persist(&place)
+            .persist(&position)
             .map_err(|error| to_error(error.error))?;
         let _ = flock(&file, FlockOperation::NonBlockingLockShared);
         let entry = Entry::of(file).map_err(to_error)?;
-        self.make_room(&place);
+        self.evict(&position);
         Ok(entry)
     }
 
     fn find(&self, name: &str) -> Option<Entry> {
         let file = File::open(self.folder.join(name)).ok()?;
         let _ = flock(&file, FlockOperation::NonBlockingLockShared);
-        // The time of the last use. Where the file system does not keep it, entries are removed
-        // somewhat earlier.
+        // Record the time of last use. If the file system does not support this, the entry is only
+        // evicted somewhat earlier.
         let _ = file.set_modified(SystemTime::now());
         Entry::of(file).ok()
     }
 
-    /// Keeps others from making the same entry. `None` where the folder cannot be used.
+    /// Takes the lock for creating an entry. Returns `None` if the folder is unusable.
     fn lock(&self, name: &str) -> Option<File> {
         fs::create_dir_all(&self.folder).ok()?;
         let mut options = OpenOptions::new();
@@ -164,15 +163,14 @@ impl Cache {
             .open(self.folder.join(format!("{name}.lock")))
             .ok()?;
         let _ = write!(file, "{}", std::process::id());
-        // Where files cannot be locked, two processes may make the same entry, and one replaces the
-        // other's equal file.
+        // Without lock support, two processes may create the same entry. One then replaces the
+        // other's identical file.
         let _ = flock(&file, FlockOperation::LockExclusive);
         Some(file)
     }
 
-    /// Removes the entries that were not used for the longest time, until the rest is a modest part of
-    /// the file system.
-    fn make_room(&self, newest: &Path) {
+    /// Evicts the least recently used entries until the cache fits its share of the file system.
+    fn evict(&self, newest: &Path) {
         let Ok(system) = statvfs(&self.folder) else {
             return;
         };
@@ -194,14 +192,14 @@ impl Cache {
             let is_temporary = path
                 .file_name()
                 .is_some_and(|name| name.as_encoded_bytes().starts_with(TEMP_PREFIX.as_bytes()));
-            let is_recent = modified.elapsed().map_or(true, |age| age < MIN_WASTE_AGE);
+            let is_recent = modified.elapsed().map_or(true, |age| age < MIN_ORPHAN_AGE);
             // An old temporary file was left by a killed process.
-            let is_waste = if is_temporary {
+            let should_remove = if is_temporary {
                 !is_recent
             } else {
                 total > bound
             };
-            if is_waste && !is_used(&path) {
+            if should_remove && !is_used(&path) {
                 let _ = fs::remove_file(path);
                 total -= bytes;
             }
@@ -209,7 +207,7 @@ impl Cache {
     }
 }
 
-/// Whether a process has a file locked.
+/// Whether any process holds a lock on the file.
 fn is_used(path: &Path) -> bool {
     // Some file systems lock only files that were opened for writing.
     let file = OpenOptions::new().read(true).write(true).open(path);
@@ -221,7 +219,7 @@ fn is_used(path: &Path) -> bool {
 impl Entry {
     fn of(file: File) -> io::Result<Self> {
         let length = file.metadata()?.len();
-        // An empty file cannot be mapped, and some file systems map none.
+        // Empty files cannot be mapped, and some file systems do not support mapping at all.
         let map = match length {
             0 => None,
             _ => Some(map(&file).or_else(|_| copy(&file, length))?),
@@ -232,15 +230,15 @@ impl Entry {
 
 #[expect(
     unsafe_code,
-    reason = "a mapped file is memory that the compiler cannot see the owner of"
+    reason = "the compiler cannot check who else modifies a mapped file"
 )]
 fn map(file: &File) -> io::Result<Mmap> {
-    // SAFETY: nothing writes to an entry once it has its name, or once the closure that made it has
-    // returned. It is removed only by unlinking, which leaves its pages to the processes that mapped them.
+    // SAFETY: an entry is never written after it has been renamed or after the closure that created
+    // it has returned. It is only removed by unlinking, which keeps existing mappings valid.
     unsafe { Mmap::map(file) }
 }
 
-/// A copy of a file's contents in the memory of this process.
+/// Copies a file's contents into anonymous memory.
 fn copy(file: &File, length: u64) -> io::Result<Mmap> {
     let length = usize::try_from(length).map_err(io::Error::other)?;
     let mut copy = MmapMut::map_anon(length)?;
@@ -262,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_is_made_once() {
+    fn entry_is_created_once() {
         let folder = tempfile::tempdir().expect("a folder");
         let cache = Cache::at(&folder.path().join("new"));
         assert_eq!(get(&cache, "a", "first"), Ok(b"first".to_vec()));
@@ -274,23 +272,23 @@ mod tests {
             .collect();
         names.sort_by_key(fs::DirEntry::file_name);
         let names: Vec<_> = names.iter().map(fs::DirEntry::file_name).collect();
-        assert_eq!(names, ["a", "b"], "no lock and no part is left");
+        assert_eq!(names, ["a", "b"], "no lock file or temporary file remains");
     }
 
     #[test]
-    fn what_fails_leaves_nothing_and_may_be_tried_again() {
+    fn failed_creation_leaves_no_files_and_can_be_retried() {
         let folder = tempfile::tempdir().expect("a folder");
         let cache = Cache::at(folder.path());
         let to_error = |error: io::Error| error.to_string();
         let failed = cache.get("a", to_error, |_| Err("no".to_owned()));
         assert_eq!(failed.expect_err("it failed"), "no");
         let left = fs::read_dir(cache.folder()).expect("readable").count();
-        assert_eq!(left, 0, "no lock and no part is left");
+        assert_eq!(left, 0, "no lock file or temporary file remains");
         assert_eq!(get(&cache, "a", "text"), Ok(b"text".to_vec()));
     }
 
     #[test]
-    fn without_a_folder_an_entry_is_the_process_s_own() {
+    fn unusable_folder_falls_back_to_a_private_file() {
         let folder = tempfile::tempdir().expect("a folder");
         let taken = folder.path().join("taken");
         fs::write(&taken, "a file").expect("writable");
@@ -298,13 +296,13 @@ mod tests {
     }
 
     #[test]
-    fn room_is_made_by_what_nobody_uses() {
+    fn eviction_skips_locked_files() {
         let folder = tempfile::tempdir().expect("a folder");
         let cache = Cache::at(folder.path());
-        // Longer than the share of any file system, and without a block of it.
-        let place = |name: &str| folder.path().join(name);
+        // Sparse files: larger than the cache's share of any file system, but using no disk blocks.
+        let position = |name: &str| folder.path().join(name);
         let huge = |name: &str| {
-            let file = File::create(place(name)).expect("writable");
+            let file = File::create(position(name)).expect("writable");
             file.set_len(1 << 42).expect("sparse");
             file.set_modified(SystemTime::UNIX_EPOCH).expect("ours");
             file
@@ -315,20 +313,20 @@ mod tests {
         flock(&read, FlockOperation::LockShared).expect("locked");
         drop((huge("part-left"), huge("old")));
         assert_eq!(get(&cache, "new", "text"), Ok(b"text".to_vec()));
-        let is_there = |name: &str| place(name).exists();
-        assert!(is_there("part-written") && is_there("read") && is_there("new"));
-        assert!(!is_there("part-left") && !is_there("old"));
+        let is_present = |name: &str| position(name).exists();
+        assert!(is_present("part-written") && is_present("read") && is_present("new"));
+        assert!(!is_present("part-left") && !is_present("old"));
     }
 
     #[test]
-    fn what_cannot_be_mapped_is_copied() {
+    fn copy_fallback_reads_the_whole_file() {
         let mut file = tempfile::tempfile().expect("a file");
         file.write_all(b"text").expect("writable");
         assert_eq!(&copy(&file, 4).expect("readable")[..], b"text");
     }
 
     #[test]
-    fn two_at_once_make_it_once() {
+    fn concurrent_requests_create_the_entry_once() {
         let folder = tempfile::tempdir().expect("a folder");
         let cache = Cache::at(folder.path());
         let made = std::sync::atomic::AtomicU32::new(0);

@@ -1,4 +1,4 @@
-//! The input and the result of converting a data file to cached samples, which every format does.
+//! The settings and the resulting metadata for converting a data file to cached samples.
 
 use std::path::Path;
 
@@ -18,16 +18,16 @@ pub(crate) struct Conversion<'a> {
     pub(crate) holdout: f64,
 }
 
-/// Metadata of the samples, stored as JSON at the end of the file.
+/// The metadata of converted samples, stored as JSON at the end of the sample file.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Metadata {
-    /// The number of a table's rows, or of tokens.
+    /// The number of rows or tokens.
     pub(crate) number: u64,
-    /// The size of a token, in bytes; 0 for a table.
+    /// The size of a token in bytes, or 0 for a table.
     pub(crate) width: usize,
     pub(crate) facts: Facts,
     pub(crate) preparation: Option<Preparation>,
-    /// The classes that no training row has.
+    /// The classes that appear in no training row.
     pub(crate) absent: Vec<u32>,
 }

@@ -1,4 +1,4 @@
-//! Reads text: finds its encoding, decodes it, and splits it into numbered lines.
+//! Text input: encoding detection, decoding, and splitting into numbered lines.
 
 use std::collections::HashSet;
 use std::io::Read;
@@ -13,31 +13,32 @@ use encoding_rs::{
 use crate::error::{DataError, quoted};
 use crate::unpack::{self, read_up_to};
 
-/// The number of bytes that are decoded at a time.
+/// The number of bytes decoded at a time.
 const CHUNK: usize = 1 << 16;
 
-/// Finds the encoding of a text: by its byte-order mark, by the zero bytes of UTF-16, or by whether it is
-/// UTF-8. Otherwise it is the most likely code page. Files that are not UTF-16 are read to their end.
+/// Detects a file's encoding from its byte-order mark, the zero bytes of UTF-16, or its validity as
+/// UTF-8, and otherwise picks the most likely code page. Reads the whole file unless it is UTF-16.
 ///
 /// # Errors
-/// When the file cannot be read, is no text, or is UTF-8 but for a few bytes. In the last case no code
-/// page is right for all of the text, and the error names the line of the first such byte.
+/// Returns an error if the file is unreadable, is not text, or is UTF-8 except for a few bytes. In
+/// the last case no code page fits the whole file, and the error gives the line of the first
+/// invalid byte.
 pub(crate) fn encoding_of(path: &Path) -> Result<&'static Encoding, DataError> {
     match detect_encoding(path)? {
         (encoding, None) => Ok(encoding),
         (_, Some(line)) => {
-            let fault = "a byte of this line is no UTF-8, which the rest of the file is; type the character anew, \
-                         and save the file as UTF-8";
-            Err(DataError::row(path, line, fault))
+            let problem = "this line has an invalid byte in an otherwise UTF-8 file; retype the character \
+                 and save the file as UTF-8";
+            Err(DataError::row(path, line, problem))
         }
     }
 }
 
-/// As [`encoding_of`], but for a text that is mostly UTF-8: it has this encoding, and the first line
-/// that is not UTF-8 is returned, too.
+/// Like [`encoding_of`], but accepts a file that is mostly UTF-8, and also returns the number of
+/// its first invalid line.
 ///
 /// # Errors
-/// When the file cannot be read, is no text, or has several plausible encodings.
+/// Returns an error if the file is unreadable, is not text, or has several plausible encodings.
 pub(crate) fn detect_encoding(path: &Path) -> Result<(&'static Encoding, Option<u64>), DataError> {
     let mut bytes = unpack::open(path)?.bytes;
     let io_error = |error| DataError::io(path, error);
@@ -53,9 +54,9 @@ pub(crate) fn detect_encoding(path: &Path) -> Result<(&'static Encoding, Option<
     }
     let controls = head.iter().filter(|byte| is_control(**byte)).count();
     if controls * 100 > head.len() {
-        let fault =
-            "this is no text; expected text, or with data.format = \"tokens\" the ids of tokens";
-        return Err(DataError::unfit(path, fault));
+        let problem =
+            "this is not a text file; expected text, or token ids with data.format = \"tokens\"";
+        return Err(DataError::unsuitable(path, problem));
     }
     let mut count = Utf8Count::default();
     let mut detector = EncodingDetector::new(Iso2022JpDetection::Deny);
@@ -79,24 +80,26 @@ pub(crate) fn detect_encoding(path: &Path) -> Result<(&'static Encoding, Option<
     }
     let guess = detector.guess(None, Utf8Detection::Deny);
     if let Some(other) = equally_plausible(&sample, guess) {
-        let fault = format!(
-            "this is no UTF-8, and its few letters may be {} or {}; save the file as UTF-8",
+        let problem = format!(
+            "the file is not UTF-8 and has too few non-ASCII characters to distinguish {} \
+             from {}; save the file as UTF-8",
             guess.name(),
             other.name()
         );
-        return Err(DataError::row(path, line, fault));
+        return Err(DataError::row(path, line, problem));
     }
     Ok((guess, None))
 }
 
-/// The size of the sample that is decoded with several code pages, in bytes.
+/// The size, in bytes, of the sample used to compare code pages.
 const MAX_SAMPLE_BYTES: usize = 1 << 20;
 
-/// Texts with fewer different characters may fit several East Asian code pages.
+/// Text with fewer distinct non-ASCII characters may be valid in several East Asian code pages.
 const MIN_LETTERS: usize = 60;
 
-/// Another East Asian code page that decodes a text as well as the guessed one. These code pages use
-/// the same bytes for different characters, and only the frequencies of characters tell them apart.
+/// Returns another East Asian code page that decodes the sample as well as `guess` does. These code
+/// pages map the same bytes to different characters, so only character frequencies distinguish
+/// them.
 fn equally_plausible(sample: &[u8], guess: &'static Encoding) -> Option<&'static Encoding> {
     let pages = [GBK, BIG5, EUC_KR, SHIFT_JIS, EUC_JP];
     if !pages.contains(&guess) {
@@ -104,20 +107,21 @@ fn equally_plausible(sample: &[u8], guess: &'static Encoding) -> Option<&'static
     }
     let (text, _) = guess.decode_without_bom_handling(sample);
     let letters: HashSet<char> = text.chars().filter(|letter| !letter.is_ascii()).collect();
-    // The sample may end within a character.
-    let spells = |page: &&'static Encoding| {
+    // The sample may end in the middle of a character.
+    let can_decode = |page: &&'static Encoding| {
         **page != *guess
             && page
                 .decode_without_bom_handling_and_without_replacement(sample)
                 .is_some()
     };
-    (letters.len() < MIN_LETTERS).then(|| pages.into_iter().find(|page| spells(page)))?
+    (letters.len() < MIN_LETTERS).then(|| pages.into_iter().find(|page| can_decode(page)))?
 }
 
-/// Decodes a text that a person wrote with any editor, such as a job file. Old Mac line ends become newlines.
+/// Decodes a file saved by any text editor, such as a job file. Converts classic Mac line endings
+/// to newlines.
 ///
 /// # Errors
-/// When the text is neither UTF-8 nor UTF-16; the message names the place.
+/// Returns a message that locates the problem if the text is neither UTF-8 nor UTF-16.
 pub fn text_of(bytes: &[u8]) -> Result<String, String> {
     let encoding = Encoding::for_bom(bytes).map(|(encoding, _)| encoding);
     let encoding = encoding
@@ -129,11 +133,13 @@ pub fn text_of(bytes: &[u8]) -> Result<String, String> {
             let valid =
                 std::str::from_utf8(bytes).map_or_else(|error| error.valid_up_to(), str::len);
             let line = 1 + bytes[..valid].iter().filter(|byte| **byte == b'\n').count();
-            return Err(format!("line {line} is no UTF-8; save the file as UTF-8"));
+            return Err(format!(
+                "line {line} is not valid UTF-8; save the file as UTF-8"
+            ));
         }
         (_, true) => {
             return Err(format!(
-                "this is no whole {} text; save the file as UTF-8",
+                "the file is not valid {}; save the file as UTF-8",
                 encoding.name()
             ));
         }
@@ -146,25 +152,26 @@ pub fn text_of(bytes: &[u8]) -> Result<String, String> {
     })
 }
 
-/// The encoding of that name, which a job's `data.reading` gives.
+/// Looks up an encoding by the name recorded in a job's `data.reading`.
 ///
 /// # Errors
-/// When there is none.
+/// Returns an error if the name is unknown.
 pub(crate) fn named(path: &Path, name: &str) -> Result<&'static Encoding, DataError> {
     Encoding::for_label(name.as_bytes()).ok_or_else(|| {
         let name = quoted(name);
-        let fault = format!("data.reading names an unknown encoding, {name}; leave it out");
-        DataError::unfit(path, fault)
+        let problem =
+            format!("data.reading specifies the unknown encoding {name}; remove data.reading");
+        DataError::unsuitable(path, problem)
     })
 }
 
-/// Whether a byte is in no text: a control character that is neither white space nor the escape of
-/// terminal colours.
+/// Whether a byte indicates binary data: a control character other than white space or the escape
+/// character of terminal colours.
 fn is_control(byte: u8) -> bool {
     byte < 0x20 && !b"\t\n\x0b\x0c\r\x1b".contains(&byte)
 }
 
-/// UTF-16 by its zero bytes: most characters of western texts have one, always on the same side.
+/// Detects UTF-16 by its zero bytes: most Western characters have one, always on the same side.
 fn utf16_without_mark(head: &[u8]) -> Option<&'static Encoding> {
     let pairs = head.as_chunks::<2>().0;
     let zeros = |side: usize| pairs.iter().filter(|pair| pair[side] == 0).count();
@@ -177,14 +184,14 @@ fn utf16_without_mark(head: &[u8]) -> Option<&'static Encoding> {
     }
 }
 
-/// Counts characters beyond ASCII that are valid UTF-8, and bytes that are not.
+/// Counts valid non-ASCII UTF-8 characters and invalid bytes.
 #[derive(Default)]
 struct Utf8Count {
     good: u64,
     bad: u64,
     lines: u64,
     first_bad_line: Option<u64>,
-    /// The last bytes, where they may be the beginning of a character that the next bytes complete.
+    /// Trailing bytes that may start a character which the next chunk completes.
     rest: Vec<u8>,
 }
 
@@ -199,11 +206,11 @@ impl Utf8Count {
             &joined[..]
         };
         loop {
-            let (valid, fault) = match std::str::from_utf8(bytes) {
+            let (valid, problem) = match std::str::from_utf8(bytes) {
                 Ok(text) => (text, None),
                 Err(error) => {
                     let (valid, _) = bytes.split_at(error.valid_up_to());
-                    let text = std::str::from_utf8(valid).expect("it was found valid");
+                    let text = std::str::from_utf8(valid).expect("the prefix was validated");
                     (text, Some(error.error_len()))
                 }
             };
@@ -211,7 +218,7 @@ impl Utf8Count {
             if !valid.is_ascii() {
                 self.good += valid.chars().filter(|c| !c.is_ascii()).count() as u64;
             }
-            match fault {
+            match problem {
                 None => return,
                 Some(None) => {
                     self.rest = bytes[valid.len()..].to_vec();
@@ -237,7 +244,7 @@ impl Utf8Count {
     }
 }
 
-/// Decodes a text in any encoding to UTF-8, without its byte-order mark.
+/// A stream that decodes any encoding to UTF-8 and strips the byte-order mark.
 pub(crate) struct Decoded {
     bytes: Box<dyn Read>,
     decoder: Decoder,
@@ -248,11 +255,11 @@ pub(crate) struct Decoded {
     is_at_end: bool,
 }
 
-/// The longest line that is read, in bytes. A row with the most features that a job may have is shorter.
+/// The maximum line length in bytes, which fits a row with the maximum number of features.
 const MAX_LINE_BYTES: usize = 1 << 27;
 
-/// Why a text cannot be decoded.
-pub(crate) enum TextFault {
+/// An error while decoding text.
+pub(crate) enum TextError {
     Io(std::io::Error),
     /// The text has bytes that are not valid in this encoding.
     Malformed(&'static Encoding),
@@ -270,20 +277,20 @@ impl Decoded {
         }
     }
 
-    /// Appends the next part of the text to `out`; nothing at the end of the text.
-    pub(crate) fn read_more(&mut self, out: &mut Vec<u8>) -> Result<(), TextFault> {
+    /// Appends the next decoded chunk to `out`. Appends nothing at the end of the input.
+    pub(crate) fn read_more(&mut self, out: &mut Vec<u8>) -> Result<(), TextError> {
         let start = out.len();
         while out.len() == start && !(self.is_at_end && self.pending.is_empty()) {
             if self.pending.is_empty() {
-                let read = read_up_to(&mut *self.bytes, &mut self.raw).map_err(TextFault::Io)?;
+                let read = read_up_to(&mut *self.bytes, &mut self.raw).map_err(TextError::Io)?;
                 self.pending = 0..read;
                 self.is_at_end = read < self.raw.len();
             }
             let source = &self.raw[self.pending.clone()];
-            let room = self
+            let capacity = self
                 .decoder
                 .max_utf8_buffer_length_without_replacement(source.len());
-            out.resize(start + room.unwrap_or(3 * CHUNK).max(16), 0);
+            out.resize(start + capacity.unwrap_or(3 * CHUNK).max(16), 0);
             let (result, read, written) = self.decoder.decode_to_utf8_without_replacement(
                 source,
                 &mut out[start..],
@@ -293,7 +300,7 @@ impl Decoded {
             self.pending.start += read;
             match result {
                 DecoderResult::InputEmpty | DecoderResult::OutputFull => {}
-                DecoderResult::Malformed(..) => return Err(TextFault::Malformed(self.encoding)),
+                DecoderResult::Malformed(..) => return Err(TextError::Malformed(self.encoding)),
             }
             if self.is_at_end && result == DecoderResult::InputEmpty {
                 break;
@@ -303,12 +310,12 @@ impl Decoded {
     }
 }
 
-/// Splits a text into lines, with the line ends of any system.
+/// Splits text into lines, accepting LF, CRLF and CR line endings.
 pub(crate) struct Lines {
     text: Decoded,
     buffer: Vec<u8>,
     start: usize,
-    /// The number of the line that was returned last, from 1.
+    /// The 1-based number of the line returned last.
     pub(crate) number: u64,
     is_at_end: bool,
 }
@@ -324,26 +331,26 @@ impl Lines {
         }
     }
 
-    /// The next line without its end, in UTF-8; `None` after the last one.
-    pub(crate) fn next(&mut self) -> Result<Option<&[u8]>, TextFault> {
-        let mut looked = 0;
+    /// Returns the next line as UTF-8 without its line ending, or `None` at the end of the input.
+    pub(crate) fn next(&mut self) -> Result<Option<&[u8]>, TextError> {
+        let mut scanned = 0;
         loop {
-            let rest = &self.buffer[self.start + looked..];
-            let end = memchr::memchr2(b'\n', b'\r', rest).map(|at| self.start + looked + at);
-            // A carriage return may be followed by a newline that belongs to the same line end.
+            let rest = &self.buffer[self.start + scanned..];
+            let end = memchr::memchr2(b'\n', b'\r', rest).map(|at| self.start + scanned + at);
+            // A trailing carriage return may be the first half of a CRLF.
             let needs_more = match end {
                 Some(end) => self.buffer[end] == b'\r' && end + 1 == self.buffer.len(),
                 None => true,
             };
             if needs_more && !self.is_at_end {
                 if self.buffer.len() - self.start > MAX_LINE_BYTES {
-                    let fault = format!(
-                        "line {} goes on for more than 128 MiB; expected a row of a table in each line",
+                    let problem = format!(
+                        "line {} is longer than 128 MiB; expected one table row per line",
                         self.number + 1
                     );
-                    return Err(TextFault::Io(std::io::Error::other(fault)));
+                    return Err(TextError::Io(std::io::Error::other(problem)));
                 }
-                looked = end.unwrap_or(self.buffer.len()) - self.start;
+                scanned = end.unwrap_or(self.buffer.len()) - self.start;
                 self.buffer.drain(..self.start);
                 self.start = 0;
                 let length = self.buffer.len();
@@ -370,11 +377,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_line_without_an_end_is_refused() {
+    fn endless_line_is_rejected() {
         let text = Decoded::new(Box::new(std::io::repeat(b'a')), UTF_8);
-        let Err(TextFault::Io(fault)) = Lines::new(text).next() else {
-            panic!("it has no end");
+        let Err(TextError::Io(problem)) = Lines::new(text).next() else {
+            panic!("expected an error for an endless line");
         };
-        assert!(fault.to_string().starts_with("line 1 goes on"), "{fault}");
+        assert!(
+            problem.to_string().starts_with("line 1 is longer than"),
+            "{problem}"
+        );
     }
 }

@@ -1,88 +1,89 @@
-//! The errors of reading a data file.
+//! Errors from reading a data file, and helpers for quoting file contents in messages.
 
 use std::io;
 use std::path::{Path, PathBuf};
 
-/// Why a data file has no samples for a job.
+/// An error that prevents a job from using a data file.
 #[derive(Debug, thiserror::Error)]
 pub enum DataError {
-    /// The file system refused, or a compressed file is damaged.
+    /// Reading the file failed, or a compressed file is corrupt.
     #[error("could not read data file {}", path.display())]
     Io {
         /// The data file.
         path: PathBuf,
-        /// The system's error, or that of the decompression.
+        /// The IO or decompression error.
         #[source]
         source: io::Error,
     },
-    /// The file is not the one that the job was submitted with.
+    /// The file differs from the one that the job was submitted with.
     #[error(
-        "data file {} has BLAKE3 {found}, and the job was submitted with {expected}; put the same \
-         file here, or submit the job anew",
+        "data file {} has BLAKE3 {found}, but the job was submitted with {expected}; \
+         restore the original file, or submit the job again",
         path.display()
     )]
     WrongDigest {
         /// The data file.
         path: PathBuf,
-        /// BLAKE3 of the file that was submitted, in hex.
+        /// The BLAKE3 digest of the submitted file, in hex.
         expected: String,
-        /// BLAKE3 of the file that is there, in hex.
+        /// The BLAKE3 digest of the file on disk, in hex.
         found: String,
     },
-    /// The file as a whole is not what the job needs.
-    #[error("{}: {fault}", path.display())]
-    Unfit {
+    /// The file as a whole is unsuitable for the job.
+    #[error("{}: {problem}", path.display())]
+    Unsuitable {
         /// The data file.
         path: PathBuf,
-        /// What the file is, what was expected, and what the user can do.
-        fault: String,
+        /// A description of what was found, what was expected, and how to fix it.
+        problem: String,
     },
     /// The label column cannot be determined or used, and setting `data.label` may fix that.
-    #[error("{}: {fault}", path.display())]
+    #[error("{}: {problem}", path.display())]
     BadLabel {
         /// The data file.
         path: PathBuf,
         /// A description of the problem that mentions `data.label`.
-        fault: String,
+        problem: String,
     },
-    /// A row is no sample.
-    #[error("{}:{line}: {fault}", path.display())]
+    /// A row is not a valid sample.
+    #[error("{}:{line}: {problem}", path.display())]
     BadRow {
         /// The data file.
         path: PathBuf,
-        /// The line on which the row begins, from 1; of a compressed file, the line of the unpacked text.
+        /// The 1-based line on which the row starts, counted after decompression.
         line: u64,
-        /// What was found, and what was expected.
-        fault: String,
+        /// A description of what was found and what was expected.
+        problem: String,
     },
-    /// A token is not in the vocabulary, or half a token is left at the end.
-    #[error("{}: byte {byte}: {fault}", path.display())]
+    /// A token is outside the vocabulary, or the file ends with a partial token.
+    #[error("{}: byte {byte}: {problem}", path.display())]
     BadToken {
         /// The data file.
         path: PathBuf,
-        /// The place at which the token begins, in bytes from 0.
+        /// The byte offset of the token.
         byte: u64,
-        /// What was found, and what was expected.
-        fault: String,
+        /// A description of what was found and what was expected.
+        problem: String,
     },
     /// The samples could not be written to the cache.
     #[error(
-        "could not keep the samples of {} in {}; make room there, or name another folder with MUSTER_CACHE",
+        "could not cache the samples of {} in {}; free up space there, or set MUSTER_CACHE \
+         to another folder",
         path.display(),
         folder.display()
     )]
     Cache {
         /// The data file.
         path: PathBuf,
-        /// The folder of the cache.
+        /// The cache folder.
         folder: PathBuf,
-        /// The system's error.
+        /// The IO error.
         #[source]
         source: io::Error,
     },
 }
 
-/// Makes the error for a failure to write the samples of a data file.
+/// Converts an IO error from writing samples into a [`DataError`].
 pub(crate) type OutError<'a> = &'a dyn Fn(io::Error) -> DataError;
 
 impl DataError {
@@ -98,23 +99,27 @@ impl DataError {
         Self::Io { path, source }
     }
 
-    pub(crate) fn unfit(path: &Path, fault: impl Into<String>) -> Self {
-        let (path, fault) = (path.to_owned(), fault.into());
-        Self::Unfit { path, fault }
+    pub(crate) fn unsuitable(path: &Path, problem: impl Into<String>) -> Self {
+        let (path, problem) = (path.to_owned(), problem.into());
+        Self::Unsuitable { path, problem }
     }
 
-    pub(crate) fn label(path: &Path, fault: impl Into<String>) -> Self {
-        let (path, fault) = (path.to_owned(), fault.into());
-        Self::BadLabel { path, fault }
+    pub(crate) fn label(path: &Path, problem: impl Into<String>) -> Self {
+        let (path, problem) = (path.to_owned(), problem.into());
+        Self::BadLabel { path, problem }
     }
 
-    pub(crate) fn row(path: &Path, line: u64, fault: impl Into<String>) -> Self {
-        let (path, fault) = (path.to_owned(), fault.into());
-        Self::BadRow { path, line, fault }
+    pub(crate) fn row(path: &Path, line: u64, problem: impl Into<String>) -> Self {
+        let (path, problem) = (path.to_owned(), problem.into());
+        Self::BadRow {
+            path,
+            line,
+            problem,
+        }
     }
 }
 
-/// Text from a file, as a message shows it: its first characters in quotes, with control characters escaped.
+/// Quotes text from a file for a message, truncating it and escaping control characters.
 pub(crate) fn quoted(text: &str) -> String {
     const MAX: usize = 32;
     let shown: String = text.chars().take(MAX).collect();
@@ -122,7 +127,7 @@ pub(crate) fn quoted(text: &str) -> String {
     format!("{shown:?}{rest}")
 }
 
-/// The first of some texts from a file, as a message shows them.
+/// Formats the first few strings as a quoted list for a message, with a count of the rest.
 #[must_use]
 pub fn listed(texts: &[String]) -> String {
     const MAX: usize = 8;

@@ -1,10 +1,10 @@
-//! Recognises types of files that cannot be read, by their first bytes, so that a refusal can name the type. A
-//! type that is taken for one form of data alone is known there.
+//! Detection of unsupported file types by their first bytes, so that an error can name the type.
+//! Checks that apply to only one data format are in that format's module.
 
-/// The number of first bytes from which a type is recognised.
+/// The number of leading bytes used to detect the file type.
 pub(crate) const HEAD_BYTES: usize = 1 << 13;
 
-/// Binary files: their first bytes, the name of the type, and advice for the user.
+/// Binary file types: the magic bytes, the name of the type, and advice for the user.
 const BINARIES: [(&[u8], &str, &str); 20] = [
     (b"PAR1", "a Parquet file", TABLE),
     (b"ARROW1", "an Arrow file", TABLE),
@@ -12,7 +12,7 @@ const BINARIES: [(&[u8], &str, &str); 20] = [
     (
         b"\x93NUMPY",
         "a NumPy array",
-        "save it as CSV, as with numpy.savetxt(\"data.csv\", array, delimiter=\",\")",
+        "save it as CSV, e.g. with numpy.savetxt(\"data.csv\", array, delimiter=\",\")",
     ),
     (b"\x89HDF\r\n\x1a\n", "an HDF5 file", TABLE),
     (
@@ -26,14 +26,14 @@ const BINARIES: [(&[u8], &str, &str); 20] = [
         "save the sheet as CSV",
     ),
     (b"%PDF", "a PDF", "export its text or its table"),
-    (b"\x89PNG", "a PNG picture", PICTURE),
-    (b"\xff\xd8\xff", "a JPEG picture", PICTURE),
-    (b"GIF8", "a GIF picture", PICTURE),
+    (b"\x89PNG", "a PNG image", IMAGE),
+    (b"\xff\xd8\xff", "a JPEG image", IMAGE),
+    (b"GIF8", "a GIF image", IMAGE),
     (b"\xfd7zXZ\0", "an xz file", "unpack it with xz -d"),
     (b"7z\xbc\xaf\x27\x1c", "a 7z file", "unpack it"),
     (b"Rar!", "a RAR file", "unpack it"),
     (b"\x04\x22\x4d\x18", "an lz4 file", "unpack it with lz4 -d"),
-    (b"\x7fELF", "a program", "name a file with data"),
+    (b"\x7fELF", "an executable", "specify a data file"),
     (b"\x80\x02", "a Python pickle", TABLE),
     (b"\x80\x03", "a Python pickle", TABLE),
     (b"\x80\x04", "a Python pickle", TABLE),
@@ -41,32 +41,33 @@ const BINARIES: [(&[u8], &str, &str); 20] = [
 ];
 
 pub(crate) const TABLE: &str =
-    "save the table as CSV, as with pandas: frame.to_csv(\"data.csv\", index=False)";
-const PICTURE: &str = "a table has a row of pixel values for each picture";
+    "save the table as CSV, e.g. with pandas: frame.to_csv(\"data.csv\", index=False)";
+const IMAGE: &str = "convert the images to a table with one row of pixel values per image";
 
-/// The name of a type, with advice for the user.
-pub(crate) fn described(what: &str, remedy: &str) -> String {
-    format!("this is {what}; {remedy}")
+/// Formats a message with the file type and advice for the user.
+pub(crate) fn described(what: &str, advice: &str) -> String {
+    format!("this is {what}; {advice}")
 }
 
-/// The type of a binary file, with advice for the user. It must be recognised by `min_length` bytes, where other
-/// files may begin with any few.
+/// Describes a known binary file type. Ignores magic numbers shorter than `min_length`, for formats
+/// whose files can start with arbitrary bytes.
 pub(crate) fn binary(head: &[u8], min_length: usize) -> Option<String> {
-    let (_, what, remedy) = BINARIES
+    let (_, what, advice) = BINARIES
         .iter()
         .find(|(start, ..)| head.starts_with(start) && start.len() >= min_length)?;
-    Some(described(what, remedy))
+    Some(described(what, advice))
 }
 
-/// Whether a file has arrays as MNIST's have them, with advice for the user.
-pub(crate) fn pictures(head: &[u8]) -> Option<String> {
+/// Describes an IDX file, the array format of MNIST.
+pub(crate) fn images(head: &[u8]) -> Option<String> {
     match head {
         [0, 0, 8 | 9 | 11..=14, dims @ 1..=4, rest @ ..]
             if rest.len() >= 4 * usize::from(*dims) =>
         {
             Some(
-                "this is an IDX file, as MNIST's are, with pictures or labels alone; write a row for each \
-                 picture, its label and its pixels, as CSV"
+                "this is an IDX file (the MNIST format), which contains only images or only \
+                 labels; convert the data to CSV with one row per image, containing its \
+                 label and pixels"
                     .to_owned(),
             )
         }
@@ -74,17 +75,21 @@ pub(crate) fn pictures(head: &[u8]) -> Option<String> {
     }
 }
 
-/// The type of a file that has others in it, with advice for the user.
+/// Describes a container file: a tar archive or a safetensors file.
 pub(crate) fn container(head: &[u8]) -> Option<String> {
     if head.get(257..262) == Some(b"ustar") {
-        return Some("this is a tar archive; unpack it, and name the file in it".to_owned());
+        return Some(
+            "this is a tar archive; extract it and specify the data file inside".to_owned(),
+        );
     }
-    // A safetensors file begins with eight bytes of length and a header in JSON. So may ids of tokens, but
-    // not with the first letters of a name, too.
+    // A safetensors file starts with an 8-byte length and a JSON header. Token ids could look the
+    // same, so also require the first letters of a tensor name.
     let names = head.get(10..16).unwrap_or_default();
     if head.get(5..10) == Some(b"\0\0\0{\"") && names.iter().all(u8::is_ascii_graphic) {
         return Some(
-            "this is a safetensors file, a model and no samples; name the data file".to_owned(),
+            "this is a safetensors file, which contains a model rather than samples; \
+             specify the data file"
+                .to_owned(),
         );
     }
     None

@@ -1,4 +1,4 @@
-//! The results of inspecting a data file, in the same form for every format.
+//! The result types of data file inspection, shared by all formats.
 
 use std::path::Path;
 
@@ -6,62 +6,64 @@ use serde::{Deserialize, Serialize};
 
 use crate::error::DataError;
 
-/// The results of the inspection of a data file.
+/// The results of inspecting a data file.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Found {
-    /// The text of the job's `data.reading`; empty where the file has the plain form.
+    /// The value for the job's `data.reading`. Empty if the format's default settings apply.
     pub reading: String,
     /// The number of values in one sample of a table.
     pub num_features: usize,
-    /// The number of classes; of tokens, one more than the largest id.
+    /// The number of classes, or for tokens the largest id plus one.
     pub num_classes: u32,
-    /// A summary of the file in one line, without its name.
+    /// A one-line summary of the file, without its name.
     pub summary: String,
-    /// Advice on settings that the user may want to change, a line each.
+    /// One-line warnings about settings that the user may want to change.
     pub warnings: Vec<String>,
-    /// The number of a table's rows, or of tokens.
+    /// The number of rows or tokens.
     pub number: u64,
     /// The columns of a table.
     pub columns: Vec<Column>,
-    /// The classes of a table, each with its number of rows.
+    /// The name and row count of each class of a table.
     pub classes: Vec<(String, u64)>,
-    /// The columns, from 0, that a job has to leave out: names, codes, or the label once more.
+    /// The 0-based indices of columns that a job must exclude: names, codes, or copies of the
+    /// label.
     pub unfit: Vec<usize>,
-    /// The highest value, where all features may be pixels.
+    /// The maximum feature value, if all features look like pixels.
     pub brightest: Option<u8>,
-    /// Why no job can learn from the file as it is, with the line at fault, or 0 where no line is.
+    /// The reason that the file is unusable for training, with the offending line (0 if there is
+    /// none).
     pub fault: Option<(u64, String)>,
 }
 
 /// A column of a table.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Column {
-    /// The column's name in the header, or its number from 1.
+    /// The name in the header, or else the 1-based column number.
     pub name: String,
-    /// The column's use in a job.
+    /// The column's role in training.
     pub role: Role,
-    /// The number of rows without a value.
+    /// The number of rows with a missing value.
     pub missing: u64,
-    /// The range of the column's numbers, or its texts; empty where it has no value.
+    /// The column's numeric range or its strings, for display. Empty if the column has no values.
     pub values: String,
 }
 
-/// The use of a column in a job.
+/// The role of a column in training.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Role {
     /// A numeric feature.
     Number,
-    /// A column of texts, each of which is a feature that is 0 or 1.
+    /// A categorical feature, one-hot encoded.
     Text,
     /// The class of each row.
     Label,
-    /// Not used.
+    /// A column that training ignores.
     Unused,
 }
 
 impl Role {
-    /// The role in words, for people.
+    /// Returns the role's name for display.
     #[must_use]
     pub fn words(self) -> &'static str {
         match self {
@@ -74,15 +76,15 @@ impl Role {
 }
 
 impl Found {
-    /// The results, if a job can learn from the file.
+    /// Returns the results if the file is usable for training.
     ///
     /// # Errors
-    /// The fault of the file.
+    /// Returns the problem recorded in [`Found::fault`], if there is one.
     pub fn without_fault(self, path: &Path) -> Result<Self, DataError> {
         match self.fault {
             None => Ok(self),
-            Some((0, fault)) => Err(DataError::unfit(path, fault)),
-            Some((line, fault)) => Err(DataError::row(path, line, fault)),
+            Some((0, problem)) => Err(DataError::unsuitable(path, problem)),
+            Some((line, problem)) => Err(DataError::row(path, line, problem)),
         }
     }
 }

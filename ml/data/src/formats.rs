@@ -1,10 +1,11 @@
-//! The forms of data: a folder each, and a line each in [`FORMATS`]. A folder has all that only its form needs:
-//! its keys in a job file, how a file is looked at, and how its samples are written.
+//! The registry of data formats. Each format has one module and one entry in [`FORMATS`]. The
+//! module contains everything specific to the format: its job keys, file inspection, and conversion
+//! to samples.
 //!
-//! To add a form, write such a folder with a [`Format`] in it, and add its line. Only a form with hints of its own
-//! has fields in [`DataHints`], too.
+//! To add a format, write a module that defines a [`Format`] and add it to the list. If the format
+//! has its own hints, also add fields to [`DataHints`].
 //!
-//! Not here: what several forms need, which lies beside this file.
+//! Code shared by several formats is in the crate's top-level modules.
 
 pub mod csv;
 pub mod text;
@@ -25,54 +26,54 @@ use crate::error::{DataError, OutError};
 use crate::findings::Found;
 use crate::head::Head;
 
-/// Every form that a job file may name. The first one is that of a job that names none. Where `muster data` is
-/// given a file alone, it takes the first form that the file may have; the last one takes any file.
+/// All formats that a job file can specify. The first is the default. If `muster data` is given
+/// only a file, it uses the first format that matches; the last one matches any file.
 pub static FORMATS: [&Format; 3] = [&csv::FORMAT, &text::FORMAT, &tokens::FORMAT];
 
-/// What the bytes of a data file are. Two are equal when they have the same name.
+/// A data file format. Formats are compared by name.
 pub struct Format {
-    /// Its name, as a job file writes it.
+    /// The name used in job files.
     pub name: &'static str,
-    /// What such a file is, in a few words for the reader of `muster job-reference`.
+    /// A short description for `muster job-reference`.
     pub about: &'static str,
-    /// The keys that it adds to the section `[data]`. Those that decide nothing are hints.
+    /// The keys that the format adds to `[data]`. Keys marked `Decides::Nothing` are hints.
     pub keys: &'static [Key],
     /// See [`Format::is_tokens`].
     pub(crate) has_tokens: bool,
-    /// Whether a file may have this form. It comes with its encoding, where it is a text.
+    /// Checks whether a file could have this format, given its encoding if it is text.
     pub(crate) fits: fn(&Path, Option<&'static Encoding>) -> bool,
-    /// Reads the hints that only this form has, and returns refusals of those that make no sense whatever the
-    /// file holds. Unknown names and values of another type were refused before.
-    pub(crate) hints: fn(&JobDraft, &mut DataHints) -> Vec<Refusal>,
-    /// Finds out how a file is written, and what it holds.
+    /// Reads the format's own hints, and returns errors for values that are invalid for any file.
+    /// Unknown keys and values of the wrong type have already been rejected.
+    pub(crate) hints: fn(&JobDraft, &mut DataHints) -> Vec<KeyError>,
+    /// Inspects a file to determine its layout and contents.
     pub(crate) look: fn(&Head<'_>, &DataHints) -> Result<Found, DataError>,
-    /// Writes the samples of a job to a file, as [`crate::samples`] describes them.
+    /// Writes a job's samples to a file, in the layout described in [`crate::samples`].
     pub(crate) write: fn(&Conversion<'_>, &File, OutError<'_>) -> Result<Metadata, DataError>,
 }
 
-/// The name of a key in the section `[data]`, and why its value is refused.
-pub(crate) type Refusal = (&'static str, String);
+/// The name of a key in `[data]`, and the reason that its value is invalid.
+pub(crate) type KeyError = (&'static str, String);
 
-/// A key by which a job says what it wants of its file. It decides nothing, since `data.reading` says what came
-/// of it.
+/// Marks a key as a hint, which guides the inspection of the data file. A hint does not affect the
+/// job's identity, because `data.reading` records its outcome.
 pub(crate) const fn hint(key: Key) -> Key {
     key.or_nothing().decides(Decides::Nothing)
 }
 
 impl Format {
-    /// The form of that name.
+    /// Looks up a format by name.
     #[must_use]
     pub fn named(name: &str) -> Option<&'static Self> {
         FORMATS.into_iter().find(|format| format.name == name)
     }
 
-    /// Whether samples are windows of a run of tokens, and not rows of a table.
+    /// Whether samples are windows of a token sequence rather than table rows.
     #[must_use]
     pub fn is_tokens(&self) -> bool {
         self.has_tokens
     }
 
-    /// The key that says how many classes there are; tokens are each other's classes.
+    /// Returns the key that sets the number of classes, which for tokens is the vocabulary size.
     pub(crate) fn num_classes_key(&self) -> &'static str {
         if self.has_tokens {
             "data.vocabulary"
@@ -96,32 +97,33 @@ impl PartialEq for Format {
 
 impl Eq for Format {}
 
-/// What a job says of its data, each value only where it says something.
+/// The job settings that guide the inspection of a data file. Every hint is optional.
 ///
-/// The JSON of hints is a part of the names of kept findings: a new field is left out where it says nothing.
+/// The JSON form is hashed into the names of cached findings, so a new field must be omitted when
+/// it is unset.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct DataHints {
-    /// What the file is taken for.
+    /// The format to read the file as.
     #[serde(skip)]
     pub format: &'static Format,
-    /// The column with the classes.
+    /// The label column.
     pub label: Option<Label>,
-    /// The columns with features, by name or number; empty for all others.
+    /// The feature columns, by name or number. Empty means all except the label.
     pub columns: Vec<String>,
-    /// What takes the place of missing values.
+    /// The handling of missing values.
     pub missing: Option<Fill>,
-    /// Whether features are to have mean 0 and deviation 1.
+    /// Whether to scale features to mean 0 and standard deviation 1.
     pub standardize: bool,
-    /// How ids of tokens are written.
+    /// The integer type of token ids.
     pub token_type: Option<TokenType>,
     /// The number of values in one sample.
     pub num_features: Option<usize>,
-    /// The number of classes; of tokens, the vocabulary.
+    /// The number of classes, or for tokens the vocabulary size.
     pub num_classes: Option<u32>,
 }
 
 impl DataHints {
-    /// Nothing but the format.
+    /// Creates hints that specify only the format.
     #[must_use]
     pub fn of(format: &'static Format) -> Self {
         Self {

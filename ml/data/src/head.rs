@@ -1,4 +1,4 @@
-//! The first bytes of a data file, where its inspection starts.
+//! Reading of a data file's first bytes, which is the first step of inspection.
 
 use std::io;
 use std::path::Path;
@@ -6,35 +6,35 @@ use std::path::Path;
 use crate::error::DataError;
 use crate::unpack::{self, read_up_to};
 
-/// The beginning of a data file, by which a form of data is inspected.
+/// The start of a data file, as passed to a format for inspection.
 pub(crate) struct Head<'a> {
-    /// The file.
+    /// The path of the file.
     pub(crate) path: &'a Path,
-    /// How it is packed, in words.
-    pub(crate) packing: Option<&'static str>,
-    /// Its first bytes, unpacked; at least one.
+    /// The name of the compression type.
+    pub(crate) compression: Option<&'static str>,
+    /// The first decompressed bytes. Never empty.
     pub(crate) bytes: &'a [u8],
 }
 
-/// The first bytes of a file, and how it is packed.
-pub(crate) fn beginning(path: &Path) -> Result<(Vec<u8>, Option<&'static str>), DataError> {
+/// Returns the first decompressed bytes of a file, and the name of its compression type.
+pub(crate) fn read_head(path: &Path) -> Result<(Vec<u8>, Option<&'static str>), DataError> {
     let mut unpacked = unpack::open(path)?;
     let mut bytes = vec![0; crate::file_type::HEAD_BYTES];
     let length = read_up_to(&mut *unpacked.bytes, &mut bytes);
-    let length = length.map_err(|error| damaged(path, unpacked.packing, error))?;
+    let length = length.map_err(|error| corrupt(path, unpacked.compression, error))?;
     bytes.truncate(length);
     if bytes.is_empty() {
-        let fault = "the file is empty; did what wrote it end well?";
-        return Err(DataError::unfit(path, fault));
+        let problem = "the file is empty; check that it was written successfully";
+        return Err(DataError::unsuitable(path, problem));
     }
-    Ok((bytes, unpacked.packing))
+    Ok((bytes, unpacked.compression))
 }
 
-fn damaged(path: &Path, packing: Option<&str>, error: io::Error) -> DataError {
-    match packing {
-        Some(packing) => DataError::unfit(
+fn corrupt(path: &Path, compression: Option<&str>, error: io::Error) -> DataError {
+    match compression {
+        Some(compression) => DataError::unsuitable(
             path,
-            format!("the {packing} file is damaged ({error}); fetch it anew"),
+            format!("the {compression} file is corrupt ({error}); download or copy it again"),
         ),
         None => DataError::io(path, error),
     }

@@ -1,20 +1,20 @@
-//! What a job file says of its data file before anybody has looked at it. The look follows these hints, and
-//! `data.reading` says from then on what came of them.
+//! Parsing and validation of hints: the job keys that guide the inspection of a data file. After
+//! the inspection, `data.reading` records their outcome.
 
 use std::path::Path;
 
 use muster_cluster::job::draft::Value;
 use muster_cluster::job::{Decides, Error, JobDraft, Key, Resolved, Schema, Section, Table};
 
-use crate::formats::{DataHints, FORMATS, Format, Refusal};
+use crate::formats::{DataHints, FORMATS, Format, KeyError};
 
-/// The hints of a job file.
+/// Parses the hints of a job file.
 ///
 /// # Errors
-/// Values that make no sense whatever the file holds.
+/// Returns an error for values that are invalid regardless of the data file's contents.
 pub fn hints(draft: &JobDraft) -> Result<DataHints, Error> {
     let named = draft.text("data.format").and_then(Format::named);
-    // A name that is none is refused when the whole file is resolved.
+    // An unknown format is rejected when the whole job file is resolved.
     let format = named.unwrap_or(FORMATS[0]);
     let section = Section {
         name: "data",
@@ -25,41 +25,42 @@ pub fn hints(draft: &JobDraft) -> Result<DataHints, Error> {
         sections: vec![section],
     };
     let mut resolved = draft.resolve(&schema, Path::new("/"));
-    let (hints, refusals) = read(draft, format);
-    refuse(&mut resolved, refusals);
+    let (hints, key_errors) = read(draft, format);
+    refuse(&mut resolved, key_errors);
     resolved.finish().map(|_| hints)
 }
 
-/// Whether a job file wants anything of its data file that only a look at it can give.
+/// Whether a job file sets any hint, which requires inspecting the data file.
 #[must_use]
 pub fn has_hints(draft: &JobDraft) -> bool {
     all_hint_keys().any(|key| draft.value(&path(key.name)).is_some())
 }
 
-/// Refuses hints that make no sense, and hints of a job whose file was digested but not looked at: they would be
-/// passed over.
+/// Rejects invalid hints. Also rejects hints if the data file was hashed but not inspected, because
+/// they would be silently ignored.
 pub fn judge(resolved: &mut Resolved<'_>, data_digest: &str) {
     let named = resolved.table.get("data.format").and_then(Format::named);
-    // Another name was refused before.
+    // An unknown format has already been rejected.
     let Some(format) = named else {
         return;
     };
     let draft = resolved.draft();
-    let (_, mut refusals) = read(draft, format);
+    let (_, mut key_errors) = read(draft, format);
     let value = |key: &Key| draft.value(&path(key.name));
     let first = hint_keys(format).find(|key| value(key).is_some());
     if let Some(key) = first
         && !data_digest.is_empty()
         && draft.value("data.reading").is_none()
     {
-        let expected = "submit the job with the muster command, which does that";
+        let expected = "submit the job with the muster command, which inspects it";
         let message = format!(
-            "{} needs a look at the file first; {expected}",
+            "{} requires inspecting the data file first; {expected}",
             path(key.name)
         );
-        refusals.push((key.name, message));
+        key_errors.push((key.name, message));
     }
-    // The column that is called "2" may be another one than column 2, and the texts of a table have no quotes.
+    // The column named "2" may differ from column 2. The job table stores strings unquoted, so add
+    // quotes to distinguish them.
     let quoted = |key: &'static Key| match value(key) {
         Some(Value::Text(text)) if text.parse::<f64>().is_ok() => {
             Some((path(key.name), format!("{text:?}")))
@@ -67,13 +68,13 @@ pub fn judge(resolved: &mut Resolved<'_>, data_digest: &str) {
         _ => None,
     };
     let numbers: Vec<(String, String)> = hint_keys(format).filter_map(quoted).collect();
-    refuse(resolved, refusals);
+    refuse(resolved, key_errors);
     for (path, text) in numbers {
         resolved.table.set(&path, text, Decides::Nothing);
     }
 }
 
-/// The hints of a job by their keys: two jobs for which they are equal want the same of their files.
+/// Returns a job's hints as key-value pairs. Jobs with equal hints read their files the same way.
 #[must_use]
 pub fn wants(table: &Table) -> Vec<(String, String)> {
     let is_hint = |found: &str| all_hint_keys().any(|key| path(key.name) == found);
@@ -83,7 +84,7 @@ pub fn wants(table: &Table) -> Vec<(String, String)> {
         .collect()
 }
 
-/// The keys by which a job gives hints on a file of this form.
+/// Returns the hint keys of a format.
 fn hint_keys(format: &'static Format) -> impl Iterator<Item = &'static Key> {
     let keys = format.keys.iter();
     keys.filter(|key| key.decides == Decides::Nothing)
@@ -93,19 +94,19 @@ fn all_hint_keys() -> impl Iterator<Item = &'static Key> {
     FORMATS.into_iter().flat_map(hint_keys)
 }
 
-/// The path of a key of the section `[data]`.
+/// Returns the full path of a key in `[data]`.
 fn path(name: &str) -> String {
     format!("data.{name}")
 }
 
-fn refuse(resolved: &mut Resolved<'_>, refusals: Vec<Refusal>) {
-    for (name, message) in refusals {
+fn refuse(resolved: &mut Resolved<'_>, key_errors: Vec<KeyError>) {
+    for (name, message) in key_errors {
         resolved.refuse(&path(name), message);
     }
 }
 
-/// Reads the hints of a job file, and refuses those that make no sense.
-fn read(draft: &JobDraft, format: &'static Format) -> (DataHints, Vec<Refusal>) {
+/// Reads the hints of a job file, and returns them with an error for each invalid one.
+fn read(draft: &JobDraft, format: &'static Format) -> (DataHints, Vec<KeyError>) {
     let mut hints = DataHints::of(format);
     if let Some(Value::Wholes(sizes)) = draft.value("data.shape") {
         let sizes = sizes.iter();
@@ -115,6 +116,6 @@ fn read(draft: &JobDraft, format: &'static Format) -> (DataHints, Vec<Refusal>) 
     if let Some(Value::Whole(number)) = draft.value(format.num_classes_key()) {
         hints.num_classes = u32::try_from(*number).ok();
     }
-    let refusals = (format.hints)(draft, &mut hints);
-    (hints, refusals)
+    let key_errors = (format.hints)(draft, &mut hints);
+    (hints, key_errors)
 }

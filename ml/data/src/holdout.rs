@@ -1,13 +1,13 @@
-//! The choice of the rows that form the validation set.
+//! Selection of the rows that form the validation set.
 
 use crate::permutation::Permutation;
 
-/// The key of the permutation that decides which rows are held out. It does not depend on the seed, so
-/// that runs on one file can be compared. (Holding out every fifth row would not do: rows often follow
-/// a rhythm, which for the digits has a period of ten.)
+/// The key of the permutation that selects the validation rows. It is independent of the job's
+/// seed, so that runs on the same file are comparable. Taking every fifth row would be biased,
+/// because rows are often periodic: in the digits data set the period is ten.
 const HOLDOUT_KEY: u64 = 0x6d75_7374_6572_0001;
 
-/// Decides which rows are held out.
+/// The assignment of rows to the validation set.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Holdout {
     permutation: Option<Permutation>,

@@ -1,8 +1,8 @@
-//! Numbers, counts and names for messages.
+//! Formatting of numbers, counts and names for messages.
 
 pub(crate) use muster_cluster::text::{counted, grouped};
 
-/// Notes behind a summary, if there are any: `; one, two`.
+/// Formats notes as a suffix for a summary: `; one, two`. Empty if there are no notes.
 pub(crate) fn suffix(notes: &[String]) -> String {
     match notes {
         [] => String::new(),
@@ -10,7 +10,7 @@ pub(crate) fn suffix(notes: &[String]) -> String {
     }
 }
 
-/// A name from a file, shortened and with control characters escaped.
+/// Truncates a name from a file and escapes its control characters.
 pub(crate) fn printable(text: &str) -> String {
     const MAX: usize = 24;
     let shown: String = text.chars().take(MAX).collect();
@@ -18,7 +18,7 @@ pub(crate) fn printable(text: &str) -> String {
     format!("{}{rest}", shown.escape_debug())
 }
 
-/// A number, rounded to four digits where it is long.
+/// Formats a number, rounding it to four significant digits if it is long.
 pub(crate) fn rounded(number: f64) -> String {
     let text = format!("{number}");
     if text.len() <= 8 {

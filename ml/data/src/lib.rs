@@ -1,23 +1,25 @@
-//! The samples of a job: finds out how a data file is written, and turns it into one mapped file of
-//! samples, which all ranks of a machine share.
+//! Data loading: detects the layout of a data file and converts it to one memory-mapped file of
+//! samples, which all ranks on a machine share.
 //!
-//! 1. [`spec`]: what a job file says of its samples.
-//! 2. [`formats`]: the forms of data, a folder each, with all that only one of them needs.
-//! 3. [`look`]: inspects a file once, before a job starts. Nothing else guesses.
-//! 4. [`samples`]: the samples as ranks read them, from the [`cache`].
-//! 5. [`permutation`]: the order in which ranks read them, made with [`philox`].
-//! 6. What several forms need: [`table`] (rows once they are written), `reading` (how a file is read, as text),
-//!    `encoding` (texts and their lines), `unpack` (compressed files), `file_type` (names for files that cannot be
-//!    read) and `humanize`.
+//! 1. [`spec`]: the `[data]` section of a job file, with its `hints`.
+//! 2. [`formats`]: the supported data formats, one module each.
+//! 3. [`look`]: inspects a file once before a job starts, from its `head` to the `findings`.
+//! 4. [`samples`]: the samples that ranks read from the [`cache`], with their `holdout` (validation
+//!    set).
+//! 5. [`permutation`]: the sample order, generated with [`philox`].
+//! 6. Code shared by formats: `conversion` (input and result of writing samples), [`table`]
+//!    (statistics over converted rows), `reading` (serialized parse settings), `encoding` (text
+//!    decoding and lines), `unpack` (decompression), `file_type` (detection of unsupported files)
+//!    and `humanize`.
 //!
-//! Nothing here knows a model or a tensor. Which bits a job sees follows from the file's bytes and the
-//! job's [`DataSpec`] alone.
+//! This crate does not depend on models or tensors. The samples are fully determined by the file's
+//! bytes and the job's [`DataSpec`].
 //!
-//! Promises:
+//! Guarantees:
 //!
-//! - Nothing is guessed but in `look`.
-//! - A file is refused by what it is, or by the line at fault.
-//! - The same file gives the same samples on every machine, in a memory that does not grow with it.
+//! - Only `look` uses heuristics.
+//! - An error identifies the file's type or the offending line.
+//! - A file produces the same samples on every machine, and memory use does not grow with its size.
 
 pub mod cache;
 mod conversion;

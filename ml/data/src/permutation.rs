@@ -1,25 +1,26 @@
-//! Decides which samples a logical shard of a step reads: an endless sequence of epochs, each a
-//! permutation of the training samples, is cut into batches, and the batches into shards.
+//! The sample order, which determines the samples of each logical shard of a step. An endless
+//! sequence of epochs, each a permutation of the training samples, is split into batches, and each
+//! batch into shards.
 //!
 //! ```text
 //! epoch 0                epoch 1                epoch 2
 //! | p0(0) p0(1) ...      | p1(0) p1(1) ...      | ...
-//! | step 0 | step 1 | step 2 | step 3 | ...           steps run over the ends of epochs
+//! | step 0 | step 1 | step 2 | step 3 | ...           steps can cross epoch boundaries
 //! ```
-//! A sample is a pure function of the seed and its place in the sequence, so that an epoch needs no
-//! memory. Not here: the samples themselves ([`crate::samples`]).
+//! A sample index is a pure function of the seed and the position in the sequence, so shuffling
+//! needs no memory. The samples themselves are in [`crate::samples`].
 
 use muster_cluster::ShardId;
 use muster_cluster::job::spec::StopSpec;
 
 use crate::philox::philox;
 
-/// Rounds of the Feistel network. Four are enough for a large domain (Luby and Rackoff 1988);
-/// the halves of a small one are few bits, and rounds are cheap.
+/// The number of Feistel rounds. Four suffice for a large domain (Luby and Rackoff 1988), but a
+/// small domain has only a few bits per half, and rounds are cheap.
 const ROUNDS: u32 = 12;
 
-/// A permutation of `0..len` that is decided by a key and needs no memory: a Feistel network over
-/// the next even number of bits, walked until it falls below `len` (Black and Rogaway 2002).
+/// A keyed permutation of `0..len` that needs no memory: a Feistel network over the next even
+/// number of bits, with cycle walking until the value is below `len` (Black and Rogaway 2002).
 #[derive(Clone, Copy, Debug)]
 pub struct Permutation {
     len: u64,
@@ -28,15 +29,15 @@ pub struct Permutation {
 }
 
 impl Permutation {
-    /// The permutation of `0..len` for a key.
+    /// Creates the permutation of `0..len` for a key.
     ///
     /// # Panics
-    /// When `len` is 0 or more than 2^62.
+    /// Panics if `len` is 0 or greater than 2^62.
     #[must_use]
     pub fn new(key: u64, len: u64) -> Self {
         assert!(
             (1..=1 << 62).contains(&len),
-            "a permutation has 1 to 2^62 places"
+            "permutation length must be from 1 to 2^62"
         );
         let bits = (len - 1).checked_ilog2().map_or(0, |log| log + 1);
         Self {
@@ -46,16 +47,20 @@ impl Permutation {
         }
     }
 
-    /// The number at a place of the permutation.
+    /// Returns the value at an index of the permutation.
     ///
     /// # Panics
-    /// When `place` is not below the length.
+    /// Panics if the index is out of range.
     #[must_use]
-    pub fn at(&self, place: u64) -> u64 {
-        assert!(place < self.len, "place {place} of {}", self.len);
-        // The domain is at most four times the length, and the walk follows a cycle of the
-        // network that comes back to `place`: it ends.
-        let mut value = self.network(place);
+    pub fn at(&self, position: u64) -> u64 {
+        assert!(
+            position < self.len,
+            "index {position} is out of range for length {}",
+            self.len
+        );
+        // The domain is at most four times the length, and the walk follows a cycle that returns to
+        // the starting index, so the loop terminates.
+        let mut value = self.network(position);
         while value >= self.len {
             value = self.network(value);
         }
@@ -66,7 +71,7 @@ impl Permutation {
         let mask = (1_u64 << self.half_bits) - 1;
         let (mut left, mut right) = (value >> self.half_bits, value & mask);
         for round in 0..ROUNDS {
-            // Halves have 31 bits at most, so that one word holds them.
+            // Each half has at most 31 bits, so it fits in one word.
             let words = philox([right as u32, round, 0, 0], self.key);
             (left, right) = (right, left ^ (u64::from(words[0]) & mask));
         }
@@ -84,17 +89,18 @@ pub struct SampleOrder {
 }
 
 impl SampleOrder {
-    /// The order over `num_samples` samples in steps of `batch`, each cut into `logical_shards`.
+    /// Creates the order for `num_samples` samples and a batch size of `batch`, with each batch
+    /// split into `logical_shards` shards.
     ///
     /// # Panics
-    /// When there is no sample or no shard, or the shards do not divide the batch: a job's
-    /// specification rules that out.
+    /// Panics if there are no samples or no shards, or if the shard count does not divide the batch
+    /// size. Job validation rules this out.
     #[must_use]
     pub fn new(seed: u64, num_samples: u64, batch: u32, logical_shards: u32) -> Self {
-        assert!(num_samples > 0, "there is at least one sample");
+        assert!(num_samples > 0, "there must be at least one sample");
         assert!(
             batch > 0 && logical_shards > 0 && batch.is_multiple_of(logical_shards),
-            "shards divide the batch"
+            "the shard count must divide the batch size"
         );
         Self {
             seed,
@@ -104,30 +110,30 @@ impl SampleOrder {
         }
     }
 
-    /// The samples that a logical shard of a step reads, each below the number of samples.
+    /// Returns the indices of the samples in one logical shard of a step.
     ///
     /// # Panics
-    /// When there is no such shard.
+    /// Panics if the shard is out of range.
     #[must_use]
     pub fn ids(&self, step: u64, shard: ShardId) -> Vec<u64> {
         assert!(
             shard.0 < self.num_shards,
-            "shard {shard} of {}",
+            "shard {shard} is out of range for {} shards",
             self.num_shards
         );
         let per_shard = self.batch / self.num_shards;
         let start =
             u128::from(step) * u128::from(self.batch) + u128::from(shard.0) * u128::from(per_shard);
         let num_samples = u128::from(self.num_samples);
-        let (mut epoch, mut place) = (start / num_samples, (start % num_samples) as u64);
+        let (mut epoch, mut position) = (start / num_samples, (start % num_samples) as u64);
         let mut permutation = self.epoch(epoch);
         let ids = (0..per_shard).map(|_| {
-            if place == self.num_samples {
-                (epoch, place) = (epoch + 1, 0);
+            if position == self.num_samples {
+                (epoch, position) = (epoch + 1, 0);
                 permutation = self.epoch(epoch);
             }
-            place += 1;
-            permutation.at(place - 1)
+            position += 1;
+            permutation.at(position - 1)
         });
         ids.collect()
     }
@@ -142,8 +148,8 @@ impl SampleOrder {
     }
 }
 
-/// The number of steps that a job makes; epochs are rounded up to whole steps. `None` where the number
-/// does not fit a `u64`, or a batch has no sample.
+/// Returns a job's total number of steps, rounding epochs up to whole steps. Returns `None` if the
+/// count overflows a `u64` or the batch size is 0.
 #[must_use]
 pub fn total_steps(stop: StopSpec, num_samples: u64, batch: u32) -> Option<u64> {
     if batch == 0 {

@@ -1,15 +1,15 @@
-//! Philox4x32-10 (Salmon et al., "Parallel random numbers: as easy as 1, 2, 3", SC 2011): random words
-//! that depend on nothing but a counter and a key. The order of samples and all random numbers of a
-//! model come from it.
+//! Philox4x32-10 (Salmon et al., "Parallel random numbers: as easy as 1, 2, 3", SC 2011), a random
+//! number generator whose output depends only on a counter and a key. It generates the sample order
+//! and all random numbers used by models.
 
-/// The number of rounds in which a counter is mixed.
+/// The number of mixing rounds.
 pub const ROUNDS: usize = 10;
-/// The authors' multipliers.
+/// The multipliers from the paper.
 pub const MULTIPLIERS: [u32; 2] = [0xD251_1F53, 0xCD9E_8D57];
-/// The numbers that are added to the halves of the key after each round.
+/// The increments added to the two key words after each round.
 pub const WEYL: [u32; 2] = [0x9E37_79B9, 0xBB67_AE85];
 
-/// Four random words from a counter and a key.
+/// Returns four random words for a counter and a key.
 #[inline]
 #[must_use]
 pub fn philox(mut counter: [u32; 4], mut key: [u32; 2]) -> [u32; 4] {

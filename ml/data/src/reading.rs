@@ -1,26 +1,26 @@
-//! How a file is read, as the text that a job carries in `data.reading`: JSON, or nothing for the plain form.
-//! What it says is for each form of data to know.
+//! Serialization of the parse settings that a job stores in `data.reading`: JSON, or an empty
+//! string for the defaults. Each format defines its own settings.
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-/// The text of a reading.
+/// Serializes parse settings.
 pub(crate) fn to_text<T: Serialize + Default + PartialEq>(reading: &T) -> String {
     if *reading == T::default() {
         return String::new();
     }
-    serde_json::to_string(reading).expect("maps have texts as keys, and numbers are finite")
+    serde_json::to_string(reading).expect("map keys serialize as strings and numbers are finite")
 }
 
-/// The reading that a job carries.
+/// Deserializes the parse settings stored in a job.
 ///
 /// # Errors
-/// When the text is none; the error is a message for the user.
-pub(crate) fn of_text<T: DeserializeOwned + Default>(text: &str) -> Result<T, String> {
+/// Returns a message for the user if the string is invalid.
+pub(crate) fn from_text<T: DeserializeOwned + Default>(text: &str) -> Result<T, String> {
     if text.is_empty() {
         return Ok(T::default());
     }
     serde_json::from_str(text).map_err(|error| {
-        format!("data.reading is not understood ({error}); leave it out, and it is found out anew")
+        format!("data.reading is invalid ({error}); remove it to detect the settings again")
     })
 }

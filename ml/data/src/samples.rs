@@ -1,10 +1,10 @@
-//! The samples of a job as ranks read them: one mapped file, which all processes of a machine share, and
-//! the split into samples to train on and samples that are held out.
+//! A job's samples, stored in one memory-mapped file that all processes on a machine share, and
+//! their split into training and validation sets.
 //!
 //! ```text
-//! table    row 0: features, class | row 1 | ...           f32 each, a class by its bits
+//! table    row 0: features, class | row 1 | ...           f32 each; the class is bit-cast
 //! tokens   token 0 | token 1 | ...                         1, 2 or 4 bytes each
-//! after either: metadata as JSON | its length | MAGIC
+//! trailer  metadata as JSON | metadata length | MAGIC
 //! ```
 
 use std::fs::File;
@@ -22,10 +22,10 @@ use crate::spec::DataSpec;
 use crate::table::Facts;
 use crate::unpack::FileStamp;
 
-/// The last bytes of every file of samples. Another format needs other bytes.
+/// The last bytes of every sample file. Change them if the layout changes.
 const MAGIC: &[u8; 8] = b"muster 1";
 
-/// The samples of a job: rows of a table, or windows of tokens. The methods count both as rows.
+/// A job's samples: table rows or token windows. The methods refer to both as rows.
 #[derive(Clone, Debug)]
 pub struct Samples {
     entry: Arc<Entry>,
@@ -35,7 +35,7 @@ pub struct Samples {
     split: Split,
 }
 
-/// The number of values in one sample of that shape.
+/// Returns the number of values in one sample of the given shape.
 fn num_features(shape: &[u32]) -> usize {
     shape.iter().fold(1, |product: usize, &size| {
         product.saturating_mul(size as usize)
@@ -43,19 +43,19 @@ fn num_features(shape: &[u32]) -> usize {
 }
 
 impl Samples {
-    /// Opens the samples of a job. The data file is read and checked only where the samples are not in
-    /// the user's cache yet.
+    /// Opens a job's samples. The data file is read and verified only if the samples are not yet in
+    /// the user's cache.
     ///
-    /// Of `n` rows the nearest whole number to `holdout * n` are held out; which ones depends on
-    /// `n` alone.
+    /// Out of `n` rows, `round(holdout * n)` form the validation set. Which rows are chosen depends
+    /// only on `n`.
     ///
     /// # Errors
-    /// [`DataError`], with the file, and the place of a row or token at fault.
+    /// Returns an error that names the file, and the location of any invalid row or token.
     pub fn open(spec: &DataSpec) -> Result<Self, DataError> {
         Self::open_in(&Cache::of_user(), spec)
     }
 
-    /// [`Samples::open`] with another cache.
+    /// Like [`Samples::open`], but uses the given cache.
     ///
     /// # Errors
     /// See [`Samples::open`].
@@ -70,14 +70,14 @@ impl Samples {
         let metadata = |entry: &Entry| read_metadata(entry, spec);
         let (entry, metadata) = match metadata(&entry) {
             Some(metadata) => (entry, metadata),
-            // An entry that does not read back, as after a disk failure, is made again.
+            // Rebuild an entry that is corrupt, for example after a disk failure.
             None => {
-                cache.forget(&name);
+                cache.remove(&name);
                 let entry =
                     cache.get(&name, cache_error, |file| write(spec, file, &cache_error))?;
                 let metadata = metadata(&entry).ok_or_else(|| {
                     cache_error(io::Error::other(
-                        "what was written there does not read back",
+                        "the cache entry is corrupt immediately after being written",
                     ))
                 })?;
                 (entry, metadata)
@@ -85,7 +85,7 @@ impl Samples {
         };
         let num_features = num_features(&spec.shape);
         let num_rows = if spec.format.is_tokens() {
-            // Each token of a window has a next one.
+            // Every token in a window needs a successor as its target.
             metadata.number.saturating_sub(1) / num_features.max(1) as u64
         } else {
             metadata.number
@@ -100,37 +100,37 @@ impl Samples {
         })
     }
 
-    /// The rows to train on, in the order of the file.
+    /// Returns the indices of the training rows, in file order.
     #[must_use]
     pub fn training(&self) -> &[u64] {
         self.split.parts().0
     }
 
-    /// The rows held out, in the order of the file.
+    /// Returns the indices of the validation rows, in file order.
     #[must_use]
     pub fn held_out(&self) -> &[u64] {
         self.split.parts().1
     }
 
-    /// The names of a table's classes, and the means and deviations of its features.
+    /// Returns a table's class names and the means and standard deviations of its features.
     #[must_use]
     pub fn facts(&self) -> &Facts {
         &self.metadata.facts
     }
 
-    /// How the rows of a table became these samples.
+    /// Returns the preprocessing that converted the table's rows to these samples.
     #[must_use]
     pub fn preparation(&self) -> Option<&Preparation> {
         self.metadata.preparation.as_ref()
     }
 
-    /// The classes that no training row has.
+    /// Returns the classes that appear in no training row.
     #[must_use]
     pub fn absent_classes(&self) -> &[u32] {
         &self.metadata.absent
     }
 
-    /// The number of tokens; 0 for a table.
+    /// Returns the number of tokens, or 0 for a table.
     #[must_use]
     pub fn num_tokens(&self) -> u64 {
         if self.is_tokens {
@@ -143,22 +143,22 @@ impl Samples {
     /// Appends a row's features and its class.
     ///
     /// # Panics
-    /// When there is no such row, or the samples are tokens.
+    /// Panics if the row is out of range or the samples are tokens.
     pub fn read_row(&self, row: u64, features: &mut Vec<f32>, classes: &mut Vec<u32>) {
-        assert!(!self.is_tokens, "a table has rows");
-        let row = &self.values::<f32>()[self.place(row, self.num_features + 1)];
+        assert!(!self.is_tokens, "only tables have rows");
+        let row = &self.values::<f32>()[self.position(row, self.num_features + 1)];
         let (class, values) = row.split_last().expect("a row has a class");
         features.extend_from_slice(values);
         classes.push(class.to_bits());
     }
 
-    /// Appends the tokens of a window, and the next token of each.
+    /// Appends the tokens of a window to `inputs`, and the successor of each to `next`.
     ///
     /// # Panics
-    /// When there is no such window, or the samples are a table's.
+    /// Panics if the window is out of range or the samples are table rows.
     pub fn read_window(&self, window: u64, inputs: &mut Vec<u32>, next: &mut Vec<u32>) {
-        assert!(self.is_tokens, "tokens have windows");
-        let Range { start, end } = self.place(window, self.num_features);
+        assert!(self.is_tokens, "only token data has windows");
+        let Range { start, end } = self.position(window, self.num_features);
         match self.metadata.width {
             1 => push(self.values::<u8>(), start, end, inputs, next),
             2 => push(self.values::<u16>(), start, end, inputs, next),
@@ -178,7 +178,7 @@ impl Samples {
         cast(&self.entry.bytes()[..bytes])
     }
 
-    fn place(&self, row: u64, stride: usize) -> Range<usize> {
+    fn position(&self, row: u64, stride: usize) -> Range<usize> {
         let start = usize::try_from(row)
             .unwrap_or(usize::MAX)
             .saturating_mul(stride);
@@ -186,7 +186,7 @@ impl Samples {
     }
 }
 
-/// Mapped bytes as values of their type. Those of an empty file are not mapped, and so may not be aligned.
+/// Casts mapped bytes to typed values. An empty file is not mapped, so its slice may be unaligned.
 fn cast<T: bytemuck::AnyBitPattern>(bytes: &[u8]) -> &[T] {
     if bytes.is_empty() {
         &[]
@@ -206,10 +206,10 @@ fn push<T: Copy + Into<u32>>(
     next.extend(tokens[start + 1..=end].iter().map(|&token| token.into()));
 }
 
-/// The name of the samples' entry in the cache. It depends on everything that decides the samples, but
-/// not on the shape of tokens, which are cut into windows only when they are read.
+/// Returns the name of the cache entry for the samples. It depends on every setting that affects
+/// them. The shape of token data is not one, because tokens are split into windows when read.
 fn name_of(spec: &DataSpec) -> String {
-    // Every field is named, so that a new one cannot be forgotten here.
+    // Destructure every field, so that a new one cannot be overlooked.
     let DataSpec {
         source: _,
         format,
@@ -232,16 +232,16 @@ fn name_of(spec: &DataSpec) -> String {
     if !format.is_tokens() {
         text(&num_features(shape).to_string());
         text(&format!("{scale:?}"));
-        // Means and deviations are those of the training part.
+        // Means and standard deviations depend on the training split.
         text(&format!("{holdout:?}"));
     }
     format!("samples-{}", &hasher.finalize().to_hex()[..32])
 }
 
-/// Reads a job's data file to see that it is the one that was submitted.
+/// Verifies that a job's data file is the one that was submitted.
 ///
 /// # Errors
-/// [`DataError::WrongDigest`], and when the file cannot be read.
+/// Returns [`DataError::WrongDigest`] if the file differs, or an error if it cannot be read.
 pub fn check_file(spec: &DataSpec) -> Result<(), DataError> {
     let found = digest_file(&spec.source)?;
     if found == spec.digest {
@@ -268,14 +268,14 @@ fn write(spec: &DataSpec, file: &File, cache_error: OutError<'_>) -> Result<(), 
         holdout: spec.holdout,
     };
     let metadata = (spec.format.write)(&conversion, file, cache_error)?;
-    // The file may have been written to while it was read.
+    // The file may have been modified during the conversion.
     if FileStamp::of(path)? != stamp {
-        return Err(DataError::unfit(
+        return Err(DataError::unsuitable(
             path,
-            "the file changed while it was read; let its writer end first",
+            "the file changed while it was being read; wait until it is completely written",
         ));
     }
-    let json = serde_json::to_vec(&metadata).expect("texts and finite numbers");
+    let json = serde_json::to_vec(&metadata).expect("strings and finite numbers serialize");
     let mut end = file;
     let mut finish = || {
         end.seek(SeekFrom::End(0))?;
@@ -286,7 +286,7 @@ fn write(spec: &DataSpec, file: &File, cache_error: OutError<'_>) -> Result<(), 
     finish().map_err(cache_error)
 }
 
-/// The metadata at the end of an entry; `None` where the entry is damaged.
+/// Reads the metadata at the end of an entry. Returns `None` if the entry is corrupt.
 fn read_metadata(entry: &Entry, spec: &DataSpec) -> Option<Metadata> {
     let rest = entry.bytes().strip_suffix(MAGIC)?;
     let (rest, length) = rest.split_last_chunk::<8>()?;
@@ -304,8 +304,8 @@ fn read_metadata(entry: &Entry, spec: &DataSpec) -> Option<Metadata> {
     (bytes == start as u64).then_some(metadata)
 }
 
-/// The numbers of the training rows, followed by those of the rows held out, each in ascending order.
-/// They are a mapped file, too.
+/// The indices of the training rows followed by those of the validation rows, each in ascending
+/// order. They are also stored in a memory-mapped file.
 #[derive(Clone, Debug)]
 struct Split {
     rows: Arc<Entry>,
@@ -327,7 +327,7 @@ impl Split {
         };
         let mut entry = cache.get(&name, |error| error, write)?;
         if entry.bytes().len() as u64 != num_rows * 8 {
-            cache.forget(&name);
+            cache.remove(&name);
             entry = cache.get(&name, |error| error, write)?;
         }
         let num_training = usize::try_from(num_rows - holdout.num_held_out()).unwrap_or(usize::MAX);

@@ -1,5 +1,5 @@
-//! The samples of a job, as its file describes them: the section `[data]`, and [`DataSpec`], which ranks read from
-//! the table of their job.
+//! The `[data]` section of a job file, and [`DataSpec`], which ranks read from the job's table of
+//! resolved settings.
 
 use std::ops::Bound::Excluded;
 use std::path::PathBuf;
@@ -11,35 +11,35 @@ use crate::formats::{FORMATS, Format};
 
 pub use crate::hints::{has_hints, hints, judge, wants};
 
-/// The samples of a job: rows of a labelled table, or windows of a run of tokens.
+/// The description of a job's samples: rows of a labelled table, or windows of a token sequence.
 #[derive(Clone, Debug, PartialEq)]
 pub struct DataSpec {
-    /// The file. Absolute.
+    /// The absolute path of the data file.
     pub source: PathBuf,
-    /// What its bytes are.
+    /// The file format.
     pub format: &'static Format,
-    /// One sample's shape. Of a table `[channels, height, width]` or `[features]`, whose product is
-    /// the number of fields before the label; of tokens `[context]`.
+    /// The shape of one sample. For a table it is `[channels, height, width]` or `[features]`, and
+    /// its product is the number of features. For tokens it is `[context]`.
     pub shape: Vec<u32>,
-    /// Labels are `0..num_classes`; of tokens, which are each other's labels, the vocabulary.
+    /// The number of classes; labels are in `0..num_classes`. For tokens, the vocabulary size.
     pub num_classes: u32,
-    /// Features are divided by this; 1 for tokens.
+    /// The divisor applied to features. Always 1 for tokens.
     pub scale: f64,
-    /// The share of samples that is held out for evaluation, in `(0, 1)`.
+    /// The fraction of samples used for validation, in `(0, 1)`.
     pub holdout: f64,
-    /// BLAKE3 of the file's bytes as they are on disk, in hex.
+    /// The BLAKE3 digest of the file as stored on disk, in hex.
     pub digest: String,
-    /// How the file is read, as was found out when the job was submitted; empty for the plain form of its
-    /// format, which alone understands it.
+    /// The format-specific parse settings detected when the job was submitted. Empty for the
+    /// format's defaults.
     pub reading: String,
 }
 
 impl DataSpec {
-    /// The samples of a job by its table, in which the coordinator has written the digest of the file when it
-    /// understood the job, and for tokens the shape.
+    /// Reads the spec from a job's table. The coordinator adds the file's digest, and for tokens
+    /// the shape, to that table when it resolves the job.
     ///
     /// # Errors
-    /// Where the table lacks a key, or names a format that this build does not have.
+    /// Returns an error if a key is missing or this build does not support the format.
     pub fn of(table: &Table) -> Result<Self, TableError> {
         let format = format_of(table)?;
         Ok(Self {
@@ -59,48 +59,46 @@ impl DataSpec {
     }
 }
 
-/// Whether the samples of a job are windows of a run of tokens.
+/// Whether a job's samples are windows of a token sequence.
 ///
 /// # Errors
-/// Where the table names no format that this build has.
+/// Returns an error if this build does not support the job's format.
 pub fn is_tokens(table: &Table) -> Result<bool, TableError> {
     format_of(table).map(Format::is_tokens)
 }
 
 fn format_of(table: &Table) -> Result<&'static Format, TableError> {
     let format = Format::named(table.text("data.format")?);
-    format.ok_or_else(|| table.unknown("data.format", "a data format of this build"))
+    format.ok_or_else(|| table.unknown("data.format", "a data format supported by this build"))
 }
 
-/// The keys that data of every format have.
+/// The keys shared by all formats.
 const COMMON: [Key; 3] = [
     Key::of("source", Kind::Path, "\"digits.csv.gz\"")
         .decides(Decides::Nothing)
-        .about("The file with the samples; relative to this file."),
+        .about("The path of the data file, relative to the job file."),
     Key::number("holdout", Excluded(0.0), Excluded(1.0), "0.2")
         .or_example()
-        .about("The share of samples that is kept for evaluation."),
+        .about("The fraction of samples used for validation."),
     Key::of("reading", Kind::Text, "\"\"")
         .or_example()
         .later()
-        .about(
-            "How the file is read, as Muster found out and wrote down; not for people to write.",
-        ),
+        .about("The parse settings that Muster detected for the file; do not set this by hand."),
 ];
 
-/// The section `[data]` of a job file.
+/// Returns the schema of the `[data]` section.
 #[must_use]
 pub fn section() -> Section {
     static ABOUT: LazyLock<String> = LazyLock::new(|| {
-        let forms = FORMATS.map(|format| format!("{:?}: {}", format.name, format.about));
-        let packed = "Any of them may be packed by gzip, zstd, bzip2 or zip.";
-        format!("{}. {packed}", forms.join("; "))
+        let formats = FORMATS.map(|format| format!("{:?}: {}", format.name, format.about));
+        let compressed = "Files in any format may be compressed with gzip, zstd, bzip2 or zip.";
+        format!("{}. {compressed}", formats.join("; "))
     });
     let alternative = |format: &'static Format| Alternative {
         name: format.name,
         keys: format.keys,
     };
-    // Jobs were stored before there was a choice.
+    // Stored jobs may predate this key.
     let format = Key::choice("format", "data format", &[], "\"csv\"").or_example();
     Section {
         name: "data",

@@ -1,8 +1,8 @@
-//! The rows of a table once they are written as samples, whatever file they came from: what depends on all of
-//! them, and what is known of them afterwards.
+//! Statistics over all rows of a converted table, independent of the source format, and the
+//! standardization that uses them.
 //!
-//! Means and deviations are computed over the training part, row by row in f64. That gives the same bits on every
-//! machine, and memory does not grow with the file.
+//! Means and standard deviations are computed over the training set, row by row in f64. The results
+//! are bitwise identical on every machine, and memory use does not grow with the file.
 
 use std::fs::File;
 use std::io;
@@ -12,32 +12,34 @@ use serde::{Deserialize, Serialize};
 
 use crate::holdout::Holdout;
 
-/// The names of a table's classes, and the means and deviations of its features.
+/// A table's class names, and the means and standard deviations of its features.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Facts {
-    /// The names of the classes; empty where classes are the numbers from 0.
+    /// The class names. Empty if the classes are 0-based indices.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub classes: Vec<String>,
-    /// The mean that was subtracted from each feature; empty where features were not standardized.
+    /// The mean subtracted from each feature. Empty if features were not standardized.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub means: Vec<f64>,
-    /// The deviation by which each feature was divided; empty where features were not standardized.
+    /// The standard deviation that each feature was divided by. Empty if features were not
+    /// standardized.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub deviations: Vec<f64>,
 }
 
 impl Facts {
-    /// Whether classes are the numbers from 0, and features were not standardized.
+    /// Whether the classes are 0-based indices and the features were not standardized.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         *self == Self::default()
     }
 }
 
-/// The means of features, and their deviations where they are standardized.
+/// The feature means, and the standard deviations if features are standardized.
 pub(crate) type Statistics = (Vec<f64>, Vec<f64>);
 
-/// A feature as a model gets it; NaN stands for one that is missing.
+/// Returns the model input for a feature: replaces NaN (missing) with the mean, and standardizes if
+/// there is a deviation.
 pub(crate) fn prepared(feature: f32, mean: f64, deviation: Option<f64>) -> f32 {
     let value = if feature.is_nan() {
         mean
@@ -47,7 +49,7 @@ pub(crate) fn prepared(feature: f32, mean: f64, deviation: Option<f64>) -> f32 {
     deviation.map_or(value, |deviation| (value - mean) / deviation) as f32
 }
 
-/// A file of written rows, which are read and changed some at a time.
+/// A file of converted rows, which is read and updated in chunks.
 pub(crate) struct RowFile<'a> {
     out: &'a File,
     /// The number of values in a row: its features and its class.
@@ -56,7 +58,7 @@ pub(crate) struct RowFile<'a> {
 }
 
 impl<'a> RowFile<'a> {
-    /// The file `out` with that many rows.
+    /// Wraps the file `out`, which contains `num_rows` rows.
     pub(crate) fn new(out: &'a File, num_features: usize, num_rows: u64) -> Self {
         Self {
             out,
@@ -65,24 +67,24 @@ impl<'a> RowFile<'a> {
         }
     }
 
-    /// The classes that no training row has.
+    /// Returns the classes that appear in no training row.
     pub(crate) fn absent_classes(
         &self,
         holdout: &Holdout,
         num_classes: u32,
     ) -> io::Result<Vec<u32>> {
-        let mut is_there = vec![false; num_classes as usize];
+        let mut is_present = vec![false; num_classes as usize];
         self.for_each(false, |row, _, class| {
-            if let Some(is_there) = is_there.get_mut(class as usize) {
-                *is_there |= !holdout.holds_out(row);
+            if let Some(is_present) = is_present.get_mut(class as usize) {
+                *is_present |= !holdout.holds_out(row);
             }
         })?;
-        let classes = (0..num_classes).zip(is_there);
-        let absent = classes.filter(|(_, is_there)| !is_there);
+        let classes = (0..num_classes).zip(is_present);
+        let absent = classes.filter(|(_, is_present)| !is_present);
         Ok(absent.map(|(class, _)| class).collect())
     }
 
-    /// The means of the training rows, and their deviations if `scales`.
+    /// Computes the means of the training rows, and their standard deviations if `scales` is set.
     pub(crate) fn statistics(&self, holdout: &Holdout, scales: bool) -> io::Result<Statistics> {
         let num_features = self.stride.saturating_sub(1);
         let (mut sums, mut counts) = (vec![0.0; num_features], vec![0_u64; num_features]);
@@ -105,8 +107,8 @@ impl<'a> RowFile<'a> {
                     for ((feature, mean), square) in features.iter().zip(&means).zip(&mut squares) {
                         // Missing values become the mean, and so add nothing to the deviation.
                         if !feature.is_nan() {
-                            let away = f64::from(*feature) - mean;
-                            *square += away * away;
+                            let difference = f64::from(*feature) - mean;
+                            *square += difference * difference;
                         }
                     }
                 }
@@ -114,13 +116,13 @@ impl<'a> RowFile<'a> {
         }
         let num_training = self.num_rows.saturating_sub(holdout.num_held_out()).max(1);
         let deviation = |square: &f64| (square / num_training as f64).sqrt();
-        // A feature that is the same in all rows becomes 0.
+        // A constant feature standardizes to 0.
         let or_one = |deviation: f64| if deviation > 0.0 { deviation } else { 1.0 };
         let deviations = squares.iter().filter(|_| scales).map(deviation).map(or_one);
         Ok((means, deviations.collect()))
     }
 
-    /// Fills in the mean where a feature is missing, and standardizes features that have a deviation.
+    /// Replaces missing features with the mean, and standardizes those that have a deviation.
     pub(crate) fn fill_and_scale(&self, (means, deviations): &Statistics) -> io::Result<()> {
         self.for_each(true, |_, features, _| {
             for (at, (feature, mean)) in features.iter_mut().zip(means).enumerate() {
@@ -129,8 +131,8 @@ impl<'a> RowFile<'a> {
         })
     }
 
-    /// Calls `visit` with the number, the features and the class of each row. If `changes`, the
-    /// features are written back.
+    /// Calls `visit` with the index, features and class of each row. Writes the features back if
+    /// `changes` is set.
     fn for_each(
         &self,
         changes: bool,
@@ -145,16 +147,17 @@ impl<'a> RowFile<'a> {
                 .unwrap_or(usize::MAX)
                 .min(rows_at_once);
             let part = &mut buffer[..rows * self.stride];
-            let place = row * row_bytes as u64;
+            let position = row * row_bytes as u64;
             self.out
-                .read_exact_at(bytemuck::cast_slice_mut(part), place)?;
+                .read_exact_at(bytemuck::cast_slice_mut(part), position)?;
             for (values, number) in part.chunks_exact_mut(self.stride).zip(row..) {
                 if let Some((class, features)) = values.split_last_mut() {
                     visit(number, features, class.to_bits());
                 }
             }
             if changes {
-                self.out.write_all_at(bytemuck::cast_slice(part), place)?;
+                self.out
+                    .write_all_at(bytemuck::cast_slice(part), position)?;
             }
             row += rows as u64;
         }

@@ -1,9 +1,10 @@
-//! What the tests of several forms of data share.
+//! Test helpers shared by the data formats.
 
 use crate::DataHints;
 use crate::look::{Found, find};
 
-/// Looks at a file of that name with those bytes. An error names it without its folder.
+/// Inspects a temporary file with the given name and contents. Strips the folder from error
+/// messages.
 pub(crate) fn find_in(name: &str, bytes: &[u8], hints: &DataHints) -> Result<Found, String> {
     let folder = tempfile::tempdir().expect("a folder");
     let path = folder.path().join(name);

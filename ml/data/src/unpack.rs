@@ -1,5 +1,5 @@
-//! Reads a data file's bytes, and unpacks them where it is compressed. The type of the compression
-//! follows from the file's first bytes, and not from its name.
+//! Reading of data files with transparent decompression. The compression type is detected from the
+//! file's first bytes, not from its name.
 
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read, Seek as _, SeekFrom};
@@ -16,21 +16,21 @@ use zip::CompressionMethod;
 
 use crate::error::DataError;
 
-/// The size of a read from a file, in bytes.
+/// The read buffer size in bytes.
 const BUFFER: usize = 1 << 18;
 
-/// Called with a file, the number of bytes read so far, and the file's size, each time another 16 MiB
-/// were read.
+/// A progress callback, called after every 16 MiB with the path, the bytes read so far, and the
+/// file size.
 pub type Listener = fn(&Path, u64, u64);
 
 static LISTENER: OnceLock<Listener> = OnceLock::new();
 
-/// Sets the listener for the progress in large files. A process has one: later calls change nothing.
+/// Sets the process-wide progress callback for large files. Later calls have no effect.
 pub fn listen(listener: Listener) {
     let _ = LISTENER.set(listener);
 }
 
-/// A file that reports to the listener how much of it was read.
+/// A file reader that reports its progress to the listener.
 struct ProgressReader {
     file: File,
     path: PathBuf,
@@ -70,25 +70,26 @@ impl Read for ProgressReader {
     }
 }
 
-/// Opens a regular file. Pipes are refused, as data are read more than once and opening a pipe may take
-/// for ever. So are devices, whose data may have no end.
+/// Opens a regular file. Rejects pipes, because the data is read more than once and opening a pipe
+/// can block forever. Also rejects devices, whose data may never end.
 fn open_file(path: &Path) -> Result<File, DataError> {
     let io_error = |error| DataError::io(path, error);
     let kind = std::fs::metadata(path).map_err(io_error)?;
     if kind.is_dir() {
-        return Err(DataError::unfit(
+        return Err(DataError::unsuitable(
             path,
-            "this is a folder; name a file in it",
+            "this is a folder; specify a file in it",
         ));
     }
     if !kind.is_file() {
-        let fault = "this is no file but a pipe or a device, and data are read more than once; save them as a file";
-        return Err(DataError::unfit(path, fault));
+        let problem = "this is a pipe or a device, but the data must be read more than once; save it to a \
+             regular file";
+        return Err(DataError::unsuitable(path, problem));
     }
     File::open(path).map_err(io_error)
 }
 
-/// Inode, size and modification time of a file, which change when the file is written to.
+/// The inode, size and modification time of a file, used to detect modification.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct FileStamp(u64, u64, i64, i64);
 
@@ -104,10 +105,11 @@ impl FileStamp {
     }
 }
 
-/// BLAKE3 of a file's bytes as they are on disk, in hex: the digest in a job's specification.
+/// Computes the BLAKE3 digest of a file as stored on disk, in hex. A job's spec records this
+/// digest.
 ///
 /// # Errors
-/// When the file cannot be read.
+/// Returns an error if the file cannot be read.
 pub fn digest_file(path: &Path) -> Result<String, DataError> {
     let mut hasher = blake3::Hasher::new();
     let read = hasher.update_reader(ProgressReader::open(path)?);
@@ -115,17 +117,18 @@ pub fn digest_file(path: &Path) -> Result<String, DataError> {
     Ok(hasher.finalize().to_hex().to_string())
 }
 
-/// An unpacked file.
+/// A stream of a file's decompressed contents.
 pub(crate) struct Unpacked {
     pub(crate) bytes: Box<dyn Read>,
-    /// The type of the compression, in words.
-    pub(crate) packing: Option<&'static str>,
+    /// The name of the compression type.
+    pub(crate) compression: Option<&'static str>,
 }
 
-/// Opens a file, and unpacks it where it is a gzip, zstd, bzip2 or zip file.
+/// Opens a file, decompressing it if it is gzip, zstd, bzip2 or zip.
 ///
 /// # Errors
-/// When the file cannot be read, or is a zip file with several files or a password.
+/// Returns an error if the file cannot be read, or is a zip file with several members or a
+/// password.
 pub(crate) fn open(path: &Path) -> Result<Unpacked, DataError> {
     let io_error = |error| DataError::io(path, error);
     let mut file = ProgressReader::open(path)?;
@@ -133,7 +136,7 @@ pub(crate) fn open(path: &Path) -> Result<Unpacked, DataError> {
     let length = read_up_to(&mut file.file, &mut head).map_err(io_error)?;
     file.file.seek(SeekFrom::Start(0)).map_err(io_error)?;
     let buffered = |file| BufReader::with_capacity(BUFFER, file);
-    let (packing, bytes): (_, Box<dyn Read>) = match &head[..length] {
+    let (compression, bytes): (_, Box<dyn Read>) = match &head[..length] {
         [0x1f, 0x8b, 8, ..] => (Some("gzip"), Box::new(MultiGzDecoder::new(buffered(file)))),
         [b'B', b'Z', b'h', b'1'..=b'9'] => {
             (Some("bzip2"), Box::new(MultiBzDecoder::new(buffered(file))))
@@ -149,7 +152,7 @@ pub(crate) fn open(path: &Path) -> Result<Unpacked, DataError> {
         [b'P', b'K', 3, 4] | [b'P', b'K', 5, 6] => (Some("zip"), zip_member(path, file.file)?),
         _ => (None, Box::new(file)),
     };
-    Ok(Unpacked { bytes, packing })
+    Ok(Unpacked { bytes, compression })
 }
 
 /// Reads until `buffer` is full or the source ends. Returns the number of bytes read.
@@ -166,61 +169,65 @@ pub(crate) fn read_up_to(source: &mut dyn Read, buffer: &mut [u8]) -> io::Result
     Ok(length)
 }
 
-/// Opens the only file in a zip file.
+/// Opens the single member of a zip file.
 fn zip_member(path: &Path, file: File) -> Result<Box<dyn Read>, DataError> {
     let io_error = |error: zip::result::ZipError| DataError::io(path, error.into());
     let mut archive = zip::ZipArchive::new(BufReader::new(file)).map_err(io_error)?;
-    // All members are checked, as programs write the parts of a workbook in different orders.
+    // Check all members, because tools write the parts of a workbook in different orders.
     for index in 0..archive.len() {
         let member = archive.by_index_raw(index).map_err(io_error)?;
         if member.name().map_err(io_error)?.starts_with("xl/") {
-            let fault = "this is an Excel workbook; save the sheet as CSV, and name that file";
-            return Err(DataError::unfit(path, fault));
+            let problem = "this is an Excel workbook; save the sheet as CSV and specify that file";
+            return Err(DataError::unsuitable(path, problem));
         }
     }
     let mut found: Option<(String, ZipMember)> = None;
     for index in 0..archive.len() {
         let member = archive.by_index_raw(index).map_err(io_error)?;
         let name = member.name().map_err(io_error)?.into_owned();
-        // macOS adds a folder of its own to the contents.
+        // macOS adds a metadata folder to archives.
         if member.is_dir() || name.starts_with("__MACOSX/") {
             continue;
         }
         if member.encrypted() {
-            let fault = "this zip file has a password; unpack it, and name the file in it";
-            return Err(DataError::unfit(path, fault));
+            let problem =
+                "this zip file is password-protected; extract it and specify the data file inside";
+            return Err(DataError::unsuitable(path, problem));
         }
         if let Some((first, _)) = &found {
-            let fault = format!(
-                "this zip file holds several files, {first:?} and {name:?} among them; unpack it, and name one"
+            let problem = format!(
+                "this zip file contains several files, including {first:?} and {name:?}; \
+                 extract it and specify one of them"
             );
-            return Err(DataError::unfit(path, fault));
+            return Err(DataError::unsuitable(path, problem));
         }
-        let place = ZipMember {
+        let position = ZipMember {
             start: member.data_start().unwrap_or_default(),
             size: member.compressed_size(),
             method: member.compression(),
             checksum: member.crc32(),
         };
-        found = Some((name, place));
+        found = Some((name, position));
     }
     let Some((_, member)) = found else {
-        return Err(DataError::unfit(
+        return Err(DataError::unsuitable(
             path,
-            "this zip file holds no file; name one with data",
+            "this zip file is empty; specify a file that contains data",
         ));
     };
     let mut file = archive.into_inner();
     let seek = file.seek(SeekFrom::Start(member.start));
     seek.map_err(|error| DataError::io(path, error))?;
-    let packed = file.take(member.size);
+    let compressed = file.take(member.size);
     let bytes: Box<dyn Read> = match member.method {
-        CompressionMethod::Stored => Box::new(packed),
-        CompressionMethod::Deflated => Box::new(DeflateDecoder::new(packed)),
+        CompressionMethod::Stored => Box::new(compressed),
+        CompressionMethod::Deflated => Box::new(DeflateDecoder::new(compressed)),
         other => {
-            let fault =
-                format!("this zip file is packed by {other:?}, which is not read; unpack it first");
-            return Err(DataError::unfit(path, fault));
+            let problem = format!(
+                "this zip file uses the unsupported compression method {other:?}; extract \
+                     it first"
+            );
+            return Err(DataError::unsuitable(path, problem));
         }
     };
     Ok(Box::new(ChecksumReader {
@@ -229,7 +236,7 @@ fn zip_member(path: &Path, file: File) -> Result<Box<dyn Read>, DataError> {
     }))
 }
 
-/// The place of a file in a zip file, and its compression.
+/// The location, compression method and checksum of a zip member.
 struct ZipMember {
     start: u64,
     size: u64,
@@ -237,7 +244,7 @@ struct ZipMember {
     checksum: u32,
 }
 
-/// Reads bytes, and compares their checksum at the end.
+/// A reader that verifies the checksum at the end of the stream.
 struct ChecksumReader {
     bytes: CrcReader<Box<dyn Read>>,
     expected: u32,
@@ -254,11 +261,11 @@ impl Read for ChecksumReader {
 }
 
 fn wrong_checksum() -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, "its checksum is another one")
+    io::Error::new(io::ErrorKind::InvalidData, "checksum mismatch")
 }
 
-/// The text of a zstd file with several frames, as parallel compressors write them. Frames that have no
-/// text, but the places of the others, are skipped.
+/// A reader for zstd files with several frames, as written by parallel compressors. Ignores
+/// skippable frames, which hold the offsets of other frames instead of data.
 struct ZstdFrames {
     source: BufReader<ProgressReader>,
     decoder: FrameDecoder,
@@ -266,9 +273,9 @@ struct ZstdFrames {
 }
 
 impl ZstdFrames {
-    /// Moves the decoder to the next frame with text; `false` where there is none.
+    /// Advances the decoder to the next data frame. Returns `false` at the end of the file.
     fn next(&mut self) -> Result<bool, io::Error> {
-        let damaged = |error| io::Error::new(io::ErrorKind::InvalidData, error);
+        let corrupt = |error| io::Error::new(io::ErrorKind::InvalidData, error);
         while !self.source.fill_buf()?.is_empty() {
             match self.decoder.init(&mut self.source) {
                 Ok(()) => return Ok(true),
@@ -279,7 +286,7 @@ impl ZstdFrames {
                     let mut other = (&mut self.source).take(u64::from(length));
                     io::copy(&mut other, &mut io::sink())?;
                 }
-                Err(error) => return Err(damaged(error)),
+                Err(error) => return Err(corrupt(error)),
             }
         }
         Ok(false)

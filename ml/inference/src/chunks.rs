@@ -1,4 +1,5 @@
-//! Samples in the chunks of an evaluation, which are computed side by side while the next ones are read.
+//! Splitting of samples into evaluation chunks, which are computed in parallel while the next ones
+//! are read.
 
 use std::ops::Range;
 
@@ -10,19 +11,20 @@ use rayon::prelude::*;
 
 use crate::{Error, Model};
 
-/// About so many inputs and outputs are computed at once.
+/// The approximate number of input and output values computed at once.
 const VALUES_AT_ONCE: usize = 1 << 18;
 
-/// Some samples that follow each other.
+/// A run of consecutive samples.
 pub(crate) struct Chunk {
     pub(crate) batch: Batch,
-    /// The row of each, from 1.
+    /// The 1-based row number of each sample.
     pub(crate) rows: Vec<u64>,
-    /// The rows that were read for it, those that are left out among them; none of a job's own samples.
+    /// The rows read for this chunk, including dropped ones. Empty for a job's own validation
+    /// samples.
     pub(crate) read: Range<u64>,
 }
 
-/// The held-out samples of a job.
+/// Returns the chunks of a job's validation set.
 pub(crate) fn held_out(dataset: &Dataset) -> impl Iterator<Item = Result<Chunk, DataError>> {
     let all = dataset
         .samples()
@@ -38,8 +40,9 @@ pub(crate) fn held_out(dataset: &Dataset) -> impl Iterator<Item = Result<Chunk, 
         })
 }
 
-/// The rows of a table up to the first one at fault, and then that fault. A row without a `label` is left out.
-pub(crate) fn of_table(
+/// Returns the chunks of a table up to the first invalid row, followed by that row's error. Drops
+/// rows for which `label` returns `None`.
+pub(crate) fn table_chunks(
     model: &Model,
     table: &mut NewRows<'_>,
     mut label: impl FnMut(&NewRows<'_>) -> Result<Option<u32>, DataError>,
@@ -81,24 +84,24 @@ pub(crate) fn of_table(
     })
 }
 
-/// Hands what `work` makes of each chunk to `take`, in their order.
+/// Runs `work` on the chunks in parallel, and passes the results to `take` in chunk order.
 pub(crate) fn compute<T: Send>(
     model: &Model,
     mut chunks: impl Iterator<Item = Result<Chunk, DataError>>,
     work: impl Fn(&Chunk) -> Result<T, Error> + Sync,
     mut take: impl FnMut(T) -> Result<(), Error>,
 ) -> Result<(), Error> {
-    let of_chunk = (model.samples().num_features() + model.samples().num_classes)
+    let values_per_chunk = (model.samples().num_features() + model.samples().num_classes)
         * SAMPLES_PER_EVAL_CHUNK as usize;
-    let at_once = (VALUES_AT_ONCE / of_chunk)
+    let at_once = (VALUES_AT_ONCE / values_per_chunk)
         .max(1)
         .next_multiple_of(rayon::current_num_threads());
     let mut read = || chunks.by_ref().take(at_once).collect::<Vec<_>>();
-    let mut present = read();
-    while !present.is_empty() {
+    let mut current = read();
+    while !current.is_empty() {
         let mut results = Vec::new();
-        present = rayon::in_place_scope(|scope| {
-            scope.spawn(|_| results = present.into_par_iter().map(|chunk| work(&chunk?)).collect());
+        current = rayon::in_place_scope(|scope| {
+            scope.spawn(|_| results = current.into_par_iter().map(|chunk| work(&chunk?)).collect());
             read()
         });
         results.into_iter().try_for_each(|result| take(result?))?;

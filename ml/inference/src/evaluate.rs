@@ -1,4 +1,5 @@
-//! How right a model is about labelled samples. Chunks go to ranks in turn and are summed in their order, as in training.
+//! Evaluation of a model on labelled samples. As in training, chunks are assigned to ranks
+//! round-robin and summed in chunk order.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -10,72 +11,73 @@ use serde::{Deserialize, Serialize};
 use crate::chunks::{self, Chunk};
 use crate::{Error, Model};
 
-/// Which samples.
+/// The samples to evaluate.
 #[derive(Clone, Copy, Debug)]
 pub enum Samples<'a> {
-    /// Those that the model's job held out, of its data file at this path.
+    /// The validation set of the model's training job, whose data file is at this path.
     HeldOut(&'a Path),
-    /// All of a file.
+    /// All samples in a file.
     All(&'a Path),
 }
 
-/// Which chunks of them.
+/// The subset of chunks that one rank evaluates.
 #[derive(Clone, Copy, Debug)]
 pub struct Share {
-    /// From 0.
+    /// The 0-based rank.
     pub rank: usize,
-    /// At least 1.
+    /// The number of ranks, at least 1.
     pub num_ranks: usize,
 }
 
-/// A row that got another class than its own.
+/// A misclassified row.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Mistake {
-    /// From 1.
+    /// The 1-based row number.
     pub row: u64,
-    /// Its own class.
+    /// The true class.
     pub class: usize,
-    /// The one that it got.
+    /// The predicted class.
     pub predicted: usize,
-    /// The probability of that one.
+    /// The probability of the predicted class.
     pub probability: f32,
-    /// Its cross entropy.
+    /// The row's cross-entropy loss.
     pub loss: f32,
 }
 
-/// What was found in some chunks.
+/// The evaluation results for a set of chunks.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Evaluation {
-    /// The sum of each chunk.
+    /// The summed loss of each chunk.
     losses: Vec<f64>,
-    /// Rows, or tokens.
+    /// The number of rows or tokens evaluated.
     pub num_samples: u64,
     num_right: u64,
-    /// Rows that lack their class or another value.
+    /// The number of rows dropped because their class or another value is missing.
     pub num_left_out: u64,
-    /// How many rows of a class got which one, where any did.
+    /// The sparse confusion matrix: row counts by true class, then by predicted class.
     pub confusion: BTreeMap<usize, BTreeMap<usize, u64>>,
-    /// The highest loss first.
+    /// The misclassified rows, highest loss first.
     pub worst: Vec<Mistake>,
 }
 
-/// How one class fares; a share of nothing is `None`.
+/// The metrics of one class. A ratio is `None` if its denominator is 0.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct OfClass {
-    /// So many rows have it.
+    /// The number of rows with this true class.
     pub num_rows: u64,
-    /// The share of right ones among the rows that got it.
+    /// The fraction of predictions of this class that are correct.
     pub precision: Option<f64>,
-    /// The share of its rows that got it.
+    /// The fraction of this class's rows that are predicted correctly.
     pub recall: Option<f64>,
-    /// The harmonic mean of both.
+    /// The harmonic mean of precision and recall.
     pub f1: Option<f64>,
 }
 
-/// Evaluates a rank's share of samples, and keeps so many mistakes.
+/// Evaluates one rank's share of the samples, and keeps the `num_worst` worst mistakes.
 ///
 /// # Errors
-/// Where the file is not the job's, or has what the model cannot take.
+/// Returns an error if the file is not the job's data file, or contains invalid input for the
+/// model.
 pub fn evaluate(
     model: &Model,
     samples: Samples<'_>,
@@ -87,7 +89,7 @@ pub fn evaluate(
         Samples::All(path) if model.card().vocabulary.is_none() => {
             table = model.rows(path)?;
             table.expect_labels()?;
-            Box::new(chunks::of_table(model, &mut table, |table: &_| {
+            Box::new(chunks::table_chunks(model, &mut table, |table: &_| {
                 table.label()
             }))
         }
@@ -101,7 +103,7 @@ pub fn evaluate(
     chunks::compute(
         model,
         own,
-        |chunk| of_chunk(model, chunk),
+        |chunk| evaluate_chunk(model, chunk),
         |one| {
             sum.add(one, num_worst);
             Ok(())
@@ -110,7 +112,7 @@ pub fn evaluate(
     Ok(sum)
 }
 
-/// The data of a job that holds out these samples.
+/// Returns a data spec whose validation set is the requested samples.
 fn spec_of(model: &Model, samples: Samples<'_>) -> Result<DataSpec, Error> {
     let (Samples::HeldOut(path) | Samples::All(path)) = samples;
     let mut card = model.card().clone();
@@ -125,8 +127,9 @@ fn spec_of(model: &Model, samples: Samples<'_>) -> Result<DataSpec, Error> {
         Samples::HeldOut(_) if digest == spec.digest && (0.0..1.0).contains(&spec.holdout) => {
             Ok(spec)
         }
-        Samples::HeldOut(_) => Err(Error::Unfit(format!(
-            "{}: this is not the file that the model learnt from; name that one with --held-out, or any file without it",
+        Samples::HeldOut(_) => Err(Error::Unsuitable(format!(
+            "{}: this is not the file that the model was trained on; pass that file with \
+             --held-out, or omit --held-out to evaluate any file",
             path.display()
         ))),
         Samples::All(_) => {
@@ -144,7 +147,7 @@ fn spec_of(model: &Model, samples: Samples<'_>) -> Result<DataSpec, Error> {
     }
 }
 
-fn of_chunk(model: &Model, chunk: &Chunk) -> Result<Evaluation, Error> {
+fn evaluate_chunk(model: &Model, chunk: &Chunk) -> Result<Evaluation, Error> {
     let mut found = Evaluation {
         num_samples: chunk.batch.labels.len() as u64,
         num_left_out: (chunk.read.end - chunk.read.start).saturating_sub(chunk.rows.len() as u64),
@@ -159,10 +162,10 @@ fn of_chunk(model: &Model, chunk: &Chunk) -> Result<Evaluation, Error> {
         });
     }
     let (scores, mut sum) = (model.scores(&chunk.batch, &chunk.rows)?, 0.0);
-    for (((predicted, logarithms), label), row) in
+    for (((predicted, log_probs), label), row) in
         scores.rows().zip(&chunk.batch.labels).zip(&chunk.rows)
     {
-        let (class, loss) = (*label as usize, -logarithms[*label as usize]);
+        let (class, loss) = (*label as usize, -log_probs[*label as usize]);
         sum += f64::from(loss);
         found.count(class, predicted, 1);
         match predicted == class {
@@ -171,7 +174,7 @@ fn of_chunk(model: &Model, chunk: &Chunk) -> Result<Evaluation, Error> {
                 row: *row,
                 class,
                 predicted,
-                probability: logarithms[predicted].exp(),
+                probability: log_probs[predicted].exp(),
                 loss,
             }),
         }
@@ -183,7 +186,7 @@ fn of_chunk(model: &Model, chunk: &Chunk) -> Result<Evaluation, Error> {
 }
 
 impl Evaluation {
-    /// The whole of the ranks' shares, which are in their order.
+    /// Merges the results of all ranks, which must be in rank order.
     #[must_use]
     pub fn of_shares(shares: Vec<Self>, num_worst: usize) -> Self {
         let turns = 0..shares.first().map_or(0, |first| first.losses.len());
@@ -200,19 +203,20 @@ impl Evaluation {
         Self { losses, ..sum }
     }
 
-    /// The mean cross entropy.
+    /// Returns the mean cross-entropy loss.
     #[must_use]
     pub fn loss(&self) -> f64 {
         self.losses.iter().sum::<f64>() / self.num_samples as f64
     }
 
-    /// The share of right predictions.
+    /// Returns the fraction of correct predictions.
     #[must_use]
     pub fn accuracy(&self) -> f64 {
         self.num_right as f64 / self.num_samples as f64
     }
 
-    /// The cells of the confusion matrix that are not 0: class, predicted class, rows.
+    /// Returns the non-zero cells of the confusion matrix as (true class, predicted class, row
+    /// count).
     pub fn cells(&self) -> impl Iterator<Item = (usize, usize, u64)> {
         let rows = self.confusion.iter();
         rows.flat_map(|(class, row)| {
@@ -221,7 +225,7 @@ impl Evaluation {
         })
     }
 
-    /// How each of the model's classes fares.
+    /// Returns the metrics of each class.
     #[must_use]
     pub fn classes(&self, num_classes: usize) -> Vec<OfClass> {
         let mut counts = vec![[0; 3]; num_classes];

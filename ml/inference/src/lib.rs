@@ -1,13 +1,16 @@
-//! A trained model in use, on the processors of one machine. Knows nothing of jobs' names, clusters and terminals.
+//! Inference with a trained model on the CPUs of one machine. This crate does not deal with job
+//! names, clusters or terminals.
 //!
-//! 1. [`Model`]: from files to something that computes, and back to one file.
-//! 2. `chunks`: samples as an evaluation in training cuts them, computed side by side.
-//! 3. [`predict`], [`evaluate`], [`sample`]: what people ask of a model.
+//! 1. [`Model`]: loads a model from its files, and exports it as a single file.
+//! 2. `chunks`: splits samples into the same chunks as evaluation during training, and computes
+//!    them in parallel.
+//! 3. [`predict`], [`evaluate`], [`sample`]: classification, evaluation and text generation.
 //!
-//! Promises:
+//! Guarantees:
 //!
-//! - No result depends on the number of threads or ranks; an evaluation has the bits of the one in training.
-//! - Predictions take a memory that does not grow with their file.
+//! - Results do not depend on the number of threads or ranks. An evaluation is bitwise identical to
+//!   the one during training.
+//! - The memory used for prediction does not grow with the input file.
 
 mod chunks;
 pub mod evaluate;
@@ -23,28 +26,28 @@ pub use model::Model;
 pub use muster_trainer::checkpoint::{Card, SavedError, SavedModel, Which};
 pub use muster_trainer::use_threads;
 
-/// Why a model gives no answer.
+/// An inference error.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// Its files are at fault, or it is no model for this.
+    /// The model's files are invalid, or the model does not support the operation.
     #[error(transparent)]
     Saved(#[from] SavedError),
-    /// The data are at fault.
+    /// The input data is invalid.
     #[error(transparent)]
     Data(#[from] DataError),
-    /// What is asked does not fit the model.
+    /// The request is incompatible with the model.
     #[error("{0}")]
-    Unfit(String),
-    /// An exported file cannot be written.
+    Unsuitable(String),
+    /// Writing an exported model failed.
     #[error(transparent)]
     Export(#[from] CheckpointError),
-    /// Results cannot be written.
+    /// Writing the results failed.
     #[error("could not write the results")]
     Output(#[from] std::io::Error),
 }
 
 impl From<LearnerError> for Error {
     fn from(error: LearnerError) -> Self {
-        Self::Unfit(error.0)
+        Self::Unsuitable(error.0)
     }
 }

@@ -1,4 +1,4 @@
-//! A model that was made again from its description and its parameters.
+//! A trained model, rebuilt from its model card and parameters.
 
 use std::fmt;
 use std::path::Path;
@@ -16,7 +16,7 @@ use muster_trainer::{Batch, Learner, LearnerError, Metrics, passage};
 
 use crate::Error;
 
-/// A trained model, whole in memory.
+/// A trained model, fully loaded into memory.
 pub struct Model {
     saved: SavedModel,
     card: Card,
@@ -33,7 +33,7 @@ impl fmt::Debug for Model {
     }
 }
 
-/// What a classifier makes of samples, `[samples, classes]` each.
+/// A classifier's outputs for a batch. Both vectors have the shape `[samples, classes]`.
 pub(crate) struct Scores {
     logits: Vec<f32>,
     log_probabilities: Vec<f32>,
@@ -41,7 +41,8 @@ pub(crate) struct Scores {
 }
 
 impl Scores {
-    /// For each sample the class with the highest score, of equal ones the first, and the logarithms of all probabilities.
+    /// Returns each sample's highest-scoring class (the first one on a tie) and its
+    /// log-probabilities.
     pub(crate) fn rows(&self) -> impl Iterator<Item = (usize, &[f32])> {
         let highest = |row: &[f32]| {
             (0..row.len()).fold(0, |best, at| if row[at] > row[best] { at } else { best })
@@ -54,23 +55,28 @@ impl Scores {
 }
 
 impl Model {
-    /// Opens a file, or the newest checkpoint in a job's folder.
+    /// Opens a model file, or the newest checkpoint in a job's folder.
     ///
     /// # Errors
-    /// Where that is damaged, or does not say what it is.
+    /// Returns an error if the model is corrupt or has no model card.
     pub fn open(path: &Path, which: Which) -> Result<Self, Error> {
         let mut saved = SavedModel::open(path, which)?;
         let card = saved.card.take().ok_or_else(|| {
             saved.fault(match saved.is_pytorch {
-                true => "the file does not say what model it is; expected one of `muster export`: \
-                     others are for model.from in a job",
-                false => "the checkpoint does not say what model it is, as those of programs and of earlier builds do not; \
-                          a job of a model says it with its next checkpoint: raise train.steps or train.epochs",
+                true => {
+                    "the file has no model card; expected a file written by `muster export`: \
+                     other files can only be used as model.from in a job"
+                }
+                false => {
+                    "the checkpoint has no model card, because a program or an earlier build \
+                     wrote it; a job that trains a built-in model adds one to its next \
+                     checkpoint: increase train.steps or train.epochs"
+                }
             })
         })?;
         let table = card.table();
         let family = family_of(&table).map_err(|error| saved.fault(error))?;
-        // They come from a file, and are judged as those of a job are.
+        // The options come from a file, so validate them like a job's options.
         let own = family.options().iter();
         let own: Vec<String> = own
             .filter_map(|key| {
@@ -94,7 +100,7 @@ impl Model {
             || card.vocabulary.is_some() == (card.inputs.is_some() || !card.classes.is_empty())
         {
             return Err(saved
-                .fault("its description contradicts itself; copy or export it anew")
+                .fault("the model card is inconsistent; copy or export the model again")
                 .into());
         }
         let mut on = Computing::on(Device::Host);
@@ -110,7 +116,7 @@ impl Model {
             .iter()
             .filter_map(|entry| matched.values(entry));
         let parameters = passage::parameters(chain, values.enumerate());
-        // The files may go from here on.
+        // Release the files, which can be deleted from this point on.
         saved.tensors.clear();
         Ok(Self {
             saved,
@@ -123,16 +129,16 @@ impl Model {
         })
     }
 
-    /// What it says of itself.
+    /// Returns the model card.
     #[must_use]
     pub fn card(&self) -> &Card {
         &self.card
     }
 
-    /// Writes it as one file, with Muster's names and shapes or with PyTorch's.
+    /// Exports the model as a single file, with Muster's or PyTorch's tensor names and shapes.
     ///
     /// # Errors
-    /// When the file system refuses.
+    /// Returns an error if the file cannot be written.
     pub fn export(&self, path: &Path, pytorch: bool) -> Result<(), Error> {
         let mut tensors = Vec::new();
         for (number, entry) in self.learner.layout().entries().iter().enumerate() {
@@ -160,25 +166,25 @@ impl Model {
         )?)
     }
 
-    /// The rows of a table as its inputs.
+    /// Opens a table whose rows are read as inputs to this model.
     pub(crate) fn rows<'a>(&'a self, path: &'a Path) -> Result<NewRows<'a>, Error> {
         let inputs = self.card.inputs.as_ref().ok_or_else(|| {
             self.saved.fault(match self.card.vocabulary {
                 Some(_) => format!(
-                    "this is a {:?}, which goes on with texts and has no classes; \
-                     use muster sample",
+                    "this is a {:?} model, which generates text and has no classes; use \
+                     muster sample",
                     self.family.name()
                 ),
                 None => format!(
-                    "a model of more than {MAX_PREPARED} features does not keep its columns; \
-                     export it, and prepare rows yourself"
+                    "a model with more than {MAX_PREPARED} features does not store its \
+                     columns; export it and preprocess the rows yourself"
                 ),
             })
         })?;
         Ok(NewRows::open(path, inputs, &self.card.classes)?)
     }
 
-    /// `rows` are the numbers of the samples, for a refusal.
+    /// Computes the scores of a batch. `rows` holds the samples' row numbers for error messages.
     pub(crate) fn scores(&self, batch: &Batch, rows: &[u64]) -> Result<Scores, LearnerError> {
         let (chain, num_classes) = (chain_of(&*self.learner), self.samples.num_classes);
         let mut scores = Scores {
@@ -198,7 +204,8 @@ impl Model {
             .position(|value| !value.is_finite())
         {
             Some(at) => Err(LearnerError(format!(
-                "the model gives NaN or an infinity for row {}; expected values of the size that it learnt from",
+                "the model output is NaN or infinite for row {}; expected input values on \
+                 the same scale as the training data",
                 rows[at / num_classes]
             ))),
             None => Ok(scores),
@@ -209,13 +216,14 @@ impl Model {
         chain_of(&*self.learner).measure(0, &self.parameters, batch, None)
     }
 
-    /// One that has read nothing.
+    /// Creates a decoder with an empty context.
     pub(crate) fn decoder(&self) -> Result<Box<dyn Decoder>, Error> {
         let decoder = self
             .family
             .decoder(&self.options, &self.samples, &self.parameters);
         let fault = format!(
-            "this is a model of the family {:?}, which tells classes apart and writes no text; use muster predict",
+            "this model belongs to the family {:?}, which classifies samples and does not \
+             generate text; use muster predict",
             self.family.name()
         );
         Ok(decoder.ok_or_else(|| self.saved.fault(fault))?)

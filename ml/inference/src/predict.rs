@@ -1,4 +1,4 @@
-//! The class of each row of a table, as lines of CSV or JSON.
+//! Prediction of the class of each table row, written as CSV or JSON Lines.
 
 use std::io::{self, Write};
 use std::path::Path;
@@ -6,19 +6,20 @@ use std::path::Path;
 use crate::chunks::{self, Chunk};
 use crate::{Error, Model};
 
-/// How predictions are written.
+/// The output format for predictions.
 #[derive(Clone, Copy, Debug)]
 pub struct Form {
-    /// An object a line, and not CSV.
+    /// Whether to write JSON Lines instead of CSV.
     pub is_json: bool,
-    /// With the probability of every class.
+    /// Whether to include the probability of every class.
     pub has_all: bool,
 }
 
-/// Writes a line for each row, up to the first one at fault. Returns warnings, a sentence each.
+/// Writes one line per row, stopping at the first invalid row. Returns one-sentence warnings.
 ///
 /// # Errors
-/// With the line of that row; and when `out` refuses.
+/// Returns an error with the line number if a row is invalid, or an error if writing to `out`
+/// fails.
 pub fn predict(
     model: &Model,
     path: &Path,
@@ -35,11 +36,11 @@ pub fn predict(
         writeln!(out, "row,class,probability{}", all.concat())?;
     }
     let (mut unseen, mut all_left_out) = (None, 0);
-    let chunks = chunks::of_table(model, &mut table, |table| {
+    let chunks = chunks::table_chunks(model, &mut table, |table| {
         if unseen.is_none() {
             unseen = table.label().err();
         }
-        // A batch has labels, and scores do not depend on them.
+        // A batch needs labels, but they do not affect the scores.
         Ok(Some(0))
     });
     let work = |chunk: &Chunk| {
@@ -59,7 +60,10 @@ pub fn predict(
         Ok(out.write_all(&lines)?)
     })?;
     let left_out = (all_left_out > 0).then(|| {
-        format!("rows that lack a value get no class, as data.missing was \"drop\": {all_left_out}")
+        format!(
+            "rows with a missing value get no prediction, because data.missing was \"drop\": \
+             {all_left_out}"
+        )
     });
     Ok(table
         .remarks()
@@ -85,7 +89,7 @@ impl Form {
         names: &[String],
     ) -> io::Result<()> {
         let num_shown = if self.has_all { names.len() } else { 0 };
-        let Some((class, logarithms)) = scores else {
+        let Some((class, log_probs)) = scores else {
             return match self.is_json {
                 true => writeln!(
                     out,
@@ -94,10 +98,10 @@ impl Form {
                 false => writeln!(out, "{row},,{}", ",".repeat(num_shown)),
             };
         };
-        let (name, probability) = (&names[class], logarithms[class].exp());
+        let (name, probability) = (&names[class], log_probs[class].exp());
         let mut all = names
             .iter()
-            .zip(logarithms.iter().map(|one| one.exp()))
+            .zip(log_probs.iter().map(|one| one.exp()))
             .take(num_shown);
         if !self.is_json {
             write!(out, "{row},{name},{probability:?}")?;
@@ -121,7 +125,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_stay_one_field_and_rows_without_a_class_keep_their_line() {
+    fn class_names_are_quoted_and_dropped_rows_keep_their_line() {
         let lines = |is_json| {
             let (form, mut out) = (
                 Form {

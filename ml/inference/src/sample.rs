@@ -1,4 +1,4 @@
-//! A model of tokens goes on with a text.
+//! Text generation: samples tokens from a language model to continue a prompt.
 
 use std::fmt;
 
@@ -7,25 +7,26 @@ use muster_trainer::rng::ShardRng;
 
 use crate::{Error, Model};
 
-/// How the next token is drawn.
+/// The settings for sampling the next token.
 #[derive(Clone, Copy, Debug)]
 pub struct Drawing {
-    /// Logits are divided by it; at 0 the likeliest token is taken.
+    /// The divisor applied to the logits. At 0, the most likely token is always chosen.
     pub temperature: f64,
-    /// Only so many of the likeliest tokens may be drawn; at least 1.
+    /// The number of most likely tokens to sample from, at least 1.
     pub top_k: usize,
-    /// Of those only the likeliest that have this share of their probability.
+    /// The nucleus sampling threshold: of the `top_k` tokens, only the most likely ones that make
+    /// up this fraction of their probability are kept.
     pub top_p: f64,
-    /// The same one gives the same text.
+    /// The random seed. The same seed produces the same text.
     pub seed: u64,
 }
 
-/// A text that grows.
+/// A generator that extends a prompt one token at a time.
 pub struct Writer<'a> {
     model: &'a Model,
     drawing: Drawing,
     decoder: Box<dyn Decoder>,
-    /// The end of the text, of which the decoder has read `num_read` tokens.
+    /// The most recent tokens, of which the decoder has read the first `num_read`.
     window: Vec<u32>,
     num_read: usize,
     num_written: u64,
@@ -38,7 +39,7 @@ impl fmt::Debug for Writer<'_> {
 }
 
 impl Model {
-    /// Whether its tokens are the bytes of a text, and not the ids of a tokenizer.
+    /// Whether the model's tokens are text bytes rather than tokenizer ids.
     #[must_use]
     pub fn is_of_bytes(&self) -> bool {
         self.card()
@@ -49,26 +50,28 @@ impl Model {
 }
 
 impl<'a> Writer<'a> {
-    /// Begins behind a prompt, of which the model sees as much as its context.
+    /// Starts generating after a prompt. Only the end of the prompt that fits the context is used.
     ///
     /// # Errors
-    /// For a model that writes no text, and a prompt that it cannot read.
+    /// Returns an error if the model does not generate text, or if the prompt is empty or has a
+    /// token outside the vocabulary.
     pub fn new(model: &'a Model, prompt: &[u32], drawing: Drawing) -> Result<Self, Error> {
         let (decoder, samples) = (model.decoder()?, model.samples());
         if let Some(at) = prompt
             .iter()
             .position(|token| *token as usize >= samples.num_classes)
         {
-            return Err(Error::Unfit(format!(
-                "the prompt has {} at place {}, which is outside the model's vocabulary; expected 0 to {}",
+            return Err(Error::Unsuitable(format!(
+                "the prompt has {} at position {}, which is outside the model's vocabulary; \
+                 expected 0 to {}",
                 prompt[at],
                 at + 1,
                 samples.num_classes - 1
             )));
         }
         if prompt.is_empty() {
-            return Err(Error::Unfit(
-                "the prompt is empty; expected something to go on with".to_owned(),
+            return Err(Error::Unsuitable(
+                "the prompt is empty; expected at least one token to continue from".to_owned(),
             ));
         }
         let window = prompt[prompt.len().saturating_sub(samples.num_features())..].to_vec();
@@ -82,46 +85,48 @@ impl<'a> Writer<'a> {
         })
     }
 
-    /// The next token, with the probability that the model itself gives it.
+    /// Samples the next token, and returns it with the model's unadjusted probability for it.
     ///
     /// # Errors
-    /// Where the model gives no numbers.
+    /// Returns an error if the model's output is not finite.
     pub fn write(&mut self) -> Result<(u32, f32), Error> {
         let context = self.model.samples().num_features();
         if self.window.len() > context {
-            // Keys and values belong to their positions, and cannot slide: the later half is read anew.
+            // Cached keys and values are tied to their positions and cannot shift, so reprocess the
+            // last half of the context.
             self.window.drain(..self.window.len() - context.div_ceil(2));
             (self.decoder, self.num_read) = (self.model.decoder()?, 0);
         }
         let mut logits = self.decoder.read(&self.window[self.num_read..])?;
         if logits.iter().any(|logit| !logit.is_finite()) {
-            return Err(Error::Unfit(
-                "the model gives NaN or an infinity; use one whose training did not diverge"
+            return Err(Error::Unsuitable(
+                "the model output is NaN or infinite; use a model whose training did not \
+                 diverge"
                     .to_owned(),
             ));
         }
         if self.model.is_of_bytes() {
-            // A vocabulary may be padded.
+            // The vocabulary may be padded beyond the 256 byte values.
             logits.truncate(256);
         }
-        let mut chance = [0.0];
+        let mut random = [0.0];
         ShardRng::new(self.drawing.seed, self.num_written, 0)
             .site("sample")
-            .uniform(&mut chance);
-        let token = self.drawing.draw(&logits, chance[0].into());
+            .uniform(&mut random);
+        let token = self.drawing.draw(&logits, random[0].into());
         (self.num_read, self.num_written) = (self.window.len(), self.num_written + 1);
         self.window.push(token as u32);
-        let odds: f64 = logits
+        let normalizer: f64 = logits
             .iter()
             .map(|logit| f64::from((logit - logits[token]).exp()))
             .sum();
-        Ok((token as u32, odds.recip() as f32))
+        Ok((token as u32, normalizer.recip() as f32))
     }
 }
 
 impl Drawing {
-    /// The token for a `chance` from 0 to below 1.
-    fn draw(&self, logits: &[f32], chance: f64) -> usize {
+    /// Picks a token, given a uniform random number in `[0, 1)`.
+    fn draw(&self, logits: &[f32], random: f64) -> usize {
         let order = |one: &usize, other: &usize| {
             logits[*other].total_cmp(&logits[*one]).then(one.cmp(other))
         };
@@ -144,7 +149,7 @@ impl Drawing {
         });
         let sums: Vec<f64> = sums.collect();
         let last = sums.partition_point(|sum| *sum < self.top_p * total);
-        tokens[sums[..last].partition_point(|sum| *sum <= chance * sums[last])]
+        tokens[sums[..last].partition_point(|sum| *sum <= random * sums[last])]
     }
 }
 
@@ -153,7 +158,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tokens_are_drawn_as_often_as_their_share_of_those_that_may_be() {
+    fn sampling_frequencies_match_the_filtered_distribution() {
         let logits = [0.1_f32, 0.4, 0.2, 0.3].map(f32::ln);
         for (temperature, top_k, top_p, expected) in [
             (1.0, 9, 1.0, [63, 252, 126, 189]),

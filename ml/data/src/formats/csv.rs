@@ -1,8 +1,9 @@
-//! Tables as text: a sample a row, with features and a class.
+//! The `csv` format: a text table with one sample per row, consisting of features and a class.
 //!
-//! `look` finds out how a table is written and what its columns hold, and makes a `reading` of it. By that alone
-//! `write` makes the samples. Both read rows by `records`, and understand a field by `cell`.
-//! A model carries the `preparation` of its samples, by which `new_rows` reads other tables for it.
+//! `look` detects the table's dialect and column types, and records them in a `reading` (the parse
+//! settings). `write` converts rows to samples using only those settings. Both split rows with
+//! `records` and parse fields with `cell`. A model stores its `preparation` (preprocessing), which
+//! `new_rows` applies to other tables for inference.
 
 mod cell;
 mod look;
@@ -17,16 +18,16 @@ use muster_cluster::job::draft::Value;
 use muster_cluster::job::{JobDraft, Key, Kind};
 
 use self::options::Options;
-use super::{DataHints, Format, Refusal, hint};
+use super::{DataHints, Format, KeyError, hint};
 
 pub use self::new_rows::{NewRows, Row};
 pub use self::options::{Fill, Label};
 pub use self::preparation::{Field, MAX_PREPARED, Preparation};
 
-/// Its line in the list.
+/// The registry entry for this format.
 pub static FORMAT: Format = Format {
     name: "csv",
-    about: "a table as text, a row a line",
+    about: "a text table with one row per line",
     keys: &KEYS,
     has_tokens: false,
     fits: look::fits,
@@ -37,25 +38,28 @@ pub static FORMAT: Format = Format {
 
 const KEYS: [Key; 7] = [
     Key::wholes("shape", 3, 1 << 24, "[1, 8, 8]").about(
-        "One sample, [channels, height, width] or [features]; default: what the file has, as a square for images.",
+        "The shape of one sample, [channels, height, width] or [features]; default: the \
+         file's feature count, arranged as a square for images.",
     ),
     Key::whole("num_classes", 2, 1 << 16, "10")
-        .about("How many classes there are; default: as many as the file has."),
+        .about("The number of classes; default: the number found in the file."),
     hint(Key::of("label", Kind::TextOrNumber, "\"species\"")).about(
-        "The column with the classes: its name, its number from 1, \"first\" or \"last\"; default: found in the \
-         file.",
+        "The label column: a name, a 1-based number, \"first\" or \"last\"; default: \
+         detected from the file.",
     ),
     hint(Key::of("columns", Kind::Texts, "[\"length\", \"width\"]"))
-        .about("The columns to learn from, by name or number; default: all but the label."),
+        .about("The feature columns, by name or number; default: all except the label."),
     hint(Key::of("missing", Kind::TextOrNumber, "\"mean\"")).about(
-        "What takes the place of a missing value: \"mean\", a number, or \"drop\" to leave its row out; default: a \
-         missing value is refused.",
+        "The replacement for missing values: \"mean\", a number, or \"drop\" to skip the \
+         row; default: a missing value is an error.",
     ),
-    hint(Key::of("standardize", Kind::Flag, "false"))
-        .about("true gives every feature mean 0 and deviation 1 over the training samples."),
+    hint(Key::of("standardize", Kind::Flag, "false")).about(
+        "If true, scales every feature to mean 0 and standard deviation 1 over the training \
+             samples.",
+    ),
     Key::positive("scale", "1.0")
         .or_example()
-        .about("Features are divided by this."),
+        .about("Features are divided by this value."),
 ];
 
 fn options(hints: &DataHints) -> Options<'_> {
@@ -69,8 +73,8 @@ fn options(hints: &DataHints) -> Options<'_> {
     }
 }
 
-fn hints(draft: &JobDraft, hints: &mut DataHints) -> Vec<Refusal> {
-    let mut refusals = Vec::new();
+fn hints(draft: &JobDraft, hints: &mut DataHints) -> Vec<KeyError> {
+    let mut key_errors = Vec::new();
     hints.label = match draft.value("data.label") {
         Some(Value::Text(name)) => match name.as_str() {
             "first" => Some(Label::First),
@@ -82,8 +86,9 @@ fn hints(draft: &JobDraft, hints: &mut DataHints) -> Vec<Refusal> {
         )),
         Some(other) => {
             let found = other.describe();
-            let expected = "columns count from 1, and have names where the file has a header";
-            refusals.push(("label", format!("data.label is {found}; {expected}")));
+            let expected =
+                "expected a column number starting at 1, or a column name if the file has a header";
+            key_errors.push(("label", format!("data.label is {found}; {expected}")));
             None
         }
         None => None,
@@ -95,8 +100,8 @@ fn hints(draft: &JobDraft, hints: &mut DataHints) -> Vec<Refusal> {
         Some(Value::Number(value)) => Some(Fill::Value(*value + 0.0)),
         Some(other) => {
             let found = other.describe();
-            let expected = "expected \"mean\", a number, or \"drop\" to leave such rows out";
-            refusals.push(("missing", format!("data.missing is {found}; {expected}")));
+            let expected = "expected \"mean\", a number, or \"drop\" to skip such rows";
+            key_errors.push(("missing", format!("data.missing is {found}; {expected}")));
             None
         }
         None => None,
@@ -105,7 +110,7 @@ fn hints(draft: &JobDraft, hints: &mut DataHints) -> Vec<Refusal> {
         hints.columns.clone_from(columns);
     }
     hints.standardize = matches!(draft.value("data.standardize"), Some(Value::Flag(true)));
-    refusals
+    key_errors
 }
 
 #[cfg(test)]

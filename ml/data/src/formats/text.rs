@@ -1,4 +1,4 @@
-//! Any text: each byte of it in UTF-8 is a token.
+//! The `text` format: any text file, with each UTF-8 byte as one token.
 
 use std::fs::File;
 use std::io::{self, BufWriter, Write as _};
@@ -9,15 +9,15 @@ use serde::{Deserialize, Serialize};
 
 use super::{DataHints, Format};
 use crate::conversion::{Conversion, Metadata};
-use crate::encoding::{self, Decoded, TextFault, detect_encoding};
+use crate::encoding::{self, Decoded, TextError, detect_encoding};
 use crate::error::{DataError, OutError};
-use crate::file_type::{binary, container, pictures};
+use crate::file_type::{binary, container, images};
 use crate::findings::Found;
 use crate::head::Head;
 use crate::humanize::{counted, suffix};
 use crate::unpack::{self, read_up_to};
 
-/// Its line in the list.
+/// The registry entry for this format.
 pub static FORMAT: Format = Format {
     name: "text",
     about: "each byte is a token",
@@ -31,33 +31,34 @@ pub static FORMAT: Format = Format {
 
 const KEYS: [Key; 1] = [Key::whole("vocabulary", 256, 1 << 20, "256")
     .or_example()
-    .about("Token ids are the numbers from 0 to one less than this.")];
+    .about("The vocabulary size; token ids range from 0 to this value minus 1.")];
 
-/// How a text is written, where it is not the plain form: UTF-8 whose bytes are tokens. The job carries it as text
-/// (`data.reading`), and it is part of the job's identity.
+/// The parse settings of a text file. The default is UTF-8, with the file's bytes as tokens. The
+/// job stores the settings as a string (`data.reading`), which is part of its identity.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 struct Reading {
-    /// The encoding from which the text is decoded without its byte-order mark; `None` where the bytes of the
-    /// file are the tokens.
+    /// The encoding to decode from, stripping the byte-order mark. `None` if the file's bytes are
+    /// used as tokens unchanged.
     #[serde(skip_serializing_if = "Option::is_none")]
     encoding: Option<String>,
 }
 
-/// The type of a file with these first bytes, with advice for the user. `None` where it may be a text.
+/// Describes an unsupported file type from the file's first bytes. Returns `None` if the file could
+/// be text.
 fn unsupported(head: &[u8]) -> Option<String> {
     binary(head, 1)
-        .or_else(|| pictures(head))
+        .or_else(|| images(head))
         .or_else(|| container(head))
 }
 
-/// Inspects a text.
+/// Inspects a text file.
 fn look(head: &Head<'_>, _: &DataHints) -> Result<Found, DataError> {
     let path = head.path;
-    if let Some(fault) = unsupported(head.bytes) {
-        return Err(DataError::unfit(path, fault));
+    if let Some(problem) = unsupported(head.bytes) {
+        return Err(DataError::unsuitable(path, problem));
     }
-    let (encoding, slip) = detect_encoding(path)?;
+    let (encoding, invalid_byte) = detect_encoding(path)?;
     let has_mark = head.bytes.starts_with(b"\xef\xbb\xbf");
     let number = length_of(path)?;
     let is_plain = encoding == encoding_rs::UTF_8 && !has_mark;
@@ -65,25 +66,27 @@ fn look(head: &Head<'_>, _: &DataHints) -> Result<Found, DataError> {
     let reading = Reading {
         encoding: (!is_plain).then_some(name),
     };
-    let mut notes: Vec<String> = head.packing.map(str::to_owned).into_iter().collect();
+    let mut notes: Vec<String> = head.compression.map(str::to_owned).into_iter().collect();
     if encoding != encoding_rs::UTF_8 {
         notes.push(encoding.name().to_owned());
     }
-    // The tokens are bytes, so a byte that is no UTF-8 does no harm: texts are often cut within a character.
-    let slip = slip.map(|line| {
-        format!("line {line} has a byte that is no UTF-8, which the rest of the text is; it is learnt as it is")
+    // Tokens are bytes, so invalid UTF-8 is harmless. Text is often truncated mid-character.
+    let invalid_byte = invalid_byte.map(|line| {
+        format!(
+            "line {line} has an invalid byte in an otherwise UTF-8 file; the byte is used unchanged"
+        )
     });
     Ok(Found {
         reading: crate::reading::to_text(&reading),
         num_classes: 256,
         summary: format!("text of {}{}", counted(number, "byte"), suffix(&notes)),
-        warnings: slip.into_iter().collect(),
+        warnings: invalid_byte.into_iter().collect(),
         number,
         ..Found::default()
     })
 }
 
-/// The number of bytes in an unpacked file.
+/// Returns the decompressed size of a file in bytes.
 fn length_of(path: &Path) -> Result<u64, DataError> {
     let mut bytes = unpack::open(path)?.bytes;
     let mut chunk = vec![0; 1 << 16];
@@ -97,18 +100,18 @@ fn length_of(path: &Path) -> Result<u64, DataError> {
     }
 }
 
-/// Writes the tokens of a text.
+/// Writes the tokens of a text file.
 ///
 /// # Errors
-/// When it is not of the encoding that the job says, and when the system refuses.
+/// Returns an error if the file is not in the job's encoding, or if IO fails.
 fn write(
     settings: &Conversion<'_>,
     out: &File,
     out_error: OutError<'_>,
 ) -> Result<Metadata, DataError> {
     let path = settings.source;
-    let reading: Reading =
-        crate::reading::of_text(settings.reading).map_err(|fault| DataError::unfit(path, fault))?;
+    let reading: Reading = crate::reading::from_text(settings.reading)
+        .map_err(|problem| DataError::unsuitable(path, problem))?;
     let mut out = BufWriter::with_capacity(1 << 20, out);
     let number = match reading.encoding.as_deref() {
         // Bytes that are not valid UTF-8 are tokens, too.
@@ -124,7 +127,7 @@ fn write(
     })
 }
 
-/// Writes the bytes of a file, without a byte-order mark if `may_have_mark`; returns their number.
+/// Copies a file's bytes, skipping a byte-order mark if `may_have_mark`. Returns the byte count.
 fn write_bytes(
     path: &Path,
     may_have_mark: bool,
@@ -147,7 +150,7 @@ fn write_bytes(
     Ok(number)
 }
 
-/// Writes a text in another encoding as UTF-8; returns the number of its bytes.
+/// Transcodes a file to UTF-8. Returns the number of bytes written.
 fn write_decoded(
     path: &Path,
     encoding: &str,
@@ -160,14 +163,15 @@ fn write_decoded(
     let mut number = 0;
     loop {
         chunk.clear();
-        text.read_more(&mut chunk).map_err(|fault| match fault {
-            TextFault::Io(error) => DataError::io(path, error),
-            TextFault::Malformed(encoding) => {
-                let name = encoding.name();
-                let fault = format!("not all of the text is {name}; save the file as UTF-8");
-                DataError::unfit(path, fault)
-            }
-        })?;
+        text.read_more(&mut chunk)
+            .map_err(|problem| match problem {
+                TextError::Io(error) => DataError::io(path, error),
+                TextError::Malformed(encoding) => {
+                    let name = encoding.name();
+                    let problem = format!("the file is not valid {name}; save the file as UTF-8");
+                    DataError::unsuitable(path, problem)
+                }
+            })?;
         if chunk.is_empty() {
             return Ok(number);
         }

@@ -1,6 +1,7 @@
-//! Ids of tokens that another program has written, little-endian: with a header before them, or as they are.
+//! The `tokens` format: little-endian token ids written by another tool, with or without a header.
 //!
-//! `look` finds out the type of the ids, and `write` makes the samples of them; `header` knows the headers.
+//! `look` detects the integer type of the ids, `write` converts them to samples, and `header`
+//! parses the supported headers. `reading` defines the integer types and parse settings.
 
 mod header;
 mod look;
@@ -10,17 +11,17 @@ mod write;
 use muster_cluster::job::draft::Value;
 use muster_cluster::job::{JobDraft, Key};
 
-use super::{DataHints, Format, Refusal, hint};
+use super::{DataHints, Format, KeyError, hint};
 
 pub use self::reading::TokenType;
 
-/// Its line in the list.
+/// The registry entry for this format.
 pub static FORMAT: Format = Format {
     name: "tokens",
-    about: "ids of tokens",
+    about: "binary token ids",
     keys: &KEYS,
     has_tokens: true,
-    // Any bytes may be ids.
+    // Any bytes could be token ids.
     fits: |_, _| true,
     hints,
     look: |head, hints| look::find(head, hints.token_type, hints.num_classes),
@@ -36,17 +37,13 @@ const TYPES: [&str; 4] = [
 
 const KEYS: [Key; 2] = [
     Key::whole("vocabulary", 2, 1 << 20, "50257")
-        .about("Token ids are the numbers from 0 to one less than this."),
-    hint(Key::choice(
-        "token_type",
-        "type of tokens",
-        &TYPES,
-        "\"u16\"",
-    ))
-    .about("\"u16\", \"u32\", \"i32\" or \"i64\", little-endian; default: found in the file."),
+        .about("The vocabulary size; token ids range from 0 to this value minus 1."),
+    hint(Key::choice("token_type", "token type", &TYPES, "\"u16\"")).about(
+        "\"u16\", \"u32\", \"i32\" or \"i64\", little-endian; default: detected from the file.",
+    ),
 ];
 
-fn hints(draft: &JobDraft, hints: &mut DataHints) -> Vec<Refusal> {
+fn hints(draft: &JobDraft, hints: &mut DataHints) -> Vec<KeyError> {
     if let Some(Value::Text(name)) = draft.value("data.token_type") {
         let mut types = TokenType::ALL.into_iter();
         hints.token_type = types.find(|one| one.name() == name);

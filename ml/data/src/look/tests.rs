@@ -1,9 +1,9 @@
-//! What a file is taken for when its user does not say.
+//! Tests for format detection and for the classification of inspection errors.
 
 use super::*;
 
 #[test]
-fn a_file_alone_is_taken_for_the_first_form_that_it_may_have() {
+fn first_matching_format_is_detected() {
     let folder = tempfile::tempdir().expect("a folder");
     let path = folder.path().join("data");
     for (bytes, expected) in [

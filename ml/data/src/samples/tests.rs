@@ -1,4 +1,4 @@
-//! Samples that are read, held out, or refused with their line.
+//! Tests for reading samples, splitting them, and reporting invalid rows.
 
 use std::fs;
 use std::io::Write as _;
@@ -13,7 +13,7 @@ struct Case {
     spec: DataSpec,
 }
 
-/// A file of that name with those bytes, and a spec of two features and three classes over it.
+/// Creates a file with the given name and contents, and a spec with two features and three classes.
 fn case(name: &str, bytes: &[u8]) -> Case {
     let folder = tempfile::tempdir().expect("a folder");
     let source = folder.path().join(name);
@@ -42,7 +42,7 @@ impl Case {
         Samples::open_in(&self.cache, &self.spec)
     }
 
-    /// All rows in the order of the file.
+    /// Returns all rows in file order.
     fn rows(&self) -> Vec<(Vec<f32>, u32)> {
         let samples = self.open().expect("good rows");
         let mut rows: Vec<u64> = [samples.training(), samples.held_out()].concat();
@@ -55,14 +55,14 @@ impl Case {
         rows.into_iter().map(row).collect()
     }
 
-    fn refusal(&self) -> String {
+    fn error_text(&self) -> String {
         let text = self.open().expect_err("bad data").to_string();
         text.replace(&format!("{}/", self.folder.path().display()), "")
     }
 }
 
-fn refusal(bytes: &[u8]) -> String {
-    case("rows.csv", bytes).refusal()
+fn error_text(bytes: &[u8]) -> String {
+    case("rows.csv", bytes).error_text()
 }
 
 fn gzipped(text: &str) -> Vec<u8> {
@@ -78,7 +78,7 @@ fn rows(count: u32) -> String {
 }
 
 #[test]
-fn every_row_is_read_once_scaled_and_in_its_place() {
+fn every_row_is_read_once_scaled_and_in_order() {
     let case = case("rows.csv", rows(12).as_bytes());
     let samples = case.open().expect("good rows");
     assert_eq!((samples.training().len(), samples.held_out().len()), (9, 3));
@@ -87,10 +87,10 @@ fn every_row_is_read_once_scaled_and_in_its_place() {
 }
 
 #[test]
-fn gzipped_rows_are_the_same_rows_whatever_the_file_is_called() {
+fn gzip_is_detected_regardless_of_file_name() {
     let plain = case("rows.csv.gz", rows(12).as_bytes());
-    let packed = case("rows.csv", &gzipped(&rows(12)));
-    assert_eq!(plain.rows(), packed.rows());
+    let compressed = case("rows.csv", &gzipped(&rows(12)));
+    assert_eq!(plain.rows(), compressed.rows());
 }
 
 #[test]
@@ -105,18 +105,18 @@ fn spaces_blank_lines_and_a_missing_last_newline_are_fine() {
 }
 
 #[test]
-fn bad_rows_are_named_by_file_and_line() {
-    let remedy = "fill it in, or say with data.missing what takes its place: \"mean\", a number, or \"drop\" to \
-                  leave such rows out";
+fn invalid_rows_are_reported_with_file_and_line() {
+    let advice =
+        "fill it in, or set data.missing to \"mean\", a number, or \"drop\" to skip such rows";
     let cases: [(&[u8], String); 8] = [
         (
             b"1,2,0\n1,2\n",
-            "rows.csv:2: 2 fields, expected 2 features and a label; mend the row, or data.shape"
+            "rows.csv:2: 2 fields, expected 2 features and a label; fix the row or data.shape"
                 .to_owned(),
         ),
         (
             b"1,2,0\n\n\n1,2,0,5\n",
-            "rows.csv:4: 4 fields, expected 2 features and a label; mend the row, or data.shape"
+            "rows.csv:4: 4 fields, expected 2 features and a label; fix the row or data.shape"
                 .to_owned(),
         ),
         (
@@ -125,7 +125,7 @@ fn bad_rows_are_named_by_file_and_line() {
         ),
         (
             b"1,2,0\nnan,2,0\n",
-            format!("rows.csv:2: field 1 is \"nan\"; {remedy}"),
+            format!("rows.csv:2: field 1 is \"nan\"; {advice}"),
         ),
         (
             b"1,2,0\n1,1e300,0\n",
@@ -133,22 +133,22 @@ fn bad_rows_are_named_by_file_and_line() {
         ),
         (
             b"1,2,0\n1,,0\n",
-            format!("rows.csv:2: field 2 is empty; {remedy}"),
+            format!("rows.csv:2: field 2 is empty; {advice}"),
         ),
         (
             b"1,2,0\n1,2,3\n",
-            "rows.csv:2: the label is \"3\", expected a whole number from 0 to 2".to_owned(),
+            "rows.csv:2: the label is \"3\", expected an integer from 0 to 2".to_owned(),
         ),
         (
             b"1,2,0\n1,2,-1\n",
-            "rows.csv:2: the label is \"-1\", expected a whole number from 0 to 2".to_owned(),
+            "rows.csv:2: the label is \"-1\", expected an integer from 0 to 2".to_owned(),
         ),
     ];
     for (bytes, expected) in cases {
-        assert_eq!(refusal(bytes), expected);
+        assert_eq!(error_text(bytes), expected);
     }
     let long = [&b"1,2,0\n1,\x1b[2J\xc3\xa9"[..], &[b'y'; 100], b",0\n"].concat();
-    let text = refusal(&long);
+    let text = error_text(&long);
     assert!(
         text.starts_with("rows.csv:2: field 2 is \"\\u{1b}[2J\u{e9}yyy"),
         "{text}"
@@ -160,7 +160,7 @@ fn bad_rows_are_named_by_file_and_line() {
 }
 
 #[test]
-fn a_reading_says_what_rows_become() {
+fn parse_settings_determine_the_samples() {
     let mut case = case(
         "rows.csv",
         "Trees of 2024\nhigh;kind;wide;what\n1,5;a;7;oak\n?;b;8;ash\n3,5;a;9;oak\n".as_bytes(),
@@ -183,15 +183,15 @@ fn a_reading_says_what_rows_become() {
     assert_eq!(case.rows(), [expected[0].clone(), expected[2].clone()]);
     case.spec.reading = reading.replace("\"width\":4", "\"width\":4,\"label\":4");
     assert!(
-        case.refusal()
-            .contains("data.reading has the label in field 5, and there are 4"),
+        case.error_text()
+            .contains("data.reading puts the label in field 5, but rows have 4"),
         "{}",
-        case.refusal()
+        case.error_text()
     );
 }
 
 #[test]
-fn features_are_filled_and_scaled_by_the_training_part_alone() {
+fn filling_and_scaling_use_only_training_statistics() {
     let text: String = (0..40)
         .map(|row| match row % 4 {
             3 => format!(",{row},{}\n", row % 3),
@@ -221,24 +221,27 @@ fn features_are_filled_and_scaled_by_the_training_part_alone() {
         );
     }
     let facts = samples.facts();
-    // The closed form of what is there: rows to train on whose first field is not empty.
-    let there: Vec<f64> = samples
+    // Compute the expected mean from the training rows whose first field is not empty.
+    let present: Vec<f64> = samples
         .training()
         .iter()
         .filter(|row| *row % 4 != 3)
         .map(|row| *row as f64 * 10.0 / 4.0)
         .collect();
-    assert!((facts.means[0] - there.iter().sum::<f64>() / there.len() as f64).abs() < 1e-9);
+    assert!((facts.means[0] - present.iter().sum::<f64>() / present.len() as f64).abs() < 1e-9);
     let (mut filled, mut classes) = (Vec::new(), Vec::new());
     samples.read_row(3, &mut filled, &mut classes);
-    assert_eq!(filled[0], 0.0, "the mean is nothing away from itself");
+    assert_eq!(
+        filled[0], 0.0,
+        "a value filled with the mean standardizes to 0"
+    );
 }
 
 #[test]
-fn damaged_and_missing_files_are_named() {
+fn corrupt_and_missing_files_are_reported_by_name() {
     let whole = gzipped(&rows(500));
     assert_eq!(
-        refusal(&whole[..whole.len() / 2]),
+        error_text(&whole[..whole.len() / 2]),
         "could not read data file rows.csv"
     );
     let text = digest_file(Path::new("/nowhere/rows.csv"))
@@ -248,27 +251,27 @@ fn damaged_and_missing_files_are_named() {
 }
 
 #[test]
-fn another_file_than_the_submitted_one_is_refused_where_its_samples_are_not_known() {
+fn changed_file_is_rejected_unless_its_samples_are_cached() {
     let case = case("rows.csv", rows(12).as_bytes());
     fs::write(&case.spec.source, rows(13)).expect("writable");
-    let refusal = case.open().expect_err("another file");
+    let error_text = case.open().expect_err("a changed file");
     let DataError::WrongDigest {
         expected, found, ..
-    } = refusal
+    } = error_text
     else {
-        panic!("{refusal}")
+        panic!("{error_text}")
     };
     assert_eq!(expected, case.spec.digest);
     assert_eq!(found, digest_file(&case.spec.source).expect("readable"));
-    // A cache that has the samples of the right file still gives them.
+    // Cached samples of the original file remain usable.
     fs::write(&case.spec.source, rows(12)).expect("writable");
     let known = case.rows();
-    fs::remove_file(&case.spec.source).expect("there");
+    fs::remove_file(&case.spec.source).expect("the file exists");
     assert_eq!(case.rows(), known);
 }
 
 #[test]
-fn samples_that_do_not_read_back_are_made_anew() {
+fn corrupt_cache_entries_are_rebuilt() {
     let case = case("rows.csv", rows(12).as_bytes());
     let known = case.rows();
     for entry in fs::read_dir(case.cache.folder())
@@ -287,17 +290,17 @@ fn empty_file_has_no_samples() {
     assert_eq!((samples.training().len(), samples.held_out().len()), (0, 0));
 }
 
-/// Rows whose classes repeat every ten rows, as those of the digits: each class is held out in about
-/// its share.
+/// If classes repeat every ten rows, as in the digits data set, the validation set still contains
+/// each class in about the right proportion.
 #[test]
-fn rhythm_of_the_rows_is_not_the_rhythm_of_the_holdout() {
+fn validation_split_is_unbiased_for_periodic_rows() {
     let folder = tempfile::tempdir().expect("a folder");
     let split = Split::of(&Cache::at(folder.path()), 10_000, 0.2).expect("a cache");
     let (train, heldout) = split.parts();
     assert_eq!((heldout.len(), train.len()), (2000, 8000));
     for class in 0..10 {
         let count = heldout.iter().filter(|&row| row % 10 == class).count() as f64;
-        // Five deviations of a hypergeometric draw: sqrt(1000 * 0.2 * 0.8 * 0.9).
+        // Five standard deviations of a hypergeometric draw: sqrt(1000 * 0.2 * 0.8 * 0.9).
         assert!(
             (count - 200.0).abs() < 5.0 * 12.0,
             "{count} of class {class}"
@@ -306,7 +309,7 @@ fn rhythm_of_the_rows_is_not_the_rhythm_of_the_holdout() {
 }
 
 #[test]
-fn windows_of_tokens_lie_side_by_side_and_each_token_has_its_next() {
+fn token_windows_are_contiguous_with_next_token_targets() {
     let mut case = case("a.txt", &(0..=40).collect::<Vec<u8>>());
     case.spec.format = &text::FORMAT;
     case.spec.shape = vec![4];
@@ -333,7 +336,7 @@ fn windows_of_tokens_lie_side_by_side_and_each_token_has_its_next() {
 }
 
 #[test]
-fn a_mark_is_no_token_and_a_byte_that_is_no_utf8_is_one() {
+fn byte_order_mark_is_skipped_and_invalid_utf8_is_kept() {
     let mut case = case("a.txt", b"\xef\xbb\xbfab\xe4cd");
     case.spec.format = &text::FORMAT;
     case.spec.shape = vec![4];
@@ -392,14 +395,15 @@ fn ids_of_any_width_are_the_same_tokens() {
 }
 
 #[test]
-fn tokens_out_of_range_and_torn_files_are_named_with_their_place() {
+fn out_of_range_and_truncated_tokens_are_reported_with_their_offset() {
     assert_eq!(
         of_ids("", 700, &[1, 0, 0xbb, 2, 0xbc, 2, 2, 0]).expect_err("out of range"),
-        "a.tokens: byte 4: token 2 is 700, expected 0 to 699; mend data.vocabulary, data.token_type, or the file"
+        "a.tokens: byte 4: token 2 is 700, expected 0 to 699; fix data.vocabulary, \
+         data.token_type or the file"
     );
     assert_eq!(
         of_ids("", 700, &[1, 0, 2]).expect_err("half a token"),
-        "a.tokens: byte 2: 1 bytes are left over, expected 2 for each token; is the file whole, and is \
-         data.token_type right?"
+        "a.tokens: byte 2: 1 bytes are left over, expected 2 per token; check that the file \
+         is complete and that data.token_type is correct"
     );
 }

@@ -1,4 +1,4 @@
-//! The section `[data]` of a job file: what ranks read of it, and what is refused.
+//! Tests for parsing and validating the `[data]` section of a job file.
 
 use std::path::Path;
 
@@ -25,7 +25,7 @@ fn resolve(keys: &str, digest: &str) -> Result<Table, Error> {
 }
 
 #[test]
-fn a_table_has_rows_and_tokens_have_windows() {
+fn spec_is_read_for_tables_and_tokens() {
     let mut table = resolve("shape = [1, 8, 8]\nnum_classes = 10\nscale = 16", "").expect("sound");
     table.set("data.digest", "d1be57", Decides::State);
     let spec = DataSpec {
@@ -40,7 +40,7 @@ fn a_table_has_rows_and_tokens_have_windows() {
     };
     assert_eq!(DataSpec::of(&table), Ok(spec.clone()));
     assert_eq!(is_tokens(&table), Ok(false));
-    // As there were no other formats once, the format of a table is no part of a job's identity.
+    // The default format is not part of a job's identity, because stored jobs may predate the key.
     let decides = table
         .iter()
         .filter(|(_, one)| one.decides == Decides::State);
@@ -64,43 +64,52 @@ fn a_table_has_rows_and_tokens_have_windows() {
 }
 
 #[test]
-fn hints_that_make_no_sense_are_refused_before_the_file_is_read() {
+fn invalid_hints_are_rejected_before_the_file_is_read() {
     const TABLE: &str = "shape = [2]\nnum_classes = 3\n";
     for (keys, expected) in [
         (
             format!("{TABLE}label = 0"),
-            "job.toml:5: data.label is 0; columns count from 1, and have names where the file has a header",
+            "job.toml:5: data.label is 0; expected a column number starting at 1, or a \
+             column name if the file has a header",
         ),
         (
             format!("{TABLE}missing = \"median\""),
-            "job.toml:5: data.missing is \"median\"; expected \"mean\", a number, or \"drop\" to leave such rows out",
+            "job.toml:5: data.missing is \"median\"; expected \"mean\", a number, or \
+             \"drop\" to skip such rows",
         ),
         (
             "format = \"tokens\"\nvocabulary = 700\ntoken_type = \"f16\"".to_owned(),
-            "job.toml:5: unknown type of tokens \"f16\"; expected one of \"u16\", \"u32\", \"i32\", \"i64\"",
+            "job.toml:5: unknown token type \"f16\"; expected one of \"u16\", \"u32\", \
+             \"i32\", \"i64\"",
         ),
     ] {
-        let early = hints(&draft(&keys)).expect_err("no sense").to_string();
+        let early = hints(&draft(&keys)).expect_err("invalid hint").to_string();
         assert!(early.starts_with(expected), "{early}");
-        let late = resolve(&keys, "").expect_err("no sense").to_string();
+        let late = resolve(&keys, "").expect_err("invalid hint").to_string();
         assert_eq!(late, early);
     }
 }
 
 #[test]
-fn hints_need_a_look_at_the_file() {
+fn hints_require_inspecting_the_file() {
     let keys = "shape = [2]\nnum_classes = 3\nlabel = \"species\"";
     assert!(has_hints(&draft(keys)) && !has_hints(&draft("shape = [2]")));
-    assert!(resolve(keys, "").is_ok(), "nobody has read the file yet");
+    assert!(
+        resolve(keys, "").is_ok(),
+        "the file has not been hashed yet"
+    );
     assert_eq!(
-        resolve(keys, "d1be57").expect_err("no look").to_string(),
-        "job.toml:5: data.label needs a look at the file first; submit the job with the muster command, which does that"
+        resolve(keys, "d1be57")
+            .expect_err("not inspected")
+            .to_string(),
+        "job.toml:5: data.label requires inspecting the data file first; submit the job \
+         with the muster command, which inspects it"
     );
     assert!(resolve(&format!("{keys}\nreading = \"\""), "d1be57").is_ok());
 }
 
 #[test]
-fn jobs_want_the_same_where_their_hints_are_the_same() {
+fn hint_pairs_differ_only_if_the_hints_differ() {
     let wants = |hint: &str| {
         let keys = format!("shape = [2]\nnum_classes = 3\n{hint}");
         wants(&resolve(&keys, "").expect("sound"))
@@ -114,12 +123,12 @@ fn jobs_want_the_same_where_their_hints_are_the_same() {
     assert_ne!(wants(""), wants("missing = \"mean\""));
 }
 
-/// The JSON of hints is a part of the names of kept findings, which must be found again.
+/// The JSON form of hints is hashed into the names of cached findings, so it must stay stable.
 #[test]
-fn hints_have_the_json_that_they_always_had() {
+fn hints_json_is_stable() {
     let json = |keys: &str| {
-        let hints = hints(&draft(keys)).expect("sense");
-        serde_json::to_string(&hints).expect("texts and numbers")
+        let hints = hints(&draft(keys)).expect("valid hints");
+        serde_json::to_string(&hints).expect("strings and numbers serialize")
     };
     assert_eq!(
         json("format = \"text\""),

@@ -1,4 +1,4 @@
-//! Every type of compression is recognised by the file's contents, and not by its name.
+//! Tests for detecting the compression type from a file's contents, and for decompression errors.
 
 use std::io::Write as _;
 
@@ -16,7 +16,7 @@ fn unpacked(bytes: &[u8]) -> Result<(Option<&'static str>, Vec<u8>), String> {
         .bytes
         .read_to_end(&mut text)
         .map_err(|error| error.to_string())?;
-    Ok((opened.packing, text))
+    Ok((opened.compression, text))
 }
 
 fn gzipped(text: &[u8]) -> Vec<u8> {
@@ -25,7 +25,7 @@ fn gzipped(text: &[u8]) -> Vec<u8> {
     encoder.finish().expect("memory")
 }
 
-/// A zip file with these members.
+/// Builds a zip file with the given members.
 fn zipped(members: &[(&str, &[u8])]) -> Vec<u8> {
     let mut archive = zip::ZipWriter::new(io::Cursor::new(Vec::new()));
     for (name, text) in members {
@@ -37,12 +37,12 @@ fn zipped(members: &[(&str, &[u8])]) -> Vec<u8> {
 }
 
 #[test]
-fn contents_decide_what_a_file_is_packed_in() {
+fn compression_is_detected_from_the_contents() {
     let mut bzipped = bzip2::write::BzEncoder::new(Vec::new(), bzip2::Compression::fast());
     bzipped.write_all(TEXT).expect("memory");
     let zstd = ruzstd::encoding::compress_to_vec(TEXT, ruzstd::encoding::CompressionLevel::Fastest);
     let twice = [gzipped(&TEXT[..4]), gzipped(&TEXT[4..])].concat();
-    for (packing, bytes) in [
+    for (compression, bytes) in [
         (None, TEXT.to_vec()),
         (Some("gzip"), gzipped(TEXT)),
         (Some("gzip"), twice),
@@ -55,85 +55,85 @@ fn contents_decide_what_a_file_is_packed_in() {
     ] {
         assert_eq!(
             unpacked(&bytes),
-            Ok((packing, TEXT.to_vec())),
-            "{packing:?}"
+            Ok((compression, TEXT.to_vec())),
+            "{compression:?}"
         );
     }
 }
 
 #[test]
-fn frames_of_zstd_that_follow_each_other_are_one_text() {
+fn consecutive_zstd_frames_are_concatenated() {
     let frame = |text: &[u8]| {
         ruzstd::encoding::compress_to_vec(text, ruzstd::encoding::CompressionLevel::Fastest)
     };
     let both = [frame(&TEXT[..3]), frame(&TEXT[3..])].concat();
     assert_eq!(unpacked(&both), Ok((Some("zstd"), TEXT.to_vec())));
-    // pzstd writes the length of a frame before it; other programs write a table of all frames after
-    // the last.
+    // pzstd writes each frame's length before the frame. Other tools append a table of all frames.
     let length = [0x50, 0x2a, 0x4d, 0x18, 4, 0, 0, 0, 9, 9, 9, 9];
     let parts = [&length[..], &frame(TEXT), &length].concat();
     assert_eq!(unpacked(&parts), Ok((Some("zstd"), TEXT.to_vec())));
 }
 
 #[test]
-fn a_bit_that_flipped_is_found_by_the_checksum() {
+fn checksum_detects_a_flipped_bit() {
     let mut stored = zip::ZipWriter::new(io::Cursor::new(Vec::new()));
     let options = zip::write::SimpleFileOptions::default();
     let options = options.compression_method(CompressionMethod::Stored);
     stored.start_file("a.csv", options).expect("memory");
     stored.write_all(TEXT).expect("memory");
     let stored = stored.finish().expect("memory").into_inner();
-    // Too short to become shorter, it is in the frame as it is.
+    // The text is too short to compress, so the frame stores it verbatim.
     let frame =
         ruzstd::encoding::compress_to_vec(TEXT, ruzstd::encoding::CompressionLevel::Uncompressed);
-    for mut packed in [stored, frame] {
-        let at = packed.windows(TEXT.len()).position(|part| part == TEXT);
-        packed[at.expect("as it is")] ^= 1;
-        let fault = unpacked(&packed).expect_err("damaged");
-        assert_eq!(fault, "its checksum is another one");
+    for mut compressed in [stored, frame] {
+        let at = compressed.windows(TEXT.len()).position(|part| part == TEXT);
+        compressed[at.expect("stored verbatim")] ^= 1;
+        let problem = unpacked(&compressed).expect_err("damaged");
+        assert_eq!(problem, "checksum mismatch");
     }
 }
 
 #[test]
-fn what_cannot_be_read_twice_is_refused_at_once() {
+fn folders_pipes_and_devices_are_rejected_immediately() {
     let folder = tempfile::tempdir().expect("a folder");
     let pipe = folder.path().join("pipe");
     let (kind, mode) = (rustix::fs::FileType::Fifo, 0o600.into());
     rustix::fs::mknodat(rustix::fs::CWD, &pipe, kind, mode, 0).expect("a pipe");
     for (path, expected) in [
-        (folder.path(), "this is a folder; name a file in it"),
-        (&pipe, "this is no file but a pipe or a device"),
-        (Path::new("/dev/zero"), "this is no file but a pipe"),
+        (folder.path(), "this is a folder; specify a file in it"),
+        (&pipe, "this is a pipe or a device"),
+        (Path::new("/dev/zero"), "this is a pipe or a device"),
     ] {
-        for fault in [digest_file(path).err(), open(path).err()] {
-            let fault = fault.expect("refused").to_string();
-            assert!(fault.contains(expected), "{fault}");
+        for problem in [digest_file(path).err(), open(path).err()] {
+            let problem = problem.expect("refused").to_string();
+            assert!(problem.contains(expected), "{problem}");
         }
     }
 }
 
 #[test]
-fn a_zip_file_with_anything_but_one_file_is_named_as_what_it_is() {
-    let refusal = |members: &[(&str, &[u8])]| unpacked(&zipped(members)).expect_err("refused");
+fn zip_file_without_exactly_one_member_is_rejected() {
+    let error_text = |members: &[(&str, &[u8])]| unpacked(&zipped(members)).expect_err("refused");
     assert_eq!(
-        refusal(&[("a.csv", TEXT), ("b.csv", TEXT)]),
-        "FILE: this zip file holds several files, \"a.csv\" and \"b.csv\" among them; unpack it, and name one"
+        error_text(&[("a.csv", TEXT), ("b.csv", TEXT)]),
+        "FILE: this zip file contains several files, including \"a.csv\" and \"b.csv\"; \
+         extract it and specify one of them"
     );
     assert_eq!(
-        refusal(&[("[Content_Types].xml", TEXT), ("xl/workbook.xml", TEXT)]),
-        "FILE: this is an Excel workbook; save the sheet as CSV, and name that file"
+        error_text(&[("[Content_Types].xml", TEXT), ("xl/workbook.xml", TEXT)]),
+        "FILE: this is an Excel workbook; save the sheet as CSV and specify that file"
     );
-    // As pandas and LibreOffice write it.
+    // The member order that pandas and LibreOffice write.
     assert_eq!(
-        refusal(&[
+        error_text(&[
             ("docProps/app.xml", TEXT),
             ("docProps/core.xml", TEXT),
             ("xl/workbook.xml", TEXT)
         ]),
-        "FILE: this is an Excel workbook; save the sheet as CSV, and name that file"
+        "FILE: this is an Excel workbook; save the sheet as CSV and specify that file"
     );
     assert_eq!(
-        refusal(&[]),
-        "FILE: this zip file holds no file; name one with data"
+        error_text(&[]),
+        "FILE: this zip file is empty; specify a file that contains data"
     );
 }

@@ -1,4 +1,4 @@
-//! Understands one field of a table: a number, a text, or a missing value.
+//! Parsing of one table field as a number, a string or a missing value.
 
 use std::borrow::Cow;
 
@@ -12,20 +12,21 @@ pub(super) enum Cell<'a> {
     Missing,
 }
 
-/// The words that programs write for a missing value.
+/// Common placeholders for a missing value.
 const MISSING: [&str; 9] = ["?", "NA", "N/A", "#N/A", "NAN", "NULL", "NONE", ".", "-"];
 
-/// Whether a word for a missing value may also be a text: the class `None`, and the class `-` beside `+`.
+/// Whether a missing-value placeholder could be a real value, such as the class `None`, or the
+/// class `-` in a column that also has `+`.
 pub(super) fn may_be_text(field: &str) -> bool {
     field == "-" || field.eq_ignore_ascii_case("none")
 }
 
-/// The value of a field, which must be without surrounding blanks.
+/// Parses a field, which must already be trimmed.
 pub(super) fn cell(field: &str, decimal_comma: bool) -> Cell<'_> {
     if let Some(number) = number(field, decimal_comma) {
         return Cell::Number(number);
     }
-    // The longest of these words has four characters. Upper and lower case are the same.
+    // Placeholders are case-insensitive and at most four characters long.
     let is_missing =
         field.len() <= 4 && MISSING.iter().any(|word| field.eq_ignore_ascii_case(word));
     if field.is_empty() || is_missing {
@@ -35,11 +36,10 @@ pub(super) fn cell(field: &str, decimal_comma: bool) -> Cell<'_> {
     }
 }
 
-/// A finite number as people and programs write it. Separators of thousands are not allowed, as `1,234`
-/// would be two numbers.
+/// Parses a finite number. Thousands separators are not accepted, because `1,234` is ambiguous.
 pub(super) fn number(field: &str, decimal_comma: bool) -> Option<f64> {
     let bytes = field.as_bytes();
-    // Most fields of most tables are short whole numbers.
+    // Fast path: most fields in most tables are short integers.
     if (1..=9).contains(&bytes.len()) && bytes.iter().all(u8::is_ascii_digit) {
         let value = bytes
             .iter()
@@ -47,7 +47,7 @@ pub(super) fn number(field: &str, decimal_comma: bool) -> Option<f64> {
         return Some(f64::from(value));
     }
     let first = bytes.first()?;
-    // Rust would parse "inf", "nan" and "infinity", too.
+    // Rust's parser would also accept "inf", "nan" and "infinity".
     let begins = first.is_ascii_digit() || b"+-.,".contains(first) || field.starts_with('\u{2212}');
     if !begins || !bytes.iter().any(u8::is_ascii_digit) {
         return None;
@@ -65,15 +65,15 @@ pub(super) fn number(field: &str, decimal_comma: bool) -> Option<f64> {
     text.parse().ok().filter(|value: &f64| value.is_finite())
 }
 
-/// Whether the comma of a number may separate thousands.
+/// Whether the comma in a number could be a thousands separator.
 pub(super) fn may_be_thousands(text: &str) -> bool {
     let (whole, rest) = text.split_once(',').unwrap_or((text, ""));
     let whole = whole.trim_start_matches(['-', '+', '\u{2212}']);
     rest.len() == 3 && (1..=3).contains(&whole.len()) && !whole.starts_with('0')
 }
 
-/// A text in Unicode's composed form, in which texts are compared: some systems write an accent as a
-/// character of its own.
+/// Normalizes a string to Unicode NFC for comparison, because some systems store an accent as a
+/// separate character.
 pub(super) fn composed(text: &str) -> Cow<'_, str> {
     if text.is_ascii() || is_nfc_quick(text.chars()) == IsNormalized::Yes {
         Cow::Borrowed(text)
@@ -82,13 +82,13 @@ pub(super) fn composed(text: &str) -> Cow<'_, str> {
     }
 }
 
-/// A word in a form that is the same for different spellings, such as `Oak`, `OAK.` and full-width letters.
+/// Normalizes a word so that variants such as `Oak`, `OAK.` and full-width letters compare equal.
 pub(super) fn folded(text: &str) -> String {
     let plain: String = text.nfkc().flat_map(char::to_lowercase).collect();
     plain.trim().trim_end_matches('.').to_owned()
 }
 
-/// The name of a class: whole numbers are written without a decimal point, also where the file has one.
+/// Returns the class name for a cell. Integers have no decimal point, even if the file has one.
 pub(super) fn class_name(cell: Cell<'_>) -> Option<Cow<'_, str>> {
     match cell {
         Cell::Number(number) => Some(Cow::Owned(format!("{}", number + 0.0))),
@@ -102,7 +102,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_are_read_as_they_are_written() {
+    fn numbers_parse_in_common_notations() {
         for (field, comma, expected) in [
             ("7", false, Some(7.0)),
             ("007", false, Some(7.0)),
@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn what_programs_write_for_nothing_is_missing() {
+    fn placeholders_parse_as_missing() {
         for field in ["", "?", "NA", "n/a", "nan", "NaN", "null", "#N/A", "."] {
             assert_eq!(cell(field, false), Cell::Missing, "{field:?}");
         }
@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn spellings_of_one_word_are_alike_and_other_words_are_not() {
+    fn folding_merges_only_variants_of_the_same_word() {
         for other in ["OAK", "Oak.", "\u{ff4f}\u{ff41}\u{ff4b}", " oak "] {
             assert_eq!(folded(other), "oak");
         }
@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn classes_are_named_without_what_a_program_added() {
+    fn numeric_class_names_are_normalized() {
         let name = |field| class_name(cell(field, false)).map(Cow::into_owned);
         assert_eq!(name("3.0").as_deref(), Some("3"));
         assert_eq!(name("-0").as_deref(), Some("0"));

@@ -1,10 +1,10 @@
-//! Inspects a table: finds its dialect, its label and its features, and makes the [`Reading`] by which
-//! every rank reads it.
+//! Table inspection: detects the dialect, label and features, and builds the [`Reading`] (parse
+//! settings) that every rank uses.
 
 mod columns;
 pub(super) mod dialect;
-mod faults;
 mod label;
+mod problems;
 pub(super) mod unsupported;
 
 use std::collections::BTreeMap;
@@ -14,8 +14,8 @@ use encoding_rs::Encoding;
 
 use self::columns::{MAX_CLASSES, Profile, Table};
 use self::dialect::Dialect;
-use self::faults::{fault_of_feature, fault_of_features, fault_of_label, fault_of_width};
 use self::label::{Candidates, Classes};
+use self::problems::{feature_count_problem, feature_problem, label_problem, width_problem};
 use super::options::{Fill, Options};
 use super::reading::{MAX_READING, Reading, Separator};
 use crate::encoding::encoding_of;
@@ -24,23 +24,26 @@ use crate::findings::{Column, Found, Role};
 use crate::head::Head;
 use crate::humanize::{counted, grouped, printable, rounded, suffix};
 
-/// Features are learnt at very different speeds where their largest values differ by more than this factor.
+/// Features whose maximum values differ by more than this factor train at very different rates.
 const MAX_RATIO: f64 = 1000.0;
 
-/// Whether a text may be a table.
+/// Whether a file could be a table.
 pub(super) fn fits(path: &Path, encoding: Option<&'static Encoding>) -> bool {
     let Some(encoding) = encoding else {
         return false;
     };
-    // A table with a fault in a row is one all the same.
-    !matches!(dialect::find(path, encoding), Err(DataError::Unfit { .. }))
+    // A file with an invalid row still counts as a table.
+    !matches!(
+        dialect::find(path, encoding),
+        Err(DataError::Unsuitable { .. })
+    )
 }
 
 /// Inspects a table.
 pub(super) fn find(head: &Head<'_>, options: &Options<'_>) -> Result<Found, DataError> {
     let path = head.path;
-    if let Some(fault) = unsupported::type_of(head.bytes) {
-        return Err(DataError::unfit(path, fault));
+    if let Some(problem) = unsupported::type_of(head.bytes) {
+        return Err(DataError::unsuitable(path, problem));
     }
     let encoding = encoding_of(path)?;
     let dialect = dialect::find(path, encoding)?;
@@ -56,20 +59,20 @@ pub(super) fn find(head: &Head<'_>, options: &Options<'_>) -> Result<Found, Data
         ..Reading::default()
     };
     let candidates = Candidates::of(path, &dialect, options)?;
-    let fault_of_width = |found: usize| fault_of_width(&dialect, options, found);
+    let width_problem = |found: usize| width_problem(&dialect, options, found);
     let table = columns::read(
         path,
         &dialect,
         &reading,
         |at| candidates.include(at),
-        fault_of_width,
+        width_problem,
     )?;
     let mut table = table;
     let mixed = table.mixed_columns();
     if !mixed.is_empty() {
-        // The first pass does not keep the different numbers of most columns, as a large file has millions.
+        // The first pass skips the distinct numbers of most columns, as a large file has millions.
         let is_kept = |at: usize| candidates.include(at) || mixed.contains(&at);
-        table = columns::read(path, &dialect, &reading, is_kept, fault_of_width)?;
+        table = columns::read(path, &dialect, &reading, is_kept, width_problem)?;
     }
     let label = label::choose(path, &table, &candidates, options)?;
     let classes = label::classes(path, &table.columns[label], options)?;
@@ -77,25 +80,29 @@ pub(super) fn find(head: &Head<'_>, options: &Options<'_>) -> Result<Found, Data
     let features = features(path, &dialect, &table, label, options, &mut left_out)?;
     let used = features.iter().copied().chain([label]);
     reading.decimal_comma = table.has_decimal_commas(path, used)?;
-    let notes = [notes_of_dialect(&dialect, head.packing, &reading), left_out].concat();
-    let mut fault = fault_of_label(&table.columns[label], options).or_else(|| {
-        let mut faults = features
+    let notes = [
+        dialect_notes(&dialect, head.compression, &reading),
+        left_out,
+    ]
+    .concat();
+    let mut problem = label_problem(&table.columns[label], options).or_else(|| {
+        let mut problems = features
             .iter()
-            .map(|&at| fault_of_feature(&dialect, &table, at, label, options));
-        faults.find_map(|fault| fault)
+            .map(|&at| feature_problem(&dialect, &table, at, label, options));
+        problems.find_map(|problem| problem)
     });
     let is_used = |at: usize| at == label || features.binary_search(&at).is_ok();
     let has_missing = (0..dialect.width).any(|at| is_used(at) && table.columns[at].missing > 0);
     reading.missing = options.missing.filter(|_| has_missing);
     reading.texts = texts(&table, &features);
-    let of_texts: usize = reading.texts.values().map(Vec::len).sum();
-    let num_features = features.len() - reading.texts.len() + of_texts;
+    let num_one_hot: usize = reading.texts.values().map(Vec::len).sum();
+    let num_features = features.len() - reading.texts.len() + num_one_hot;
     if let Some(expected) = options.num_features
         && expected != num_features
     {
-        fault.get_or_insert((
+        problem.get_or_insert((
             0,
-            fault_of_features(&dialect, &features, num_features, expected),
+            feature_count_problem(&dialect, &features, num_features, expected),
         ));
     }
     if features.len() + 1 < dialect.width || !reading.texts.is_empty() {
@@ -109,9 +116,9 @@ pub(super) fn find(head: &Head<'_>, options: &Options<'_>) -> Result<Found, Data
         .collect();
     let reading = crate::reading::to_text(&reading);
     if reading.len() > MAX_READING {
-        let what = "its classes and texts are too many or too long for a job, which carries them; name fewer columns in \
-                    data.columns, or shorten them";
-        fault.get_or_insert((0, what.to_owned()));
+        let what = "the class names and text values are too many or too long to store in the job; list \
+             fewer columns in data.columns, or shorten the values";
+        problem.get_or_insert((0, what.to_owned()));
     }
     let mut warnings = warnings(&dialect, &table, &features, options);
     warnings.extend(label::alternative(&table, &candidates, label, options));
@@ -124,39 +131,46 @@ pub(super) fn find(head: &Head<'_>, options: &Options<'_>) -> Result<Found, Data
         number: table.rows,
         columns,
         classes: classes.counts,
-        unfit: unfit(&dialect, &table, &features, label),
+        unfit: unsuitable_columns(&dialect, &table, &features, label),
         brightest: brightest(&table, &features),
-        fault,
+        fault: problem,
     })
 }
 
-/// The features that are none. A few texts among numbers are mistakes, and for a person to mend.
-fn unfit(dialect: &Dialect, table: &Table, features: &[usize], label: usize) -> Vec<usize> {
+/// Returns the feature columns that are unusable. A numeric column with only a few strings is not
+/// included, because those are typos for the user to fix.
+fn unsuitable_columns(
+    dialect: &Dialect,
+    table: &Table,
+    features: &[usize],
+    label: usize,
+) -> Vec<usize> {
     let filled = Options {
         missing: Some(Fill::Mean),
         ..Options::default()
     };
-    let is_unfit = |at: &usize| {
+    let is_unsuitable = |at: &usize| {
         let column = &table.columns[*at];
         let is_mixed = column.numbers > 0 && column.texts > 1 + column.numbers / 20;
-        fault_of_feature(dialect, table, *at, label, &filled)
+        feature_problem(dialect, table, *at, label, &filled)
             .is_some_and(|(line, _)| line == 0 || is_mixed)
     };
-    features.iter().copied().filter(is_unfit).collect()
+    features.iter().copied().filter(is_unsuitable).collect()
 }
 
-/// The highest value of features that may be pixels: bytes, half of which come near it.
+/// Returns the maximum value if the features look like pixels: all are bytes, and at least half of
+/// them come close to the maximum.
 fn brightest(table: &Table, features: &[usize]) -> Option<u8> {
     let columns = || features.iter().map(|at| &table.columns[*at]);
     let highest = columns().map(|one| one.highest).fold(0.0, f64::max);
     let are_counts =
-        columns().all(|one| one.numbers == table.rows && one.is_whole && one.lowest >= 0.0);
+        columns().all(|one| one.numbers == table.rows && one.is_integer && one.lowest >= 0.0);
     let are_alike =
         2 * columns().filter(|one| one.highest >= 0.9 * highest).count() >= features.len();
     (are_counts && are_alike && (15.0..=255.0).contains(&highest)).then_some(highest as u8)
 }
 
-/// The name of a column in messages.
+/// Returns a column's name for use in messages.
 fn name_of(dialect: &Dialect, at: usize) -> String {
     let name = dialect
         .names
@@ -166,7 +180,7 @@ fn name_of(dialect: &Dialect, at: usize) -> String {
     name.map_or_else(|| format!("column {}", at + 1), quoted)
 }
 
-/// The fields with features, in ascending order.
+/// Returns the indices of the feature columns in ascending order.
 fn features(
     path: &Path,
     dialect: &Dialect,
@@ -183,20 +197,21 @@ fn features(
             .iter()
             .map(find)
             .collect::<Result<Vec<_>, _>>()
-            .map_err(|fault| DataError::unfit(path, fault))?;
+            .map_err(|problem| DataError::unsuitable(path, problem))?;
         fields.sort_unstable();
         fields.dedup();
         if fields.contains(&label) {
-            let fault = format!(
-                "data.columns names {}, which is the label; leave it out, or name another label in data.label",
+            let problem = format!(
+                "data.columns includes {}, which is the label; remove it, or choose another \
+                 label with data.label",
                 name_of(dialect, label)
             );
-            return Err(DataError::label(path, fault));
+            return Err(DataError::label(path, problem));
         }
         return Ok(fields);
     }
     let mut fields: Vec<usize> = (0..dialect.width).filter(|at| *at != label).collect();
-    // An empty column, such as that of a separator at the end of each row, is no feature.
+    // Skip empty columns, such as the one created by a trailing separator on each row.
     let empty: Vec<usize> = fields
         .iter()
         .copied()
@@ -210,7 +225,7 @@ fn features(
                 .as_ref()
                 .is_some_and(|names| !names[**at].is_empty())
         });
-        notes.extend(named.map(|at| format!("without {}, which is empty", name_of(dialect, *at))));
+        notes.extend(named.map(|at| format!("ignoring {} (empty)", name_of(dialect, *at))));
         let constant: Vec<usize> = fields
             .iter()
             .copied()
@@ -221,7 +236,7 @@ fn features(
             notes.extend(
                 constant
                     .iter()
-                    .map(|at| format!("without {}, the same in all rows", name_of(dialect, *at))),
+                    .map(|at| format!("ignoring {} (constant)", name_of(dialect, *at))),
             );
         }
     }
@@ -230,35 +245,32 @@ fn features(
         && options.num_features != Some(fields.len())
     {
         fields.remove(0);
-        let does = if table.columns[first].counts_rows {
-            "counts"
+        let kind = if table.columns[first].counts_rows {
+            "numbers"
         } else {
             "names"
         };
-        notes.push(format!(
-            "without {}, which {does} the rows",
-            name_of(dialect, first)
-        ));
+        notes.push(format!("ignoring {} (row {kind})", name_of(dialect, first)));
     }
     if fields.is_empty() {
-        let fault = "no column is left for features; expected some beside the label";
-        return Err(DataError::unfit(path, fault));
+        let problem = "no feature columns remain; expected at least one in addition to the label";
+        return Err(DataError::unsuitable(path, problem));
     }
     Ok(fields)
 }
 
-/// Whether the first column names or counts the rows.
+/// Whether a column is a row index: the first column, containing row names or row numbers.
 fn is_index(dialect: &Dialect, table: &Table, at: usize) -> bool {
     let column = &table.columns[at];
     let names = dialect.names.as_deref().unwrap_or_default();
-    // pandas writes an index without a name, and gives it this one when it reads the file.
+    // pandas writes its index without a name, and calls it "Unnamed: 0" when reading it back.
     let is_unnamed = names
         .get(at)
         .is_some_and(|name| name.is_empty() || name == "Unnamed: 0");
     let is_alone = !names.iter().skip(at + 1).any(String::is_empty);
     let differ = column.values.len() as u64 == table.rows.min(MAX_CLASSES as u64 + 1);
     // The numbers need not be in order, as rows may have been shuffled.
-    let holds_numbers = column.numbers == table.rows && column.is_whole;
+    let holds_numbers = column.numbers == table.rows && column.is_integer;
     let is_id = names
         .get(at)
         .is_some_and(|name| name.eq_ignore_ascii_case("id"));
@@ -268,7 +280,7 @@ fn is_index(dialect: &Dialect, table: &Table, at: usize) -> bool {
             || is_id && table.rows > 20 && holds_numbers && differ)
 }
 
-/// The texts of each feature that has texts, by its field.
+/// Returns the distinct strings of each categorical feature, keyed by column index.
 fn texts(table: &Table, features: &[usize]) -> BTreeMap<usize, Vec<String>> {
     let with_texts = features.iter().filter(|at| table.columns[**at].texts > 0);
     let texts = |column: &Profile| {
@@ -283,17 +295,17 @@ fn texts(table: &Table, features: &[usize]) -> BTreeMap<usize, Vec<String>> {
         .collect()
 }
 
-/// Ascending numbers as runs of neighbours.
+/// Compresses ascending indices into inclusive ranges.
 fn runs(fields: &[usize]) -> Vec<(usize, usize)> {
     let runs = fields.chunk_by(|a, b| a + 1 == *b);
     runs.filter_map(|run| Some((*run.first()?, *run.last()?)))
         .collect()
 }
 
-/// Notes for the summary on how the file is written.
-fn notes_of_dialect(dialect: &Dialect, packing: Option<&str>, reading: &Reading) -> Vec<String> {
+/// Returns notes on the file's dialect for the summary.
+fn dialect_notes(dialect: &Dialect, compression: Option<&str>, reading: &Reading) -> Vec<String> {
     let mut notes = Vec::new();
-    notes.extend(packing.map(str::to_owned));
+    notes.extend(compression.map(str::to_owned));
     notes.extend(
         reading
             .encoding
@@ -311,7 +323,7 @@ fn notes_of_dialect(dialect: &Dialect, packing: Option<&str>, reading: &Reading)
         notes.push(format!("rows from line {}", dialect.first_line));
     }
     if dialect.separator != Separator::Comma {
-        notes.push(format!("separated by {}", dialect.separator.words()));
+        notes.push(format!("separated by {}", dialect.separator.display_name()));
     }
     if reading.decimal_comma {
         notes.push("decimal commas".to_owned());
@@ -365,8 +377,8 @@ fn warnings(
             if large / small > MAX_RATIO && !options.standardize =>
         {
             vec![format!(
-                "{} goes up to {} and {} to {}, and the larger one drowns the other; data.standardize = true gives \
-                 all the same weight",
+                "{} reaches {} but {} only {}, so the larger feature will dominate; set \
+                 data.standardize = true to weight all features equally",
                 name_of(dialect, *second),
                 rounded(*large),
                 name_of(dialect, *first),
@@ -408,7 +420,7 @@ fn describe(
             .map(|(text, _)| printable(text))
             .collect();
         let rest = if texts.len() > MAX {
-            format!(", ... ({} texts)", texts.len())
+            format!(", ... ({} values)", texts.len())
         } else {
             String::new()
         };

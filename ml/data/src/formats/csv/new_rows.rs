@@ -1,13 +1,13 @@
-//! The rows of any table as inputs of a trained model, one after the other: to the bit what they would have been in
-//! its training.
+//! Streaming of table rows as inputs to a trained model. The features are bitwise identical to
+//! those that training would produce from the same rows.
 
-mod places;
+mod positions;
 
 use std::collections::HashMap;
 use std::fmt;
 use std::path::Path;
 
-use self::places::Places;
+use self::positions::Positions;
 use super::cell::{Cell, cell, class_name, composed, may_be_thousands, number};
 use super::options::Fill;
 use super::preparation::Preparation;
@@ -17,28 +17,28 @@ use crate::error::{DataError, listed, quoted};
 use crate::humanize::counted;
 use crate::table::prepared;
 
-/// A table that is being read for a model.
+/// A reader that converts table rows to model inputs.
 pub struct NewRows<'a> {
     path: &'a Path,
     preparation: &'a Preparation,
     classes: Texts<'a>,
-    /// By the model's columns.
+    /// The known strings of each model column.
     texts: Vec<Texts<'a>>,
-    places: Places,
+    positions: Positions,
     records: Records,
     record: Record,
-    /// Whether `1,234` is known to be no thousand.
+    /// Whether the comma in `1,234` is known to be a decimal comma.
     has_decimal_commas: bool,
     num_filled: u64,
     num_empty: u64,
 }
 
-/// What came of a row.
+/// The outcome of reading a row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Row {
-    /// Its features were appended.
+    /// The row's features were appended.
     Read,
-    /// It lacks a value, and the model's job left such rows out.
+    /// The row has a missing value, and the model was trained with such rows dropped.
     LeftOut,
 }
 
@@ -49,7 +49,7 @@ impl<'a> Texts<'a> {
         Self(texts, texts.iter().map(String::as_str).zip(0..).collect())
     }
 
-    /// The number of a text; `None` for a missing value.
+    /// Returns the index of a string, or `None` for a missing value.
     fn find(&self, text: &str) -> Result<Option<u32>, String> {
         let known = |name: &str| self.1.get(name).copied();
         let as_number = || known(&class_name(cell(text, text.contains(',')))?);
@@ -71,16 +71,16 @@ impl fmt::Debug for NewRows<'_> {
 }
 
 impl<'a> NewRows<'a> {
-    /// Opens a table, however it is written.
+    /// Opens a table in any supported dialect.
     ///
     /// # Errors
-    /// Where it is none, or lacks columns.
+    /// Returns an error if the file is not a table or is missing required columns.
     pub fn open(
         path: &'a Path,
         preparation: &'a Preparation,
         classes: &'a [String],
     ) -> Result<Self, DataError> {
-        let (reading, places) = places::find(path, preparation)?;
+        let (reading, positions) = positions::find(path, preparation)?;
         Ok(Self {
             path,
             preparation,
@@ -90,7 +90,7 @@ impl<'a> NewRows<'a> {
                 .iter()
                 .map(|column| Texts::new(&column.texts))
                 .collect(),
-            places,
+            positions,
             records: super::write::records(path, &reading)?,
             record: Record::default(),
             num_filled: 0,
@@ -99,32 +99,34 @@ impl<'a> NewRows<'a> {
         })
     }
 
-    /// Refuses a table without classes.
+    /// Checks that the table has the label column.
     ///
     /// # Errors
-    /// With the column that is missing.
+    /// Returns an error that names the missing column.
     pub fn expect_labels(&self) -> Result<(), DataError> {
-        let fault = format!(
-            "the table lacks the classes to compare with, {}; add that column, or use muster predict",
-            self.preparation.label.words()
+        let problem = format!(
+            "the table is missing the label needed for evaluation, {}; add that column, or \
+             use muster predict",
+            self.preparation.label.display_name()
         );
-        self.places
+        self.positions
             .label
             .map(drop)
-            .ok_or_else(|| DataError::unfit(self.path, fault))
+            .ok_or_else(|| DataError::unsuitable(self.path, problem))
     }
 
-    /// Appends the features of the next row; `None` behind the last one.
+    /// Appends the features of the next row. Returns `None` after the last row.
     ///
     /// # Errors
-    /// With the line of a row that the model cannot take; nothing is appended then.
+    /// Returns an error with the line number if the row is not a valid input. Nothing is appended
+    /// in that case.
     pub fn read(&mut self, features: &mut Vec<f32>) -> Result<Option<Row>, DataError> {
         loop {
             if !self.records.read_next(&mut self.record)? {
                 return Ok(None);
             }
-            // In a table of one column an empty line is a missing value.
-            if !self.record.is_empty() || [self.places.width, self.record.len()] == [1, 1] {
+            // In a single-column table, an empty line is a missing value.
+            if !self.record.is_empty() || [self.positions.width, self.record.len()] == [1, 1] {
                 break;
             }
             self.num_empty += u64::from(self.record.len() > 1);
@@ -141,15 +143,15 @@ impl<'a> NewRows<'a> {
             *feature = prepared(*feature, *mean, deviations.get(at).copied());
         }
         row.map(Some)
-            .map_err(|fault| DataError::row(self.path, self.record.line, fault))
+            .map_err(|problem| DataError::row(self.path, self.record.line, problem))
     }
 
-    /// What a person should know of the rows so far, a sentence each.
+    /// Returns one-sentence warnings about the rows read so far.
     pub fn remarks(&self) -> impl Iterator<Item = String> {
         let all = [
-            ("missing values that were filled in", self.num_filled),
+            ("missing values filled in", self.num_filled),
             (
-                "rows of bare separators, which are not counted",
+                "rows skipped because they contain only separators",
                 self.num_empty,
             ),
         ];
@@ -158,34 +160,34 @@ impl<'a> NewRows<'a> {
             .map(|(what, number)| format!("{what}: {number}"))
     }
 
-    /// The class of the row that was read last, if it has one.
+    /// Returns the class of the last row read, if it has one.
     ///
     /// # Errors
-    /// Where it is none of the model's.
+    /// Returns an error if the model does not have that class.
     pub fn label(&self) -> Result<Option<u32>, DataError> {
-        let found = self.places.label.map_or(Ok(None), |place| {
-            self.classes.find(self.record.field(place))
+        let found = self.positions.label.map_or(Ok(None), |position| {
+            self.classes.find(self.record.field(position))
         });
-        found.map_err(|fault| {
-            DataError::row(self.path, self.record.line, format!("the class {fault}"))
+        found.map_err(|problem| {
+            DataError::row(self.path, self.record.line, format!("the class {problem}"))
         })
     }
 
     fn convert(&mut self, features: &mut Vec<f32>) -> Result<Row, String> {
-        let (record, preparation, width) = (&self.record, self.preparation, self.places.width);
+        let (record, preparation, width) = (&self.record, self.preparation, self.positions.width);
         if record.len() != width {
             let found = counted(record.len() as u64, "field");
             return Err(format!(
-                "{found}, expected {width} as in the other rows; mend the row"
+                "{found}, expected {width} as in the other rows; fix the row"
             ));
         }
         let columns = preparation.columns.iter().zip(&self.texts);
-        for ((column, texts), place) in columns.zip(&self.places.columns) {
-            let (text, is_number) = (record.field(*place), column.texts.is_empty());
-            let no_number = || {
+        for ((column, texts), position) in columns.zip(&self.positions.columns) {
+            let (text, is_number) = (record.field(*position), column.texts.is_empty());
+            let not_a_number = || {
                 format!(
-                    "{} is {}, expected a finite number; mend it",
-                    column.words(),
+                    "{} is {}, expected a finite number; fix the value",
+                    column.display_name(),
                     quoted(text)
                 )
             };
@@ -195,18 +197,18 @@ impl<'a> NewRows<'a> {
                     Cell::Missing => None,
                     Cell::Text(_) => {
                         self.has_decimal_commas |= !may_be_thousands(text);
-                        Some(number(text, self.has_decimal_commas).ok_or_else(no_number)?)
+                        Some(number(text, self.has_decimal_commas).ok_or_else(not_a_number)?)
                     }
                 };
                 if let Some(value) = value {
                     let feature =
                         Some((value / preparation.scale) as f32).filter(|one| one.is_finite());
-                    features.push(feature.ok_or_else(no_number)?);
+                    features.push(feature.ok_or_else(not_a_number)?);
                     continue;
                 }
             } else if let Some(found) = texts
                 .find(text)
-                .map_err(|fault| format!("{} {fault}", column.words()))?
+                .map_err(|problem| format!("{} {problem}", column.display_name()))?
             {
                 features.extend(
                     (0..)
@@ -222,8 +224,9 @@ impl<'a> NewRows<'a> {
                 Some(Fill::Mean) if !preparation.means.is_empty() => f32::NAN,
                 _ => {
                     return Err(format!(
-                        "{} has no value, and the model's data lacked none; fill it in, or leave the row out",
-                        column.words()
+                        "{} is missing, but the model was trained without missing values; \
+                         fill it in, or remove the row",
+                        column.display_name()
                     ));
                 }
             };

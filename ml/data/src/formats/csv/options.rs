@@ -13,27 +13,27 @@ pub(super) struct Options<'a> {
     pub(super) num_classes: Option<u32>,
 }
 
-/// Where the classes of a table are.
+/// The location of a table's label column.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub enum Label {
-    /// In the first column.
+    /// The first column.
     First,
-    /// In the last column.
+    /// The last column.
     Last,
-    /// In this one, from 1.
+    /// The column with this 1-based number.
     Number(usize),
-    /// In the column of this name.
+    /// The column with this name.
     Name(String),
 }
 
-/// What takes the place of missing values.
+/// The handling of missing values.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Fill {
-    /// The mean of the feature over the training part.
+    /// Uses the feature's mean over the training set.
     Mean,
-    /// This number.
+    /// Uses this constant.
     Value(f64),
-    /// Rows that lack anything are left out.
+    /// Drops rows that have any missing value.
     Drop,
 }

@@ -1,4 +1,5 @@
-//! How the rows of a table became the inputs of a model. The model carries it, so that other rows become the same.
+//! The preprocessing that turns table rows into model inputs. A model stores it so that new rows
+//! are processed identically.
 
 use std::collections::HashSet;
 use std::path::Path;
@@ -11,41 +12,43 @@ use super::reading::{MAX_READING, Reading};
 use crate::error::{DataError, listed, quoted};
 use crate::findings::{Found, Role};
 
-/// Of a table with more features none is kept: the head of a model's file is limited.
+/// The maximum feature count for which preprocessing is stored, because a model file's header has
+/// limited size.
 pub const MAX_PREPARED: usize = 1 << 18;
 
-/// From fields to features: `(number / scale - mean) / deviation`.
+/// The conversion of fields to features: `(number / scale - mean) / deviation`.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Preparation {
-    /// The columns with features, in the order of these.
+    /// The feature columns, in feature order.
     pub columns: Vec<Field>,
-    /// The column with the classes.
+    /// The label column.
     pub label: Field,
-    /// How many columns the table had, used or not.
+    /// The number of columns in the table, including unused ones.
     pub width: usize,
-    /// Numbers are divided by it.
+    /// The divisor applied to numbers.
     pub scale: f64,
-    /// What takes the place of a missing value.
+    /// The handling of missing values.
     pub missing: Option<Fill>,
-    /// By feature; empty where none was needed.
+    /// The mean of each feature. Empty if no means were needed.
     pub means: Vec<f64>,
-    /// By feature; empty where features are not standardized, and no mean is subtracted either.
+    /// The standard deviation of each feature. Empty if features are not standardized, in which
+    /// case the mean is not subtracted either.
     pub deviations: Vec<f64>,
 }
 
-/// A column of the table that a model learnt from.
+/// A column of the table that a model was trained on.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Field {
-    /// Its name in the header; empty without one.
+    /// The name in the header. Empty if there is no header.
     pub name: String,
-    /// Its place, from 0.
+    /// The 0-based column index.
     pub place: usize,
-    /// Each text is a feature that is 0 or 1; without any the column is a number.
+    /// The categories, each of which is a one-hot feature. Empty for a numeric column.
     pub texts: Vec<String>,
 }
 
 impl Field {
-    pub(super) fn words(&self) -> String {
+    pub(super) fn display_name(&self) -> String {
         match self.name.as_str() {
             "" => format!("column {}", self.place.saturating_add(1)),
             name => quoted(name),
@@ -54,7 +57,7 @@ impl Field {
 }
 
 impl Preparation {
-    /// How many values a row becomes.
+    /// Returns the number of features per row.
     #[must_use]
     pub fn num_features(&self) -> usize {
         self.columns
@@ -63,7 +66,7 @@ impl Preparation {
             .sum()
     }
 
-    /// Whether its parts fit each other: it comes from a file.
+    /// Whether the fields are consistent. The value is loaded from a file, so this must be checked.
     #[must_use]
     pub fn is_sound(&self) -> bool {
         [0, self.num_features()].contains(&self.means.len())
@@ -75,7 +78,7 @@ impl Preparation {
                 .all(|column| column.place < self.width && column.place != self.label.place)
     }
 
-    /// Whether each column can be found by its name.
+    /// Whether every column has a unique name.
     pub(super) fn has_names(&self) -> bool {
         let mut seen = HashSet::new();
         self.columns
@@ -83,41 +86,44 @@ impl Preparation {
             .all(|column| !column.name.is_empty() && seen.insert(&column.name))
     }
 
-    /// Has the table at `path` read as a saved model with these classes knows it: with its order of texts and classes,
-    /// and its means and deviations.
+    /// Updates `found` so that the table at `path` is read as the saved model expects: with the
+    /// model's order of categories and `classes`, and its means and standard deviations.
     ///
     /// # Errors
-    /// Where a feature would come to the place of another one.
+    /// Returns an error if a feature would take the position of a different one.
     pub fn pass_on(
         &self,
         classes: &[String],
         path: &Path,
         found: &mut Found,
     ) -> Result<(), DataError> {
-        let unfit = |fault| DataError::unfit(path, fault);
-        let mut reading: Reading = crate::reading::of_text(&found.reading).map_err(unfit)?;
+        let to_error = |problem| DataError::unsuitable(path, problem);
+        let mut reading: Reading = crate::reading::from_text(&found.reading).map_err(to_error)?;
         let columns = found.columns.iter().enumerate();
         let used: Vec<_> = columns
             .filter(|(_, one)| matches!(one.role, Role::Number | Role::Text))
             .collect();
         if used.len() != self.columns.len() {
-            // Pictures may have another size. Whether the model takes them is for it to say.
+            // Images may have a different size. The model decides whether it accepts them.
             return Ok(());
         }
         let names: HashSet<String> = self.columns.iter().map(|own| folded(&own.name)).collect();
-        for ((place, column), own) in used.into_iter().zip(&self.columns) {
+        for ((position, column), own) in used.into_iter().zip(&self.columns) {
             let (name, shown) = (folded(&column.name), quoted(&column.name));
-            let is_named = column.name != (place + 1).to_string();
+            let is_named = column.name != (position + 1).to_string();
             if is_named && !own.name.is_empty() && name != folded(&own.name) {
                 let other = format!(
-                    "{shown} stands where the model of model.from has {}",
-                    own.words()
+                    "{shown} is in the position where the model in model.from has {}",
+                    own.display_name()
                 );
                 if names.contains(&name) {
-                    return Err(unfit(format!("{other}; put the columns in its order")));
+                    return Err(to_error(format!(
+                        "{other}; reorder the columns to match the model"
+                    )));
                 }
                 found.warnings.push(format!(
-                    "{other}: these are taken for other features, and prepared anew"
+                    "{other}, so the columns are treated as new features and preprocessed \
+                     from scratch"
                 ));
                 return Ok(());
             }
@@ -125,20 +131,22 @@ impl Preparation {
                 && !own.texts.is_empty()
                 && !own.texts.iter().any(|text| number(text, false).is_some())
             {
-                return Err(unfit(format!(
-                    "{shown} has numbers, and the model of model.from knows it as {}; write it so",
+                return Err(to_error(format!(
+                    "{shown} contains numbers, but the model in model.from expects {}; use \
+                     those values",
                     listed(&own.texts)
                 )));
             }
-            let texts = reading.texts.remove(&place).unwrap_or_default();
+            let texts = reading.texts.remove(&position).unwrap_or_default();
             if let Some(new) = texts.iter().find(|text| !own.texts.contains(text)) {
-                return Err(unfit(format!(
-                    "{shown} has {}, for which the model of model.from has no input; leave such rows out",
+                return Err(to_error(format!(
+                    "{shown} contains {}, for which the model in model.from has no input; \
+                     remove such rows",
                     quoted(new)
                 )));
             }
             if !own.texts.is_empty() {
-                reading.texts.insert(place, own.texts.clone());
+                reading.texts.insert(position, own.texts.clone());
                 reading.width = Some(found.columns.len());
             }
         }
@@ -150,8 +158,8 @@ impl Preparation {
             if crate::reading::to_text(&reading).len() > MAX_READING {
                 reading.statistics = None;
                 found.warnings.push(
-                    "a job cannot carry as many means and deviations as model.from has; \
-                         those of this file are used"
+                    "model.from has too many means and standard deviations to store in a \
+                     job; computing them from this file instead"
                         .to_owned(),
                 );
             }

@@ -1,4 +1,4 @@
-//! How a table is written, as a job carries it.
+//! The parse settings of a table, which a job stores in `data.reading`.
 
 use std::collections::BTreeMap;
 
@@ -6,69 +6,73 @@ use serde::{Deserialize, Serialize};
 
 use super::options::Fill;
 
-/// The longest text of a reading, in bytes. The text of a job, which contains it with quotes escaped as two
-/// bytes, has 1 MiB at most.
+/// The maximum length of `data.reading` in bytes. A job's text is limited to 1 MiB, and escaping a
+/// quote there takes two bytes.
 pub(super) const MAX_READING: usize = 1 << 19;
 
-/// How a table's text becomes samples. It has the results of the look and the hints of the job, where they
-/// differ from the plain form. The job carries it as text (`data.reading`), and it is part of the job's
-/// identity.
+/// The settings for converting a table to samples: the inspection results and the job's hints. The
+/// job stores the non-default fields as a string (`data.reading`), which is part of its identity.
 ///
-/// The plain form, [`Reading::default`], is UTF-8 with commas, without a header: features as numbers, and
-/// then a class as a number from 0.
+/// [`Reading::default`] is comma-separated UTF-8 without a header: numeric features followed by a
+/// 0-based class index.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub(super) struct Reading {
-    /// The name of the encoding, where it is not UTF-8.
+    /// The name of the encoding, unless it is UTF-8.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) encoding: Option<String>,
-    /// The separator of fields.
+    /// The field separator.
     #[serde(skip_serializing_if = "Separator::is_comma")]
     pub(super) separator: Separator,
     /// Whether numbers have a decimal comma instead of a decimal point.
     #[serde(skip_serializing_if = "is_false")]
     pub(super) decimal_comma: bool,
-    /// The line of the first row, from 1, where other lines come before it; 0 where none does.
+    /// The 1-based line of the first row, or 0 if no other lines precede it.
     #[serde(skip_serializing_if = "is_zero")]
     pub(super) first_line: u64,
-    /// The number of fields in a row, where not all of them are used.
+    /// The number of fields in a row, if some are unused.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) width: Option<usize>,
-    /// The field with the class, from 0, where it is not the last one.
+    /// The 0-based index of the label field, unless it is the last one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) label: Option<usize>,
-    /// The fields with features, as runs of their numbers from 0, where they are not all others.
+    /// The feature fields as inclusive ranges of 0-based indices. Empty means all except the label.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(super) features: Vec<(usize, usize)>,
-    /// The fields that hold texts, each with its different texts. Each text is a feature, which is 1
-    /// where the field holds the text, and 0 elsewhere.
+    /// The distinct strings of each categorical field. Each string becomes a one-hot feature.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub(super) texts: BTreeMap<usize, Vec<String>>,
-    /// The classes by name, in their order, where they are not the numbers from 0.
+    /// The class names in order. Empty if the classes are 0-based indices.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(super) classes: Vec<String>,
-    /// The replacement of missing values, where there are any.
+    /// The handling of missing values, if the table has any.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) missing: Option<Fill>,
-    /// Whether each feature is shifted and scaled to mean 0 and deviation 1 over the training part.
+    /// Whether each feature is scaled to mean 0 and standard deviation 1 over the training set.
     #[serde(skip_serializing_if = "is_false")]
     pub(super) standardize: bool,
-    /// The means and deviations of a saved model, which count instead.
+    /// The means and standard deviations of a saved model, used instead of the table's own.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) statistics: Option<crate::table::Statistics>,
 }
 
-#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde asks for it")]
+#[expect(
+    clippy::trivially_copy_pass_by_ref,
+    reason = "serde requires a reference"
+)]
 fn is_false(value: &bool) -> bool {
     !*value
 }
 
-#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde asks for it")]
+#[expect(
+    clippy::trivially_copy_pass_by_ref,
+    reason = "serde requires a reference"
+)]
 fn is_zero(value: &u64) -> bool {
     *value == 0
 }
 
-/// The separator of the fields of a row.
+/// The separator between the fields of a row.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Separator {
     /// `,`
@@ -93,7 +97,7 @@ pub(super) enum Separator {
 }
 
 impl Separator {
-    /// All characters that separate fields, the most likely first.
+    /// All separator characters, most likely first.
     pub(super) const ALL: [Self; 5] = [
         Self::Comma,
         Self::Semicolon,
@@ -106,7 +110,7 @@ impl Separator {
         *self == Self::Comma
     }
 
-    /// The character that a parser looks for.
+    /// Returns the delimiter byte for the parser.
     pub(super) fn byte(self) -> u8 {
         match self {
             Self::Comma => b',',
@@ -117,14 +121,14 @@ impl Separator {
         }
     }
 
-    /// The separator in words, for people.
-    pub(super) fn words(self) -> &'static str {
+    /// Returns the separator's name for messages.
+    pub(super) fn display_name(self) -> &'static str {
         match self {
             Self::Comma => "commas",
             Self::Semicolon => "semicolons",
             Self::Tab => "tabs",
-            Self::Bar => "bars",
-            Self::Blanks => "blanks",
+            Self::Bar => "pipes",
+            Self::Blanks => "spaces",
             Self::Objects => "keys",
         }
     }

@@ -1,4 +1,4 @@
-//! Splits a text into rows, and rows into fields. Empty rows are skipped.
+//! Splitting of text into rows, and rows into fields. Empty rows are skipped.
 
 mod objects;
 
@@ -7,20 +7,20 @@ use std::path::{Path, PathBuf};
 use csv_core::ReadRecordResult;
 
 use super::reading::Separator;
-use crate::encoding::{Lines, TextFault};
+use crate::encoding::{Lines, TextError};
 use crate::error::DataError;
 
-/// A field in quotes may span lines. A row that is longer than this, in bytes, has a quote that was
-/// never closed.
+/// A quoted field may span lines. A row longer than this many bytes is assumed to have an unclosed
+/// quote.
 const MAX_BYTES: usize = 1 << 22;
 
 /// A row.
 #[derive(Debug, Default)]
 pub(super) struct Record {
     text: Vec<u8>,
-    /// The start and the end of each field in `text`.
+    /// The start and end offsets of each field in `text`.
     fields: Vec<(usize, usize)>,
-    /// The line on which the row begins, from 1.
+    /// The 1-based line on which the row starts.
     pub(super) line: u64,
 }
 
@@ -29,12 +29,12 @@ impl Record {
         self.fields.len()
     }
 
-    /// A field without the blanks around it.
+    /// Returns a field with surrounding white space trimmed.
     pub(super) fn field(&self, index: usize) -> &str {
         let (start, end) = self.fields[index];
         let bytes = self.text[start..end].trim_ascii();
         let text = std::str::from_utf8(bytes).unwrap_or_default();
-        // Web pages have blanks that are not ASCII.
+        // Text copied from web pages can contain non-ASCII white space.
         if text.is_ascii() { text } else { text.trim() }
     }
 
@@ -42,28 +42,28 @@ impl Record {
         (0..self.len()).map(|index| self.field(index))
     }
 
-    /// Whether a field in quotes spans several lines.
+    /// Whether a quoted field spans several lines.
     pub(super) fn has_lines(&self) -> bool {
         memchr::memchr(b'\n', &self.text).is_some()
     }
 
-    /// Whether all fields are empty or have control characters alone, which DOS writes at the end of a
-    /// file, and which a loss of power leaves. Words for a missing value, such as `-`, count as text:
-    /// they may be classes.
+    /// Whether all fields are empty or contain only control characters, such as the DOS end-of-file
+    /// marker or the zeros left by a power loss. Missing-value placeholders such as `-` count as
+    /// content, because they may be classes.
     pub(super) fn is_empty(&self) -> bool {
         self.fields()
             .all(|field| field.bytes().all(|byte| byte < b' '))
     }
 }
 
-/// The rows of a text.
+/// A row reader.
 pub(super) struct Records {
     path: PathBuf,
     lines: Lines,
     separator: Separator,
     parser: csv_core::Reader,
     ends: Vec<usize>,
-    /// The keys of the first line, where lines are JSON objects.
+    /// The keys of the first line of a JSON Lines file.
     pub(super) keys: Vec<String>,
 }
 
@@ -87,7 +87,7 @@ impl Records {
         while self.lines.number + 1 < line {
             let next = self.lines.next();
             if next
-                .map_err(|fault| text_fault(&self.path, &fault, line))?
+                .map_err(|problem| text_error(&self.path, &problem, line))?
                 .is_none()
             {
                 break;
@@ -96,7 +96,7 @@ impl Records {
         Ok(())
     }
 
-    /// Reads the next row that is not empty; `false` where there is none.
+    /// Reads the next non-empty row. Returns `false` at the end of the file.
     pub(super) fn read(&mut self, record: &mut Record) -> Result<bool, DataError> {
         while self.read_next(record)? {
             if !record.is_empty() {
@@ -106,13 +106,13 @@ impl Records {
         Ok(false)
     }
 
-    /// Reads the next row, be it empty.
+    /// Reads the next row, even if it is empty.
     pub(super) fn read_next(&mut self, record: &mut Record) -> Result<bool, DataError> {
         record.text.clear();
         record.fields.clear();
         let number = self.lines.number + 1;
         let next = self.lines.next();
-        let Some(line) = next.map_err(|fault| text_fault(&self.path, &fault, number))? else {
+        let Some(line) = next.map_err(|problem| text_error(&self.path, &problem, number))? else {
             return Ok(false);
         };
         if self.separator == Separator::Objects {
@@ -120,7 +120,7 @@ impl Records {
             if !line.trim_ascii().is_empty() {
                 let read =
                     objects::read(line, &mut self.keys, &mut record.text, &mut record.fields);
-                read.map_err(|fault| DataError::row(&self.path, number, fault))?;
+                read.map_err(|problem| DataError::row(&self.path, number, problem))?;
             }
             return Ok(true);
         }
@@ -142,13 +142,14 @@ impl Records {
         Ok(true)
     }
 
-    /// Reads a row with quotes, which may span the next lines.
+    /// Reads a row that contains quotes and may continue on the following lines.
     fn read_quoted(&mut self, mut line: Vec<u8>, record: &mut Record) -> Result<(), DataError> {
         let unclosed = |line| {
             DataError::row(
                 &self.path,
                 line,
-                "a quote is opened here and never closed; close it, or write \"\" for a quote within quotes",
+                "a quote is opened here and never closed; close it, or write \"\" for a \
+                 quote inside a quoted field",
             )
         };
         let (mut num_bytes, mut num_fields) = (0, 0);
@@ -192,16 +193,16 @@ impl Records {
             match self.lines.next() {
                 Ok(Some(next)) => line = next.to_vec(),
                 Ok(None) => return Err(unclosed(record.line)),
-                Err(fault) => return Err(text_fault(&self.path, &fault, record.line)),
+                Err(problem) => return Err(text_error(&self.path, &problem, record.line)),
             }
         }
     }
 }
 
-/// Removes the blanks between a separator and a quote: after a blank, the parser would take the quote
-/// for text. Returns whether the line ends within quotes.
+/// Removes spaces between a separator and an opening quote, which the parser would otherwise treat
+/// as literal text. Returns whether the line ends inside quotes.
 fn join_quotes(line: &mut Vec<u8>, separator: u8, mut in_quotes: bool) -> bool {
-    // The start of the present field, while it has only blanks.
+    // The start of the current field, as long as it contains only spaces.
     let mut start = (!in_quotes).then_some(0);
     let mut end = 0;
     for at in 0..line.len() {
@@ -211,7 +212,7 @@ fn join_quotes(line: &mut Vec<u8>, separator: u8, mut in_quotes: bool) -> bool {
                 end = start;
                 in_quotes = true;
             } else {
-                // Two quotes within quotes stand for one.
+                // A doubled quote inside quotes is an escaped quote.
                 in_quotes = !in_quotes && end > 0 && line[end - 1] == b'"';
             }
         }
@@ -251,7 +252,7 @@ fn split_line(line: &[u8], separator: Separator, fields: &mut Vec<(usize, usize)
     fields.push((start, line.len()));
 }
 
-/// Splits a line at blanks that are not in quotes, as in tables that R writes.
+/// Splits a line at white space outside quotes, as in tables written by R.
 fn split_quoted_blanks(line: &[u8], record: &mut Record) {
     let (mut in_quotes, mut start) = (false, None);
     for byte in line.iter().chain(b" ") {
@@ -274,16 +275,17 @@ fn split_quoted_blanks(line: &[u8], record: &mut Record) {
     }
 }
 
-/// The error for a text that cannot be read further than `line`.
-pub(super) fn text_fault(path: &Path, fault: &TextFault, line: u64) -> DataError {
-    match fault {
-        TextFault::Io(error) => {
+/// Converts a read or decode failure at `line` into a [`DataError`].
+pub(super) fn text_error(path: &Path, problem: &TextError, line: u64) -> DataError {
+    match problem {
+        TextError::Io(error) => {
             DataError::io(path, std::io::Error::new(error.kind(), error.to_string()))
         }
-        TextFault::Malformed(encoding) => {
+        TextError::Malformed(encoding) => {
             let name = encoding.name();
-            let fault = format!("from here on the text is no {name}; save the file as UTF-8");
-            DataError::row(path, line, fault)
+            let problem =
+                format!("the text is not valid {name} from this line on; save the file as UTF-8");
+            DataError::row(path, line, problem)
         }
     }
 }

@@ -1,14 +1,14 @@
-//! Files as people, Windows and spreadsheets save them: each is read like the clean table, or refused
-//! with the reason.
+//! Tests with tables as saved by hand, on Windows and by spreadsheets. Each is either read like the
+//! clean table or rejected with a reason.
 
-mod forms;
+mod dialects;
 
 use super::reading::Reading;
 use super::*;
 use crate::look::Found;
 use crate::testing::find_in;
 
-/// Two features and three classes, as numbers from 0.
+/// Returns a table with two features and three classes numbered from 0.
 fn clean() -> String {
     let rows = (0..30).map(|row| {
         let (class, part) = (row % 3, f64::from(row) / 8.0);
@@ -25,16 +25,16 @@ fn found(text: &str) -> Found {
     find_in("rows.csv", text.as_bytes(), &hints()).expect("a table")
 }
 
-fn refusal(text: &str, hints: &DataHints) -> String {
+fn error_text(text: &str, hints: &DataHints) -> String {
     find_in("rows.csv", text.as_bytes(), hints).expect_err("no table")
 }
 
 fn reading(found: &Found) -> Reading {
-    crate::reading::of_text(&found.reading).expect("its own text")
+    crate::reading::from_text(&found.reading).expect("valid data.reading")
 }
 
 #[test]
-fn a_clean_table_has_the_plain_form() {
+fn clean_table_has_default_settings() {
     let found = found(&clean());
     assert_eq!(found.reading, "");
     assert_eq!(
@@ -48,9 +48,9 @@ fn a_clean_table_has_the_plain_form() {
     assert_eq!(found.warnings, [""; 0]);
 }
 
-/// Each way to write the table adds only the necessary settings to the reading of the clean table.
+/// Each variant of the clean table adds only the settings that it needs to `data.reading`.
 #[test]
-fn each_form_adds_what_is_needed_to_read_it_and_no_more() {
+fn each_dialect_adds_only_the_settings_it_needs() {
     let clean = clean();
     let crlf = clean.replace('\n', "\r\n");
     let mac = clean.replace('\n', "\r");
@@ -67,7 +67,7 @@ fn each_form_adds_what_is_needed_to_read_it_and_no_more() {
         ("byte-order mark", format!("\u{feff}{clean}"), ""),
         ("blank lines", clean.replace('\n', "\n\n"), ""),
         ("bare separators", format!("{clean},,\n,,\n"), ""),
-        ("blanks after commas", clean.replace(',', ", "), ""),
+        ("spaces after commas", clean.replace(',', ", "), ""),
         ("quotes", quoted, ""),
         ("header", header, r#"{"first_line":2}"#),
         ("pandas", pandas, r#"{"first_line":2}"#),
@@ -77,7 +77,7 @@ fn each_form_adds_what_is_needed_to_read_it_and_no_more() {
             r#"{"separator":";"}"#,
         ),
         ("tabs", clean.replace(',', "\t"), r#"{"separator":"\t"}"#),
-        ("blanks", clean.replace(',', "   "), r#"{"separator":" "}"#),
+        ("spaces", clean.replace(',', "   "), r#"{"separator":" "}"#),
         (
             "decimal commas",
             comma,
@@ -89,12 +89,12 @@ fn each_form_adds_what_is_needed_to_read_it_and_no_more() {
             r#"{"first_line":4}"#,
         ),
         (
-            "what Excel reads",
+            "Excel's sep= line",
             format!("sep=;\n{}", clean.replace(',', ";")),
             r#"{"separator":";","first_line":2}"#,
         ),
         (
-            "a separator behind each row",
+            "trailing separator on each row",
             clean.replace('\n', ",\n"),
             r#"{"width":4,"label":2,"features":[[0,1]]}"#,
         ),
@@ -110,7 +110,7 @@ fn each_form_adds_what_is_needed_to_read_it_and_no_more() {
 }
 
 #[test]
-fn a_first_column_that_counts_the_rows_is_no_feature() {
+fn leading_row_number_column_is_not_a_feature() {
     let body: Vec<String> = clean()
         .lines()
         .enumerate()
@@ -122,11 +122,11 @@ fn a_first_column_that_counts_the_rows_is_no_feature() {
     assert!(
         found_in
             .summary
-            .ends_with("; a header, without column 1, which counts the rows"),
+            .ends_with("; a header, ignoring column 1 (row numbers)"),
         "{}",
         found_in.summary
     );
-    // R names its rows, and not that column.
+    // R writes row names but no header for that column.
     let rows: Vec<String> = clean()
         .lines()
         .enumerate()
@@ -138,7 +138,7 @@ fn a_first_column_that_counts_the_rows_is_no_feature() {
         (reading(&found_in).features, found_in.num_features),
         (vec![(1, 2)], 2)
     );
-    // A job that says how many features it has is believed.
+    // An explicit feature count overrides the heuristic.
     let wide = DataHints {
         num_features: Some(3),
         ..hints()
@@ -148,7 +148,7 @@ fn a_first_column_that_counts_the_rows_is_no_feature() {
 }
 
 #[test]
-fn classes_have_the_order_of_their_numbers_or_of_their_rows() {
+fn classes_are_ordered_by_value_or_first_appearance() {
     let clean = clean();
     let named = |names: [&str; 3]| {
         let line = |line: &str| {
@@ -172,35 +172,34 @@ fn classes_have_the_order_of_their_numbers_or_of_their_rows() {
         classes(&named(["<=50K", ">50K", "?-"])),
         ["<=50K", ">50K", "?-"]
     );
-    // An accent that a Mac keeps apart is the same letter.
+    // A decomposed accent, as macOS writes it, is the same letter.
     let text = named(["\u{e9}lan", "ash", "elm"]).replacen('\u{e9}', "e\u{301}", 1);
     assert_eq!(classes(&text), ["\u{e9}lan", "ash", "elm"]);
     let text = named(["oak", "ash", "elm"]).replacen("oak", "Oak", 1);
     assert_eq!(
-        refusal(&text, &hints()),
-        "rows.csv:4: the class \"oak\" is spelled like \"Oak\" of line 1; write both in one way, or say with \
-         data.num_classes = 4 that they differ"
+        error_text(&text, &hints()),
+        "rows.csv:4: the class \"oak\" is spelled like \"Oak\" on line 1; use one spelling, \
+         or set data.num_classes = 4 to keep them separate"
     );
     let asked = DataHints {
         num_classes: Some(3),
         ..hints()
     };
-    let one_too_many = refusal(&text, &asked);
+    let one_too_many = error_text(&text, &asked);
     assert!(
-        one_too_many
-            .starts_with("rows.csv:1: the label has 4 classes, and data.num_classes says 3"),
+        one_too_many.starts_with("rows.csv:1: the label has 4 classes, but data.num_classes is 3"),
         "{one_too_many}"
     );
 }
 
 #[test]
-fn the_label_is_found_or_named() {
-    // Pictures as their usual files have them: the label in front, and a corner that is always black.
-    let pictures: String = (0..30)
+fn label_is_detected_or_specified() {
+    // A typical image table: the label comes first, and the corner pixel is always black.
+    let images: String = (0..30)
         .map(|row| format!("{},{},7,0\n", row % 3, row * 8))
         .collect();
-    assert_eq!(reading(&found(&pictures)).label, Some(0));
-    let species = format!("species,length,size\n{pictures}").replace("7,0\n", "7\n");
+    assert_eq!(reading(&found(&images)).label, Some(0));
+    let species = format!("species,length,size\n{images}").replace("7,0\n", "7\n");
     assert_eq!(reading(&found(&species)).label, Some(0));
     let asked = |label| DataHints {
         label: Some(label),
@@ -215,29 +214,30 @@ fn the_label_is_found_or_named() {
         assert_eq!(reading(&found).label, Some(0));
     }
     assert_eq!(
-        refusal(&species, &asked(Label::Name("kind".to_owned()))),
-        "rows.csv: data.label names a column \"kind\", which is not there; expected one of \"species\", \"length\", \
-         \"size\""
+        error_text(&species, &asked(Label::Name("kind".to_owned()))),
+        "rows.csv: data.label refers to column \"kind\", which does not exist; expected one \
+         of \"species\", \"length\", \"size\""
     );
-    let one = refusal(&pictures, &asked(Label::Last));
+    let one = error_text(&images, &asked(Label::Last));
     assert!(
         one.starts_with(
-            "rows.csv: the label is \"0\" in all 30 rows: with one class there is nothing"
+            "rows.csv: the label is \"0\" in all 30 rows, but training needs at least two \
+             classes"
         ),
         "{one}"
     );
     let decimals: String = (0..30)
         .map(|row| format!("{row}.25,{}.5\n", row * 2))
         .collect();
-    let none = refusal(&decimals, &hints());
+    let none = error_text(&decimals, &hints());
     assert!(
-        none.contains("neither the last column (30 different decimals) nor the first one"),
+        none.contains("neither the last column (30 distinct decimals) nor the first one"),
         "{none}"
     );
     let twice: String = (0..30)
         .map(|row| format!("{},{},{}\n", row * 7 % 4, row % 3, row % 3))
         .collect();
-    let same = refusal(&twice, &hints());
+    let same = error_text(&twice, &hints());
     assert!(
         same.starts_with("rows.csv: column 2 is the same as the label in every row"),
         "{same}"
@@ -245,7 +245,7 @@ fn the_label_is_found_or_named() {
 }
 
 #[test]
-fn texts_are_features_where_they_are_few() {
+fn column_with_few_distinct_strings_is_categorical() {
     let row = |row: u32| {
         format!(
             "{},{},{}\n",
@@ -262,9 +262,9 @@ fn texts_are_features_where_they_are_few() {
         .map(|row| format!("Mr. {row},{},{}\n", row * 3 % 7, row % 3))
         .collect();
     assert_eq!(
-        refusal(&format!("name,age,class\n{named}"), &hints()),
-        "rows.csv: \"name\" has 30 different texts, which is no feature to learn from; name those that are, e.g. \
-         data.columns = [\"age\"]"
+        error_text(&format!("name,age,class\n{named}"), &hints()),
+        "rows.csv: \"name\" has 30 distinct text values, too many for a feature; list the \
+         columns to use, e.g. data.columns = [\"age\"]"
     );
     let some = DataHints {
         columns: vec!["age".to_owned()],
@@ -283,12 +283,12 @@ fn texts_are_features_where_they_are_few() {
 }
 
 #[test]
-fn missing_values_are_refused_with_their_place_or_filled() {
+fn missing_values_are_filled_or_reported_with_their_line() {
     let text = clean().replacen("0.0,", "?,", 1);
-    let fault = refusal(&text, &hints());
+    let problem = error_text(&text, &hints());
     assert!(
-        fault.starts_with("rows.csv:1: field 1 is \"?\"; fill it in, or say with data.missing"),
-        "{fault}"
+        problem.starts_with("rows.csv:1: field 1 is \"?\"; fill it in, or set data.missing"),
+        "{problem}"
     );
     for fill in [Fill::Mean, Fill::Drop, Fill::Value(0.0)] {
         let filled = DataHints {
@@ -297,7 +297,7 @@ fn missing_values_are_refused_with_their_place_or_filled() {
         };
         let found_in = find_in("rows.csv", text.as_bytes(), &filled).expect("a table");
         assert_eq!(reading(&found_in).missing, Some(fill));
-        // Where nothing is missing the plain form stays.
+        // If no value is missing, the settings stay at their defaults.
         assert_eq!(
             find_in("rows.csv", clean().as_bytes(), &filled)
                 .expect("a table")
@@ -308,7 +308,7 @@ fn missing_values_are_refused_with_their_place_or_filled() {
 }
 
 #[test]
-fn what_is_wrong_in_a_row_is_named_there() {
+fn row_errors_report_their_line() {
     let clean = clean();
     for (text, expected) in [
         (
@@ -321,7 +321,7 @@ fn what_is_wrong_in_a_row_is_named_there() {
         ),
         (
             clean.replacen('\n', ",5\n", 1),
-            "rows.csv:1: 4 fields, expected 3 as in the other rows; mend the row",
+            "rows.csv:1: 4 fields, expected 3 as in the other rows; fix the row",
         ),
         (
             format!("{clean}\"open,1,2\n"),
@@ -329,24 +329,27 @@ fn what_is_wrong_in_a_row_is_named_there() {
         ),
         (
             format!("{}1.234;5,5;0\n", clean.replace(',', ";")),
-            "rows.csv:31: \"5,5\" has a comma where line ",
+            "rows.csv:31: \"5,5\" uses a decimal comma, but ",
         ),
         (
             String::new(),
-            "rows.csv: the file is empty; did what wrote it end well?",
+            "rows.csv: the file is empty; check that it was written successfully",
         ),
         (
             "one\ntwo\nthree\n".to_owned(),
             "rows.csv: no rows with two or more fields were found",
         ),
     ] {
-        let fault = refusal(&text, &hints());
-        assert!(fault.starts_with(expected), "{fault}\nexpected {expected}");
+        let problem = error_text(&text, &hints());
+        assert!(
+            problem.starts_with(expected),
+            "{problem}\nexpected {expected}"
+        );
     }
 }
 
 #[test]
-fn features_of_very_different_sizes_are_a_warning() {
+fn very_different_feature_scales_cause_a_warning() {
     let text: String = (0..30)
         .map(|row| format!("{},{},{}\n", row * 90_000, f64::from(row) / 60.0, row % 3))
         .collect();
@@ -354,8 +357,8 @@ fn features_of_very_different_sizes_are_a_warning() {
     assert_eq!(
         found_in.warnings,
         [
-            "column 1 goes up to 2610000 and column 2 to 4.833e-1, and the larger one drowns the other; \
-          data.standardize = true gives all the same weight"
+            "column 1 reaches 2610000 but column 2 only 4.833e-1, so the larger feature \
+             will dominate; set data.standardize = true to weight all features equally"
         ]
     );
     let standard = DataHints {
@@ -370,7 +373,7 @@ fn features_of_very_different_sizes_are_a_warning() {
 }
 
 #[test]
-fn lines_of_json_are_rows_of_a_table() {
+fn json_lines_are_read_as_a_table() {
     let line = |row: usize| {
         let kind = ["oak", "ash", "elm"][row % 3];
         format!(
@@ -398,7 +401,7 @@ fn lines_of_json_are_rows_of_a_table() {
 }
 
 #[test]
-fn code_pages_are_found_by_what_they_spell() {
+fn code_page_is_detected_from_the_content() {
     let text: String = (0..30)
         .map(|row| {
             format!(
@@ -412,22 +415,22 @@ fn code_pages_are_found_by_what_they_spell() {
     let latin = encoding_rs::WINDOWS_1252.encode(&text).0.into_owned();
     let found_in = find_in("rows.csv", &latin, &hints()).expect("a table");
     assert_eq!(reading(&found_in).classes[2], "Weißdorn-Gebüsch");
-    // One byte of a code page in a text that is UTF-8 is a slip, and no code page.
-    let mut slip = text.into_bytes();
-    let place = slip
+    // A single code-page byte in a UTF-8 file is an error, not evidence of that code page.
+    let mut bytes = text.into_bytes();
+    let position = bytes
         .windows(2)
         .position(|pair| pair == "ß".as_bytes())
         .expect("a sharp s");
-    slip.splice(place..place + 2, [0xdf]);
-    let fault = find_in("rows.csv", &slip, &hints()).expect_err("a slip");
+    bytes.splice(position..position + 2, [0xdf]);
+    let problem = find_in("rows.csv", &bytes, &hints()).expect_err("an invalid byte");
     assert!(
-        fault.starts_with("rows.csv:3: a byte of this line is no UTF-8, which the rest"),
-        "{fault}"
+        problem.starts_with("rows.csv:3: this line has an invalid byte in an otherwise UTF-8 file"),
+        "{problem}"
     );
 }
 
 #[test]
-fn what_is_no_table_is_named_as_what_it_is() {
+fn unsupported_files_are_reported_by_type() {
     for (bytes, expected) in [
         (
             &b"PAR1\x15\x04\x15"[..],
@@ -440,15 +443,15 @@ fn what_is_no_table_is_named_as_what_it_is() {
         (b"[{\"a\": 1, \"b\": 2}]\n", "rows.csv: this is JSON; "),
         (
             b"{\n \"a\": [1, 2]\n}\n",
-            "rows.csv:1: this is JSON, and expected was an object in each line",
+            "rows.csv:1: this looks like JSON, but expected one object per line",
         ),
-        (b"{}\n{}\n", "rows.csv: no line has a key with a value; "),
+        (b"{}\n{}\n", "rows.csv: no line contains a key and value; "),
         (
             &[0, 1, 2, 3, 0, 0, 7, 8, 1, 1],
-            "rows.csv: this is no text; ",
+            "rows.csv: this is not a text file; ",
         ),
     ] {
-        let fault = find_in("rows.csv", bytes, &hints()).expect_err("no table");
-        assert!(fault.starts_with(expected), "{fault}");
+        let problem = find_in("rows.csv", bytes, &hints()).expect_err("no table");
+        assert!(problem.starts_with(expected), "{problem}");
     }
 }

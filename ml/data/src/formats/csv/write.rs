@@ -1,5 +1,6 @@
-//! Turns the rows of a text into samples as ranks read them: the features of each row as f32, followed by its
-//! class. What depends on all rows, such as means, is computed once they are written ([`crate::table`]).
+//! Conversion of table rows to cached samples: each row's features as f32, followed by its class.
+//! Statistics over all rows, such as means, are computed after the rows are written
+//! ([`crate::table`]).
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -19,7 +20,7 @@ use crate::holdout::Holdout;
 use crate::table::{Facts, RowFile, Statistics};
 use crate::unpack;
 
-/// Opens the rows of a table.
+/// Opens a table and skips to its first row.
 pub(super) fn records(path: &Path, reading: &Reading) -> Result<Records, DataError> {
     let encoding = encoding::named(path, reading.encoding.as_deref().unwrap_or("utf-8"))?;
     let text = Decoded::new(unpack::open(path)?.bytes, encoding);
@@ -31,15 +32,15 @@ pub(super) fn records(path: &Path, reading: &Reading) -> Result<Records, DataErr
 /// Writes the samples of a table to `out`.
 ///
 /// # Errors
-/// When a row is no sample, with its line; and when the system refuses.
+/// Returns an error with the line number if a row is invalid, or an error if IO fails.
 pub(super) fn write(
     settings: &Conversion<'_>,
     out: &File,
     out_error: OutError<'_>,
 ) -> Result<Metadata, DataError> {
     let path = settings.source;
-    let reading: Reading =
-        crate::reading::of_text(settings.reading).map_err(|fault| DataError::unfit(path, fault))?;
+    let reading: Reading = crate::reading::from_text(settings.reading)
+        .map_err(|problem| DataError::unsuitable(path, problem))?;
     let mut rows = RowReader::new(settings, &reading);
     let mut records = records(path, &reading)?;
     let mut record = Record::default();
@@ -48,7 +49,7 @@ pub(super) fn write(
     while records.read(&mut record)? {
         let is_kept = rows
             .read(&record)
-            .map_err(|fault| DataError::row(path, record.line, fault))?;
+            .map_err(|problem| DataError::row(path, record.line, problem))?;
         if is_kept {
             writer
                 .write_all(bytemuck::cast_slice(&rows.row))
@@ -89,15 +90,15 @@ pub(super) fn write(
     })
 }
 
-/// A field that has features.
+/// A field that produces features.
 enum FeatureField {
-    /// The field with this number is one feature.
+    /// A numeric field, by index, which produces one feature.
     Number(usize),
-    /// The field with this number has one feature for each text, at the place given with it.
+    /// A categorical field, by index, with the one-hot offset of each string.
     Texts(usize, HashMap<String, usize>),
 }
 
-/// Turns the fields of rows into samples.
+/// Converts rows to samples.
 struct RowReader<'a> {
     reading: &'a Reading,
     settings: &'a Conversion<'a>,
@@ -105,15 +106,15 @@ struct RowReader<'a> {
     width: usize,
     label: usize,
     columns: Vec<FeatureField>,
-    /// The numbers of the classes by their names; empty where classes have none.
+    /// Class indices by name. Empty if the classes are unnamed.
     classes: HashMap<&'a str, u32>,
-    /// The features of the row that was read last, followed by the bits of its class.
+    /// The features of the last row read, followed by its class index stored as f32 bits.
     row: Vec<f32>,
 }
 
 impl<'a> RowReader<'a> {
     fn new(settings: &'a Conversion<'a>, reading: &'a Reading) -> Self {
-        // A product that is too large for any file is refused with the first row.
+        // An impossibly large feature count is rejected at the first row.
         let num_features = settings.num_features;
         let width = reading.width.unwrap_or(num_features.saturating_add(1));
         let label = reading.label.unwrap_or(width.saturating_sub(1));
@@ -135,13 +136,14 @@ impl<'a> RowReader<'a> {
         }
     }
 
-    /// The fields that have features. Called only after a whole row was read, so that no memory is
-    /// taken for a width that the file does not have.
+    /// Returns the feature fields. Called only after a complete row has been read, so that no
+    /// memory is allocated for a width that the file does not have.
     fn columns(&self) -> Result<Vec<FeatureField>, String> {
         if self.label >= self.width {
             let number = self.label.saturating_add(1);
             return Err(format!(
-                "data.reading has the label in field {number}, and there are {}; leave it out, and it is found out anew",
+                "data.reading puts the label in field {number}, but rows have {}; remove it \
+                 to detect the settings again",
                 self.width
             ));
         }
@@ -155,8 +157,11 @@ impl<'a> RowReader<'a> {
             .flat_map(|&(first, last)| first..=last.min(self.width - 1));
         let column = |field: usize| match self.reading.texts.get(&field) {
             Some(texts) => {
-                let places = texts.iter().enumerate();
-                FeatureField::Texts(field, places.map(|(at, text)| (text.clone(), at)).collect())
+                let positions = texts.iter().enumerate();
+                FeatureField::Texts(
+                    field,
+                    positions.map(|(at, text)| (text.clone(), at)).collect(),
+                )
             }
             None => FeatureField::Number(field),
         };
@@ -171,17 +176,17 @@ impl<'a> RowReader<'a> {
         let given = given.sum::<usize>();
         if given != self.num_features {
             return Err(format!(
-                "the table gives {given} features, and data.shape says {}; mend data.shape, or name the columns \
-                 with data.columns",
+                "the table has {given} features, but data.shape specifies {}; fix \
+                 data.shape, or select the columns with data.columns",
                 self.num_features
             ));
         }
         Ok(columns)
     }
 
-    /// What was made of the rows, once they are read.
+    /// Returns the preprocessing that was applied. Call this after reading all rows.
     fn preparation(&self, (means, deviations): Statistics) -> Preparation {
-        // Names decide no sample, so that a reading has none.
+        // Column names do not affect the samples, so `Reading` does not store them.
         let path = self.settings.source;
         let encoding = encoding::named(path, self.reading.encoding.as_deref().unwrap_or("utf-8"));
         let dialect = encoding.and_then(|encoding| dialect::find(path, encoding));
@@ -189,17 +194,22 @@ impl<'a> RowReader<'a> {
             .ok()
             .and_then(|dialect| dialect.names)
             .unwrap_or_default();
-        let field = |place: usize| Field {
-            name: names.get(place).cloned().unwrap_or_default(),
-            place,
-            texts: self.reading.texts.get(&place).cloned().unwrap_or_default(),
+        let field = |position: usize| Field {
+            name: names.get(position).cloned().unwrap_or_default(),
+            place: position,
+            texts: self
+                .reading
+                .texts
+                .get(&position)
+                .cloned()
+                .unwrap_or_default(),
         };
-        let places = self
+        let positions = self
             .columns
             .iter()
-            .map(|(FeatureField::Number(place) | FeatureField::Texts(place, _))| *place);
+            .map(|(FeatureField::Number(position) | FeatureField::Texts(position, _))| *position);
         Preparation {
-            columns: places.map(field).collect(),
+            columns: positions.map(field).collect(),
             label: field(self.label),
             width: self.width,
             scale: self.settings.scale,
@@ -209,7 +219,7 @@ impl<'a> RowReader<'a> {
         }
     }
 
-    /// Reads a row; `false` where it must be left out.
+    /// Converts a row. Returns `false` if the row must be dropped.
     fn read(&mut self, record: &Record) -> Result<bool, String> {
         let Reading {
             missing,
@@ -217,7 +227,7 @@ impl<'a> RowReader<'a> {
             ..
         } = self.reading;
         if record.len() != self.width {
-            return Err(self.fault_of_width(record));
+            return Err(self.width_problem(record));
         }
         if self.columns.is_empty() {
             self.columns = self.columns()?;
@@ -236,14 +246,14 @@ impl<'a> RowReader<'a> {
                                 self.row.push(f32::NAN);
                                 continue;
                             }
-                            None => return Err(fault_of_missing(*field, text)),
+                            None => return Err(missing_value_problem(*field, text)),
                         },
-                        Cell::Text(_) => return Err(no_number(*field, text)),
+                        Cell::Text(_) => return Err(not_a_number(*field, text)),
                     };
-                    // A feature is used as f32, and must be finite as such.
+                    // Features are stored as f32, so they must be finite after the conversion.
                     let feature = (value / self.settings.scale) as f32;
                     if !feature.is_finite() {
-                        return Err(no_number(*field, text));
+                        return Err(not_a_number(*field, text));
                     }
                     self.row.push(feature);
                 }
@@ -251,29 +261,31 @@ impl<'a> RowReader<'a> {
                     let text = record.field(*field);
                     let found = cell(text, *decimal_comma);
                     let known = texts.get(&*composed(text)).copied();
-                    // Categories may be named by numbers, which can be written in different ways.
+                    // A numeric category name can be written in several ways.
                     let by_name = || texts.get(&*class_name(found)?).copied();
-                    let place = match (known.or_else(by_name), found, missing) {
-                        (Some(place), ..) => Some(place),
+                    let position = match (known.or_else(by_name), found, missing) {
+                        (Some(position), ..) => Some(position),
                         (None, Cell::Missing, Some(Fill::Drop)) => return Ok(false),
                         (None, Cell::Missing, Some(_)) => None,
-                        (None, Cell::Missing, None) => return Err(fault_of_missing(*field, text)),
+                        (None, Cell::Missing, None) => {
+                            return Err(missing_value_problem(*field, text));
+                        }
                         (None, ..) => {
                             return Err(format!(
-                                "field {} is {}, which data.reading does not have",
+                                "field {} is {}, which is not listed in data.reading",
                                 field + 1,
                                 quoted(text)
                             ));
                         }
                     };
-                    let absent = match (place, missing) {
+                    let absent = match (position, missing) {
                         (None, Some(Fill::Mean)) => f32::NAN,
                         _ => 0.0,
                     };
                     let start = self.row.len();
                     self.row.resize(start + texts.len(), absent);
-                    if let Some(place) = place {
-                        self.row[start + place] = 1.0;
+                    if let Some(position) = position {
+                        self.row[start + position] = 1.0;
                     }
                 }
             }
@@ -285,7 +297,7 @@ impl<'a> RowReader<'a> {
         Ok(true)
     }
 
-    /// The number of a class; `None` where the row must be left out.
+    /// Returns the class index, or `None` if the row must be dropped.
     fn class(&self, text: &str) -> Result<Option<u32>, String> {
         if let Some(class) = self.classes.get(&*composed(text)) {
             return Ok(Some(*class));
@@ -294,7 +306,7 @@ impl<'a> RowReader<'a> {
         if found == Cell::Missing {
             return match self.reading.missing {
                 Some(Fill::Drop) => Ok(None),
-                _ => Err(fault_of_missing_label(text)),
+                _ => Err(missing_label_problem(text)),
             };
         }
         if self.classes.is_empty() {
@@ -306,7 +318,7 @@ impl<'a> RowReader<'a> {
                     Ok(Some(value as u32))
                 }
                 _ => Err(format!(
-                    "the label is {}, expected a whole number from 0 to {last}",
+                    "the label is {}, expected an integer from 0 to {last}",
                     quoted(text)
                 )),
             };
@@ -315,32 +327,33 @@ impl<'a> RowReader<'a> {
         match self.classes.get(&*name) {
             Some(class) => Ok(Some(*class)),
             None => Err(format!(
-                "the label is {}, which is none of the job's classes",
+                "the label is {}, which is not one of the job's classes",
                 quoted(text)
             )),
         }
     }
 
-    fn fault_of_width(&self, record: &Record) -> String {
+    fn width_problem(&self, record: &Record) -> String {
         let found = record.len();
         if self.reading.width.is_some() {
             return format!(
-                "{found} fields, expected {} as in the other rows; mend the row",
+                "{found} fields, expected {} as in the other rows; fix the row",
                 self.width
             );
         }
         let separator = match self.reading.separator {
             Separator::Comma => "",
-            other => &format!(" between {}", other.words()),
+            other => &format!(" separated by {}", other.display_name()),
         };
         format!(
-            "{found} fields{separator}, expected {} features and a label; mend the row, or data.shape",
+            "{found} fields{separator}, expected {} features and a label; fix the row or \
+             data.shape",
             self.num_features
         )
     }
 }
 
-fn no_number(field: usize, text: &str) -> String {
+fn not_a_number(field: usize, text: &str) -> String {
     format!(
         "field {} is {}, expected a finite number",
         field + 1,
@@ -348,24 +361,24 @@ fn no_number(field: usize, text: &str) -> String {
     )
 }
 
-pub(super) fn fault_of_missing_label(text: &str) -> String {
+pub(super) fn missing_label_problem(text: &str) -> String {
     let found = if text.is_empty() {
         "missing".to_owned()
     } else {
-        format!("{}, which stands for nothing", quoted(text))
+        format!("{}, which denotes a missing value", quoted(text))
     };
-    format!("the label is {found}; fill it in, or leave such rows out with data.missing = \"drop\"")
+    format!("the label is {found}; fill it in, or set data.missing = \"drop\" to skip such rows")
 }
 
-pub(super) fn fault_of_missing(field: usize, text: &str) -> String {
+pub(super) fn missing_value_problem(field: usize, text: &str) -> String {
     let found = if text.is_empty() {
         "empty".to_owned()
     } else {
         quoted(text)
     };
     format!(
-        "field {} is {found}; fill it in, or say with data.missing what takes its place: \"mean\", a number, \
-         or \"drop\" to leave such rows out",
+        "field {} is {found}; fill it in, or set data.missing to \"mean\", a number, or \
+         \"drop\" to skip such rows",
         field + 1
     )
 }

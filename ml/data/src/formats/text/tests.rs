@@ -1,10 +1,10 @@
-//! Texts: what they are taken for.
+//! Tests for the inspection of text files.
 
 use super::*;
 use crate::testing::find_in;
 
 #[test]
-fn texts_are_decoded_where_they_are_no_plain_utf8() {
+fn text_is_decoded_unless_it_is_plain_utf8() {
     let hints = DataHints::of(&FORMAT);
     let reading = |bytes: &[u8]| find_in("a.txt", bytes, &hints).map(|found| found.reading);
     let text = "Ein Märchen. Es war einmal eine süße Dirne, die hatte jedermann lieb. ".repeat(9);
@@ -20,7 +20,7 @@ fn texts_are_decoded_where_they_are_no_plain_utf8() {
         reading(&latin),
         Ok(r#"{"encoding":"windows-1252"}"#.to_owned())
     );
-    // As a text is cut that was too long: bytes are tokens, and one that spells nothing does no harm.
+    // Text truncated mid-character is accepted: tokens are bytes, so an invalid one is harmless.
     let cut = find_in(
         "a.txt",
         &text.as_bytes()[..=text.rfind('ä').expect("one")],
@@ -31,8 +31,10 @@ fn texts_are_decoded_where_they_are_no_plain_utf8() {
         (cut.reading.as_str(), &cut.warnings[..]),
         (
             "",
-            &["line 1 has a byte that is no UTF-8, which the rest of the text is; it is learnt as it is".to_owned()]
-                [..]
+            &[
+                "line 1 has an invalid byte in an otherwise UTF-8 file; the byte is used unchanged"
+                    .to_owned()
+            ][..]
         )
     );
     let marked = find_in(
@@ -41,12 +43,15 @@ fn texts_are_decoded_where_they_are_no_plain_utf8() {
         &hints,
     );
     assert_eq!(marked.map(|found| found.warnings.len()), Ok(1));
-    let fault = reading(&[7, 0, 1, 200, 3, 4, 5, 6, 9, 1]).expect_err("no text");
-    assert!(fault.starts_with("a.txt: this is no text"), "{fault}");
+    let problem = reading(&[7, 0, 1, 200, 3, 4, 5, 6, 9, 1]).expect_err("binary data");
+    assert!(
+        problem.starts_with("a.txt: this is not a text file"),
+        "{problem}"
+    );
 }
 
 #[test]
-fn a_text_may_have_any_content() {
+fn html_and_json_are_accepted_as_text() {
     assert_eq!(unsupported(b"<html><body>"), None);
     assert_eq!(unsupported(b"[1, 2]"), None);
 }

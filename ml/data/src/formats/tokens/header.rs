@@ -1,25 +1,25 @@
-//! The headers that programs write before token ids: those of NumPy's `.npy` files, and of llm.c's files.
+//! Parsing of token file headers: NumPy's `.npy` format and the llm.c format.
 
 use super::reading::TokenType;
 
-/// llm.c's files begin with this number, a version and the number of tokens. The header has 256 numbers
-/// of four bytes.
+/// An llm.c file starts with this magic number, a version and the token count. The header consists
+/// of 256 four-byte integers.
 const LLM_C: u32 = 20_240_520;
 /// The length of llm.c's header, in bytes.
 const LLM_C_HEADER: usize = 1024;
 
-/// A header that tells how the ids after it are written.
+/// A header that describes the token ids after it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Header {
     /// The header's length, in bytes.
     pub(super) length: usize,
     pub(super) token_type: TokenType,
-    /// The type of the file in words, for people.
+    /// The name of the file type, for messages.
     pub(super) what: &'static str,
 }
 
 impl Header {
-    /// The header at the beginning of a file, if it has a known one.
+    /// Parses the header at the start of a file, if it has a supported one.
     pub(super) fn of(head: &[u8]) -> Option<Self> {
         Self::of_numpy(head).or_else(|| Self::of_llm_c(head))
     }
@@ -39,7 +39,7 @@ impl Header {
         Some(Self {
             length: LLM_C_HEADER,
             token_type,
-            what: "llm.c's",
+            what: "an llm.c",
         })
     }
 
@@ -52,16 +52,16 @@ impl Header {
         };
         let text = std::str::from_utf8(head.get(start..start + size)?).ok()?;
         if text.contains("'fortran_order': True") {
-            // A table of ids that is stored column by column.
+            // Column-major arrays are not supported.
             return None;
         }
-        // Arrays whose elements are several numbers have a list here, which is not accepted.
+        // Structured arrays have a list here and are not supported.
         let (_, name) = text.split_once("'descr': '")?;
         let token_type = match name.split_once('\'')?.0 {
             "<u2" => TokenType::U16,
             "<u4" => TokenType::U32,
             "<i4" => TokenType::I32,
-            // Ids are far below the numbers at which the two types differ.
+            // Token ids are far too small for the sign to matter.
             "<i8" | "<u8" => TokenType::I64,
             _ => return None,
         };
@@ -78,7 +78,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn headers_say_where_tokens_begin_and_how_they_are_written() {
+    fn headers_give_the_data_offset_and_token_type() {
         let mut npy = b"\x93NUMPY\x01\0\x76\0".to_vec();
         let dict = "{'descr': '<i4', 'fortran_order': False, 'shape': (3,), }";
         npy.extend(format!("{dict:<117}\n").into_bytes());
@@ -99,7 +99,7 @@ mod tests {
         let mut llm_c = vec![0; LLM_C_HEADER];
         llm_c[..4].copy_from_slice(&LLM_C.to_le_bytes());
         llm_c[4] = 1;
-        let header = Header::of(&llm_c).expect("llm.c's");
+        let header = Header::of(&llm_c).expect("an llm.c header");
         assert_eq!((header.length, header.token_type), (1024, TokenType::U16));
 
         assert_eq!(Header::of(&[7; 2048]), None);

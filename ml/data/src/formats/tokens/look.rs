@@ -1,4 +1,4 @@
-//! Inspects ids of tokens: finds their type, by a header or by the ids themselves.
+//! Token file inspection: detects the integer type from the header or from the ids themselves.
 
 use std::path::Path;
 
@@ -11,42 +11,43 @@ use crate::head::Head;
 use crate::humanize::{counted, grouped, suffix};
 use crate::unpack::{self, read_up_to};
 
-/// The type of a file with these first bytes, with advice for the user. `None` where they may be ids.
+/// Describes an unsupported file type from the file's first bytes. Returns `None` if the file could
+/// contain token ids.
 pub(super) fn unsupported(head: &[u8]) -> Option<String> {
     if Header::of(head).is_some() {
         return None;
     }
     if head.starts_with(b"\x93NUMPY") {
         return Some(
-            "this is a NumPy array that is not of u16, u32, i32 or i64, as ids of tokens are, or that has columns one \
-             behind the other; save ids with numpy.save(\"tokens.npy\", array.ravel().astype(\"<u4\")), and a table \
-             as CSV"
+            "this NumPy array is column-major, or its type is not u16, u32, i32 or i64; \
+             save token ids with numpy.save(\"tokens.npy\", array.ravel().astype(\"<u4\")), \
+             or save a table as CSV"
                 .to_owned(),
         );
     }
-    // Ids may begin with any two bytes.
+    // Token ids can start with any two bytes, so ignore short magic numbers.
     binary(head, 4).or_else(|| container(head))
 }
 
-/// The number and the range of a file's ids, read as one type.
+/// The count and range of a file's ids when read as one type.
 #[derive(Clone, Copy, Debug)]
 struct IdStats {
     number: u64,
     highest: i64,
     lowest: i64,
-    /// The number of bytes that are left over at the end.
+    /// The number of leftover bytes at the end of the file.
     rest: usize,
 }
 
-/// Inspects a file of ids.
+/// Inspects a token file.
 pub(super) fn find(
     head: &Head<'_>,
     token_type: Option<TokenType>,
     vocabulary: Option<u32>,
 ) -> Result<Found, DataError> {
     let path = head.path;
-    if let Some(fault) = unsupported(head.bytes) {
-        return Err(DataError::unfit(path, fault));
+    if let Some(problem) = unsupported(head.bytes) {
+        return Err(DataError::unsuitable(path, problem));
     }
     let header = Header::of(head.bytes);
     let vocabulary = vocabulary.map(i64::from);
@@ -58,7 +59,7 @@ pub(super) fn find(
         (None, Some(given)) => (given, scan_ids(path, given, 0)?),
         (None, None) => infer_type(path, vocabulary)?,
     };
-    // The type of a file with a header is read from the header again by every rank.
+    // Every rank reads the type from the header, so it does not need to be recorded.
     let reading = Reading {
         token_type: if header.is_some() {
             TokenType::U16
@@ -66,7 +67,7 @@ pub(super) fn find(
             token_type
         },
     };
-    let mut notes: Vec<String> = head.packing.map(str::to_owned).into_iter().collect();
+    let mut notes: Vec<String> = head.compression.map(str::to_owned).into_iter().collect();
     notes.extend(header.map(|header| format!("{} file", header.what)));
     let mut warnings = Vec::new();
     if let Some(vocabulary) = vocabulary
@@ -74,7 +75,8 @@ pub(super) fn find(
         && ids.highest >= 0
     {
         warnings.push(format!(
-            "data.vocabulary is {}, and the largest token is {}: is it the vocabulary of this file?",
+            "data.vocabulary is {}, but the largest token is {}; check that the vocabulary \
+             matches this file",
             grouped(vocabulary.unsigned_abs()),
             grouped(ids.highest.unsigned_abs())
         ));
@@ -95,10 +97,11 @@ pub(super) fn find(
     })
 }
 
-/// The only type with which the ids make sense, and the ids read so. Ids of a wide type, read as a
-/// narrower one, have a zero after each; ids of a narrow type, read as a wider one, are far too large.
+/// Infers the only plausible integer type, and returns it with the statistics of the ids. Wide ids
+/// read as a narrower type alternate with zeros, and narrow ids read as a wider type are far too
+/// large.
 fn infer_type(path: &Path, vocabulary: Option<i64>) -> Result<(TokenType, IdStats), DataError> {
-    // Ids are not negative, so they are the same as u32 and as i32.
+    // Ids are non-negative, so u32 and i32 are equivalent.
     let types = [TokenType::U16, TokenType::U32, TokenType::I64];
     let most = vocabulary.unwrap_or(1 << 20);
     let mut good = Vec::new();
@@ -109,17 +112,16 @@ fn infer_type(path: &Path, vocabulary: Option<i64>) -> Result<(TokenType, IdStat
         }
     }
     match good[..] {
-        // Where some ids of a wide type are beyond the vocabulary, their halves may still make sense as
-        // ids. Such a file gets the wide type, and the first wrong id is refused with its place when
-        // the file is read.
+        // If some wide ids are outside the vocabulary, their halves may still look like valid ids.
+        // Choose the wide type, so that conversion reports the first invalid id with its offset.
         [] | [(TokenType::U16, _)] => {
             let token_type = widest_plausible_type(path)?;
             Ok((token_type, scan_ids(path, token_type, 0)?))
         }
         [only] => Ok(only),
-        // Ids of a wide type make sense as a narrower one, too, which then reads a zero after each.
+        // Wide ids are also valid as a narrower type, which reads a zero after each one.
         [.., widest] if is_padded(path, widest.0)? == Some(true) => Ok(widest),
-        // The halves of ids beyond 65,535 make sense as ids, too.
+        // The halves of ids above 65,535 also look like valid ids.
         [_, next, ..] if is_padded(path, next.0)? == Some(false) => {
             let token_type = widest_plausible_type(path)?;
             Ok((token_type, scan_ids(path, token_type, 0)?))
@@ -129,18 +131,18 @@ fn infer_type(path: &Path, vocabulary: Option<i64>) -> Result<(TokenType, IdStat
                 .iter()
                 .map(|(one, _)| format!("{:?}", one.name()))
                 .collect();
-            let fault = format!(
-                "the tokens may be {}; say which with data.token_type",
+            let problem = format!(
+                "the token type could be {}; specify it with data.token_type",
                 names.join(" or ")
             );
-            Err(DataError::unfit(path, fault))
+            Err(DataError::unsuitable(path, problem))
         }
     }
 }
 
-/// The widest type with which the lower halves of ids are mostly large, and the upper halves always tiny.
+/// Returns the widest type for which most lower halves are large and all upper halves are tiny.
 fn widest_plausible_type(path: &Path) -> Result<TokenType, DataError> {
-    /// An upper half of a u32 that is as large as this is beyond every vocabulary.
+    /// A u32 with an upper half this large is outside any vocabulary.
     const MAX: u64 = 16;
     let io_error = |error| DataError::io(path, error);
     let mut chunk = vec![0; 1 << 16];
@@ -167,8 +169,8 @@ fn widest_plausible_type(path: &Path) -> Result<TokenType, DataError> {
     Ok(wide.unwrap_or(TokenType::U16))
 }
 
-/// Whether the upper half of every id is zero, if ids are of `token_type`. `None` where most lower halves are
-/// zero, too, so that the type cannot be told.
+/// Whether the upper half of every id is zero when read as `token_type`. Returns `None` if most
+/// lower halves are also zero, which leaves the type undetermined.
 fn is_padded(path: &Path, token_type: TokenType) -> Result<Option<bool>, DataError> {
     let io_error = |error| DataError::io(path, error);
     let mut bytes = unpack::open(path)?.bytes;

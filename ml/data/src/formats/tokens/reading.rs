@@ -1,27 +1,27 @@
-//! The integer types of token ids, and the `data.reading` of a token file.
+//! The integer types of token ids, and the parse settings of a token file.
 
 use serde::{Deserialize, Serialize};
 
-/// The type of tokens' ids in a file, little-endian.
+/// The little-endian integer type of the token ids in a file.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum TokenType {
-    /// Two bytes.
+    /// Unsigned 16-bit.
     #[default]
     U16,
-    /// Four bytes.
+    /// Unsigned 32-bit.
     U32,
-    /// Four bytes with a sign.
+    /// Signed 32-bit.
     I32,
-    /// Eight bytes with a sign.
+    /// Signed 64-bit.
     I64,
 }
 
 impl TokenType {
-    /// All of them.
+    /// All token types.
     pub const ALL: [Self; 4] = [Self::U16, Self::U32, Self::I32, Self::I64];
 
-    /// Its name in a job file.
+    /// Returns the name used in job files.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -32,7 +32,7 @@ impl TokenType {
         }
     }
 
-    /// Bytes of one id.
+    /// Returns the size of one id in bytes.
     #[must_use]
     pub fn width(self) -> usize {
         match self {
@@ -43,8 +43,8 @@ impl TokenType {
     }
 }
 
-/// How ids are written, where they are not the plain form: u16 without a header. The job carries it as text
-/// (`data.reading`), and it is part of the job's identity.
+/// The parse settings of a token file. The default is u16 without a header. The job stores the
+/// settings as a string (`data.reading`), which is part of its identity.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub(super) struct Reading {
@@ -53,12 +53,15 @@ pub(super) struct Reading {
     pub(super) token_type: TokenType,
 }
 
-#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde asks for it")]
+#[expect(
+    clippy::trivially_copy_pass_by_ref,
+    reason = "serde requires a reference"
+)]
 fn is_u16(token_type: &TokenType) -> bool {
     *token_type == TokenType::U16
 }
 
-/// The id in `bytes`, which are as many as an id of this type has.
+/// Decodes one id. The length of `bytes` must equal the type's width.
 pub(super) fn read_id(token_type: TokenType, bytes: &[u8]) -> i64 {
     let mut whole = [0; 8];
     whole[..bytes.len()].copy_from_slice(bytes);

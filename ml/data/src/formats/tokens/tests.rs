@@ -1,4 +1,4 @@
-//! Ids of tokens: what they are taken for.
+//! Tests for the inspection of token files.
 
 use super::*;
 use crate::testing::find_in;
@@ -11,7 +11,7 @@ fn ids<const N: usize>(id: impl Fn(u32) -> [u8; N]) -> Vec<u8> {
 }
 
 #[test]
-fn tokens_are_of_the_only_type_that_makes_sense() {
+fn only_plausible_token_type_is_inferred() {
     let hints = DataHints {
         num_classes: Some(400),
         ..DataHints::of(&FORMAT)
@@ -29,15 +29,18 @@ fn tokens_are_of_the_only_type_that_makes_sense() {
         reading(&ids(|id| u64::from(id).to_le_bytes())),
         Ok(r#"{"token_type":"i64"}"#.to_owned())
     );
-    // Zeros alone may be anything.
-    let fault = reading(&[0; 64]).expect_err("ambiguous");
-    assert!(fault.ends_with("say which with data.token_type"), "{fault}");
-    let said = DataHints {
+    // A file of zeros is valid as any type.
+    let problem = reading(&[0; 64]).expect_err("ambiguous");
+    assert!(
+        problem.ends_with("specify it with data.token_type"),
+        "{problem}"
+    );
+    let explicit = DataHints {
         token_type: Some(TokenType::U32),
         ..hints.clone()
     };
     assert_eq!(
-        find_in("a.bin", &[0; 64], &said).map(|found| found.number),
+        find_in("a.bin", &[0; 64], &explicit).map(|found| found.number),
         Ok(16)
     );
     let large = DataHints {
@@ -48,20 +51,21 @@ fn tokens_are_of_the_only_type_that_makes_sense() {
     assert_eq!(
         found.warnings,
         [
-            "data.vocabulary is 50,257, and the largest token is 396: is it the vocabulary of this file?"
+            "data.vocabulary is 50,257, but the largest token is 396; check that the \
+             vocabulary matches this file"
         ]
     );
 }
 
-/// Halves of ids make sense as ids, too, wherever the vocabulary has 65,536 tokens or more.
+/// With a vocabulary of 65,536 or more, the halves of wide ids are also valid ids.
 #[test]
-fn ids_that_make_sense_as_halves_keep_their_type() {
+fn wide_ids_with_valid_halves_keep_their_type() {
     for vocabulary in [100_000, 128_256] {
-        keep_their_type(vocabulary);
+        assert_types_are_kept(vocabulary);
     }
 }
 
-fn keep_their_type(vocabulary: u32) {
+fn assert_types_are_kept(vocabulary: u32) {
     let hints = DataHints {
         num_classes: Some(vocabulary),
         ..DataHints::of(&FORMAT)
@@ -84,14 +88,14 @@ fn keep_their_type(vocabulary: u32) {
 }
 
 #[test]
-fn what_is_no_array_of_ids_is_named_as_what_it_is() {
+fn unsupported_files_are_reported_by_type() {
     let hints = DataHints::of(&FORMAT);
-    let refusal = |bytes: &[u8]| find_in("a.bin", bytes, &hints).expect_err("no ids");
-    let array = refusal(b"\x93NUMPY\x01\0v\0{'descr': '<f4'");
-    assert!(array.contains("not of u16"), "{array}");
-    let workbook = refusal(b"\xd0\xcf\x11\xe0\xa1\xb1\x1a\xe1");
+    let error_text = |bytes: &[u8]| find_in("a.bin", bytes, &hints).expect_err("not token ids");
+    let array = error_text(b"\x93NUMPY\x01\0v\0{'descr': '<f4'");
+    assert!(array.contains("its type is not u16"), "{array}");
+    let workbook = error_text(b"\xd0\xcf\x11\xe0\xa1\xb1\x1a\xe1");
     assert!(workbook.contains("an old Excel workbook"), "{workbook}");
-    // Ids may begin with any two bytes, and eight bytes each with a brace.
+    // Valid ids can start like a pickle, or like a safetensors length followed by a brace.
     let pickle = [0x80, 2, 7, 0];
     let eight_bytes_each = [9, 0, 0, 0, 0, 0, 0, 0, b'{', b'"', 0, 0, 0, 0, 0, 0];
     for bytes in [&pickle[..], &eight_bytes_each] {

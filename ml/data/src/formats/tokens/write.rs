@@ -1,4 +1,4 @@
-//! Writes ids of tokens as ranks read them.
+//! Conversion of a token file to cached samples.
 
 use std::fs::File;
 use std::io::{self, BufWriter, Write as _};
@@ -12,14 +12,14 @@ use crate::unpack::{self, read_up_to};
 /// Writes the tokens of a file.
 ///
 /// # Errors
-/// When a token is out of range, with its place; and when the system refuses.
+/// Returns an error with the byte offset if a token is out of range, or an error if IO fails.
 pub(super) fn write(
     settings: &Conversion<'_>,
     out: &File,
     out_error: OutError<'_>,
 ) -> Result<Metadata, DataError> {
-    let reading: Reading = crate::reading::of_text(settings.reading)
-        .map_err(|fault| DataError::unfit(settings.source, fault))?;
+    let reading: Reading = crate::reading::from_text(settings.reading)
+        .map_err(|problem| DataError::unsuitable(settings.source, problem))?;
     let mut out = BufWriter::with_capacity(1 << 20, out);
     let (number, width) = write_ids(settings, reading.token_type, &mut out, out_error)?;
     out.flush().map_err(out_error)?;
@@ -30,8 +30,8 @@ pub(super) fn write(
     })
 }
 
-/// Writes ids with two bytes each where the vocabulary allows, and with four otherwise. Returns their number, and
-/// the bytes of each.
+/// Writes each id as two bytes if the vocabulary allows, and as four otherwise. Returns the token
+/// count and the bytes per token.
 fn write_ids(
     settings: &Conversion<'_>,
     token_type: TokenType,
@@ -47,14 +47,14 @@ fn write_ids(
     let header = Header::of(&chunk[..length]);
     let token_type = header.map_or(token_type, |header| header.token_type);
     let mut start = header.map_or(0, |header| header.length);
-    let bad = |byte: u64, fault: String| DataError::BadToken {
+    let bad = |byte: u64, problem: String| DataError::BadToken {
         path: path.to_owned(),
         byte,
-        fault,
+        problem,
     };
     let width = token_type.width();
     let narrow = settings.num_classes <= 1 << 16;
-    let (mut number, mut place) = (0_u64, start as u64);
+    let (mut number, mut position) = (0_u64, start as u64);
     while length > 0 {
         let ids = chunk[start.min(length)..length].chunks_exact(width);
         let rest = ids.remainder().len();
@@ -65,29 +65,29 @@ fn write_ids(
                 .filter(|id| *id < settings.num_classes);
             let Some(known) = known else {
                 let last = settings.num_classes.saturating_sub(1);
-                let fault = format!(
-                    "token {number} is {id}, expected 0 to {last}; mend data.vocabulary, data.token_type, or \
-                     the file"
+                let problem = format!(
+                    "token {number} is {id}, expected 0 to {last}; fix data.vocabulary, \
+                     data.token_type or the file"
                 );
-                return Err(bad(place, fault));
+                return Err(bad(position, problem));
             };
             let bytes = known.to_le_bytes();
             out.write_all(&bytes[..if narrow { 2 } else { 4 }])
                 .map_err(out_error)?;
             number += 1;
-            place += width as u64;
+            position += width as u64;
         }
-        // The size of the buffer is a multiple of every width, so an id is split only by a header, or
-        // by the end of the file.
+        // The buffer size is a multiple of every width, so a partial id only results from a header
+        // or from the end of the file.
         chunk.copy_within(length - rest..length, 0);
         start = 0;
         let read = read_up_to(&mut *bytes, &mut chunk[rest..]).map_err(io_error)?;
         if read == 0 && rest > 0 {
-            let fault = format!(
-                "{rest} bytes are left over, expected {width} for each token; is the file whole, and is \
-                 data.token_type right?"
+            let problem = format!(
+                "{rest} bytes are left over, expected {width} per token; check that the \
+                 file is complete and that data.token_type is correct"
             );
-            return Err(bad(place, fault));
+            return Err(bad(position, problem));
         }
         length = if read == 0 { 0 } else { rest + read };
     }

@@ -1,4 +1,4 @@
-//! Reads all rows of a table, and makes a profile of each column.
+//! Column profiles: statistics gathered in one pass over all rows of a table.
 
 use std::collections::HashMap;
 use std::path::Path;
@@ -10,14 +10,15 @@ use crate::formats::csv::reading::{Reading, Separator};
 use crate::formats::csv::records::Record;
 use crate::formats::csv::write;
 
-/// A column with more different texts is no feature: it has names, tickets or addresses.
+/// A column with more distinct strings is not a feature: it holds names, tickets or addresses.
 pub(super) const MAX_TEXTS: usize = 1000;
-/// A column of texts and numbers with no more different values than these has categories.
+/// A column that mixes strings and numbers is categorical if it has at most this many distinct
+/// values.
 const MAX_CATEGORIES: usize = 20;
-/// The most classes of a label.
+/// The maximum number of classes.
 pub(super) const MAX_CLASSES: usize = 1 << 16;
 
-/// The first occurrence of something in a column: its line, and the text of the field.
+/// The line number and field text of the first occurrence of something in a column.
 pub(super) type Occurrence = Option<(u64, String)>;
 
 /// The profile of a column. `numbers`, `texts` and `missing` count rows.
@@ -30,25 +31,25 @@ pub(super) struct Profile {
     pub(super) first_missing: Occurrence,
     pub(super) lowest: f64,
     pub(super) highest: f64,
-    /// Whether all numbers are whole.
-    pub(super) is_whole: bool,
-    /// The different values: texts in every column, numbers only where the column may be the label. No more
-    /// are added once there are too many for a feature or a label.
+    /// Whether all numbers are integers.
+    pub(super) is_integer: bool,
+    /// The distinct values: strings for every column, numbers only for label candidates. Stops
+    /// growing once there are too many for a feature or a label.
     pub(super) values: HashMap<String, Value>,
     decimals: DecimalSigns,
-    /// A hash of all values in the order of the rows.
+    /// A hash of all values in row order.
     pub(super) hash: u64,
-    /// A hash of the division of rows by their values: columns that name the same groups of rows in different
-    /// words have the same one. Only where the different values are kept.
+    /// A hash of how the values partition the rows. It is equal for columns that form the same
+    /// groups under different names. Only meaningful if the distinct values are tracked.
     pub(super) groups: u64,
     /// Whether the values are 0, 1, 2, ... or 1, 2, 3, ...
     pub(super) counts_rows: bool,
 }
 
-/// One of the different values of a column.
+/// One distinct value of a column.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Value {
-    /// The value's place among the different values, in the order of their first rows.
+    /// The value's index in order of first appearance.
     pub(super) order: usize,
     /// The number of rows that have the value.
     pub(super) rows: u64,
@@ -56,20 +57,20 @@ pub(super) struct Value {
     pub(super) line: u64,
 }
 
-/// All columns of a table.
+/// The profiles of all columns of a table.
 #[derive(Clone, Debug)]
 pub(super) struct Table {
     pub(super) rows: u64,
     pub(super) columns: Vec<Profile>,
 }
 
-/// Reads all rows. The different numbers are kept of the columns for which `may_be_label` is true.
+/// Profiles all rows. Tracks distinct numbers only in columns for which `may_be_label` is true.
 pub(super) fn read(
     path: &Path,
     dialect: &Dialect,
     reading: &Reading,
     may_be_label: impl Fn(usize) -> bool,
-    fault_of_width: impl Fn(usize) -> String,
+    width_problem: impl Fn(usize) -> String,
 ) -> Result<Table, DataError> {
     let mut records = write::records(path, reading)?;
     let mut record = Record::default();
@@ -77,7 +78,7 @@ pub(super) fn read(
     let new = Profile {
         lowest: f64::INFINITY,
         highest: f64::NEG_INFINITY,
-        is_whole: true,
+        is_integer: true,
         counts_rows: true,
         ..Profile::default()
     };
@@ -88,14 +89,14 @@ pub(super) fn read(
             return Err(DataError::row(
                 path,
                 record.line,
-                fault_of_width(record.len()),
+                width_problem(record.len()),
             ));
         }
         let holds_rows = |text: &str| holds_rows(text, reading.separator, dialect.width);
         if record.has_lines() && record.fields().any(holds_rows) {
-            let fault = "a quote is opened here, and the rows behind it are taken for its text; close it, or write \
-                         \"\" for a quote within quotes";
-            return Err(DataError::row(path, record.line, fault));
+            let problem = "a quote opened here encloses the following rows; close it, or write \"\" for a \
+                 quote inside a quoted field";
+            return Err(DataError::row(path, record.line, problem));
         }
         for ((column, text), is_kept) in columns.iter_mut().zip(record.fields()).zip(&kept) {
             let mut found = cell(text, false);
@@ -120,7 +121,7 @@ pub(super) fn read(
     Ok(Table { rows, columns })
 }
 
-/// Whether a text in quotes contains whole rows, because its quote was not closed and a later one ended it.
+/// Whether a quoted field contains entire rows, because an unclosed quote ran on to a later one.
 fn holds_rows(text: &str, separator: Separator, width: usize) -> bool {
     if !text.contains('\n') || width < 3 {
         return false;
@@ -137,7 +138,8 @@ fn holds_rows(text: &str, separator: Separator, width: usize) -> bool {
 }
 
 impl Table {
-    /// The columns with numbers and a few texts. They may have categories, if their numbers are few, too.
+    /// Returns the columns that have numbers and a few strings. They may be categorical if they
+    /// also have few distinct numbers.
     pub(super) fn mixed_columns(&self) -> Vec<usize> {
         let columns = self.columns.iter().enumerate();
         let mixed = columns.filter(|(_, column)| {
@@ -146,7 +148,7 @@ impl Table {
         mixed.map(|(at, _)| at).collect()
     }
 
-    /// Whether the numbers of these columns have a decimal comma.
+    /// Whether the numbers in these columns use a decimal comma.
     pub(super) fn has_decimal_commas(
         &self,
         path: &Path,
@@ -158,12 +160,12 @@ impl Table {
     }
 }
 
-/// The decimal signs that occur in numbers.
+/// The decimal separators seen in numbers.
 #[derive(Clone, Debug, Default)]
 struct DecimalSigns {
     point: Occurrence,
     comma: Occurrence,
-    /// Whether a number has a comma that cannot separate thousands.
+    /// Whether some number has a comma that cannot be a thousands separator.
     is_certain: bool,
 }
 
@@ -187,10 +189,10 @@ impl DecimalSigns {
         }
     }
 
-    /// Whether the decimal sign is a comma.
+    /// Whether the decimal separator is a comma.
     ///
     /// # Errors
-    /// When both signs occur, or every comma may separate thousands.
+    /// Returns an error if both separators occur, or if every comma could be a thousands separator.
     fn decide_comma(self, path: &Path) -> Result<bool, DataError> {
         let Some((line, comma)) = self.comma else {
             return Ok(false);
@@ -198,17 +200,18 @@ impl DecimalSigns {
         let comma = quoted(&comma);
         if let Some((other, point)) = self.point {
             let point = quoted(&point);
-            let fault = format!(
-                "{comma} has a comma where line {other} has a point, {point}; write all numbers in one way"
+            let problem = format!(
+                "{comma} uses a decimal comma, but {point} on line {other} uses a decimal \
+                 point; use one notation for all numbers"
             );
-            return Err(DataError::row(path, line, fault));
+            return Err(DataError::row(path, line, problem));
         }
         if !self.is_certain {
-            let fault = format!(
-                "{comma} may be a thousand or a decimal; write numbers without separators of thousands, and with \
-                 a decimal point"
+            let problem = format!(
+                "the comma in {comma} could be a thousands separator or a decimal comma; \
+                 write numbers with a decimal point and without thousands separators"
             );
-            return Err(DataError::row(path, line, fault));
+            return Err(DataError::row(path, line, problem));
         }
         Ok(true)
     }
@@ -227,7 +230,7 @@ impl Profile {
                 self.numbers += 1;
                 self.lowest = self.lowest.min(value);
                 self.highest = self.highest.max(value);
-                self.is_whole &= value.fract() == 0.0;
+                self.is_integer &= value.fract() == 0.0;
                 let counted = row as f64;
                 self.counts_rows &=
                     value == self.lowest + counted && (0.0..=1.0).contains(&self.lowest);
@@ -241,7 +244,7 @@ impl Profile {
                 }
                 self.hash_text(text);
             }
-            // `resolve_ambiguous` decides when all rows are read.
+            // `resolve_ambiguous` classifies these after all rows have been read.
             Cell::Missing if may_be_text(written) => {
                 self.counts_rows = false;
                 self.hash_text(written);
@@ -286,8 +289,8 @@ impl Profile {
         self.groups = fold_hash(self.groups, order as u64);
     }
 
-    /// Decides whether words that may stand for a missing value are texts: `None` is one where the column has
-    /// other texts and no numbers, and `-` where it has `+`.
+    /// Classifies ambiguous placeholders as strings or missing values. `None` is a string if the
+    /// column has other strings and no numbers, and `-` is a string if the column has `+`.
     fn resolve_ambiguous(&mut self) {
         let has_plus = self.values.contains_key("+");
         let has_texts = self.texts > 0 && self.numbers == 0;
@@ -307,9 +310,9 @@ impl Profile {
         missing.sort_unstable();
         for (line, word, rows) in missing {
             self.missing += rows;
-            let place = self.first_missing.get_or_insert((line, word.clone()));
-            if line < place.0 {
-                *place = (line, word);
+            let position = self.first_missing.get_or_insert((line, word.clone()));
+            if line < position.0 {
+                *position = (line, word);
             }
         }
     }
@@ -331,13 +334,13 @@ impl Profile {
         self.numbers + self.texts == 0
     }
 
-    /// Whether all rows that have a value have the same text.
+    /// Whether all non-missing values are the same string.
     pub(super) fn is_constant_text(&self) -> bool {
         self.texts > 0 && self.numbers == 0 && self.values.len() == 1
     }
 
-    /// Whether the column has categories, some of them named by numbers, such as `4`, `front` and
-    /// `rear`. A value that occurs only once is taken for a mistake.
+    /// Whether the column is categorical with some numeric category names, such as `4`, `front` and
+    /// `rear`. A value that occurs only once is treated as a typo.
     pub(super) fn is_category(&self) -> bool {
         let mut rows = self.values.values().map(|value| value.rows);
         self.texts > 0
@@ -347,7 +350,7 @@ impl Profile {
             && rows.all(|rows| rows > 1)
     }
 
-    /// The different values in the order in which they appear.
+    /// Returns the distinct values in order of first appearance.
     pub(super) fn in_order(&self) -> Vec<(&str, Value)> {
         let mut values: Vec<(&str, Value)> = self
             .values
@@ -359,7 +362,7 @@ impl Profile {
     }
 }
 
-/// Adds a word to a hash, with Firefox's function.
+/// Mixes a word into a hash, using Firefox's hash function (`FxHash`).
 fn fold_hash(hash: u64, word: u64) -> u64 {
     (hash.rotate_left(5) ^ word).wrapping_mul(0x517c_c1b7_2722_0a95)
 }

@@ -1,5 +1,5 @@
-//! Finds the dialect of a table from its first rows: the separator of fields, the lines before the
-//! rows, and the header.
+//! Dialect detection from the first rows of a table: the field separator, any title lines, and the
+//! header.
 
 use std::collections::HashSet;
 use std::io::Cursor;
@@ -11,14 +11,14 @@ use crate::encoding::{Decoded, Lines};
 use crate::error::DataError;
 use crate::formats::csv::cell::{Cell, cell, composed, number};
 use crate::formats::csv::reading::Separator;
-use crate::formats::csv::records::{Record, Records, text_fault};
+use crate::formats::csv::records::{Record, Records, text_error};
 use crate::unpack;
 
-/// The part of a file from which its dialect is found.
+/// Limits on the file prefix used to detect the dialect.
 const MAX_LINES: usize = 1000;
 const MAX_BYTES: usize = 1 << 20;
 
-/// The most features that a job may have, and the class.
+/// The maximum number of features, plus one for the class.
 const MAX_FIELDS: usize = (1 << 24) + 1;
 
 /// The dialect of a table.
@@ -27,11 +27,11 @@ pub(in crate::formats::csv) struct Dialect {
     pub(in crate::formats::csv) separator: Separator,
     /// The number of fields in a row.
     pub(in crate::formats::csv) width: usize,
-    /// The last field that is neither empty nor the same text in all of the first rows.
+    /// The last column that is neither empty nor a constant string in the sampled rows.
     pub(in crate::formats::csv) last_filled: usize,
-    /// The line of the first row.
+    /// The line number of the first data row.
     pub(in crate::formats::csv) first_line: u64,
-    /// The names of the columns, where there is a header; empty where the header leaves one out.
+    /// The column names, if there is a header. A name that the header omits is empty.
     pub(in crate::formats::csv) names: Option<Vec<String>>,
     /// Whether other lines come before the table.
     pub(in crate::formats::csv) has_title: bool,
@@ -40,39 +40,40 @@ pub(in crate::formats::csv) struct Dialect {
 /// The first rows of a file, split by one separator.
 struct SplitRows {
     separator: Separator,
-    /// The fields of each row, with its line.
+    /// The line number and fields of each row.
     rows: Vec<(u64, Vec<String>)>,
     width: usize,
-    /// The quality of the split, from 0 to 1: rows should have the same length, and fields no other
-    /// separators.
+    /// A score from 0 to 1. It is high if rows have equal length and fields contain no other
+    /// separator.
     fit: f64,
-    /// The share of fields that are numbers, and of those with a decimal comma.
+    /// The fraction of fields that are numbers, and the fraction that are numbers with a decimal
+    /// comma.
     numbers: f64,
     commas: f64,
 }
 
 impl SplitRows {
     fn is_better_than(&self, other: &Self) -> bool {
-        // Commas, too, split numbers with decimal commas that stand between blanks: into halves.
+        // Space-separated numbers with decimal commas also split evenly at commas, but into halves.
         let are_decimals = self.separator == Separator::Blanks
             && self.numbers > other.numbers
             && self.commas >= 0.5;
         self.fit > other.fit + 1e-9 || are_decimals && self.fit > other.fit - 1e-9
     }
 
-    /// Whether the file is a text and no table. A table may have no numbers, but its rows have the same
-    /// length.
+    /// Whether the file is prose rather than a table. A table need not contain numbers, but its
+    /// rows have equal length.
     fn is_prose(&self) -> bool {
         self.fit < 0.3 || self.numbers < 0.1 && self.fit < 0.8
     }
 }
 
-/// Finds the dialect of a file.
+/// Detects the dialect of a file.
 pub(in crate::formats::csv) fn find(
     path: &Path,
     encoding: &'static Encoding,
 ) -> Result<Dialect, DataError> {
-    let (text, is_whole) = head_of(path, encoding)?;
+    let (text, is_entire_file) = head_of(path, encoding)?;
     if text.trim_ascii_start().starts_with(b"{") {
         return dialect_of_objects(path, encoding);
     }
@@ -80,37 +81,37 @@ pub(in crate::formats::csv) fn find(
     let separators = declared.map_or(Separator::ALL.to_vec(), |separator| vec![separator]);
     let mut best: Option<SplitRows> = None;
     for separator in separators {
-        let rows = split_by(path, &text, separator, is_whole)?;
+        let rows = split_by(path, &text, separator, is_entire_file)?;
         let is_better = |best| rows.is_better_than(best);
         if rows.width >= 2 && best.as_ref().is_none_or(is_better) {
             best = Some(rows);
         }
     }
     let Some(found) = best else {
-        let fault = "no rows with two or more fields were found; expected a table: features and a class in each \
-                     line, separated by commas, semicolons, tabs or blanks";
-        return Err(DataError::unfit(path, fault));
+        let problem = "no rows with two or more fields were found; expected a table with features and a \
+             class on each line, separated by commas, semicolons, tabs or spaces";
+        return Err(DataError::unsuitable(path, problem));
     };
     if found.width > MAX_FIELDS {
-        let fault = "a row has more than 16,777,217 fields, which no job can learn from";
-        return Err(DataError::unfit(path, fault));
+        let problem = "a row has more than the maximum of 16,777,217 fields";
+        return Err(DataError::unsuitable(path, problem));
     }
     if found.is_prose() {
-        let fault = "this reads like a text, whose lines have no fields in common; expected a table, or with \
-                     data.format = \"text\" a text";
-        return Err(DataError::unfit(path, fault));
+        let problem = "this looks like prose, because its lines have no common field structure; expected \
+             a table, or set data.format = \"text\" to train on text";
+        return Err(DataError::unsuitable(path, problem));
     }
     let rows = found.rows.iter().filter(|(line, _)| *line >= text_start);
     let rows: Vec<_> = rows.collect();
-    // Lines before the first whole row are a title, unless one of them is a row with too few or too many
-    // fields. Such a row is refused when all rows are read.
+    // Lines before the first complete row are a title, unless one is a data row with the wrong
+    // number of fields. The full pass over the file rejects such a row.
     let is_broken = |fields: &[String]| {
         let numbers = fields
             .iter()
             .filter(|field| number(field, true).or(number(field, false)).is_some());
         fields.len() > 1 && numbers.count() * 2 > fields.len()
     };
-    // Spreadsheets write a title as a row with its first field alone.
+    // Spreadsheets export a title as a row in which only the first field is set.
     let is_title = |fields: &[String]| fields[1..].iter().all(String::is_empty);
     let is_row = |(_, fields): &&(u64, Vec<String>)| {
         fields.len() == found.width && !is_title(fields) || is_broken(fields)
@@ -121,7 +122,7 @@ pub(in crate::formats::csv) fn find(
         .map(|(_, fields)| &fields[..])
         .filter(|fields| fields.len() == found.width)
         .collect();
-    // Whether a column is empty, or has the same text in all rows. The first row may be the header.
+    // Whether a column is empty or a constant string. Skip the first row, which may be the header.
     let is_constant = |at: usize| {
         let mut fields = body.iter().skip(1).map(|fields| &fields[at]);
         let first = fields.next();
@@ -132,16 +133,16 @@ pub(in crate::formats::csv) fn find(
         .rposition(|at| !is_constant(at))
         .unwrap_or(0);
     let is_empty = |at: usize| body.iter().all(|fields| fields[at].is_empty());
-    // A header may have another length than the rows, even without the separators after its last name.
+    // The header's length may differ from the rows', even after dropping its trailing separators.
     let other = first
         .checked_sub(1)
         .map(|before| without_empty_end(&rows[before].1))
         .filter(|names| names.len() > 1 && names.iter().all(|name| is_text(name)))
         .and_then(|names| match found.width.checked_sub(names.len()) {
             Some(0) => Some(names.to_vec()),
-            // Each row ends with a separator, and the header does not.
+            // The data rows have a trailing separator, but the header does not.
             Some(1) if is_empty(found.width - 1) => Some([names, &[String::new()]].concat()),
-            // R writes no name for its first column, which has the names of rows.
+            // R omits the name of the first column, which holds the row names.
             Some(1) => Some([&[String::new()], names].concat()),
             _ => None,
         });
@@ -167,15 +168,15 @@ pub(in crate::formats::csv) fn find(
     Ok(dialect(first, None, first))
 }
 
-/// The dialect of a text whose lines are JSON objects.
+/// Returns the dialect of a JSON Lines file.
 fn dialect_of_objects(path: &Path, encoding: &'static Encoding) -> Result<Dialect, DataError> {
     let lines = Lines::new(Decoded::new(unpack::open(path)?.bytes, encoding));
     let mut records = Records::new(path, lines, Separator::Objects);
     records.read(&mut Record::default())?;
     if records.keys.is_empty() {
-        let fault = "no line has a key with a value; expected an object in each line, such as {\"length\": 3.5, \
-                     \"kind\": \"oak\"}";
-        return Err(DataError::unfit(path, fault));
+        let problem = "no line contains a key and value; expected one object per line, such as \
+             {\"length\": 3.5, \"kind\": \"oak\"}";
+        return Err(DataError::unsuitable(path, problem));
     }
     Ok(Dialect {
         separator: Separator::Objects,
@@ -187,7 +188,7 @@ fn dialect_of_objects(path: &Path, encoding: &'static Encoding) -> Result<Dialec
     })
 }
 
-/// The first lines of a text, in UTF-8, and whether they are the whole text.
+/// Returns the first lines of a file as UTF-8, and whether they are the entire file.
 fn head_of(path: &Path, encoding: &'static Encoding) -> Result<(Vec<u8>, bool), DataError> {
     let mut lines = Lines::new(Decoded::new(unpack::open(path)?.bytes, encoding));
     let mut text = Vec::new();
@@ -196,7 +197,7 @@ fn head_of(path: &Path, encoding: &'static Encoding) -> Result<(Vec<u8>, bool), 
         match lines.next() {
             Ok(Some(line)) => text.extend_from_slice(line),
             Ok(None) => return Ok((text, true)),
-            Err(fault) => return Err(text_fault(path, &fault, number)),
+            Err(problem) => return Err(text_error(path, &problem, number)),
         }
         text.push(b'\n');
         if text.len() > MAX_BYTES {
@@ -206,7 +207,8 @@ fn head_of(path: &Path, encoding: &'static Encoding) -> Result<(Vec<u8>, bool), 
     Ok((text, false))
 }
 
-/// The separator that Excel declares in a first line such as `sep=;`, and the number of the line after it.
+/// Returns the separator declared by an Excel first line such as `sep=;`, and the number of the
+/// line on which the table starts.
 fn declared_separator(text: &[u8]) -> (Option<Separator>, u64) {
     let line = text.split(|byte| *byte == b'\n').next().unwrap_or_default();
     let declared = line
@@ -222,7 +224,7 @@ fn split_by(
     path: &Path,
     text: &[u8],
     separator: Separator,
-    is_whole: bool,
+    is_entire_file: bool,
 ) -> Result<SplitRows, DataError> {
     let decoded = Decoded::new(Box::new(Cursor::new(text.to_vec())), UTF_8);
     let mut records = Records::new(path, Lines::new(decoded), separator);
@@ -235,10 +237,10 @@ fn split_by(
                 record.fields().map(str::to_owned).collect::<Vec<_>>(),
             )),
             Ok(false) => break,
-            // A quote may be closed after the part of the file that is examined here.
-            Err(_) if !is_whole => break,
+            // The closing quote may lie beyond the sampled prefix.
+            Err(_) if !is_entire_file => break,
             Err(error) if separator == Separator::Comma => return Err(error),
-            // With a wrong separator, quotes may seem to be open.
+            // With the wrong separator, quotes can appear unclosed.
             Err(_) => break,
         }
     }
@@ -270,7 +272,7 @@ fn split_by(
     })
 }
 
-/// The fields of a row without the empty ones at its end.
+/// Strips the trailing empty fields of a row.
 fn without_empty_end(fields: &[String]) -> &[String] {
     let last = fields.iter().rposition(|field| !field.is_empty());
     &fields[..last.map_or(0, |last| last + 1)]
@@ -286,18 +288,21 @@ fn is_number(field: &str) -> bool {
         .is_some()
 }
 
-/// Whether the first row is a header. It is one if it has texts where the others have numbers, and none
-/// of their texts; or if it numbers the columns, as programs do that know no names; or if it has a
-/// scale, such as years or wavelengths, beside texts that no other row has.
+/// Whether the first row is a header. Any of these indicates one:
+///
+/// - It has strings where the other rows have numbers, and shares no string with them.
+/// - It numbers the columns, as tools do when they have no column names.
+/// - It has an evenly spaced series, such as years or wavelengths, next to strings that no other
+///   row has.
 fn is_header(first: &[String], others: &[&[String]]) -> bool {
     let mut num_texts = 0;
-    // The texts among them that no other row has.
+    // The counted strings that appear in no other row.
     let mut names: HashSet<&String> = HashSet::new();
-    // Whether other rows have one of its texts in the same column, as is usual for the class of a row.
+    // Whether one of the row's strings recurs in the same column, as a class label usually does.
     let mut repeats = false;
-    // Columns whose texts are repeated in the other rows, but for that of the first row.
+    // The number of columns whose strings repeat in the other rows, except for the first row's.
     let mut num_new = 0;
-    // Columns in which all other rows have decimals.
+    // The number of columns in which only the first row has no decimal point.
     let mut num_decimals = 0;
     let mut counted: Vec<f64> = Vec::new();
     for (at, field) in first.iter().enumerate() {
@@ -332,14 +337,14 @@ fn is_header(first: &[String], others: &[&[String]]) -> bool {
     let all_are_text = others
         .iter()
         .all(|row| !row.iter().any(|field| is_number(field)));
-    // In a row of data the last field is mostly a label, which other rows have, too.
+    // The last field of a data row is usually a label that other rows share.
     let ends_alone = first
         .last()
         .is_some_and(|last| !others.iter().any(|row| row.last() == Some(last)));
-    // Programs write the names of rows in a column without a name.
+    // Many tools write row names in an unnamed column.
     let row_names: Vec<&String> = others.iter().map(|row| &row[0]).collect();
     let numbers = row_names.iter().map(|name| number(name, false));
-    // The numbers need not be consecutive, as some rows may have been left out.
+    // The numbers need not be consecutive, as some rows may have been removed.
     let count_up = numbers.is_sorted_by(|a, b| a < b)
         && row_names
             .iter()
@@ -348,13 +353,13 @@ fn is_header(first: &[String], others: &[&[String]]) -> bool {
     let has_row_names = first[0].is_empty()
         && others.len() > 2
         && (count_up || row_names.iter().all(|name| is_text(name)) && differ());
-    // A row of data is never like any of these by chance.
+    // A data row does not match any of these patterns by accident.
     let is_certain = has_row_names
         || num_decimals > 0 && counted.len() > 1 && others.len() > 9
         || counted.len() > 3 && ends_alone
         || counted.len() > 7;
     match (num_texts, counted.len()) {
-        // Two different mistakes in the same row are unlikely.
+        // Two different typos in the same row are unlikely.
         (2.., _) if names.len() == num_texts => true,
         (1.., _) if has_row_names => true,
         _ if repeats => false,

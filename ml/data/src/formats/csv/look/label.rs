@@ -1,4 +1,4 @@
-//! Finds the label of a table, which is the column with the classes, and the classes themselves.
+//! Detection of a table's label column and its classes.
 
 use std::collections::HashMap;
 use std::path::Path;
@@ -10,7 +10,7 @@ use crate::formats::csv::cell::{self, folded};
 use crate::formats::csv::options::{Label, Options};
 use crate::formats::csv::reading::Separator;
 
-/// Names that the column with the classes usually has.
+/// Common names for the label column.
 const NAMES: [&str; 9] = [
     "label",
     "labels",
@@ -23,16 +23,16 @@ const NAMES: [&str; 9] = [
     "diagnosis",
 ];
 
-/// Less certain names, which count only where the columns have no order that speaks for another one.
+/// Weaker matches, used only if the columns have no order that could suggest another label.
 const WEAK_NAMES: [&str; 5] = ["kind", "type", "category", "result", "y"];
 
-/// The columns that may be the label, before all rows are read.
+/// The candidates for the label column, determined before the full pass over the rows.
 pub(super) struct Candidates {
-    /// The columns that are tried first: the first of them that holds classes is the label.
+    /// The preferred candidates. The first one that holds classes is the label.
     pub(super) first: Vec<usize>,
-    /// Whether the user named the column.
-    is_asked_for: bool,
-    /// Whether the order of the columns has a meaning; that of keys in JSON has none.
+    /// Whether the user specified the column.
+    is_explicit: bool,
+    /// Whether column order is meaningful. The order of JSON keys is not.
     has_order: bool,
     /// The last column that may hold classes.
     last: usize,
@@ -48,16 +48,16 @@ impl Candidates {
         let has_order = dialect.separator != Separator::Objects;
         let last = dialect.last_filled.min(dialect.width.saturating_sub(2));
         if let Some(label) = options.label {
-            let place = asked_for(names, dialect.width, label);
-            let first = vec![place.map_err(|fault| DataError::label(path, fault))?];
+            let position = explicit_column(names, dialect.width, label);
+            let first = vec![position.map_err(|problem| DataError::label(path, problem))?];
             return Ok(Self {
                 first,
-                is_asked_for: true,
+                is_explicit: true,
                 has_order,
                 last,
             });
         }
-        // Where several columns have such names, none of them counts.
+        // A name match counts only if it is unique.
         let only = |known: &[&str]| {
             let named = |name: &String| known.contains(&name.to_lowercase().trim());
             let mut called = (0..)
@@ -72,23 +72,23 @@ impl Candidates {
         let first = only(&NAMES).or(weak).into_iter().collect();
         Ok(Self {
             first,
-            is_asked_for: false,
+            is_explicit: false,
             has_order,
             last,
         })
     }
 
-    /// Whether the values of a column must be kept, because it may be the label. The last columns may
-    /// turn out to be empty, or to have the same text in all rows, so those before them are kept, too.
+    /// Whether a column could be the label, so its values must be tracked. The last columns may
+    /// turn out to be empty or constant, so the columns before them are included too.
     pub(super) fn include(&self, at: usize) -> bool {
         at == 0
             || self.first.contains(&at)
-            || (!self.is_asked_for && self.has_order && at >= self.last)
+            || (!self.is_explicit && self.has_order && at >= self.last)
     }
 }
 
-/// A warning where only the order of the columns speaks for `label`, and the first column may hold the
-/// classes, too.
+/// Returns a warning if `label` was chosen only by position and the first column could also be the
+/// label.
 pub(super) fn alternative(
     table: &Table,
     candidates: &Candidates,
@@ -97,7 +97,7 @@ pub(super) fn alternative(
 ) -> Option<String> {
     let first = &table.columns[0];
     let is_by_order = !candidates.first.contains(&label) && label > 0;
-    // At most as many classes as there are letters.
+    // Allow at most one class per letter of the alphabet.
     let is_one = (2..=26).contains(&first.values.len())
         && first.numbers == 0
         && may_be_label(first, table.rows, options);
@@ -110,13 +110,13 @@ pub(super) fn alternative(
             .collect();
         let rest = if values.len() > 3 { ", ..." } else { "" };
         format!(
-            "column 1 may hold the classes, too ({}{rest}): if it does, say data.label = \"first\"",
+            "column 1 could also be the label ({}{rest}); if it is, set data.label = \"first\"",
             shown.join(", ")
         )
     })
 }
 
-/// The field of the column that the user named in the setting `key`.
+/// Returns the index of the column that the user specified in the setting `key`.
 pub(super) fn column(
     names: Option<&[String]>,
     width: usize,
@@ -126,11 +126,12 @@ pub(super) fn column(
     let names = names.unwrap_or_default();
     let mut same = (1..).zip(names).filter(|(_, known)| *known == name);
     if let (Some((first, _)), Some((second, _))) = (same.next(), same.next()) {
-        let fault = format!(
-            "{key} names the column {}, and columns {first} and {second} are called so; give each a name of its own",
+        let problem = format!(
+            "{key} refers to column {}, but columns {first} and {second} both have that \
+             name; make the names unique",
             quoted(name)
         );
-        return Err(fault);
+        return Err(problem);
     }
     let found = names.iter().position(|known| known == name).or_else(|| {
         let wanted = folded(name);
@@ -151,21 +152,21 @@ pub(super) fn column(
         return Ok(number - 1);
     }
     let known = if names.is_empty() {
-        format!("the table names none; expected a number from 1 to {width}")
+        format!("the table has no header; expected a number from 1 to {width}")
     } else {
         const MAX: usize = 20;
         let shown: Vec<String> = names.iter().take(MAX).map(|name| quoted(name)).collect();
         let rest = if names.len() > MAX { ", ..." } else { "" };
         format!("expected one of {}{rest}", shown.join(", "))
     };
-    let fault = format!(
-        "{key} names a column {}, which is not there; {known}",
+    let problem = format!(
+        "{key} refers to column {}, which does not exist; {known}",
         quoted(name)
     );
-    Err(fault)
+    Err(problem)
 }
 
-fn asked_for(names: Option<&[String]>, width: usize, label: &Label) -> Result<usize, String> {
+fn explicit_column(names: Option<&[String]>, width: usize, label: &Label) -> Result<usize, String> {
     match label {
         Label::First => Ok(0),
         Label::Last => Ok(width - 1),
@@ -174,25 +175,24 @@ fn asked_for(names: Option<&[String]>, width: usize, label: &Label) -> Result<us
     }
 }
 
-/// Which of the candidates is the label.
+/// Chooses the label column from the candidates.
 pub(super) fn choose(
     path: &Path,
     table: &Table,
     candidates: &Candidates,
     options: &Options<'_>,
 ) -> Result<usize, DataError> {
-    if let (true, [only]) = (candidates.is_asked_for, &candidates.first[..]) {
+    if let (true, [only]) = (candidates.is_explicit, &candidates.first[..]) {
         return Ok(*only);
     }
-    // Separators at the end of rows make an empty column, which is no label. Neither is a text that all
-    // rows have.
+    // Skip constant strings, and the empty column that trailing separators create.
     let last = table
         .columns
         .iter()
         .rposition(|column| !column.is_empty() && !column.is_constant_text())
         .unwrap_or(0);
-    // Where the job gives the number of classes, the first column must have exactly that many, and the
-    // last one must not be a class that all rows have.
+    // If the job sets the number of classes, the first column must have exactly that many, and the
+    // last column must not be a valid class shared by all rows.
     let may_be_first = options.num_classes.is_none_or(|expected| {
         let column = &table.columns[last];
         let is_class = column.values.len() == 1 && is_plain(column, expected);
@@ -206,57 +206,57 @@ pub(super) fn choose(
     let found = found.find(|at| may_be_label(&table.columns[*at], table.rows, options));
     found.ok_or_else(|| {
         if !candidates.has_order {
-            let fault = "no key is called as a class mostly is; name the one with the classes in data.label, e.g. \
-                         label = \"species\"";
-            return DataError::label(path, fault);
+            let problem = "no key has a typical label name; select the label key with data.label, e.g. \
+                 label = \"species\"";
+            return DataError::label(path, problem);
         }
         let about = describe(&table.columns[last]);
-        let fault = format!(
-            "neither the last column ({about}) nor the first one looks like a class; name the column with \
-             data.label, e.g. label = \"species\" or label = 5"
+        let problem = format!(
+            "neither the last column ({about}) nor the first one looks like a label; select \
+             the column with data.label, e.g. label = \"species\" or label = 5"
         );
-        DataError::label(path, fault)
+        DataError::label(path, problem)
     })
 }
 
 fn describe(column: &Profile) -> String {
     match column.values.len() {
         _ if column.is_empty() => "empty".to_owned(),
-        1 => "one value alone".to_owned(),
-        number if number > MAX_CLASSES => "too many different values".to_owned(),
-        number if column.texts == 0 && !column.is_whole => format!("{number} different decimals"),
-        number => format!("{number} different values"),
+        1 => "only one value".to_owned(),
+        number if number > MAX_CLASSES => "too many distinct values".to_owned(),
+        number if column.texts == 0 && !column.is_integer => format!("{number} distinct decimals"),
+        number => format!("{number} distinct values"),
     }
 }
 
-/// Whether a column may hold classes: it has few values, and most of them in several rows.
+/// Whether a column could be the label: it has few distinct values, and most of them repeat.
 fn may_be_label(column: &Profile, rows: u64, options: &Options<'_>) -> bool {
     let number = column.values.len();
-    if !(2..=MAX_CLASSES).contains(&number) || (column.texts == 0 && !column.is_whole) {
+    if !(2..=MAX_CLASSES).contains(&number) || (column.texts == 0 && !column.is_integer) {
         return false;
     }
     match options.num_classes {
         Some(expected) => {
             number == expected as usize
                 || is_plain(column, expected)
-                || has_faulty_rows(column, expected, rows)
+                || has_few_invalid_rows(column, expected, rows)
         }
         None => number as u64 * 2 <= rows || column.texts > 0 && rows < 8,
     }
 }
 
-/// Whether all values are class numbers from 0.
+/// Whether all values are valid 0-based class indices.
 fn is_plain(column: &Profile, num_classes: u32) -> bool {
     let range = 0.0..f64::from(num_classes);
     column.texts == 0
-        && column.is_whole
+        && column.is_integer
         && range.contains(&column.lowest)
         && range.contains(&column.highest)
 }
 
-/// Whether a column holds the class numbers from 0, or as many names as there are classes, in all but a
-/// few rows. Such a column is the label, and the few rows are refused later.
-fn has_faulty_rows(column: &Profile, num_classes: u32, rows: u64) -> bool {
+/// Whether all but a few rows hold a valid class index, or one of `num_classes` names. Such a
+/// column is the label, and the invalid rows are rejected later.
+fn has_few_invalid_rows(column: &Profile, num_classes: u32, rows: u64) -> bool {
     if column.texts > 0 && column.numbers == 0 {
         let mut sizes: Vec<u64> = column.values.values().map(|value| value.rows).collect();
         sizes.sort_unstable_by_key(|rows| std::cmp::Reverse(*rows));
@@ -273,39 +273,38 @@ fn has_faulty_rows(column: &Profile, num_classes: u32, rows: u64) -> bool {
 
 /// The classes of a label.
 pub(super) struct Classes {
-    /// The names of the classes in their order; empty where classes are the numbers from 0.
+    /// The class names in order. Empty if the classes are 0-based indices.
     pub(super) names: Vec<String>,
     /// The number of classes.
     pub(super) number: u32,
-    /// Each class as the file names it, with its number of rows.
+    /// The name in the file and the row count of each class.
     pub(super) counts: Vec<(String, u64)>,
 }
 
-/// The classes of a column.
+/// Extracts the classes from the label column.
 pub(super) fn classes(
     path: &Path,
     column: &Profile,
     options: &Options<'_>,
 ) -> Result<Classes, DataError> {
     let mut values = column.in_order();
-    let bad_label = |fault: String| DataError::label(path, fault);
-    if values.len() > MAX_CLASSES || (column.texts == 0 && !column.is_whole) {
+    let bad_label = |problem: String| DataError::label(path, problem);
+    if values.len() > MAX_CLASSES || (column.texts == 0 && !column.is_integer) {
         return Err(bad_label(format!(
-            "the label has {}, and no classes; name the column with the classes in data.label, or make classes of \
-             its ranges",
+            "the label has {} rather than classes; select the label column with data.label, \
+             or bin its values into classes",
             describe(column)
         )));
     }
     if values.is_empty() {
         return Err(bad_label(
-            "the label is empty in all rows; name the column with the classes in data.label"
-                .to_owned(),
+            "the label is empty in all rows; select the label column with data.label".to_owned(),
         ));
     }
     if let [(only, value)] = values[..] {
         return Err(bad_label(format!(
-            "the label is {} in all {} rows: with one class there is nothing to learn; name the column with the \
-             classes in data.label",
+            "the label is {} in all {} rows, but training needs at least two classes; \
+             select the label column with data.label",
             quoted(only),
             value.rows
         )));
@@ -318,7 +317,7 @@ pub(super) fn classes(
     };
     let as_number = |name: &str| name.parse::<f64>().unwrap_or(f64::MAX);
     if column.texts == 0 {
-        // Numbers are in their own order, and not in that of the rows.
+        // Numeric classes are ordered by value rather than by first appearance.
         values.sort_by(|(a, _), (b, _)| as_number(a).total_cmp(&as_number(b)));
         let from_zero = values.len() as f64 == column.highest + 1.0 && column.lowest == 0.0;
         let plain = match options.num_classes {
@@ -341,39 +340,39 @@ pub(super) fn classes(
             .iter()
             .min_by_key(|(_, value)| value.rows)
             .copied()
-            .expect("two at least");
+            .expect("there are at least two classes");
         let like = spelled_alike(&values).map_or_else(String::new, |(a, b)| {
             format!(", and {} is spelled like {}", quoted(b.0), quoted(a.0))
         });
-        let fault = format!(
-            "the label has {number} classes, and data.num_classes says {expected}; the rarest is {} ({} of the \
-             rows){like}",
+        let problem = format!(
+            "the label has {number} classes, but data.num_classes is {expected}; the rarest \
+             is {} ({} of the rows){like}",
             quoted(rare),
             value.rows
         );
-        return Err(DataError::row(path, value.line, fault));
+        return Err(DataError::row(path, value.line, problem));
     }
     if options.num_classes.is_none()
         && let Some((odd, line, others)) = odd_one_out(column, &values)
     {
-        let fault = format!(
-            "the label is {} here and {others} in all other rows; mend it, or say with data.num_classes = {number} \
-             that it is a class",
+        let problem = format!(
+            "the label is {} here but {others} in all other rows; fix it, or set \
+             data.num_classes = {number} to accept it as a class",
             quoted(odd)
         );
-        return Err(DataError::row(path, line, fault));
+        return Err(DataError::row(path, line, problem));
     }
     if options.num_classes.is_none()
         && let Some((a, b)) = spelled_alike(&values)
     {
-        let fault = format!(
-            "the class {} is spelled like {} of line {}; write both in one way, or say with data.num_classes = \
-             {number} that they differ",
+        let problem = format!(
+            "the class {} is spelled like {} on line {}; use one spelling, or set \
+             data.num_classes = {number} to keep them separate",
             quoted(b.0),
             quoted(a.0),
             a.1.line
         );
-        return Err(DataError::row(path, b.1.line, fault));
+        return Err(DataError::row(path, b.1.line, problem));
     }
     let names = values.iter().map(|(name, _)| (*name).to_owned()).collect();
     Ok(Classes {
@@ -385,15 +384,15 @@ pub(super) fn classes(
 
 type NamedValue<'a> = (&'a str, super::columns::Value);
 
-/// A single text among numbers, or a single number among texts, which is a mistake or a header that was not
-/// recognised; with its line, and the kind of the others in words.
+/// Finds a single string among numbers, or a single number among strings, which is a typo or an
+/// undetected header. Returns the value, its line, and a description of the other values.
 fn odd_one_out<'a>(
     column: &Profile,
     values: &[NamedValue<'a>],
 ) -> Option<(&'a str, u64, &'static str)> {
     let (is_number, others) = match (column.numbers, column.texts) {
         (3.., 1) => (false, "a number"),
-        (1, 3..) => (true, "a text"),
+        (1, 3..) => (true, "text"),
         _ => return None,
     };
     let odd = values
@@ -402,7 +401,7 @@ fn odd_one_out<'a>(
     Some((odd.0, odd.1.line, others))
 }
 
-/// Two classes that may be spellings of one word, the earlier one first.
+/// Finds two classes that may be spellings of the same word, and returns the earlier one first.
 fn spelled_alike<'a>(values: &[NamedValue<'a>]) -> Option<(NamedValue<'a>, NamedValue<'a>)> {
     let mut seen: HashMap<String, NamedValue<'a>> = HashMap::new();
     for &(name, value) in values {

@@ -1,8 +1,8 @@
-//! Recognises files that are no tables as text, so that a refusal can name the type.
+//! Detection of files that are not text tables, so that an error can name the file type.
 
-use crate::file_type::{TABLE, binary, container, described, pictures};
+use crate::file_type::{TABLE, binary, container, described, images};
 
-/// Texts that are no tables: their beginning, the name of the type, and advice for the user.
+/// Text formats that are not tables: the prefix, the name of the type, and advice for the user.
 const TEXTS: [(&str, &str, &str); 4] = [
     ("<!doctype html", "a web page", PAGE),
     ("<html", "a web page", PAGE),
@@ -10,13 +10,15 @@ const TEXTS: [(&str, &str, &str); 4] = [
     ("[", "JSON", TABLE),
 ];
 
-const PAGE: &str = "was the download answered by a login or an error? Fetch the file itself";
+const PAGE: &str =
+    "the download may have returned a login or error page, so download the file itself";
 
-/// The type of a file with these first bytes, with advice for the user. `None` where it may be a table.
+/// Describes an unsupported file type from the file's first bytes. Returns `None` if the file could
+/// be a table.
 pub(in crate::formats::csv) fn type_of(head: &[u8]) -> Option<String> {
     binary(head, 1)
         .or_else(|| text(head))
-        .or_else(|| pictures(head))
+        .or_else(|| images(head))
         .or_else(|| container(head))
 }
 
@@ -25,7 +27,7 @@ fn text(head: &[u8]) -> Option<String> {
         .strip_prefix(b"\xef\xbb\xbf")
         .unwrap_or(head)
         .trim_ascii_start();
-    // ARFF files mostly begin with comments.
+    // ARFF files usually start with comments.
     let mut lines = text.split_inclusive(|byte| *byte == b'\n');
     let comments = lines
         .by_ref()
@@ -37,16 +39,16 @@ fn text(head: &[u8]) -> Option<String> {
             .map(|text| text.eq_ignore_ascii_case(start.as_bytes()));
         same == Some(true)
     };
-    if let Some((_, what, remedy)) = TEXTS.iter().find(|(start, ..)| begins(start)) {
-        return Some(described(what, remedy));
+    if let Some((_, what, advice)) = TEXTS.iter().find(|(start, ..)| begins(start)) {
+        return Some(described(what, advice));
     }
     is_sparse(text).then(|| {
-        let remedy = "write all features of each row, and then its class, as CSV";
-        described("a LIBSVM file, which leaves out zeros", remedy)
+        let advice = "convert it to CSV, with all features and then the class on each row";
+        described("a LIBSVM file, which omits zeros", advice)
     })
 }
 
-/// Whether the first line has a class, followed by numbered features: `-1 3:0.5 17:1`.
+/// Whether the first line has a class followed by indexed features: `-1 3:0.5 17:1`.
 fn is_sparse(text: &[u8]) -> bool {
     let line = text.split(|byte| *byte == b'\n').next().unwrap_or_default();
     let line = String::from_utf8_lossy(line);
@@ -57,7 +59,7 @@ fn is_sparse(text: &[u8]) -> bool {
     let numbers: Option<Vec<u32>> = fields
         .map(|field| field.split_once(':')?.0.parse().ok())
         .collect();
-    // Times of day have colons, too. The numbers of features rise.
+    // Times of day also contain colons, so require increasing feature indices.
     is_class
         && numbers.is_some_and(|numbers| numbers.len() > 1 && numbers.is_sorted_by(|a, b| a < b))
 }
@@ -67,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_is_named_by_its_first_bytes() {
+    fn file_type_is_detected_from_the_first_bytes() {
         for (head, what) in [
             (&b"PAR1\x15\x04"[..], "this is a Parquet file; "),
             (b"\x93NUMPY\x01\0v\0{'descr'", "this is a NumPy array; "),

@@ -1,4 +1,4 @@
-//! New rows beside the samples of a job.
+//! Tests that rows read for inference match the training samples.
 
 use super::*;
 use crate::cache::Cache;
@@ -8,7 +8,7 @@ use crate::{DataHints, DataSpec, Samples, digest_file, look};
 const TREES: &str =
     "height,soil,species\n1.5,clay,oak\n,sand,fir\n3.25,,oak\n4,sand,fir\n2,sand,oak\n7,clay,fir\n";
 
-/// The samples of a job, which may start from the model of `earlier` ones.
+/// Builds the samples of a job, optionally one that fine-tunes a model trained on `earlier`.
 fn samples(text: &str, missing: Fill, earlier: Option<&Samples>) -> Result<Samples, DataError> {
     let folder = tempfile::tempdir().unwrap();
     let source = folder.path().join("rows.csv");
@@ -46,13 +46,13 @@ fn all_of(samples: &Samples) -> (Vec<f32>, Vec<u32>) {
     (features, labels)
 }
 
-fn read(learnt: &Samples, text: &str) -> Result<(Vec<f32>, Vec<u32>), DataError> {
+fn read(trained: &Samples, text: &str) -> Result<(Vec<f32>, Vec<u32>), DataError> {
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&file, text).unwrap();
     let mut rows = NewRows::open(
         file.path(),
-        learnt.preparation().unwrap(),
-        &learnt.facts().classes,
+        trained.preparation().unwrap(),
+        &trained.facts().classes,
     )?;
     let (mut features, mut labels) = (Vec::new(), Vec::new());
     while let Some(row) = rows.read(&mut features)? {
@@ -62,20 +62,20 @@ fn read(learnt: &Samples, text: &str) -> Result<(Vec<f32>, Vec<u32>), DataError>
 }
 
 #[test]
-fn rows_become_what_they_were_in_training() {
+fn rows_match_their_training_samples() {
     for missing in [Fill::Mean, Fill::Value(7.0), Fill::Drop] {
-        let learnt = samples(TREES, missing, None).unwrap();
+        let trained = samples(TREES, missing, None).unwrap();
         assert_eq!(
-            read(&learnt, TREES).unwrap(),
-            all_of(&learnt),
+            read(&trained, TREES).unwrap(),
+            all_of(&trained),
             "{missing:?}"
         );
     }
 }
 
 #[test]
-fn one_row_is_read_however_it_is_written() {
-    let learnt = samples(TREES, Fill::Mean, None).unwrap();
+fn single_row_is_read_in_any_dialect() {
+    let trained = samples(TREES, Fill::Mean, None).unwrap();
     for text in [
         "1.5,clay",
         "1.5,clay,oak\n",
@@ -85,21 +85,21 @@ fn one_row_is_read_however_it_is_written() {
         "{\"soil\": \"clay\", \"height\": 1.5}\n",
     ] {
         assert_eq!(
-            read(&learnt, text).expect(text).0,
-            all_of(&learnt).0[..3],
+            read(&trained, text).expect(text).0,
+            all_of(&trained).0[..3],
             "{text:?}"
         );
     }
 }
 
 #[test]
-fn what_a_model_cannot_take_is_named() {
-    let learnt = samples(TREES, Fill::Mean, None).unwrap();
+fn invalid_input_is_reported() {
+    let trained = samples(TREES, Fill::Mean, None).unwrap();
     for (text, words) in [
-        ("width,soil\n1,clay\n2,sand\n", "lacks \"height\""),
+        ("width,soil\n1,clay\n2,sand\n", "is missing \"height\""),
         (
             "height,height,soil\n1,2,clay\n",
-            "several columns are called \"height\"",
+            "several columns are named \"height\"",
         ),
         ("1,2,3,4\n", "rows have 4 fields; expected 3"),
         ("height,soil\n1,clay\n2\n", ":3: 1 field, expected 2"),
@@ -112,37 +112,40 @@ fn what_a_model_cannot_take_is_named() {
         ),
         ("", "empty"),
     ] {
-        let refusal = read(&learnt, text).expect_err(text).to_string();
-        assert!(refusal.contains(words), "{refusal}");
+        let error_text = read(&trained, text).expect_err(text).to_string();
+        assert!(error_text.contains(words), "{error_text}");
     }
 }
 
 #[test]
-fn a_job_that_starts_from_a_model_reads_its_table_as_the_model_does() {
-    let learnt = samples(TREES, Fill::Mean, None).unwrap();
+fn fine_tuning_uses_the_preprocessing_of_the_saved_model() {
+    let trained = samples(TREES, Fill::Mean, None).unwrap();
     let other = "height,soil,species\n40.5,sand,fir\n50,clay,oak\n60,sand,oak\n70,clay,fir\n";
-    let later = samples(other, Fill::Mean, Some(&learnt)).unwrap();
-    assert_eq!(all_of(&later), read(&learnt, other).unwrap());
+    let later = samples(other, Fill::Mean, Some(&trained)).unwrap();
+    assert_eq!(all_of(&later), read(&trained, other).unwrap());
     let swapped = "soil,height,species\nsand,4.5,fir\nclay,5,oak\nsand,6,oak\n";
-    let refusal = samples(swapped, Fill::Mean, Some(&learnt))
+    let error_text = samples(swapped, Fill::Mean, Some(&trained))
         .unwrap_err()
         .to_string();
-    assert!(refusal.contains("\"soil\" stands where"), "{refusal}");
+    assert!(
+        error_text.contains("\"soil\" is in the position where"),
+        "{error_text}"
+    );
 }
 
 #[test]
 fn other_columns_do_not_get_the_statistics_of_a_saved_model() {
-    let (learnt, other) = (
+    let (trained, other) = (
         samples(TREES, Fill::Mean, None).unwrap(),
         TREES.replace("height", "age").replace("1.5", "90"),
     );
-    let [later, alone] =
-        [Some(&learnt), None].map(|earlier| all_of(&samples(&other, Fill::Mean, earlier).unwrap()));
+    let [later, alone] = [Some(&trained), None]
+        .map(|earlier| all_of(&samples(&other, Fill::Mean, earlier).unwrap()));
     assert_eq!(later, alone);
 }
 
 #[test]
-fn no_row_is_lost_or_added_in_one_column_or_below_names_that_are_numbers() {
+fn row_count_is_exact_for_one_column_or_numeric_names() {
     let one = samples("age,species\n1,oak\n,fir\n3,oak\n", Fill::Mean, None).unwrap();
     assert_eq!(read(&one, "age\n1\n\"\"\n3\n").unwrap().0, all_of(&one).0);
     let rows = "1.5,2.5,3.5,oak\n4.5,1.5,2.5,fir\n".repeat(6);

@@ -1,12 +1,12 @@
-//! Readings as the text that a job carries.
+//! Tests for serializing a table's parse settings to `data.reading`.
 
 use super::*;
-use crate::reading::{of_text, to_text};
+use crate::reading::{from_text, to_text};
 
 #[test]
-fn the_plain_form_is_no_text_and_others_come_back_as_they_were() {
+fn default_is_empty_and_other_settings_round_trip() {
     assert_eq!(to_text(&Reading::default()), "");
-    assert_eq!(of_text(""), Ok(Reading::default()));
+    assert_eq!(from_text(""), Ok(Reading::default()));
     let reading = Reading {
         encoding: Some("utf-16le".to_owned()),
         separator: Separator::Tab,
@@ -21,17 +21,17 @@ fn the_plain_form_is_no_text_and_others_come_back_as_they_were() {
         standardize: true,
         statistics: None,
     };
-    assert_eq!(of_text(&to_text(&reading)), Ok(reading));
+    assert_eq!(from_text(&to_text(&reading)), Ok(reading));
 }
 
 #[test]
-fn a_reading_that_is_none_says_what_to_do() {
+fn invalid_reading_suggests_a_fix() {
     for text in ["{", "{\"newer\":1}", "{\"separator\":\"/\"}"] {
-        let fault = of_text::<Reading>(text).expect_err("none");
+        let problem = from_text::<Reading>(text).expect_err("invalid settings");
         assert!(
-            fault.starts_with("data.reading is not understood")
-                && fault.ends_with("found out anew"),
-            "{fault}"
+            problem.starts_with("data.reading is invalid")
+                && problem.ends_with("remove it to detect the settings again"),
+            "{problem}"
         );
     }
 }

@@ -1,14 +1,14 @@
-//! Reads a line that is a JSON object as the fields of a row.
+//! Parsing of one JSON Lines object into the fields of a row.
 
 use serde_json::{Map, Value};
 
 use crate::error::quoted;
 
-/// Reads the values of a line in the alphabetical order of `keys`, which are those of the first line.
-/// Where a key is not there, its value is missing.
+/// Reads a line's values in the order of `keys`, which are the sorted keys of the first line. An
+/// absent key is a missing value.
 ///
 /// # Errors
-/// When the line is no flat object, or has a key that the first line does not have.
+/// Returns an error if the line is not a flat object, or has a key that the first line lacks.
 pub(super) fn read(
     line: &[u8],
     keys: &mut Vec<String>,
@@ -17,8 +17,8 @@ pub(super) fn read(
 ) -> Result<(), String> {
     let object: Map<String, Value> = serde_json::from_slice(line).map_err(|error| {
         format!(
-            "this is JSON, and expected was an object in each line, such as {{\"length\": 3.5, \"kind\": \"oak\"}}: \
-             {error}"
+            "this looks like JSON, but expected one object per line, such as {{\"length\": \
+             3.5, \"kind\": \"oak\"}}: {error}"
         )
     })?;
     if keys.is_empty() {
@@ -27,7 +27,7 @@ pub(super) fn read(
     }
     if let Some(new) = object.keys().find(|key| keys.binary_search(key).is_err()) {
         return Err(format!(
-            "the key {} is not in the first line; write all keys there",
+            "the key {} is not in the first line; include all keys in the first line",
             quoted(new)
         ));
     }
@@ -41,7 +41,7 @@ pub(super) fn read(
             }
             Some(Value::Array(_) | Value::Object(_)) => {
                 return Err(format!(
-                    "{} holds several values; expected one number or text",
+                    "{} contains several values; expected a single number or string",
                     quoted(key)
                 ));
             }

@@ -1,4 +1,4 @@
-//! Messages for tables from which no model can learn, each with advice for the user.
+//! Checks for tables that are unusable for training, with error messages that suggest a fix.
 
 use super::columns::{MAX_TEXTS, Profile, Table};
 use super::dialect::Dialect;
@@ -6,40 +6,41 @@ use super::{is_index, name_of};
 use crate::error::quoted;
 use crate::formats::csv::cell::number;
 use crate::formats::csv::options::{Fill, Options};
-use crate::formats::csv::write::{fault_of_missing, fault_of_missing_label};
+use crate::formats::csv::write::{missing_label_problem, missing_value_problem};
 use crate::humanize::{counted, grouped};
 
-pub(super) fn fault_of_width(dialect: &Dialect, options: &Options<'_>, found: usize) -> String {
+pub(super) fn width_problem(dialect: &Dialect, options: &Options<'_>, found: usize) -> String {
     match options.num_features {
         Some(features) if features + 1 == dialect.width => {
             format!(
-                "{found} fields, expected {features} features and a label; mend the row, or data.shape"
+                "{found} fields, expected {features} features and a label; fix the row or \
+                 data.shape"
             )
         }
         _ => {
             let found = counted(found as u64, "field");
             format!(
-                "{found}, expected {} as in the other rows; mend the row",
+                "{found}, expected {} as in the other rows; fix the row",
                 dialect.width
             )
         }
     }
 }
 
-/// The fault of a label that is missing in some rows, with the first such line.
-pub(super) fn fault_of_label(column: &Profile, options: &Options<'_>) -> Option<(u64, String)> {
+/// Reports a label that is missing in some rows, with the first such line.
+pub(super) fn label_problem(column: &Profile, options: &Options<'_>) -> Option<(u64, String)> {
     let (line, text) = column.first_missing.as_ref()?;
     let other = match options.label {
         Some(_) => "",
-        None => "; or name the column with the classes in data.label",
+        None => "; or select the label column with data.label",
     };
     (options.missing != Some(Fill::Drop))
-        .then(|| (*line, format!("{}{other}", fault_of_missing_label(text))))
+        .then(|| (*line, format!("{}{other}", missing_label_problem(text))))
 }
 
-/// The fault of a feature that has numbers and texts, too many texts, missing values, or the same
-/// values as the label; with the line at fault, or 0.
-pub(super) fn fault_of_feature(
+/// Reports a feature that mixes numbers and strings, has too many distinct strings, has missing
+/// values, or duplicates the label. Returns the offending line, or 0 for the whole column.
+pub(super) fn feature_problem(
     dialect: &Dialect,
     table: &Table,
     at: usize,
@@ -57,47 +58,52 @@ pub(super) fn fault_of_feature(
             at + 1,
             quoted(text)
         );
-        let fault = match column.numbers > column.texts {
+        let problem = match column.numbers > column.texts {
             true => what,
             false => format!(
-                "{what}, as in other rows of {name}; mend it, or leave the column out with data.columns"
+                "{what}, as in other rows of {name}; fix it, or exclude the column with \
+                 data.columns"
             ),
         };
-        return Some((*line, fault));
+        return Some((*line, problem));
     }
     let is_amount =
-        |text: &String| number(text, false).is_some() || has_sign(text) || has_thousands(text);
+        |text: &String| number(text, false).is_some() || has_unit(text) || has_thousands(text);
     if let Some((line, text)) = &column.first_text
         && column.values.keys().all(is_amount)
     {
-        let fault = format!(
-            "field {} is {}, expected a number without a sign around it or separators of thousands; mend all of \
-             {name}, or leave it out with data.columns",
+        let problem = format!(
+            "field {} is {}, expected a number without units, quotes or thousands \
+             separators; fix every value in {name}, or exclude it with data.columns",
             at + 1,
             quoted(text)
         );
-        return Some((*line, fault));
+        return Some((*line, problem));
     }
     let different = column.values.len();
     if column.texts > 0 && different > MAX_TEXTS {
         return Some((
             0,
-            fault_of_texts(dialect, table, at, label, "more than 1,000"),
+            too_many_values_problem(dialect, table, at, label, "more than 1,000"),
         ));
     }
-    // Texts that differ in most rows are names of the rows.
+    // Strings that are unique to most rows are identifiers.
     if column.texts > 20 && different as u64 * 2 > column.texts {
         let number = grouped(different as u64);
-        return Some((0, fault_of_texts(dialect, table, at, label, &number)));
+        return Some((
+            0,
+            too_many_values_problem(dialect, table, at, label, &number),
+        ));
     }
     if options.missing.is_none()
         && let Some((line, text)) = &column.first_missing
     {
-        return Some((*line, fault_of_missing(at, text)));
+        return Some((*line, missing_value_problem(at, text)));
     }
     let classes = &table.columns[label];
     let is_same = column.hash == classes.hash && table.rows > 2;
-    // In a few rows this may be by chance. Where both columns are numbers, the feature may be a measurement.
+    // With few rows this can be a coincidence. If both columns are numeric, the feature may be a
+    // real measurement.
     let is_renamed = column.groups == classes.groups
         && different > 0
         && column.texts + classes.texts > 0
@@ -106,22 +112,23 @@ pub(super) fn fault_of_feature(
         let what = if is_same {
             "is the same as the label"
         } else {
-            "is the label in other words"
+            "maps one-to-one to the label"
         };
-        let fault = format!(
-            "{name} {what} in every row: a model would learn nothing else; leave it out with data.columns"
+        let problem = format!(
+            "{name} {what} in every row, so a model would learn nothing else; exclude it \
+             with data.columns"
         );
-        (0, fault)
+        (0, problem)
     })
 }
 
-/// Whether a text is a number with its unit or in quotes of another kind: `7%`, `$1,200.50`, `'3'`, `5"`.
-fn has_sign(text: &str) -> bool {
+/// Whether a string is a number with a unit or stray quotes: `7%`, `$1,200.50`, `'3'`, `5"`.
+fn has_unit(text: &str) -> bool {
     let plain = text.trim_matches(|sign: char| "%$€£¥'\"".contains(sign) || sign.is_whitespace());
     plain.len() < text.len() && number(&plain.replace(',', ""), false).is_some()
 }
 
-/// Whether a text is a number with separators of thousands: `1 200`, `1'200,50`, `1,234,567`.
+/// Whether a string is a number with thousands separators: `1 200`, `1'200,50`, `1,234,567`.
 fn has_thousands(text: &str) -> bool {
     let text = text.trim_start_matches(['-', '+', '\u{2212}']);
     let first = text.chars().find(|sign| !sign.is_ascii_digit());
@@ -139,7 +146,7 @@ fn has_thousands(text: &str) -> bool {
         && number(&joined, false).is_some()
 }
 
-fn fault_of_texts(
+fn too_many_values_problem(
     dialect: &Dialect,
     table: &Table,
     at: usize,
@@ -163,12 +170,13 @@ fn fault_of_texts(
         _ => format!(", e.g. data.columns = [{}]", good.join(", ")),
     };
     format!(
-        "{} has {number} different texts, which is no feature to learn from; name those that are{example}",
+        "{} has {number} distinct text values, too many for a feature; list the columns to \
+         use{example}",
         name_of(dialect, at)
     )
 }
 
-pub(super) fn fault_of_features(
+pub(super) fn feature_count_problem(
     dialect: &Dialect,
     features: &[usize],
     found: usize,
@@ -177,13 +185,13 @@ pub(super) fn fault_of_features(
     let from = match found == features.len() {
         true => String::new(),
         false => format!(
-            " (from {} columns: each text of a column is one)",
+            " (from {} columns, with one feature per distinct text value)",
             features.len()
         ),
     };
     format!(
-        "{} fields, expected {expected} features and a label: the table has {found} features{from}; mend \
-         data.shape, or name the columns with data.columns",
+        "{} fields, expected {expected} features and a label: the table has {found} \
+         features{from}; fix data.shape, or select the columns with data.columns",
         dialect.width
     )
 }

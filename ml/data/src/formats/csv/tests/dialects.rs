@@ -1,15 +1,15 @@
-//! Tables that an earlier build misread, each with the right reading.
+//! Regression tests for tables that are easy to misread.
 
 use super::*;
 
-/// Rows of these fields.
+/// Builds 60 rows from a function of the row index.
 fn rows(fields: impl Fn(usize) -> String) -> String {
     (0..60).map(|row| fields(row) + "\n").collect()
 }
 
 const TREES: [&str; 3] = ["oak", "elm", "ash"];
 
-/// Two decimals and a tree.
+/// Returns a table with two decimal features and a tree species as the label.
 fn trees() -> String {
     rows(|row| {
         format!(
@@ -21,7 +21,7 @@ fn trees() -> String {
     })
 }
 
-/// The same with classes as numbers.
+/// Returns the `trees` table with numeric classes.
 fn numbers() -> String {
     let text = trees();
     let text = text.replace("oak", "0").replace("elm", "1");
@@ -29,7 +29,7 @@ fn numbers() -> String {
 }
 
 #[test]
-fn a_header_is_one_whatever_the_columns_are_called() {
+fn header_is_detected_for_any_column_names() {
     let years = rows(|row| {
         let region = ["north", "south"][row % 2];
         format!(
@@ -74,7 +74,7 @@ fn a_header_is_one_whatever_the_columns_are_called() {
             ["region", "2019", "2020"],
         ),
         (
-            "numbers behind the label",
+            "numbers after the label",
             format!("label,1,2,3\n{first}"),
             ["label", "1", "2"],
         ),
@@ -95,17 +95,17 @@ fn a_header_is_one_whatever_the_columns_are_called() {
             ["60", "oak", "elm"],
         ),
         (
-            "names of rows without one of their own",
+            "unnamed column of row names",
             format!(",1940,1945,1950\n{named}"),
             ["1", "1940", "1945"],
         ),
         (
-            "texts alone, and their numbers",
+            "only strings, with row numbers",
             format!(",colour,size,kind\n{texts}"),
             ["1", "colour", "size"],
         ),
         (
-            "a column called as one of its values",
+            "a column named after one of its values",
             format!("length,width,oak\n{}", trees()),
             ["length", "width", "oak"],
         ),
@@ -115,12 +115,12 @@ fn a_header_is_one_whatever_the_columns_are_called() {
             ["length", "width", "kind"],
         ),
         (
-            "a separator behind each row",
+            "trailing separator on each row",
             format!("length,width,kind\n{}", trees().replace('\n', ",\n")),
             ["length", "width", "kind"],
         ),
         (
-            "a separator behind the header",
+            "trailing separator on the header",
             format!("length,width,kind,\n{}", trees()),
             ["length", "width", "kind"],
         ),
@@ -133,14 +133,15 @@ fn a_header_is_one_whatever_the_columns_are_called() {
 }
 
 #[test]
-fn the_last_column_that_holds_anything_has_the_classes() {
+fn last_non_empty_column_is_the_label() {
     let small = rows(|row| format!("{},{}.5,{}", row % 4, row * 7 % 13, row % 3));
     let found_in = found(&small.replace('\n', ",,,\n"));
     assert_eq!(
         (reading(&found_in).label, found_in.num_features),
         (Some(2), 2)
     );
-    // A wrong class in one row makes no other column the label, which a job of numbers alone relies on.
+    // One invalid class must not move the label to another column. Jobs with purely numeric tables
+    // rely on this.
     let wrong = small.replacen(",2\n", ",3\n", 1);
     let job = DataHints {
         num_features: Some(2),
@@ -148,47 +149,49 @@ fn the_last_column_that_holds_anything_has_the_classes() {
         ..hints()
     };
     assert_eq!(
-        refusal(&wrong, &job),
-        "rows.csv:3: the label has 4 classes, and data.num_classes says 3; the rarest is \"3\" (1 of the rows)"
+        error_text(&wrong, &job),
+        "rows.csv:3: the label has 4 classes, but data.num_classes is 3; the rarest is \
+         \"3\" (1 of the rows)"
     );
-    // Nor does a part of a table in which all rows have one class.
+    // The label must not move either if the table is an excerpt with only one class.
     let part = rows(|row| format!("{},{}.5,2", row % 3, row * 7 % 13));
-    let fault = refusal(&part, &job);
+    let problem = error_text(&part, &job);
     assert!(
-        fault.starts_with("rows.csv: neither the last column (one value alone)"),
-        "{fault}"
+        problem.starts_with("rows.csv: neither the last column (only one value)"),
+        "{problem}"
     );
     let letter = small.replacen(",0\n", ",O\n", 1);
     assert_eq!(
-        refusal(&letter, &hints()),
-        "rows.csv:1: the label is \"O\" here and a number in all other rows; mend it, or say with data.num_classes = 4 \
-         that it is a class"
+        error_text(&letter, &hints()),
+        "rows.csv:1: the label is \"O\" here but a number in all other rows; fix it, or set \
+         data.num_classes = 4 to accept it as a class"
     );
     let empty = small.replacen(",0\n", ",\n", 1);
-    let fault = refusal(&empty, &hints());
+    let problem = error_text(&empty, &hints());
     assert!(
-        fault.starts_with("rows.csv:1: the label is missing; "),
-        "{fault}"
+        problem.starts_with("rows.csv:1: the label is missing; "),
+        "{problem}"
     );
     let nothing = DataHints {
         label: Some(Label::Last),
         ..job
     };
     assert_eq!(
-        refusal(&small.replace('\n', ",\n"), &nothing),
-        "rows.csv: the label is empty in all rows; name the column with the classes in data.label"
+        error_text(&small.replace('\n', ",\n"), &nothing),
+        "rows.csv: the label is empty in all rows; select the label column with data.label"
     );
     let letters = rows(|row| format!("{},{},{}", ["L", "B"][row % 2], row * 7 % 13, row * 5 % 7));
     assert_eq!(
         found(&letters).warnings,
         [
-            "column 1 may hold the classes, too (\"L\", \"B\"): if it does, say data.label = \"first\""
+            "column 1 could also be the label (\"L\", \"B\"); if it is, set data.label = \
+             \"first\""
         ]
     );
 }
 
 #[test]
-fn none_and_minus_are_classes_where_others_are_like_them() {
+fn none_and_minus_are_classes_among_similar_values() {
     let classes = |names: [&str; 2]| {
         let text = rows(|row| {
             format!(
@@ -204,13 +207,17 @@ fn none_and_minus_are_classes_where_others_are_like_them() {
     assert_eq!(classes(["None", "Apnea"]), ["None", "Apnea"]);
     let sign = |row: usize| ["+", "-"][row % 2];
     let signs = rows(|row| format!("{},{},{}", sign(row), sign(row / 2), sign(row / 4)));
-    assert_eq!(found(&signs).number, 60, "a row of minuses is one");
-    // In a column of numbers neither is one.
+    assert_eq!(
+        found(&signs).number,
+        60,
+        "a row of only minus signs is counted"
+    );
+    // In a numeric column, both are missing values.
     let text = numbers().replacen("0.5,", "None,", 1);
-    let fault = refusal(&text, &hints());
+    let problem = error_text(&text, &hints());
     assert!(
-        fault.starts_with("rows.csv:1: field 1 is \"None\"; fill it in"),
-        "{fault}"
+        problem.starts_with("rows.csv:1: field 1 is \"None\"; fill it in"),
+        "{problem}"
     );
     let drop = DataHints {
         missing: Some(Fill::Drop),
@@ -221,7 +228,7 @@ fn none_and_minus_are_classes_where_others_are_like_them() {
 }
 
 #[test]
-fn what_names_the_rows_is_no_feature() {
+fn row_identifier_is_not_a_feature() {
     let numbered = |name: &str| {
         let rows = trees();
         let rows = rows
@@ -241,7 +248,7 @@ fn what_names_the_rows_is_no_feature() {
 }
 
 #[test]
-fn many_different_numbers_are_a_feature() {
+fn column_with_many_distinct_numbers_is_a_feature() {
     let text: String = (0..3000)
         .map(|row| format!("{}.5,{}.25,{}\n", row * 7 % 2999, row * 11 % 2999, row % 3))
         .collect();
@@ -249,28 +256,28 @@ fn many_different_numbers_are_a_feature() {
 }
 
 #[test]
-fn what_is_missing_behind_many_different_numbers_is_seen() {
+fn missing_value_after_many_distinct_numbers_is_detected() {
     let rows = (0..66_000).map(|row| format!("{}.5,{},{}\n", row * 7, row * 11 % 2999, row % 3));
     let text = rows.collect::<String>() + "None,5,1\n";
-    let fault = refusal(&text, &hints());
+    let problem = error_text(&text, &hints());
     assert!(
-        fault.starts_with("rows.csv:66001: field 1 is \"None\"; fill it in"),
-        "{fault}"
+        problem.starts_with("rows.csv:66001: field 1 is \"None\"; fill it in"),
+        "{problem}"
     );
 }
 
 #[test]
-fn what_is_the_label_in_other_words_is_refused() {
+fn feature_equivalent_to_the_label_is_rejected() {
     let rows = rows(|row| format!("{}.5,{},{}", row * 7 % 13, row % 3, TREES[row % 3]));
     assert_eq!(
-        refusal(&format!("length,target,species\n{rows}"), &hints()),
-        "rows.csv: \"target\" is the label in other words in every row: a model would learn nothing else; leave it out \
-         with data.columns"
+        error_text(&format!("length,target,species\n{rows}"), &hints()),
+        "rows.csv: \"target\" maps one-to-one to the label in every row, so a model would \
+         learn nothing else; exclude it with data.columns"
     );
 }
 
 #[test]
-fn fields_are_cut_where_a_person_would_cut_them() {
+fn ambiguous_fields_are_split_as_intended() {
     let decimals = numbers().replace(',', " ").replace('.', ",");
     assert_eq!(
         found(&decimals).reading,
@@ -295,10 +302,10 @@ fn fields_are_cut_where_a_person_would_cut_them() {
 }
 
 #[test]
-fn what_would_be_misread_is_refused_by_its_cause() {
+fn misleading_input_is_rejected_with_its_cause() {
     let open = rows(|row| {
-        let place = if row == 5 || row == 9 { "\"in" } else { "on" };
-        format!("{}.5,{place},{}", row * 7 % 13, TREES[row % 3])
+        let position = if row == 5 || row == 9 { "\"in" } else { "on" };
+        format!("{}.5,{position},{}", row * 7 % 13, TREES[row % 3])
     });
     let percent = trees().replace(".5,", "%,");
     let thousands = rows(|row| {
@@ -309,31 +316,38 @@ fn what_would_be_misread_is_refused_by_its_cause() {
     for (text, expected) in [
         (
             open,
-            "rows.csv:6: a quote is opened here, and the rows behind it are taken for its text",
+            "rows.csv:6: a quote opened here encloses the following rows",
         ),
         (
             percent,
-            "rows.csv:1: field 1 is \"0%\", expected a number without a sign around it",
+            "rows.csv:1: field 1 is \"0%\", expected a number without units",
         ),
         (
             thousands,
-            "rows.csv:2: field 1 is \"1 200\", expected a number without a sign around it or separators",
+            "rows.csv:2: field 1 is \"1 200\", expected a number without units, quotes or \
+             thousands separators",
         ),
         (
             lines.repeat(20) + "of incredulity, it was the season of Light, it was\n",
-            "rows.csv: this reads like a text",
+            "rows.csv: this looks like prose",
         ),
     ] {
-        let fault = refusal(&text, &hints());
-        assert!(fault.starts_with(expected), "{fault}\nexpected {expected}");
+        let problem = error_text(&text, &hints());
+        assert!(
+            problem.starts_with(expected),
+            "{problem}\nexpected {expected}"
+        );
     }
     let some = DataHints {
         columns: vec!["length".to_owned()],
         ..hints()
     };
-    let fault = refusal(&format!("length,length,kind\n{}", trees()), &some);
-    assert!(fault.contains("columns 1 and 2 are called so"), "{fault}");
-    // A column that is left out may be written in any way.
+    let problem = error_text(&format!("length,length,kind\n{}", trees()), &some);
+    assert!(
+        problem.contains("columns 1 and 2 both have that name"),
+        "{problem}"
+    );
+    // An excluded column may have any content.
     let sums = rows(|row| format!("{}.5,\"1,{row:03}\",{}", row * 7 % 13, TREES[row % 3]));
     let found = find_in(
         "rows.csv",
@@ -343,9 +357,9 @@ fn what_would_be_misread_is_refused_by_its_cause() {
     assert_eq!(found.map(|found| found.num_features), Ok(1));
 }
 
-/// As the cars of R's `mpg` have their drive.
+/// Modelled on the drive type column of R's `mpg` data set.
 #[test]
-fn categories_may_be_called_by_numbers() {
+fn categories_can_have_numeric_names() {
     let rows = |odd: &str| -> String {
         let drives = ["4", "f", "r", "4.0"];
         let rows = (0..24).map(|row| {
@@ -362,7 +376,7 @@ fn categories_may_be_called_by_numbers() {
     let car = found(&rows(""));
     assert_eq!(car.num_features, 4);
     assert_eq!(reading(&car).texts[&0], ["4", "f", "r"]);
-    // One that is there once is a mistake.
-    let refused = refusal(&rows("s"), &hints());
-    assert!(refused.contains("expected a finite number"), "{refused}");
+    // A value that occurs only once is a typo.
+    let rejected = error_text(&rows("s"), &hints());
+    assert!(rejected.contains("expected a finite number"), "{rejected}");
 }
