@@ -401,8 +401,10 @@ impl Clients for ClientsService {
                     line = live.recv() => match line {
                         Ok(line) => line,
                         Err(RecvError::Lagged(_)) => {
-                            let lagged = Status::unavailable("the client fell too far behind; request the log again from the \
-                                 last line received");
+                            let lagged = Status::unavailable(
+                                "the client fell too far behind; request the log again from the \
+                                 last line received"
+                            );
                             let _ = sender.send(Err(lagged)).await;
                             return;
                         }
