@@ -27,7 +27,7 @@ fn ask(page: &str, host: &str, path: &str) -> BufReader<TcpStream> {
     BufReader::new(stream)
 }
 
-fn text(page: &str, path: &str) -> String {
+pub(crate) fn text(page: &str, path: &str) -> String {
     let mut text = String::new();
     ask(page, "localhost", path)
         .read_to_string(&mut text)

@@ -4,6 +4,9 @@
 
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
 
+mod first;
+mod second;
+
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io;
@@ -11,7 +14,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use flate2::read::GzDecoder;
-use muster_tests::{Cluster, Finished, Group, Sandbox, TrainCommand, bits_of};
+use muster_tests::{Finished, Sandbox};
 use serde_json::Value;
 
 const BINARY: &str = env!("CARGO_BIN_EXE_muster");
@@ -23,18 +26,23 @@ const ABOVE: &str = "/var/tmp";
 /// Where the recorded coordinator listens.
 const ADDRESS: &str = "127.0.0.1:4611";
 
+const RECORDINGS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/released");
+
 /// The recordings, a folder for each commit.
 fn recordings() -> Vec<PathBuf> {
-    let all = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/released");
-    let entries = fs::read_dir(all).unwrap();
+    let entries = fs::read_dir(RECORDINGS).unwrap();
     let paths = entries.map(|entry| entry.unwrap().path());
     let folders: Vec<PathBuf> = paths.filter(|path| path.is_dir()).collect();
-    assert!(!folders.is_empty(), "{all} has no recording");
+    assert!(!folders.is_empty(), "{RECORDINGS} has no recording");
     folders
 }
 
 fn json(path: &Path) -> Value {
     serde_json::from_str(&fs::read_to_string(path).unwrap()).unwrap()
+}
+
+fn recorded_json(release: &str, file: &str) -> Value {
+    json(&Path::new(RECORDINGS).join(release).join(file))
 }
 
 fn strings(array: &Value) -> impl Iterator<Item = &str> {
@@ -96,6 +104,21 @@ fn every_key_of_a_job_file_is_still_known() {
     }
 }
 
+#[test]
+fn every_recorded_key_of_a_program_job_is_known() {
+    let sandbox = Sandbox::new(BINARY);
+    let output = sandbox
+        .muster()
+        .args(["job-reference", "--program"])
+        .output()
+        .unwrap();
+    let known = keys(&String::from_utf8(output.stdout).unwrap());
+    let reference = fs::read_to_string(format!("{RECORDINGS}/3d7cfbf/program-reference.toml"));
+    let recorded = keys(&reference.unwrap());
+    assert!(recorded.contains("program.command"), "{recorded:?}");
+    assert!(recorded.is_subset(&known), "{recorded:?}, {known:?}");
+}
+
 /// The data of a recording in its place. Dropping it removes the data.
 struct Unpacked {
     /// Held, so that two tests do not use the folder at once. It is the folder above that is locked, since a file
@@ -104,7 +127,7 @@ struct Unpacked {
 }
 
 impl Unpacked {
-    fn new(recording: &Path) -> Self {
+    fn new(release: &str) -> Self {
         let lock = File::open(ABOVE).unwrap();
         lock.lock().unwrap();
         // A test that was killed may have left it.
@@ -112,7 +135,7 @@ impl Unpacked {
             fs::remove_dir_all(FOLDER).unwrap();
         }
         let unpacked = Self { _lock: lock };
-        let packed = File::open(recording.join("state.tar.gz")).unwrap();
+        let packed = File::open(format!("{RECORDINGS}/{release}/state.tar.gz")).unwrap();
         let mut tar = Command::new("tar")
             .args(["-C", ABOVE, "-xof", "-"])
             .stdin(Stdio::piped())
@@ -133,93 +156,11 @@ impl Drop for Unpacked {
     }
 }
 
-/// The last event of a recorded run.
-fn last_event(job: &str) -> Value {
-    let path = format!("{FOLDER}/state/train/{job}/coordinator/events/{job}.jsonl");
-    let events = fs::read_to_string(path).unwrap();
-    serde_json::from_str(events.lines().last().unwrap()).unwrap()
-}
-
-/// The command of a recorded run.
-fn train<'a>(sandbox: &'a Sandbox, file: &str) -> TrainCommand<'a> {
-    let train = sandbox.train(&format!("{FOLDER}/job/{file}"));
-    let train = train.arg("--state").arg(&format!("{FOLDER}/state"));
-    train.workers(2)
-}
-
-#[test]
-fn stored_runs_and_jobs_are_known_and_go_on() {
-    for recording in recordings() {
-        let _unpacked = Unpacked::new(&recording);
-        let finished = resume_interrupted_run();
-        check_fields(&finished, &json(&recording.join("events.json")));
-        repeat_finished_run();
-        open_coordinator();
-        restore_backup();
-    }
-}
-
-/// A run that was interrupted goes on to its end, and has learnt what its file promises.
-fn resume_interrupted_run() -> Finished {
-    let sandbox = &Sandbox::new(BINARY);
-    let rests_at = last_event("half")["step"].as_u64().unwrap();
-    let finished = train(sandbox, "job.toml").start().finish();
-    finished.check_completed(sandbox, "an interrupted run");
-    let steps: Vec<u64> = (rests_at + 1..=675).collect();
-    assert_eq!(finished.steps(), steps, "no step is run again");
-    let accuracy = &finished.end()["metrics"]["accuracy"];
-    assert!(accuracy.as_f64() >= Some(0.97), "{accuracy}");
-    finished
-}
-
-/// Events of each recorded kind have every recorded field.
-fn check_fields(finished: &Finished, recorded: &Value) {
-    for (kind, fields) in recorded.as_object().unwrap() {
-        let events: Vec<&Value> = finished.of_kind(kind).collect();
-        for field in strings(fields) {
-            let has_it = events.iter().any(|event| event.get(field).is_some());
-            assert!(has_it, "no {field} in {kind}: {events:#?}");
-        }
-    }
-}
-
-/// A run that has finished is known as such, and its hashes are what they were.
-fn repeat_finished_run() {
-    let sandbox = &Sandbox::new(BINARY);
-    let recorded = last_event("done");
-    let again = train(sandbox, "done.toml").set("train.epochs=2");
-    let again = again.start().finish();
-    again.check_completed(sandbox, "a finished run");
-    assert_eq!(again.steps(), [0; 0], "no step was left to run");
-    assert_eq!(again.bits(), bits_of(&recorded));
-}
-
-/// A coordinator's folder opens with its jobs, and the one that is queued runs.
-fn open_coordinator() {
-    let mut cluster = Cluster::without_processes(BINARY);
-    std::os::unix::fs::symlink(format!("{FOLDER}/group"), cluster.data()).unwrap();
-    ADDRESS.clone_into(&mut cluster.address);
-    cluster.start_coordinator();
-    check_jobs(&cluster);
-    cluster.start_worker("a", 1);
-    assert!(cluster.text(&["wait", "queued"]).contains("completed"));
-    let job = cluster.json(&["show", "queued", "--json"]);
-    assert_eq!(job["step"], 90, "{job:#}");
-}
-
-/// A backup begins another group, with the same jobs.
-fn restore_backup() {
-    let mut group = Group::addressed(BINARY, 1);
-    let restored = group.restore(1, &format!("{FOLDER}/backup"));
-    assert!(restored.contains("2 jobs"), "{restored}");
-    group.start_all();
-    check_jobs(&group.cluster);
-}
-
-fn check_jobs(cluster: &Cluster) {
-    for state in ["cancelled", "queued"] {
-        // Each job is called after the state that it was left in.
-        let job = cluster.json(&["show", state, "--json"]);
-        assert_eq!(job["state"], state, "{job:#}");
+/// Checks that the run has events of this kind, with every recorded field.
+fn check_fields(finished: &Finished, kind: &str, fields: &Value) {
+    let events: Vec<&Value> = finished.of_kind(kind).collect();
+    for field in strings(fields) {
+        let has_it = events.iter().any(|event| event.get(field).is_some());
+        assert!(has_it, "no {field} in {kind}: {events:#?}");
     }
 }

@@ -1,0 +1,135 @@
+//! Data stored by the second release: sharded checkpoints, model files, ledgers and a cluster.
+//! Its PyTorch program is resumed by `python/tests/test_released.py`.
+
+use std::fs;
+
+use muster_tests::{Cluster, Sandbox};
+use serde_json::Value;
+
+use super::{ADDRESS, BINARY, FOLDER, Unpacked, check_fields, recorded_json, strings};
+use crate::dashboard;
+use crate::up::Up;
+
+const RELEASE: &str = "3d7cfbf";
+
+fn json_lines(text: &str) -> Vec<Value> {
+    let lines = text.lines().map(serde_json::from_str);
+    lines.collect::<Result<_, _>>().unwrap()
+}
+
+fn distance(a: &Value, b: &Value) -> f64 {
+    (a.as_f64().unwrap() - b.as_f64().unwrap()).abs()
+}
+
+/// Starts a coordinator on recorded data.
+fn open_coordinator(data: &str, address: &str) -> Cluster {
+    let mut cluster = Cluster::without_processes(BINARY);
+    std::os::unix::fs::symlink(format!("{FOLDER}/state/{data}"), cluster.data()).unwrap();
+    address.clone_into(&mut cluster.address);
+    cluster.start_coordinator();
+    cluster
+}
+
+#[test]
+fn interrupted_runs_resume_without_repeating_a_step() {
+    let _unpacked = Unpacked::new(RELEASE);
+    let stored = recorded_json(RELEASE, "stored.json");
+    let cases = stored["resumes"].as_array().unwrap().iter();
+    let cases: Vec<&Value> = cases.filter(|case| case["args"][0] == "train").collect();
+    assert_eq!(cases.len(), 2);
+    for case in cases {
+        let sandbox = Sandbox::new(BINARY);
+        let arguments: Vec<&str> = strings(&case["args"]).collect();
+        let train = sandbox.train(&format!("{FOLDER}/job/{}", arguments[1]));
+        let train = train.arg("--state").arg(&format!("{FOLDER}/state"));
+        let options = arguments[2..].iter().filter(|option| **option != "--json");
+        let finished = options
+            .fold(train, |train, option| train.arg(option))
+            .start()
+            .finish();
+        finished.check_completed(&sandbox, arguments[1]);
+        let [from, to] = ["from", "to"].map(|key| case[key].as_u64().unwrap());
+        assert_eq!(finished.steps(), (from + 1..=to).collect::<Vec<_>>());
+        // Another build or CPU may round differently, and thousands of steps amplify that.
+        let accuracy = &finished.end()["metrics"]["accuracy"];
+        assert!(
+            distance(accuracy, &case["metrics"]["accuracy"]) <= 0.03,
+            "{accuracy}"
+        );
+        let is_partitioned = arguments.contains(&"workers.partition=segments");
+        for (kind, fields) in recorded_json(RELEASE, "events.json").as_object().unwrap() {
+            if kind != "partition" || is_partitioned {
+                check_fields(&finished, kind, fields);
+            }
+        }
+    }
+}
+
+#[test]
+fn replaying_the_log_reproduces_the_ledger_hash() {
+    let _unpacked = Unpacked::new(RELEASE);
+    let events = format!("{FOLDER}/state/train/whole/coordinator/events/whole.jsonl");
+    let events = json_lines(&fs::read_to_string(events).unwrap());
+    let last_world = events
+        .iter()
+        .rfind(|event| event["event"] == "generation")
+        .unwrap();
+    // This sentence is generated during replay, and is part of the hash.
+    let reason = last_world["reason"].as_str().unwrap();
+    assert!(reason.ends_with("optimizer.learning_rate was 0.006 and is 0.004 now"));
+    let cluster = open_coordinator("train/whole/coordinator", "127.0.0.1:0");
+    let job = cluster.json(&["show", "whole", "--json"]);
+    assert_eq!(
+        job["worlds"][1]["hash"], last_world["ledger_hash"],
+        "{job:#}"
+    );
+}
+
+#[test]
+fn stored_and_exported_models_give_the_recorded_predictions() {
+    let _unpacked = Unpacked::new(RELEASE);
+    let stored = recorded_json(RELEASE, "stored.json");
+    let expected = stored["predictions"].as_array().unwrap();
+    for model in ["best", "best.safetensors"] {
+        let sandbox = Sandbox::new(BINARY);
+        let mut muster = sandbox.muster();
+        muster.current_dir(format!("{FOLDER}/job"));
+        muster.args(["predict", model, "new.csv", "--json", "--state", "../state"]);
+        let output = muster.output().unwrap();
+        assert!(output.status.success(), "{output:?}");
+        let rows = json_lines(&String::from_utf8(output.stdout).unwrap());
+        assert_eq!(rows.len(), expected.len());
+        for (row, expected) in rows.iter().zip(expected) {
+            assert_eq!(row["class"], expected["class"], "{model}");
+            // One forward pass on another CPU differs by rounding only.
+            assert!(
+                distance(&row["probability"], &expected["probability"]) <= 1e-3,
+                "{row}"
+            );
+        }
+    }
+}
+
+#[test]
+fn queued_job_of_a_stored_cluster_runs() {
+    let _unpacked = Unpacked::new(RELEASE);
+    let mut cluster = open_coordinator("up/coordinator", ADDRESS);
+    cluster.start_worker("a", 2);
+    assert_eq!(
+        cluster.json(&["wait", "waiting", "--json"])["state"],
+        "completed"
+    );
+}
+
+#[test]
+fn every_recorded_http_route_is_offered() {
+    let sandbox = Sandbox::new(BINARY);
+    let up = Up::start_by(sandbox.muster(), &sandbox, &[]);
+    let response = dashboard::text(up.ready["dashboard"].as_str().unwrap(), "/api/openapi.json");
+    let (_, body) = response.split_once("\r\n\r\n").unwrap();
+    let offered: Value = serde_json::from_str(body).unwrap();
+    for route in strings(&recorded_json(RELEASE, "stored.json")["routes"]) {
+        assert!(offered["paths"].get(route).is_some(), "{route}");
+    }
+    up.interrupt();
+}
