@@ -1,4 +1,4 @@
-//! Changes of the membership as entries of the log.
+//! Encoding and validation of membership changes, which are replicated as log entries.
 
 use std::collections::BTreeSet;
 
@@ -7,7 +7,7 @@ use raft::eraftpb::{ConfChange, ConfChangeType};
 
 use crate::types::{Change, Membership, ReplicaId};
 
-/// The change, and the bytes that come with it, as raft-rs proposes them.
+/// Converts a change and its caller-supplied data to a raft-rs configuration change.
 pub(crate) fn to_raft(change: Change, data: Vec<u8>) -> ConfChange {
     let (kind, id) = match change {
         Change::AddLearner(id) => (ConfChangeType::AddLearnerNode, id),
@@ -22,7 +22,7 @@ pub(crate) fn to_raft(change: Change, data: Vec<u8>) -> ConfChange {
     }
 }
 
-/// The change in the bytes of an entry; `None` where they hold none.
+/// Decodes the change in an entry's data. Returns `None` if the bytes are not a valid change.
 pub(crate) fn decode(bytes: &[u8]) -> Option<(ConfChange, Change)> {
     let mut message = ConfChange::default();
     message.merge_from_bytes(bytes).ok()?;
@@ -38,35 +38,38 @@ pub(crate) fn decode(bytes: &[u8]) -> Option<(ConfChange, Change)> {
     Some((message, change))
 }
 
-/// Why a change makes no sense in a group that `leader` leads; `behind` are the learners that do not
-/// have the log yet.
-pub(crate) fn fault_of(
+/// Returns the reason why `change` is invalid in the group led by `leader`, or `None` if it is
+/// valid. `lagging` lists the learners that have not caught up with the log.
+pub(crate) fn rejection_reason(
     change: Change,
     membership: &Membership,
     leader: ReplicaId,
-    behind: &BTreeSet<ReplicaId>,
+    lagging: &BTreeSet<ReplicaId>,
 ) -> Option<String> {
-    let fault = match change {
-        Change::AddLearner(ReplicaId(0)) => "replica id 0 means nobody".to_owned(),
+    let reason = match change {
+        Change::AddLearner(ReplicaId(0)) => "replica id 0 is reserved; ids start at 1".to_owned(),
         Change::AddLearner(id) if membership.has(id) => {
-            format!("replica {} belongs to the group already", id.0)
+            format!("replica {} is already a member of the group", id.0)
         }
         Change::Promote(id) if membership.voters.contains(&id) => {
-            format!("replica {} votes already", id.0)
+            format!("replica {} is already a voter", id.0)
         }
         Change::Promote(id) | Change::Remove(id) if !membership.has(id) => {
-            format!("replica {} does not belong to the group", id.0)
+            format!("replica {} is not a member of the group", id.0)
         }
-        Change::Promote(id) if behind.contains(&id) => {
+        Change::Promote(id) if lagging.contains(&id) => {
             format!(
                 "replica {} has not caught up with the log yet; try again later",
                 id.0
             )
         }
         Change::Remove(id) if id == leader => {
-            format!("replica {} leads; have another one lead first", id.0)
+            format!(
+                "replica {} is the leader; transfer leadership to another replica first",
+                id.0
+            )
         }
         _ => return None,
     };
-    Some(fault)
+    Some(reason)
 }

@@ -1,50 +1,53 @@
-//! The errors for which a replica cannot begin.
+//! Errors that prevent a replica from starting.
 
 use crate::types::ReplicaId;
 
-/// A fault of the options, or of the log that a store gave back.
+/// An error in the options or in the log recovered from storage.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
-    /// An identity is 0, which Raft keeps for "nobody".
-    #[error("replica id 0 means nobody; number the replicas from 1")]
+    /// A replica id is 0, which Raft reserves for "no replica".
+    #[error("replica id 0 is reserved; ids start at 1")]
     ZeroId,
-    /// A replica is both voter and learner.
-    #[error("replica {} is a voter and a learner; it can only be one of them", .0.0)]
-    TwiceAMember(ReplicaId),
-    /// A log without the beginning of its group.
-    #[error("there is a log, but nothing says whom its group began with; the store is damaged")]
+    /// A replica is listed as both a voter and a learner.
+    #[error("replica {} is listed as both a voter and a learner; it must be one or the other", .0.0)]
+    VoterAndLearner(ReplicaId),
+    /// A log exists, but the group's initial membership is missing.
+    #[error("a log exists, but the group's initial membership is missing; the store is corrupt")]
     NoGenesis,
-    /// The two timeouts leave no room for a heartbeat to arrive.
+    /// The timeouts do not allow a heartbeat to arrive before an election starts.
     #[error(
         "election_ticks {election_ticks} must be greater than heartbeat_ticks {heartbeat_ticks}, which must be at least 1"
     )]
     Ticks {
-        /// The lower bound of the election timeout, as given.
+        /// The configured minimum election timeout.
         election_ticks: u32,
-        /// The time between two heartbeats, as given.
+        /// The configured heartbeat interval.
         heartbeat_ticks: u32,
     },
-    /// The recovered log has a hole, or begins too late.
-    #[error("recovered log: entry {found} stands where entry {expected} belongs")]
+    /// The recovered log has a gap or starts too late.
+    #[error("recovered log: expected entry {expected}, found entry {found}")]
     Gap {
-        /// The index that belongs there.
+        /// The expected index.
         expected: u64,
-        /// The index that stands there.
+        /// The actual index.
         found: u64,
     },
-    /// The recovered log goes back in time.
-    #[error("recovered log: entry {index} has term {term}, after an entry of term {before}")]
-    TermGoesBack {
+    /// The terms in the recovered log decrease.
+    #[error(
+        "recovered log: entry {index} has term {term}, but follows an entry with term {before}"
+    )]
+    TermDecreases {
         /// The index of the entry.
         index: u64,
         /// The term of the entry.
         term: u64,
-        /// The term of the entry before it.
+        /// The term of the previous entry.
         before: u64,
     },
-    /// The log has an entry of a term that the replica has not seen.
+    /// The log contains an entry whose term is newer than the hard state's term.
     #[error(
-        "recovered log ends in term {last}, but the hard state has only seen term {seen}; a write was lost"
+        "recovered log ends in term {last}, but the hard state is only at term {seen}; a \
+         write was lost"
     )]
     TermUnseen {
         /// The term of the last entry.
@@ -52,7 +55,7 @@ pub enum Error {
         /// The term of the hard state.
         seen: u64,
     },
-    /// The log is shorter than what is known to be committed.
+    /// The log ends before the commit index.
     #[error(
         "recovered log ends at entry {last}, but entry {commit} is committed; its tail was lost"
     )]
@@ -62,23 +65,21 @@ pub enum Error {
         /// The last index of the log.
         last: u64,
     },
-    /// A number is larger than any cluster reaches, so that counting on would overflow.
-    #[error("recovered {what} {value} is larger than any log reaches; the store is damaged")]
+    /// A term or index is larger than any real cluster reaches, and incrementing it could overflow.
+    #[error("recovered {what} {value} is implausibly large; the store is corrupt")]
     TooLarge {
-        /// The name of the number, as the message has it.
+        /// The name of the value, as shown in the message.
         what: &'static str,
-        /// The number that was recovered.
+        /// The recovered value.
         value: u64,
     },
-    /// A change of the membership that cannot be read.
-    #[error(
-        "recovered log: entry {index} changes the membership in a way that nothing is known of"
-    )]
+    /// A membership change cannot be decoded.
+    #[error("recovered log: entry {index} contains an unrecognized membership change")]
     Membership {
         /// The index of the entry.
         index: u64,
     },
-    /// raft-rs refuses for a reason of its own.
-    #[error("the consensus library refuses to start: {0}")]
+    /// raft-rs returned an error during startup.
+    #[error("the consensus library failed to start: {0}")]
     Library(String),
 }

@@ -1,174 +1,174 @@
-//! The inputs and outputs of a replica; how one leads to the other is in `replica`.
+//! The inputs and outputs of a replica. The `replica` module turns inputs into outputs.
 
 use crate::types::{Change, Entry, HardState, Mark, Membership, ReplicaId};
 
-/// An event that a replica is told of.
+/// An event for a replica to handle.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Input {
-    /// One tick of the caller's clock went by.
+    /// One tick of the caller's clock has elapsed.
     Tick,
-    /// A caller wants bytes in the log. Ends in one [`Output::Apply`] or [`Output::Dropped`] with
-    /// the same `request`, or in neither if the replica cannot learn the outcome: after a restart,
-    /// after [`Output::Broken`], or while the log does not reach the proposal's place again.
+    /// A request to append data to the log. Results in one [`Output::Apply`] or [`Output::Dropped`]
+    /// with the same `request`. Neither is emitted if the replica cannot learn the outcome: after a
+    /// restart, after [`Output::Broken`], or until the log reaches the proposal's index again.
     Propose {
-        /// The caller's number for it; not replicated.
+        /// The caller's request id. Not replicated.
         request: u64,
-        /// The bytes: not empty, at most 4 MiB.
+        /// The data to replicate: non-empty and at most 4 MiB.
         data: Vec<u8>,
     },
-    /// A peer sent this.
+    /// A message from a peer.
     Message {
-        /// The peer, as the connection knows it.
+        /// The sender, as identified by the connection.
         from: ReplicaId,
-        /// The bytes of its [`Output::Send`].
+        /// The bytes of the sender's [`Output::Send`].
         bytes: Vec<u8>,
     },
-    /// A caller wants to read the state as it is now. Ends in one [`Output::Readable`] or
+    /// A request for a linearizable read. Results in one [`Output::Readable`] or
     /// [`Output::Dropped`] with the same `request`.
     Read {
-        /// The caller's number for it, from the same numbers as those of proposals.
+        /// The caller's request id, from the same id space as proposals.
         request: u64,
     },
-    /// An operator wants to change the group's membership. Ends as a proposal does.
+    /// A request to change the group's membership. Completes like a proposal.
     Change {
-        /// The caller's number for it, from the same numbers as those of proposals.
+        /// The caller's request id, from the same id space as proposals.
         request: u64,
-        /// The replica that joins, is promoted or leaves.
+        /// The replica to add, promote or remove.
         change: Change,
-        /// Bytes of the caller's that are replicated with the change; may be empty.
+        /// Caller data that is replicated with the change. May be empty.
         data: Vec<u8>,
     },
-    /// An operator wants another replica to lead. Nothing comes of it where that one does not answer.
+    /// A request to transfer leadership. Has no effect if the target does not respond.
     Transfer {
-        /// The replica that is to lead; one that does not vote is ignored.
+        /// The intended leader. The request is ignored unless this replica is a voter.
         to: ReplicaId,
     },
-    /// A snapshot is durable that covers all entries through this one, which was applied; the log
-    /// need not reach back beyond it any more, but for those that are to be kept for replicas that
-    /// are a little behind.
+    /// A snapshot of the applied entries through `mark` is durable. The log can be compacted up to
+    /// that point, except for the entries kept for replicas that lag slightly.
     Snapshotted {
-        /// As [`Replica::mark`](crate::Replica::mark) said when the snapshot was taken.
+        /// The value of [`Replica::mark`](crate::Replica::mark) when the snapshot was taken.
         mark: Mark,
-        /// How many entries before its end are kept.
+        /// The number of entries before the end of the snapshot to keep in the log.
         num_kept: u64,
     },
     /// The result of an [`Output::SendSnapshot`].
     SnapshotSent {
-        /// The peer that the snapshot was for.
+        /// The recipient of the snapshot.
         to: ReplicaId,
-        /// Whether the snapshot has arrived, and its message was handed over.
+        /// Whether the snapshot arrived and its message was delivered.
         is_there: bool,
     },
-    /// A peer cannot be reached: the last messages to it are lost.
+    /// A peer is unreachable, and the latest messages to it were lost.
     Unreachable {
-        /// The peer that the messages were for.
+        /// The unreachable peer.
         peer: ReplicaId,
     },
-    /// This batch and all before it are durable.
+    /// This batch and all earlier batches are durable.
     Persisted {
-        /// The number of the [`Output::Persist`].
+        /// The batch number from [`Output::Persist`].
         batch: u64,
     },
 }
 
-/// An action that the caller has to take; outputs are carried out in their order.
+/// An action for the caller to perform. Outputs must be executed in order.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Output {
-    /// Make this durable, all of it or nothing, and say [`Input::Persisted`]. Batches are made
-    /// durable in their order; several may share a sync.
+    /// Persist this batch atomically, then report [`Input::Persisted`]. Batches must become durable
+    /// in order. Several batches may share one sync.
     Persist {
-        /// Rises from batch to batch; not without gaps.
+        /// The batch number. Strictly increasing, but not necessarily consecutive.
         batch: u64,
-        /// Entries with neighbouring indexes. The log ends with the last of them: what stood at
-        /// their places or behind must go. Empty where only the hard state changes.
+        /// Entries with consecutive indexes. They become the end of the log: existing entries at
+        /// the same or later indexes must be removed. Empty if only the hard state changes.
         entries: Vec<Entry>,
-        /// The new hard state; `None` if it stays as it is.
+        /// The new hard state, or `None` if it is unchanged.
         hard_state: Option<HardState>,
-        /// Before the entries: the log is given up for a snapshot that ends here, which was received
-        /// and is durable. `None` mostly.
+        /// If set, replace the log with the received, durable snapshot that ends at this mark
+        /// before writing the entries. Usually `None`.
         restore: Option<Mark>,
     },
-    /// Entries up to this one are needed no more.
+    /// A prefix of the log can be deleted.
     Discard {
-        /// The index of the last entry that may go.
+        /// The index of the last entry that can be deleted.
         through: u64,
     },
-    /// The state is to become that of the snapshot that ends here, which was received. Comes when the
-    /// batch is durable that gave up the log for it.
+    /// Replace the state with the received snapshot that ends at `mark`. Emitted once the batch
+    /// that replaced the log with this snapshot is durable.
     Restore {
-        /// The end of the snapshot, and the group there.
+        /// The end of the snapshot and the membership at that point.
         mark: Mark,
     },
-    /// A peer is too far behind for the log: it needs the newest snapshot. Send it that, then hand it
-    /// the message, and say [`Input::SnapshotSent`].
+    /// A peer lags too far to catch up from the log. Send it the latest snapshot, deliver the
+    /// message, then report [`Input::SnapshotSent`].
     SendSnapshot {
-        /// The peer.
+        /// The recipient.
         to: ReplicaId,
-        /// The last entry that the wanted snapshot covers.
+        /// The index of the last entry in the required snapshot.
         index: u64,
-        /// For [`Input::Message`] there, once the snapshot is durable.
+        /// The message to deliver as [`Input::Message`] once the snapshot is durable on the peer.
         bytes: Vec<u8>,
     },
-    /// Send this to a peer; it may be lost, late or doubled.
+    /// Send a message to a peer. The message may be lost, delayed or duplicated.
     Send {
-        /// The peer.
+        /// The recipient.
         to: ReplicaId,
-        /// Opaque; for [`Input::Message`] there.
+        /// Opaque bytes to deliver as [`Input::Message`] on the peer.
         bytes: Vec<u8>,
     },
-    /// This is committed and durable here: apply it. Every replica applies the same sequence, from
-    /// the beginning after every start.
+    /// Apply an entry that is committed and locally durable. Every replica applies the same
+    /// sequence of entries, and replays it from the beginning after each start.
     Apply {
-        /// Its place in the log. Rises; the entries that open a term are left out.
+        /// The log index. Strictly increasing, but skips the empty entry that starts each term.
         index: u64,
-        /// The term of the leader that wrote it.
+        /// The term of the leader that wrote the entry.
         term: u64,
-        /// The bytes that were proposed.
+        /// The proposed data.
         data: Vec<u8>,
-        /// The number of the proposal, if it was made here since the start.
+        /// The request id, if this replica proposed the entry since it last started.
         request: Option<u64>,
     },
-    /// The group has changed. It is an entry of the log as those of [`Output::Apply`] are.
+    /// A membership change was applied. It occupies a log entry, like [`Output::Apply`].
     Changed {
-        /// Its place in the log.
+        /// The log index.
         index: u64,
-        /// The term of the leader that wrote it.
+        /// The term of the leader that wrote the entry.
         term: u64,
-        /// The change that was proposed.
+        /// The proposed change.
         change: Change,
-        /// The members of the group now; as before where the change made no sense any more.
+        /// The resulting membership. Unchanged if the change had become invalid.
         membership: Membership,
-        /// The bytes that came with the change.
+        /// The caller data that was replicated with the change.
         data: Vec<u8>,
-        /// The number of the proposal, if it was made here since the start.
+        /// The request id, if this replica proposed the change since it last started.
         request: Option<u64>,
     },
-    /// All is applied that was acknowledged to anybody before the read was asked for, and this
-    /// replica led since then.
+    /// A read can be served. Every entry that was acknowledged before the read was requested has
+    /// been applied, and this replica has confirmed its leadership since the request.
     Readable {
-        /// The number of the read.
+        /// The request id of the read.
         request: u64,
     },
-    /// A proposal will never be applied, or a read cannot be answered here.
+    /// A proposal will never be applied, or this replica cannot serve a read.
     Dropped {
-        /// The number of the proposal or the read.
+        /// The request id of the proposal or read.
         request: u64,
-        /// The reason, and what to do, for a person.
+        /// A human-readable reason that includes what to do next.
         reason: String,
     },
     /// The leader has changed, or this replica has become ready to lead.
     Leader {
-        /// The newest term seen.
+        /// The latest term seen.
         term: u64,
-        /// The leader of that term, as far as this replica knows.
+        /// The leader of that term, if known to this replica.
         leader: Option<ReplicaId>,
-        /// Whether this replica leads and has applied all that earlier leaders committed, so that
-        /// its state is fit to decide from. Comes later than `leader` naming this replica.
+        /// Whether this replica is the leader and has applied all entries committed by earlier
+        /// leaders, so that decisions can be based on its state. Becomes true some time after
+        /// `leader` first names this replica.
         is_me: bool,
     },
-    /// The cluster's promises do not hold: this replica does nothing any more.
+    /// A Raft safety guarantee was violated. The replica ignores all further input.
     Broken {
-        /// The contradiction, for a person.
+        /// A human-readable description of the violation.
         reason: String,
     },
 }

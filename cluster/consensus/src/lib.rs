@@ -1,19 +1,19 @@
-//! Raft without IO: raft-rs behind one surface of inputs and outputs.
+//! Raft consensus without IO: a wrapper around raft-rs that turns inputs into outputs.
 //!
-//! 1. [`Replica`]: the machine; [`Input`]s in, [`Output`]s out.
-//! 2. [`Options`]: its id and its timeouts.
-//! 3. The plain values that cross its face: [`Entry`], [`HardState`], [`Recovered`], [`ReplicaId`],
-//!    [`Membership`] and the [`Change`]s of it, and the [`Mark`] at which a snapshot ends.
+//! 1. [`Replica`]: the state machine, which handles [`Input`]s and emits [`Output`]s.
+//! 2. [`Options`]: a replica's id and timeouts.
+//! 3. The plain data types of the API: [`Entry`], [`HardState`], [`Recovered`], [`ReplicaId`],
+//!    [`Membership`], [`Change`], and [`Mark`] (the log position at which a snapshot ends).
 //!
-//! The only crate that imports raft-rs. It has no clock, no thread, no socket and no disk: ticks,
-//! messages and "this is durable now" come in, "make this durable", "send this" and "apply this"
-//! go out. It knows neither what an entry means nor what is in a snapshot.
+//! This is the only crate that imports raft-rs. It uses no clock, thread, socket or disk. The
+//! caller supplies ticks, messages and write completions, and receives requests to persist, send
+//! and apply. The contents of entries and snapshots are opaque to this crate.
 //!
-//! Promises:
+//! Guarantees:
 //!
-//! - Nothing is sent or applied before what it rests on is durable.
-//! - No type of raft-rs leaves this crate.
-//! - A contradiction stops the replica instead of spreading.
+//! - Nothing is sent or applied before the state that it depends on is durable.
+//! - No raft-rs type appears in the public API.
+//! - A replica that detects a safety violation stops instead of propagating it.
 
 mod change;
 mod check;

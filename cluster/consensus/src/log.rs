@@ -1,25 +1,26 @@
-//! The log as raft-rs reads it: in memory, from the entry behind its base.
+//! The in-memory log, which implements the raft-rs `Storage` trait.
 //!
-//! The log holds all that was handed to the store, durable or not; raft-rs itself knows which of it
-//! is durable (`on_persist_ready`). The caller makes it so.
+//! The log holds every entry after its base that was passed to the caller's store, whether or not
+//! it is durable yet. The caller persists the entries, and raft-rs tracks which ones are durable
+//! (`on_persist_ready`).
 
 use raft::eraftpb;
 use raft::{GetEntriesContext, RaftState, Storage, StorageError};
 
 use crate::types::{Entry, EntryKind, HardState, Mark, Membership, Recovered, ReplicaId};
 
-/// The entries, with the hard state and the snapshot's end that raft-rs asks for.
+/// The log entries, plus the hard state and snapshot position that raft-rs needs.
 pub(crate) struct Log {
-    /// The place before the first entry, and the term there.
+    /// The index and term of the entry just before the first one in `entries`.
     base: (u64, u64),
     entries: Vec<eraftpb::Entry>,
     hard_state: eraftpb::HardState,
-    /// Where the newest durable snapshot ends.
+    /// The end of the latest durable snapshot.
     snapshot: Mark,
 }
 
 impl Log {
-    /// The log of a store; it was checked.
+    /// Builds the log from recovered state that has already been validated.
     pub(crate) fn new(recovered: Recovered) -> Self {
         let Recovered {
             hard_state,
@@ -31,7 +32,7 @@ impl Log {
             .first()
             .is_some_and(|first| first.index <= start.index)
         {
-            // The first of them is only known to stand where it does.
+            // The term before the first entry is unknown, so that entry serves as the base.
             let first = entries.remove(0);
             base = (first.index, first.term);
         }
@@ -43,32 +44,32 @@ impl Log {
         }
     }
 
-    /// Where the newest snapshot ends.
+    /// Returns the end of the latest snapshot.
     pub(crate) fn snapshot_mark(&self) -> &Mark {
         &self.snapshot
     }
 
-    /// Puts entries at their places. Those that stood there or behind are gone: raft-rs hands over
-    /// the end of its log, so that anything behind belonged to a leader that was overtaken.
+    /// Stores entries at their indexes and removes existing entries at the same or later indexes.
+    /// raft-rs always passes the end of its log, so any later entry came from a deposed leader.
     pub(crate) fn append(&mut self, entries: &[eraftpb::Entry]) {
         if let Some(first) = entries.first() {
             let kept = self.position(first.index);
-            let kept = kept.expect("what is in a snapshot is not written again");
+            let kept = kept.expect("entries covered by a snapshot are never rewritten");
             assert!(kept <= self.entries.len(), "raft-rs appends without gaps");
             self.entries.truncate(kept);
             self.entries.extend_from_slice(entries);
         }
     }
 
-    /// Replaces the whole log by a snapshot that was received.
+    /// Replaces the whole log with a received snapshot.
     pub(crate) fn restore(&mut self, mark: Mark) {
         self.base = (mark.index, mark.term);
         self.entries.clear();
         self.snapshot = mark;
     }
 
-    /// Drops entries that a new snapshot covers, but for the last `num_kept` of them. Returns the
-    /// last one that is dropped.
+    /// Drops the entries covered by a new snapshot, except for the last `num_kept`. Returns the
+    /// index of the last dropped entry.
     pub(crate) fn compact(&mut self, mark: Mark, num_kept: u64) -> Option<u64> {
         if mark.index <= self.snapshot.index {
             return None;
@@ -82,10 +83,10 @@ impl Log {
         Some(through)
     }
 
-    /// Where the entry of an index lies; `None` for the base and what is before it.
+    /// Returns the position of `index` in `entries`, or `None` if it is at or before the base.
     fn position(&self, index: u64) -> Option<usize> {
-        let behind = index.checked_sub(self.base.0)?;
-        usize::try_from(behind.checked_sub(1)?).ok()
+        let offset = index.checked_sub(self.base.0)?;
+        usize::try_from(offset.checked_sub(1)?).ok()
     }
 }
 
@@ -140,7 +141,7 @@ impl Storage for Log {
             let later = StorageError::SnapshotTemporarilyUnavailable;
             return Err(raft::Error::Store(later));
         }
-        // Only the end of the snapshot: its content travels separately, as a file.
+        // Metadata only: the snapshot's contents are transferred separately as a file.
         let mut snapshot = eraftpb::Snapshot::default();
         let metadata = snapshot.mut_metadata();
         metadata.index = self.snapshot.index;
@@ -157,8 +158,7 @@ fn conf_state_of(membership: &Membership) -> eraftpb::ConfState {
     eraftpb::ConfState::from((ids(&membership.voters), ids(&membership.learners)))
 }
 
-/// The plain value of a membership of raft-rs's; `None` for that of a group that changes in two
-/// steps.
+/// Converts a raft-rs membership. Returns `None` for a joint (two-phase) configuration.
 pub(crate) fn membership_of(conf_state: &eraftpb::ConfState) -> Option<Membership> {
     let ids = |ids: &[u64]| ids.iter().copied().map(ReplicaId).collect();
     let is_plain = conf_state.voters_outgoing.is_empty()
@@ -184,7 +184,7 @@ fn to_raft(entry: Entry) -> eraftpb::Entry {
     }
 }
 
-/// The plain value of an entry of raft-rs's.
+/// Converts a raft-rs entry to an [`Entry`].
 pub(crate) fn from_raft(entry: &eraftpb::Entry) -> Entry {
     let kind = match entry.entry_type {
         eraftpb::EntryType::EntryNormal => EntryKind::Normal,
@@ -209,7 +209,7 @@ fn hard_state_to_raft(hard_state: HardState) -> eraftpb::HardState {
     }
 }
 
-/// The plain value of a hard state of raft-rs's.
+/// Converts a raft-rs hard state to a [`HardState`].
 pub(crate) fn hard_state_from_raft(hard_state: &eraftpb::HardState) -> HardState {
     HardState {
         term: hard_state.term,

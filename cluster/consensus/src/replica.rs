@@ -1,9 +1,9 @@
-//! The state machine of a replica: it tells raft-rs what happened, and hands out what raft-rs wants
-//! done.
+//! The replica state machine, which feeds inputs to raft-rs and emits the work that raft-rs
+//! requests.
 //!
-//! Writes are asynchronous. A batch goes out as [`Output::Persist`]; what depends on it (votes,
-//! acknowledgements, the leader counting itself) waits in `pending` for [`Input::Persisted`], while
-//! a leader's own messages go at once (Raft thesis §10.2.1).
+//! Writes are asynchronous. Each batch is emitted as [`Output::Persist`]. Anything that depends on
+//! it (votes, acknowledgements, the leader counting itself toward a quorum) waits in `pending`
+//! until [`Input::Persisted`]. A leader's own messages are sent immediately (Raft thesis §10.2.1).
 
 mod group;
 mod proposing;
@@ -27,30 +27,30 @@ use proposing::QueuedProposals;
 use reads::PendingReads;
 pub use status::{Peer, Role, Status};
 
-/// At most this many bytes of proposals may wait to be committed; more are dropped, so that a
-/// leader without its quorum does not fill the memory.
+/// Maximum total size of uncommitted proposals. Further proposals are dropped, so that a leader
+/// without a quorum does not run out of memory.
 const MAX_UNCOMMITTED_BYTES: u64 = 64 << 20;
-/// Committed entries are handed over in portions of about this many bytes.
+/// Committed entries are applied in batches of about this many bytes.
 const MAX_APPLY_BYTES: u64 = 4 << 20;
-/// Messages of entries that may be on their way to one peer.
+/// Maximum number of in-flight append messages per peer.
 const MAX_INFLIGHT_MESSAGES: usize = 256;
 
-/// One member of the group that agrees on a log.
+/// One member of a Raft group.
 pub struct Replica {
     node: RawNode<Log>,
     options: Options,
-    /// Batches that are on their way to the disk, oldest first.
+    /// Batches that are being written to disk, oldest first.
     pending: VecDeque<PendingBatch>,
-    /// A hard state that no batch has carried yet. A commit index alone is not worth a sync, since
-    /// it is learned again: it goes with the next batch. The commit index of a change of the group
-    /// is worth one.
+    /// A hard state that has not been included in a batch yet. A new commit index alone does not
+    /// justify a sync, because it can be learned again, so it waits for the next batch. The
+    /// exception is a commit index that covers a membership change.
     unsaved: Option<HardState>,
-    /// Proposals that go into the log together.
+    /// Proposals waiting to be appended to the log as one batch.
     queued: QueuedProposals,
-    /// Proposals of this replica by the index that they were written at: their term and request.
+    /// The term and request id of each outstanding local proposal, keyed by log index.
     proposals: BTreeMap<u64, (u64, u64)>,
     reads: PendingReads,
-    /// The last entry that was applied, and the members of the group there.
+    /// The last applied entry and the membership at that point.
     applied: Mark,
     announced: Announced,
     num_refused: u64,
@@ -68,20 +68,20 @@ struct Announced {
 /// A batch that is not durable yet.
 struct PendingBatch {
     batch: u64,
-    /// The last of raft-rs's readies that is durable with this batch.
+    /// The number of the last raft-rs `Ready` that becomes durable with this batch.
     through: u64,
-    /// Messages that may leave when the batch is durable.
+    /// Messages to send once the batch is durable.
     messages: Vec<Message>,
-    /// The snapshot that is the state when the batch is durable.
+    /// The snapshot to restore once the batch is durable.
     restored: Option<Mark>,
 }
 
 impl Replica {
-    /// A replica with what its store gave back: the log is applied again from where its snapshot ends.
-    /// The only voter of a group campaigns at once.
+    /// Creates a replica from recovered state and replays the log from the end of its snapshot. If
+    /// the replica is the group's only voter, it starts an election immediately.
     ///
     /// # Errors
-    /// When the options contradict each other, or what was recovered is not a log.
+    /// Returns an error if the options are inconsistent or the recovered log is invalid.
     pub fn new(
         options: Options,
         mut recovered: Recovered,
@@ -103,7 +103,7 @@ impl Replica {
             pre_vote: true,
             ..Config::default()
         };
-        // A snapshot is of what was committed, whether or not that was noted.
+        // A snapshot contains only committed entries, even if the stored commit index is older.
         let commit = &mut recovered.hard_state.commit;
         *commit = (*commit).max(start.index);
         let log = Log::new(recovered);
@@ -132,15 +132,15 @@ impl Replica {
         Ok(replica)
     }
 
-    /// Takes one input.
+    /// Handles one input and appends the resulting actions to `outputs`.
     pub fn handle(&mut self, input: Input, outputs: &mut Vec<Output>) {
         if self.is_broken {
             return;
         }
         self.send_proposals(outputs);
         match input {
-            // While a snapshot is being restored, the replica cannot know whether it may lead: time
-            // stands still for it.
+            // While restoring a snapshot, the replica cannot know whether it is eligible to lead,
+            // so it ignores ticks.
             Input::Tick if self.is_restoring() => {}
             Input::Tick => {
                 self.node.tick();
@@ -178,45 +178,46 @@ impl Replica {
         }
     }
 
-    /// Whether this replica leads and has applied all that earlier leaders committed, as the last
-    /// [`Output::Leader`] said.
+    /// Whether this replica is the leader and has applied all entries committed by earlier leaders,
+    /// as reported in the last [`Output::Leader`].
     #[must_use]
     pub fn is_leader(&self) -> bool {
         self.announced.is_me && !self.is_broken
     }
 
-    /// The newest term this replica has seen.
+    /// Returns the latest term that this replica has seen.
     #[must_use]
     pub fn term(&self) -> u64 {
         self.node.raft.term
     }
 
-    /// How many inputs were ignored, since no correct peer or caller gives them.
+    /// Returns the number of inputs ignored because a correct peer or caller never produces them.
     #[must_use]
     pub fn num_refused(&self) -> u64 {
         self.num_refused
     }
 
-    /// The last entry that was applied, and the members of the group there: the mark for a snapshot
-    /// that is taken now.
+    /// Returns the last applied entry and the membership at that point. A snapshot of the current
+    /// state ends at this mark.
     #[must_use]
     pub fn mark(&self) -> &Mark {
         &self.applied
     }
 
-    /// Whether this replica is the whole group.
+    /// Whether this replica is the only member of the group.
     fn is_alone(&self) -> bool {
         self.applied.membership == Membership::of([self.options.id])
     }
 
-    /// Why nothing can be proposed or read here; `None` where this replica leads.
+    /// Returns the reason for rejecting proposals and reads, or `None` if this replica is the
+    /// leader.
     fn not_leading(&self) -> Option<String> {
         if self.node.raft.state == StateRole::Leader {
             return None;
         }
         Some(match self.node.raft.leader_id {
             raft::INVALID_ID => "no leader is known; try again".to_owned(),
-            leader => format!("replica {leader} leads; ask it"),
+            leader => format!("replica {leader} is the leader; try again on that replica"),
         })
     }
 
@@ -235,7 +236,7 @@ impl Replica {
         match check::check(&self.node.raft, from, bytes) {
             Ok(message)
                 if message.msg_type == MessageType::MsgTimeoutNow && self.is_restoring() => {}
-            // raft-rs answers with an error where it ignores a message; there is nothing to do.
+            // raft-rs returns an error when it ignores a message, which needs no handling.
             Ok(message) => drop(self.node.step(message)),
             Err(Refusal::Garbage(_)) => self.num_refused += 1,
             Err(Refusal::Impossible(reason)) => {
@@ -245,7 +246,7 @@ impl Replica {
         }
     }
 
-    /// Whether a snapshot was received and is not durable as the beginning of the log.
+    /// Whether a received snapshot has yet to be durably installed as the start of the log.
     #[must_use]
     pub fn is_restoring(&self) -> bool {
         self.pending
@@ -269,14 +270,14 @@ impl Replica {
 }
 
 impl Replica {
-    /// Hands out all that raft-rs wants done, then announces the leader if that has changed.
+    /// Emits all work that raft-rs has ready, then announces the leader if it has changed.
     fn settle(&mut self, outputs: &mut Vec<Output>) {
         while self.node.has_ready() {
             self.take_ready(outputs);
         }
         self.settle_reads(outputs);
-        // raft-rs draws a timeout by chance on every change of role; ours follows from the seed and
-        // the term, so that a run can be repeated. It is put in place before anything reads it.
+        // raft-rs picks a random timeout on every role change. Override it, before anything reads
+        // it, with one derived from the seed and the term, so that runs are reproducible.
         let ticks = election_timeout(&self.options, self.node.raft.term);
         self.node.raft.set_randomized_election_timeout(ticks);
         self.announce(outputs);
@@ -292,13 +293,14 @@ impl Replica {
         }
         self.node.mut_store().append(&entries);
         for state in ready.take_read_states() {
-            self.reads.may_be_read(&state.request_ctx, state.index);
+            self.reads.confirm(&state.request_ctx, state.index);
         }
         if let Some(hard_state) = ready.hs() {
             self.unsaved = Some(log::hard_state_from_raft(hard_state));
         }
-        // The membership changes once the change is committed. A replica that forgot that would ask
-        // the old members for their votes, of which too few may be left.
+        // A membership change takes effect when it is committed, so that commit must be durable. A
+        // replica that lost it would request votes from the old members, of which too few may
+        // remain.
         let changes = |entry: &eraftpb::Entry| entry.entry_type != EntryType::EntryNormal;
         let must_sync = ready.must_sync()
             || self.unsaved.is_some() && ready.committed_entries().iter().any(changes);
@@ -324,7 +326,7 @@ impl Replica {
                 messages,
                 restored,
             }),
-            // Nothing to write, but raft-rs counts its readies in order.
+            // There is nothing to write, but raft-rs requires each `Ready` to complete in order.
             Some(last) => {
                 last.through = number;
                 last.messages.extend(messages);
@@ -347,10 +349,10 @@ impl Replica {
                 if (index, term) == (entry.index, entry.term) {
                     request = Some(number);
                 } else {
-                    // Only now is it certain: until another entry is committed at its place, a
-                    // replica that holds the proposal might still lead and commit it.
-                    let reason =
-                        "a new leader put another entry in its place; try again".to_owned();
+                    // The proposal is certain to be lost only once another entry is committed at
+                    // its index. Until then, a replica that holds it could become leader and commit
+                    // it.
+                    let reason = "a new leader overwrote the proposal; try again".to_owned();
                     outputs.push(Output::Dropped {
                         request: number,
                         reason,
@@ -366,7 +368,7 @@ impl Replica {
             } = log::from_raft(entry);
             match kind {
                 EntryKind::Config => self.changed(index, term, &data, request, outputs),
-                // The empty entry with which a new leader opens its term.
+                // The empty entry that a new leader appends at the start of its term.
                 EntryKind::Normal if data.is_empty() => {}
                 EntryKind::Normal => outputs.push(Output::Apply {
                     index,
@@ -385,7 +387,7 @@ impl Replica {
         outputs.extend(messages.into_iter().map(|message| {
             let bytes = message
                 .write_to_bytes()
-                .expect("every field of raft-rs's messages is optional");
+                .expect("all fields of a raft-rs message are optional");
             let to = ReplicaId(message.to);
             if message.msg_type == MessageType::MsgSnapshot {
                 let index = message.get_snapshot().get_metadata().index;
@@ -398,7 +400,8 @@ impl Replica {
     fn announce(&mut self, outputs: &mut Vec<Output>) {
         let raft = &self.node.raft;
         let leader = (raft.leader_id != raft::INVALID_ID).then_some(ReplicaId(raft.leader_id));
-        // The entry that opens its term is behind all that earlier leaders committed (Raft §8).
+        // The first entry of a leader's term follows all entries committed by earlier leaders (Raft
+        // §8).
         let is_me = raft.state == StateRole::Leader && raft.apply_to_current_term();
         let now = Announced {
             term: raft.term,
@@ -431,13 +434,14 @@ impl std::fmt::Debug for Replica {
     }
 }
 
-/// In ticks: from `election_ticks` to below twice that, by the seed, the replica and the term.
+/// Returns a timeout in `election_ticks..2 * election_ticks`, derived from the seed, the replica id
+/// and the term.
 fn election_timeout(options: &Options, term: u64) -> usize {
     let drawn = mix(mix(mix(options.seed) ^ options.id.0) ^ term);
     (options.election_ticks + (drawn % u64::from(options.election_ticks)) as u32) as usize
 }
 
-/// The finalizer of SplitMix64 (Steele, Lea, Flood 2014) after one step of its counter.
+/// Advances a SplitMix64 counter by one step and applies its finalizer (Steele, Lea, Flood 2014).
 fn mix(value: u64) -> u64 {
     let value = value.wrapping_add(0x9e37_79b9_7f4a_7c15);
     let value = (value ^ (value >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);

@@ -1,68 +1,69 @@
-//! The plain values that cross this crate's face; none of raft-rs's types do.
+//! The plain data types of this crate's API, which exposes no raft-rs types.
 
 use std::collections::BTreeSet;
 
-/// One replica of the control plane; never 0.
+/// The id of a control plane replica. Never 0.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ReplicaId(pub u64);
 
-/// The identity and the timeouts of a replica.
+/// A replica's id and timeouts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Options {
     /// The id of this replica.
     pub id: ReplicaId,
-    /// The seed that election timeouts are drawn from.
+    /// The seed from which election timeouts are derived.
     pub seed: u64,
-    /// The lower bound of the election timeout, in ticks; the upper is twice that.
+    /// The minimum election timeout, in ticks. The upper bound is twice this value.
     pub election_ticks: u32,
-    /// The time between two heartbeats of a leader, in ticks.
+    /// The leader's heartbeat interval, in ticks.
     pub heartbeat_ticks: u32,
 }
 
-/// The promises that a replica must remember (Raft §5.2 and §5.4).
+/// The state that a replica must persist across restarts (Raft §5.2 and §5.4).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct HardState {
-    /// The newest term it has seen.
+    /// The latest term seen.
     pub term: u64,
-    /// The replica that it voted for in that term; 0 for none.
+    /// The replica voted for in that term, or 0 if no vote was cast.
     pub vote: u64,
-    /// The last index it knows to be committed.
+    /// The last index known to be committed.
     pub commit: u64,
 }
 
-/// The kind of an entry.
+/// The kind of a log entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum EntryKind {
-    /// A command of the caller's; empty where a new leader opened its term.
+    /// A command from the caller, or the empty entry that starts a new leader's term.
     Normal,
-    /// A change of the membership.
+    /// A membership change.
     Config,
 }
 
 /// One entry of the replicated log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Entry {
-    /// Its place in the log, from 1, without gaps.
+    /// The log index. Indexes are consecutive and start at 1.
     pub index: u64,
-    /// The term of the leader that wrote it.
+    /// The term of the leader that wrote the entry.
     pub term: u64,
-    /// Decides how the bytes are read.
+    /// Determines how `data` is interpreted.
     pub kind: EntryKind,
-    /// The command, or the change of the membership.
+    /// The encoded command or membership change.
     pub data: Vec<u8>,
 }
 
 /// The members of a group.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Membership {
-    /// The replicas that elect leaders; an entry counts once a majority of them has it.
+    /// The replicas that elect leaders. An entry is committed once a majority of them has stored
+    /// it.
     pub voters: BTreeSet<ReplicaId>,
     /// The replicas that only receive the log.
     pub learners: BTreeSet<ReplicaId>,
 }
 
 impl Membership {
-    /// A group of these voters.
+    /// Creates a membership with the given voters and no learners.
     #[must_use]
     pub fn of(voters: impl IntoIterator<Item = ReplicaId>) -> Self {
         Self {
@@ -71,38 +72,39 @@ impl Membership {
         }
     }
 
-    /// Whether a replica belongs to the group.
+    /// Whether the replica is a voter or a learner in this group.
     #[must_use]
     pub fn has(&self, id: ReplicaId) -> bool {
         self.voters.contains(&id) || self.learners.contains(&id)
     }
 }
 
-/// A change of the membership, of one replica at a time (Raft thesis §4.1).
+/// A membership change, which affects one replica at a time (Raft thesis §4.1).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Change {
-    /// A replica that is to receive the log, and does not vote yet.
+    /// Adds a replica that receives the log but does not vote yet.
     AddLearner(ReplicaId),
-    /// A learner that has caught up votes from now on.
+    /// Makes a learner that has caught up a voter.
     Promote(ReplicaId),
-    /// A replica that is not to belong to the group any more.
+    /// Removes a replica from the group.
     Remove(ReplicaId),
 }
 
-/// The end of a snapshot: a place in the log, and the members of the group there.
+/// The end of a snapshot: a log position and the membership at that position.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Mark {
-    /// The last entry that it covers; 0 for a replica that has nothing of the log yet.
+    /// The index of the last entry in the snapshot, or 0 if the replica has no log yet.
     pub index: u64,
     /// The term of that entry.
     pub term: u64,
-    /// The members of the group behind that entry.
+    /// The membership after that entry.
     pub membership: Membership,
 }
 
 impl Mark {
-    /// The beginning of a new group's log: behind a first entry that no replica ever sees, so that
-    /// every replica which comes later begins with a snapshot, and knows the group's first members.
+    /// Returns the start of a new group's log. The log starts after a first entry that no replica
+    /// ever receives, so every replica that joins later starts from a snapshot and learns the
+    /// group's initial members.
     #[must_use]
     pub fn genesis(voters: impl IntoIterator<Item = ReplicaId>) -> Self {
         Self {
@@ -113,20 +115,20 @@ impl Mark {
     }
 }
 
-/// The log and the promises that a store gives back after a restart.
+/// The log and hard state recovered from storage after a restart.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Recovered {
-    /// The last hard state that was made durable.
+    /// The last persisted hard state.
     pub hard_state: HardState,
-    /// The place behind which entries are applied: the end of the newest snapshot, or the genesis
-    /// of the group. The default is that of a replica that is to join a group.
+    /// The position after which entries are applied: the end of the latest snapshot, or the group's
+    /// genesis. A replica that is about to join a group uses the default value.
     pub start: Mark,
-    /// The log, without gaps; from the entry behind `start`, or from an earlier one.
+    /// Consecutive log entries, starting directly after `start` or earlier.
     pub entries: Vec<Entry>,
 }
 
 impl Recovered {
-    /// The store of a replica of a new group.
+    /// Returns the initial state for a replica of a new group.
     #[must_use]
     pub fn genesis(voters: impl IntoIterator<Item = ReplicaId>) -> Self {
         let start = Mark::genesis(voters);

@@ -1,21 +1,22 @@
-//! Pieces of curves, read when they are needed, and written together.
+//! Chunks, the units in which curves are stored. They are loaded on demand and written back in one
+//! batch.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 
 use crate::error::Error;
 
-/// The mean of neighbouring values.
+/// The mean of consecutive values.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) struct Point {
-    /// Where the first of them is: a step, or a time.
+    /// The position of the first value: a step or a time.
     pub(crate) at: u64,
     pub(crate) mean: f32,
-    /// How many there are.
+    /// The number of values averaged.
     pub(crate) count: u32,
 }
 
-/// Which piece of which curve of an owner.
+/// Identifies one chunk among the curves of a job or worker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Key {
     pub(crate) curve: u8,
@@ -23,13 +24,13 @@ pub(crate) struct Key {
     pub(crate) number: u64,
 }
 
-/// Reads a piece from the store.
+/// Loads a chunk from the store.
 type Load<'a> = dyn Fn(Key) -> Result<Vec<Point>, Error> + 'a;
 
-/// The pieces of one owner.
+/// A write-back cache of the chunks of one job or worker.
 pub(crate) struct Chunks<'a> {
     load: Box<Load<'a>>,
-    /// Those that were read or changed; an empty one is to be removed.
+    /// The loaded or modified chunks, each with a dirty flag. An empty dirty chunk is deleted.
     known: BTreeMap<Key, (Vec<Point>, bool)>,
 }
 
@@ -58,19 +59,19 @@ impl<'a> Chunks<'a> {
         Ok(points)
     }
 
-    /// Has a piece removed, without a look at it.
+    /// Marks a chunk for deletion without loading it.
     pub(crate) fn remove(&mut self, key: Key) {
         self.known.insert(key, (Vec::new(), true));
     }
 
-    /// All that has changed.
+    /// Returns the modified chunks.
     pub(crate) fn into_changes(self) -> impl Iterator<Item = (Key, Vec<Point>)> {
         let known = self.known.into_iter();
         known.filter_map(|(key, (points, is_changed))| is_changed.then_some((key, points)))
     }
 }
 
-/// Points as bytes, each 16.
+/// Encodes points as 16 bytes each.
 pub(crate) fn encode(points: &[Point]) -> Vec<u8> {
     let bytes = points.iter().flat_map(|point| {
         let (at, mean, count) = (
@@ -83,7 +84,7 @@ pub(crate) fn encode(points: &[Point]) -> Vec<u8> {
     bytes.collect()
 }
 
-/// The points of [`encode`]; `None` where the bytes are none.
+/// Decodes the output of [`encode`]. Returns `None` if the bytes are invalid.
 pub(crate) fn decode(bytes: &[u8]) -> Option<Vec<Point>> {
     let (points, []) = bytes.as_chunks::<16>() else {
         return None;

@@ -1,40 +1,41 @@
-//! One number over steps or over time, at several levels of detail: each level puts four points of the one below it
-//! together, and keeps so many of its newest points that the next one has all that it lacks.
+//! A curve: one metric over steps or time, stored at several resolutions. Each level averages four
+//! points of the level below it. A level keeps only its newest points, and older data is read from
+//! the coarser levels.
 
 use serde::{Deserialize, Serialize};
 
 use crate::chunks::{Chunks, Key, Point};
 use crate::error::Error;
 
-/// How many points of a level are one of the next.
+/// The number of points of one level that are averaged into one point of the next.
 const FACTOR: u64 = 4;
 
-/// The places of a piece.
-const CHUNK: u64 = 64;
+/// The number of point positions in a chunk.
+const CHUNK_LEN: u64 = 64;
 
-/// The pieces that a level keeps.
-const KEPT: u64 = 32;
+/// The number of chunks that each level retains.
+const RETAINED_CHUNKS: u64 = 32;
 
-/// As soon as a level has so many places, there is another one above it.
-const MAX_OF_LAST: u64 = 1024;
+/// A coarser level is added once the top level spans this many points.
+const MAX_TOP_LEVEL_POINTS: u64 = 1024;
 
-/// A curve's name, and how far it goes.
+/// A curve's name and extent.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Curve {
     pub(crate) name: String,
-    /// Where its first and its last value are; `None` while it has none.
+    /// The positions of the first and last value, or `None` if the curve is empty.
     ends: Option<(u64, u64)>,
-    /// By level: from which place on its points are kept.
+    /// For each level, the first position that is still retained.
     begins: Vec<u64>,
 }
 
-/// How many places a point of a level stands for.
+/// Returns the number of positions that one point covers at `level`.
 fn stride(level: u8) -> u64 {
     FACTOR.saturating_pow(u32::from(level))
 }
 
 fn key(curve: u8, level: u8, at: u64) -> Key {
-    let number = at / stride(level) / CHUNK;
+    let number = at / stride(level) / CHUNK_LEN;
     Key {
         curve,
         level,
@@ -42,8 +43,8 @@ fn key(curve: u8, level: u8, at: u64) -> Key {
     }
 }
 
-/// The pieces of a level between two places, both included.
-fn pieces(curve: u8, level: u8, from: u64, to: u64) -> impl Iterator<Item = Key> {
+/// Returns the keys of the chunks that cover `from..=to` at `level`.
+fn chunk_keys(curve: u8, level: u8, from: u64, to: u64) -> impl Iterator<Item = Key> {
     let (first, last) = (key(curve, level, from), key(curve, level, to));
     (first.number..=last.number).map(move |number| Key { number, ..first })
 }
@@ -57,7 +58,7 @@ impl Curve {
         }
     }
 
-    /// Where its last value is.
+    /// Returns the position of the last value.
     pub(crate) fn last(&self) -> Option<u64> {
         self.ends.map(|(_, last)| last)
     }
@@ -66,12 +67,12 @@ impl Curve {
         u8::try_from(self.begins.len()).unwrap_or(u8::MAX)
     }
 
-    /// The level with the fewest points.
+    /// Returns the coarsest level.
     pub(crate) fn top(&self) -> u8 {
         self.num_levels().saturating_sub(1)
     }
 
-    /// From which place on the points of a level are kept.
+    /// Returns the first position that is still retained at `level`.
     fn begin(&self, level: u8) -> u64 {
         self.begins
             .get(usize::from(level))
@@ -79,7 +80,8 @@ impl Curve {
             .unwrap_or_default()
     }
 
-    /// Adds a value behind the last one; `number` is that of the curve among those of its owner.
+    /// Appends a value, unless it is non-finite or not after the last one. `number` is the curve's
+    /// index within its job or worker.
     pub(crate) fn add(
         &mut self,
         chunks: &mut Chunks<'_>,
@@ -91,29 +93,29 @@ impl Curve {
             return Ok(());
         }
         if self.ends.is_none() {
-            self.begins = vec![at / CHUNK * CHUNK];
+            self.begins = vec![at / CHUNK_LEN * CHUNK_LEN];
         }
         let (first, last) = self.ends.unwrap_or((at, at));
         for level in 1..self.num_levels() {
-            // Whoever shares a point here shares it above, too.
+            // Positions that share a point at this level also share one at every coarser level.
             if last / stride(level) == at / stride(level) {
                 break;
             }
             let begin = last / stride(level) * stride(level);
             let below = self.kept(chunks, number, level - 1, begin, last)?;
-            if let Some(whole) = below.into_iter().reduce(together) {
-                chunks.change(key(number, level, whole.at))?.push(whole);
+            if let Some(merged) = below.into_iter().reduce(merge) {
+                chunks.change(key(number, level, merged.at))?.push(merged);
             }
         }
-        // Before the finest levels forget what the new one is made of.
-        while (at - first) / stride(self.top()) >= MAX_OF_LAST {
+        // Build new levels before the finer levels evict the points that they are computed from.
+        while (at - first) / stride(self.top()) >= MAX_TOP_LEVEL_POINTS {
             let (below, level) = (self.top(), self.num_levels());
-            for whole in grouped(
+            for merged in grouped(
                 self.kept(chunks, number, below, first, last)?,
                 stride(level),
             ) {
-                if whole.at / stride(level) != at / stride(level) {
-                    chunks.change(key(number, level, whole.at))?.push(whole);
+                if merged.at / stride(level) != at / stride(level) {
+                    chunks.change(key(number, level, merged.at))?.push(merged);
                 }
             }
             self.begins
@@ -126,28 +128,30 @@ impl Curve {
         };
         chunks.change(key(number, 0, at))?.push(point);
         if self.ends.is_some() {
-            self.forget(chunks, number, last, at);
+            self.evict(chunks, number, last, at);
         }
         self.ends = Some((first, at));
         Ok(())
     }
 
-    /// Removes the pieces that are too old now that the curve goes on from one place to another.
-    fn forget(&mut self, chunks: &mut Chunks<'_>, curve: u8, from: u64, to: u64) {
+    /// Evicts the chunks that become too old when the end of the curve advances from `from` to
+    /// `to`.
+    fn evict(&mut self, chunks: &mut Chunks<'_>, curve: u8, from: u64, to: u64) {
         for (level, begin) in (0u8..).zip(&mut self.begins) {
             let (last, now) = (key(curve, level, from).number, key(curve, level, to).number);
             if last == now {
                 return;
             }
-            let oldest = (now + 1).saturating_sub(KEPT);
-            for key in pieces(curve, level, *begin, from).take_while(|key| key.number < oldest) {
+            let oldest = (now + 1).saturating_sub(RETAINED_CHUNKS);
+            for key in chunk_keys(curve, level, *begin, from).take_while(|key| key.number < oldest)
+            {
                 chunks.remove(key);
             }
-            *begin = (*begin).max(oldest * CHUNK * stride(level));
+            *begin = (*begin).max(oldest * CHUNK_LEN * stride(level));
         }
     }
 
-    /// The points of a level between two places, both included.
+    /// Returns the stored points of `level` in `from..=to`.
     fn kept(
         &self,
         chunks: &mut Chunks<'_>,
@@ -162,14 +166,15 @@ impl Curve {
         let from = from.max(first / stride(level) * stride(level));
         let (from, to) = (from.max(self.begin(level)), to.min(last));
         let mut points = Vec::new();
-        for key in pieces(curve, level, from, to) {
+        for key in chunk_keys(curve, level, from, to) {
             let chunk = chunks.read(key)?.iter();
             points.extend(chunk.filter(|point| (from..=to).contains(&point.at)));
         }
         Ok(points)
     }
 
-    /// The finest level that has all between two places in no more than about so many points, and its stride.
+    /// Returns the finest level that covers `from..=to` in at most about `max_points` points, and
+    /// that level's stride.
     pub(crate) fn level(&self, from: u64, to: u64, max_points: u64) -> (u8, u64) {
         let (first, last) = self.ends.unwrap_or_default();
         let (from, to) = (from.max(first), to.min(last));
@@ -182,7 +187,8 @@ impl Curve {
         (level, stride(level))
     }
 
-    /// The points of a level between two places, those that begin before the first of them and reach it included.
+    /// Returns the points of `level` in `from..=to`, including a point that starts before `from`
+    /// but covers it.
     pub(crate) fn points(
         &self,
         chunks: &mut Chunks<'_>,
@@ -196,42 +202,44 @@ impl Curve {
         let (Some(below), Some(last)) = (level.checked_sub(1), self.last()) else {
             return Ok(points);
         };
-        // The last point is not in its level before there is another one behind it.
+        // The last point is stored only once a later point begins, so compute it from the level
+        // below.
         let open = last / stride(level) * stride(level);
         if open <= to {
             let parts = self.points(chunks, curve, below, open.max(from), to)?;
-            points.extend(parts.into_iter().reduce(together));
+            points.extend(parts.into_iter().reduce(merge));
         }
         Ok(points)
     }
 
-    /// Makes all void that is behind a place.
-    pub(crate) fn cut(
+    /// Discards all values after position `after`. Returns whether there were any.
+    pub(crate) fn truncate(
         &mut self,
         chunks: &mut Chunks<'_>,
         curve: u8,
-        behind: u64,
+        after: u64,
     ) -> Result<bool, Error> {
-        let Some((first, last)) = self.ends.filter(|(_, last)| *last > behind) else {
+        let Some((first, last)) = self.ends.filter(|(_, last)| *last > after) else {
             return Ok(false);
         };
         for level in 0..self.num_levels() {
-            // From here on points are made again of those below them.
+            // Points from this position on are recomputed from the level below.
             let end = match level {
-                0 => behind + 1,
-                _ => behind / stride(level) * stride(level),
+                0 => after + 1,
+                _ => after / stride(level) * stride(level),
             };
-            let void = pieces(curve, level, end.max(self.begin(level)), last);
-            // What comes next is kept from here on, where nothing before it is.
+            let stale = chunk_keys(curve, level, end.max(self.begin(level)), last);
+            // If the retained range starts after the cut, move it back so that new points are
+            // visible.
             if let Some(begin) = self.begins.get_mut(usize::from(level)) {
                 *begin = (*begin).min(end);
             }
-            for key in void {
+            for key in stale {
                 chunks.change(key)?.retain(|point| point.at < end);
             }
         }
-        if first <= behind {
-            self.ends = Some((first, behind));
+        if first <= after {
+            self.ends = Some((first, after));
         } else {
             (self.ends, self.begins) = (None, vec![0]);
         }
@@ -239,19 +247,19 @@ impl Curve {
     }
 }
 
-/// Puts those together that share a point of so many places.
+/// Merges the points that fall into the same interval of `stride` positions.
 fn grouped(points: Vec<Point>, stride: u64) -> Vec<Point> {
     let mut groups: Vec<Point> = Vec::new();
     for point in points {
         match groups.last_mut() {
-            Some(last) if last.at / stride == point.at / stride => *last = together(*last, point),
+            Some(last) if last.at / stride == point.at / stride => *last = merge(*last, point),
             _ => groups.push(point),
         }
     }
     groups
 }
 
-fn together(one: Point, other: Point) -> Point {
+fn merge(one: Point, other: Point) -> Point {
     let count = one.count.saturating_add(other.count);
     let share = f64::from(other.count) / f64::from(count);
     let (mean, next) = (f64::from(one.mean), f64::from(other.mean));
@@ -266,7 +274,7 @@ fn together(one: Point, other: Point) -> Point {
 mod tests {
     use super::*;
 
-    /// A curve whose pieces are all in memory.
+    /// A curve that keeps all of its chunks in memory.
     struct InMemory(Curve, Chunks<'static>);
 
     impl InMemory {
@@ -285,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_curve_keeps_its_ends_and_its_mean_and_its_newest_points() {
+    fn long_curve_keeps_its_extent_mean_and_newest_points() {
         let mut curve = InMemory::new();
         for step in 1..=100_000 {
             curve.add(step, step as f64);
@@ -309,11 +317,14 @@ mod tests {
             .1
             .into_changes()
             .filter(|(_, points)| !points.is_empty());
-        assert!(kept.count() < 6 * 40, "what is kept is bounded");
+        assert!(
+            kept.count() < 6 * 40,
+            "the number of retained chunks is bounded"
+        );
     }
 
     #[test]
-    fn what_is_void_leaves_every_level_as_if_it_had_not_been() {
+    fn truncated_values_leave_no_trace_at_any_level() {
         let (mut once, mut again) = (InMemory::new(), InMemory::new());
         for step in 1..=5000 {
             once.add(step, f64::from(step as u32).sin());
@@ -323,8 +334,8 @@ mod tests {
             again.add(step, 1e6);
         }
         let num_levels = again.0.num_levels();
-        assert!(again.0.cut(&mut again.1, 0, 5000).unwrap());
-        assert!(!again.0.cut(&mut again.1, 0, 5000).unwrap());
+        assert!(again.0.truncate(&mut again.1, 0, 5000).unwrap());
+        assert!(!again.0.truncate(&mut again.1, 0, 5000).unwrap());
         for step in 5001..=5700 {
             once.add(step, 0.5);
             again.add(step, 0.5);
@@ -341,35 +352,32 @@ mod tests {
     }
 
     #[test]
-    fn steps_are_seen_that_are_made_again_from_far_back() {
+    fn steps_repeated_after_a_long_rollback_are_visible() {
         let mut curve = InMemory::new();
-        for behind in [5000, 0] {
+        for after in [5000, 0] {
             for step in 1..=20_000 {
                 curve.add(step, 1.0);
             }
-            assert!(curve.0.cut(&mut curve.1, 0, behind).unwrap());
-            for step in behind + 1..=behind + 100 {
+            assert!(curve.0.truncate(&mut curve.1, 0, after).unwrap());
+            for step in after + 1..=after + 100 {
                 curve.add(step, 2.0);
             }
-            let newest = curve.read(behind + 1, u64::MAX, 1500);
-            assert_eq!(newest.len(), 100, "behind {behind}");
+            let newest = curve.read(after + 1, u64::MAX, 1500);
+            assert_eq!(newest.len(), 100, "after step {after}");
             let all = curve.read(0, u64::MAX, 1500);
             let last = all.last().unwrap();
-            assert!(
-                (last.mean - 2.0).abs() < 0.3 && last.at > behind,
-                "{last:?}"
-            );
-            curve.0.cut(&mut curve.1, 0, 0).unwrap();
+            assert!((last.mean - 2.0).abs() < 0.3 && last.at > after, "{last:?}");
+            curve.0.truncate(&mut curve.1, 0, 0).unwrap();
         }
         let kept = curve
             .1
             .into_changes()
             .filter(|(_, points)| !points.is_empty());
-        assert_eq!(kept.count(), 0, "nothing is left of what is void");
+        assert_eq!(kept.count(), 0, "truncation removes all chunks");
     }
 
     #[test]
-    fn a_value_that_is_none_or_late_is_left_out() {
+    fn non_finite_and_out_of_order_values_are_ignored() {
         let mut curve = InMemory::new();
         for (at, value) in [(5, 1.0), (4, 2.0), (5, 2.0), (6, f64::NAN), (900_000, 3.0)] {
             curve.add(at, value);

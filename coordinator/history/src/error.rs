@@ -3,23 +3,23 @@
 use std::io;
 use std::path::PathBuf;
 
-/// Why there are no curves.
+/// An error from reading or updating curves.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// The store cannot be read or written.
-    #[error("the history of jobs and machines cannot be used: {0}")]
+    #[error("cannot access the metrics store: {0}")]
     Store(String),
-    /// The events of a job cannot be read.
-    #[error("{}: the events cannot be read", .path.display())]
+    /// A job's event log cannot be read.
+    #[error("{}: cannot read the event log", .path.display())]
     Events {
-        /// Their file.
+        /// The path of the event log.
         path: PathBuf,
-        /// The system's error.
+        /// The underlying IO error.
         #[source]
         source: io::Error,
     },
-    /// What is stored makes no sense.
-    #[error("the history is damaged")]
+    /// The stored data is corrupt.
+    #[error("the metrics store is corrupt")]
     Damaged,
 }
 

@@ -1,21 +1,22 @@
-//! What jobs and machines did over time, as curves: at full detail for recent time, thinned with age, in sled. It knows
-//! nothing of networks and clocks.
+//! The metrics store: time series ("curves") for jobs and machines, kept in sled. Recent data has
+//! full resolution and older data is downsampled. This crate uses no network or clock.
 //!
-//! 1. [`History`]: the store. What it has of a job follows from the job's events, and is made again from them where it
-//!    is missing or damaged.
-//! 2. `owner`: a job or a worker, whose curves are changed together; `of_job`: what an event adds to the curves of its job.
-//! 3. `of_machine`: what a worker says of its machine.
-//! 4. `curve`: one number at several levels of detail.
-//! 5. `chunks`: the pieces of curves, as the store has them.
+//! 1. [`History`]: the store. A job's curves are derived from its events, and are rebuilt from them
+//!    if they are missing or corrupt.
+//! 2. `owner`: the curves of one job or worker, which are updated together.
+//! 3. `job_events` and `machine_samples`: the values that job events and machine usage samples add
+//!    to curves.
+//! 4. `curve`: one metric at several resolutions.
+//! 5. `chunks`: the units in which curves are stored.
 
 mod chunks;
 mod curve;
 mod error;
-mod of_job;
-mod of_machine;
+mod job_events;
+mod machine_samples;
 mod owner;
 mod store;
 
 pub use error::Error;
-pub use of_machine::SECONDS_A_SAMPLE;
+pub use machine_samples::SECONDS_A_SAMPLE;
 pub use store::History;

@@ -1,4 +1,5 @@
-//! A job or a worker, whose curves are changed and read together.
+//! The curves and marks (timeline annotations) of one owner, which is a job or a worker. They are
+//! read and updated together.
 
 use std::collections::BTreeMap;
 
@@ -9,85 +10,87 @@ use crate::chunks::Chunks;
 use crate::curve::Curve;
 use crate::error::Error;
 
-/// The most curves of an owner: a program may name its metrics after anything.
+/// Maximum number of curves per owner. A program can report arbitrary metric names.
 const MAX_CURVES: usize = 64;
 
-/// The most marks of a job; the oldest go.
+/// Maximum number of marks per job. The oldest are deleted first.
 const MAX_MARKS: u64 = 500;
 
-/// Where a request does not say how many points it wants: about what a wide screen has room for.
-const POINTS: u64 = 1500;
+/// The default number of points per curve in a reply, roughly the width of a wide screen.
+const DEFAULT_MAX_POINTS: u64 = 1500;
 
-/// What is kept of a job or a worker beside its curves.
+/// The metadata stored for a job or worker in addition to its chunks.
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub(crate) struct Facts {
-    /// So many bytes of the job's events are in the curves.
+pub(crate) struct Metadata {
+    /// The number of bytes of the job's event log that have been ingested.
     pub(crate) position: u64,
     pub(crate) history: u64,
     pub(crate) step: u64,
     pub(crate) num_ranks: u32,
-    /// Rises when points become void.
+    /// Incremented whenever points are discarded.
     version: u64,
     num_marks: u64,
-    /// The last mark, where it is a checkpoint: of several in a row the newest stays.
+    /// The number of the last mark, if it is a checkpoint. Only the newest of consecutive
+    /// checkpoint marks is kept.
     last_checkpoint: Option<u64>,
     pub(crate) curves: Vec<Curve>,
 }
 
-/// A job or a worker, with its changes.
+/// The state of a job or worker, including changes that have not been written yet.
 pub(crate) struct Owner<'a> {
-    pub(crate) facts: Facts,
+    pub(crate) metadata: Metadata,
     pub(crate) chunks: Chunks<'a>,
-    /// New ones by their number; `None` where one goes.
+    /// Changed marks, keyed by number. `None` means that the mark is deleted.
     pub(crate) marks: BTreeMap<u64, Option<Mark>>,
 }
 
 impl Owner<'_> {
-    /// Adds a value to one of the curves.
+    /// Appends a value to the named curve, creating the curve if needed.
     pub(crate) fn put(&mut self, name: &str, at: u64, value: f64) -> Result<(), Error> {
-        let curves = &mut self.facts.curves;
-        let place = match curves.iter().position(|curve| curve.name == name) {
-            Some(place) => place,
+        let curves = &mut self.metadata.curves;
+        let index = match curves.iter().position(|curve| curve.name == name) {
+            Some(index) => index,
             None if curves.len() < MAX_CURVES && value.is_finite() => {
                 curves.push(Curve::new(name));
                 curves.len() - 1
             }
             None => return Ok(()),
         };
-        curves[place].add(&mut self.chunks, number(place), at, value)
+        curves[index].add(&mut self.chunks, number(index), at, value)
     }
 
-    /// Where the last value of any curve is.
+    /// Returns the position of the last value across all curves.
     pub(crate) fn last(&self) -> Option<u64> {
-        self.facts.curves.iter().filter_map(Curve::last).max()
+        self.metadata.curves.iter().filter_map(Curve::last).max()
     }
 
-    /// Makes all void that is behind a place.
-    pub(crate) fn cut(&mut self, behind: u64) -> Result<(), Error> {
-        for (place, curve) in self.facts.curves.iter_mut().enumerate() {
-            if curve.cut(&mut self.chunks, number(place), behind)? {
-                self.facts.version += 1;
+    /// Discards all values after position `after`.
+    pub(crate) fn truncate(&mut self, after: u64) -> Result<(), Error> {
+        for (index, curve) in self.metadata.curves.iter_mut().enumerate() {
+            if curve.truncate(&mut self.chunks, number(index), after)? {
+                self.metadata.version += 1;
             }
         }
         Ok(())
     }
 
-    /// Adds something that happened.
+    /// Records a mark for an event.
     pub(crate) fn mark(&mut self, mark: Mark) {
-        let next = self.facts.num_marks;
+        let next = self.metadata.num_marks;
         let is_checkpoint = mark.kind == "checkpoint";
-        if is_checkpoint && let Some(last) = self.facts.last_checkpoint {
+        if is_checkpoint && let Some(last) = self.metadata.last_checkpoint {
             self.marks.insert(last, None);
         }
-        self.facts.last_checkpoint = is_checkpoint.then_some(next);
+        self.metadata.last_checkpoint = is_checkpoint.then_some(next);
         self.marks.insert(next, Some(mark));
         if let Some(oldest) = next.checked_sub(MAX_MARKS) {
             self.marks.insert(oldest, None);
         }
-        self.facts.num_marks += 1;
+        self.metadata.num_marks += 1;
     }
 
-    /// What a request wants of the curves; a place in them is so many of the request's places.
+    /// Returns the requested points. One curve position equals `unit` positions in the request and
+    /// the reply.
     pub(crate) fn read(
         &mut self,
         request: &CurvesRequest,
@@ -99,37 +102,38 @@ impl Owner<'_> {
             to => to / unit,
         };
         let max_points = match request.max_points {
-            0 => POINTS,
+            0 => DEFAULT_MAX_POINTS,
             max_points => u64::from(max_points),
         };
-        let curves = self.facts.curves.iter();
+        let curves = self.metadata.curves.iter();
         let levels = curves.map(|curve| curve.level(from, to, max_points));
         let (level, stride) = levels.max().unwrap_or((0, 1));
         let known = request.known.as_ref();
-        let known = known
-            .filter(|known| (known.stride, known.version) == (stride * unit, self.facts.version));
+        let known = known.filter(|known| {
+            (known.stride, known.version) == (stride * unit, self.metadata.version)
+        });
         let mut reply = CurvesReply {
             adds: known.is_some(),
             known: Some(CurvesKnown {
                 stride: stride * unit,
-                version: self.facts.version,
+                version: self.metadata.version,
                 last: BTreeMap::new(),
-                num_marks: self.facts.num_marks,
+                num_marks: self.metadata.num_marks,
             }),
             ..CurvesReply::default()
         };
-        for (place, curve) in self.facts.curves.iter().enumerate() {
+        for (index, curve) in self.metadata.curves.iter().enumerate() {
             let last = curve.last().map(|last| last * unit);
-            let had = known.and_then(|known| known.last.get(&curve.name).copied());
+            let client_last = known.and_then(|known| known.last.get(&curve.name).copied());
             if let (Some(last), Some(known)) = (last, &mut reply.known) {
                 known.last.insert(curve.name.clone(), last);
             }
-            if known.is_some() && last == had {
+            if known.is_some() && last == client_last {
                 continue;
             }
-            let from = had.map_or(from, |had| had / unit);
+            let from = client_last.map_or(from, |client_last| client_last / unit);
             let level = level.min(curve.top());
-            let points = curve.points(&mut self.chunks, number(place), level, from, to)?;
+            let points = curve.points(&mut self.chunks, number(index), level, from, to)?;
             reply.curves.push(Points {
                 name: curve.name.clone(),
                 at: points.iter().map(|point| point.at * unit).collect(),
@@ -140,6 +144,6 @@ impl Owner<'_> {
     }
 }
 
-fn number(place: usize) -> u8 {
-    u8::try_from(place).unwrap_or(u8::MAX)
+fn number(index: usize) -> u8 {
+    u8::try_from(index).unwrap_or(u8::MAX)
 }

@@ -1,4 +1,4 @@
-//! The store: what belongs to one job or worker is read and written together.
+//! The sled-backed metrics store. All data of one job or worker is read and written together.
 
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
@@ -12,33 +12,33 @@ use prost::Message as _;
 use crate::chunks::{self, Chunks, Key};
 use crate::curve::Curve;
 use crate::error::Error;
-use crate::of_machine::{SECONDS_A_SAMPLE, Sample};
-use crate::owner::{Facts, Owner};
-use crate::{of_job, of_machine};
+use crate::machine_samples::{SECONDS_A_SAMPLE, Sample};
+use crate::owner::{Metadata, Owner};
+use crate::{job_events, machine_samples};
 
-/// Beyond this size the curves of jobs are forgotten.
+/// Job curves are deleted when the store grows beyond this size.
 const MAX_BYTES: u64 = 4 << 30;
 
-/// What the store keeps in memory.
+/// The size of the in-memory cache.
 const CACHE_BYTES: u64 = 32 << 20;
 
-/// Between two syncs; what a crash takes is made again.
+/// The interval between syncs. Data lost in a crash is rebuilt.
 const SYNC_EVERY_MS: u64 = 10_000;
 
-/// The samples of a machine that wait in memory, to be written together.
-const MAX_WAITING: usize = 30;
+/// The number of samples per machine that are buffered in memory and written as one batch.
+const MAX_BUFFERED: usize = 30;
 
-/// The first byte of the keys of jobs, and of workers.
+/// The first byte of job keys and worker keys, respectively.
 const JOB: u8 = b'j';
 const WORKER: u8 = b'w';
 
-/// Whether an error of the system says that a file is not what it was.
-fn is_damage(error: &io::Error) -> bool {
+/// Whether an IO error indicates a corrupt file.
+fn is_corruption(error: &io::Error) -> bool {
     use io::ErrorKind::{InvalidData, InvalidInput, UnexpectedEof};
     matches!(error.kind(), InvalidData | InvalidInput | UnexpectedEof)
 }
 
-/// A job's or a worker's name as the beginning of its keys.
+/// The key prefix of a job or worker, derived from its name.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Name(Vec<u8>);
 
@@ -56,13 +56,13 @@ impl Name {
         Self::new(WORKER, name)
     }
 
-    fn facts(&self) -> Vec<u8> {
+    fn metadata(&self) -> Vec<u8> {
         [&*self.0, b"f"].concat()
     }
 
     fn chunk(&self, key: Key) -> Vec<u8> {
-        let of_curve = [b'c', key.curve, key.level];
-        [&*self.0, &of_curve, &key.number.to_be_bytes()].concat()
+        let curve_prefix = [b'c', key.curve, key.level];
+        [&*self.0, &curve_prefix, &key.number.to_be_bytes()].concat()
     }
 
     fn marks(&self) -> Vec<u8> {
@@ -74,20 +74,20 @@ impl Name {
     }
 }
 
-/// The curves of all jobs and machines.
+/// The metrics store, which holds the curves of all jobs and machines.
 #[derive(Debug)]
 pub struct History {
     db: sled::Db,
-    /// Each name has one of these while it is read and written.
+    /// Striped locks. The lock that a name hashes to is held while its data is read or written.
     locks: [Mutex<()>; 32],
-    waiting: Mutex<BTreeMap<String, Vec<Sample>>>,
+    buffered: Mutex<BTreeMap<String, Vec<Sample>>>,
 }
 
 impl Drop for History {
     fn drop(&mut self) {
-        let waiting = std::mem::take(&mut *lock(&self.waiting));
-        for (worker, samples) in waiting {
-            // What is lost now another coordinator may have.
+        let buffered = std::mem::take(&mut *lock(&self.buffered));
+        for (worker, samples) in buffered {
+            // Ignore errors: another coordinator may have the samples that are lost here.
             let _ = self.add(&Name::worker(&worker), &samples);
         }
     }
@@ -98,25 +98,26 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl History {
-    /// Opens the store in a folder; one that is damaged is begun anew. It may take as long as reading all of it.
+    /// Opens the store in `folder`, or recreates it empty if it is corrupt. This can take as long
+    /// as reading the whole store.
     ///
     /// # Errors
-    /// When the folder cannot be used.
+    /// Returns an error if the folder cannot be accessed.
     pub fn open(folder: &Path) -> Result<Self, Error> {
         let open = || {
             let config = sled::Config::new().path(folder);
             let config = config.cache_capacity(CACHE_BYTES);
             config.flush_every_ms(Some(SYNC_EVERY_MS)).open()
         };
-        // Of some damage the library panics.
+        // sled panics on some kinds of corruption.
         let opened = std::panic::catch_unwind(open);
         let db = match opened {
             Ok(Ok(db)) => db,
-            Ok(Err(sled::Error::Io(error))) if !is_damage(&error) => {
+            Ok(Err(sled::Error::Io(error))) if !is_corruption(&error) => {
                 return Err(Error::Store(error.to_string()));
             }
             _ => {
-                tracing::warn!("the history of jobs and machines is damaged, and begins anew");
+                tracing::warn!("the metrics store is corrupt and will be recreated");
                 let removed = std::fs::remove_dir_all(folder);
                 removed.map_err(|error| Error::Store(error.to_string()))?;
                 open()?
@@ -125,16 +126,16 @@ impl History {
         let history = Self {
             db,
             locks: Default::default(),
-            waiting: Mutex::default(),
+            buffered: Mutex::default(),
         };
         history.trim()?;
         Ok(history)
     }
 
-    /// Forgets the curves of all jobs where the store has become too large: they are made again when somebody asks.
+    /// Deletes the curves of all jobs if the store has grown too large. They are rebuilt on demand.
     ///
     /// # Errors
-    /// When the store cannot be written.
+    /// Returns an error if the store cannot be written.
     pub fn trim(&self) -> Result<(), Error> {
         if self.db.size_on_disk()? <= MAX_BYTES {
             return Ok(());
@@ -145,10 +146,11 @@ impl History {
         Ok(())
     }
 
-    /// What a request wants of a job. `events` is the file of its events, of which `end` bytes count.
+    /// Returns the requested curves of a job. `events` is the path of its event log, of which the
+    /// first `end` bytes are valid.
     ///
     /// # Errors
-    /// When the events or the store cannot be read.
+    /// Returns an error if the event log or the store cannot be read.
     pub fn job(
         &self,
         job: &str,
@@ -158,12 +160,13 @@ impl History {
     ) -> Result<CurvesReply, Error> {
         let name = Name::job(job);
         let catch_up = || {
-            let is_behind = || Ok::<_, Error>(self.facts(&name)?.position < end);
-            // Others may ask between two parts of a long file.
+            let has_new_events = || Ok::<_, Error>(self.metadata(&name)?.position < end);
+            // Release the lock between batches of a long log, so that other requests can proceed.
             let take = || {
                 let _locked = self.lock(&name);
                 Ok::<_, Error>(
-                    is_behind()? && self.change(&name, |owner| of_job::take(owner, events, end))?,
+                    has_new_events()?
+                        && self.change(&name, |owner| job_events::ingest(owner, events, end))?,
                 )
             };
             while take()? {}
@@ -172,44 +175,45 @@ impl History {
         };
         match catch_up() {
             Err(Error::Damaged) => {
-                self.forget(&name)?;
+                self.clear(&name)?;
                 catch_up()
             }
             other => other,
         }
     }
 
-    /// What a request wants of a worker's machine.
+    /// Returns the requested curves of a worker's machine.
     ///
     /// # Errors
-    /// When the store cannot be read.
+    /// Returns an error if the store cannot be read.
     pub fn worker(&self, worker: &str, request: &CurvesRequest) -> Result<CurvesReply, Error> {
         let name = Name::worker(worker);
         let _locked = self.lock(&name);
-        self.add_waiting(&name, worker)?;
+        self.flush_buffered(&name, worker)?;
         match self.read(&name, request, SECONDS_A_SAMPLE) {
             Err(Error::Damaged) => {
-                self.forget(&name)?;
+                self.clear(&name)?;
                 self.read(&name, request, SECONDS_A_SAMPLE)
             }
             other => other,
         }
     }
 
-    /// When the last sample of a worker's machine was taken that is known, in seconds since the epoch; 0 where there is none.
+    /// Returns the time of the latest known sample of a worker's machine, in seconds since the Unix
+    /// epoch, or 0 if there are no samples.
     ///
     /// # Errors
-    /// When the store cannot be read.
+    /// Returns an error if the store cannot be read.
     pub fn last_of_worker(&self, worker: &str) -> Result<u64, Error> {
-        let waiting = lock(&self.waiting);
-        let waiting = waiting
+        let buffered = lock(&self.buffered);
+        let buffered = buffered
             .get(worker)
             .and_then(|known| known.last().map(|last| last.0));
-        let last = match waiting {
+        let last = match buffered {
             Some(last) => Some(last),
-            None => match self.facts(&Name::worker(worker)) {
-                Ok(facts) => facts.curves.iter().filter_map(Curve::last).max(),
-                // It is made again when the next sample comes.
+            None => match self.metadata(&Name::worker(worker)) {
+                Ok(metadata) => metadata.curves.iter().filter_map(Curve::last).max(),
+                // The corrupt data is reset when the next samples are stored.
                 Err(Error::Damaged) => None,
                 Err(error) => return Err(error),
             },
@@ -217,39 +221,40 @@ impl History {
         Ok(last.unwrap_or_default() * SECONDS_A_SAMPLE)
     }
 
-    /// Keeps samples of workers' machines, each with the seconds since the epoch when it was taken.
+    /// Records machine usage samples. Each has a worker name and a time in seconds since the Unix
+    /// epoch.
     ///
     /// # Errors
-    /// When the store cannot be written.
+    /// Returns an error if the store cannot be written.
     pub fn note(&self, samples: Vec<(String, u64, MachineUse)>) -> Result<(), Error> {
         let mut full = Vec::new();
-        let mut waiting = lock(&self.waiting);
+        let mut buffered = lock(&self.buffered);
         for (worker, time, sample) in samples {
-            let known = waiting.entry(worker.clone()).or_default();
+            let known = buffered.entry(worker.clone()).or_default();
             let at = time / SECONDS_A_SAMPLE;
             if known.last().is_none_or(|last| last.0 != at) {
                 known.push((at, sample));
             }
-            if known.len() >= MAX_WAITING {
+            if known.len() >= MAX_BUFFERED {
                 full.push(worker);
             }
         }
-        drop(waiting);
+        drop(buffered);
         full.iter().try_for_each(|worker| {
             let name = Name::worker(worker);
             let _locked = self.lock(&name);
-            self.add_waiting(&name, worker)
+            self.flush_buffered(&name, worker)
         })
     }
 
-    /// Adds what another coordinator has of a worker's machine.
+    /// Backfills a worker's curves with data from another coordinator.
     ///
     /// # Errors
-    /// When the store cannot be written.
+    /// Returns an error if the store cannot be written.
     pub fn fill(&self, worker: &str, curves: &CurvesReply) -> Result<(), Error> {
         let name = Name::worker(worker);
         let _locked = self.lock(&name);
-        self.add_waiting(&name, worker)?;
+        self.flush_buffered(&name, worker)?;
         self.change(&name, |owner| {
             for curve in &curves.curves {
                 for (at, mean) in curve.at.iter().zip(&curve.mean) {
@@ -260,12 +265,13 @@ impl History {
         })
     }
 
-    /// Adds the samples that wait in memory; the name is locked, so that they are added in their order.
-    fn add_waiting(&self, name: &Name, worker: &str) -> Result<(), Error> {
-        let waiting = lock(&self.waiting).remove(worker).unwrap_or_default();
-        match waiting.is_empty() {
+    /// Stores a worker's buffered samples. The caller must hold the lock for `name`, so that
+    /// samples are added in order.
+    fn flush_buffered(&self, name: &Name, worker: &str) -> Result<(), Error> {
+        let buffered = lock(&self.buffered).remove(worker).unwrap_or_default();
+        match buffered.is_empty() {
             true => Ok(()),
-            false => self.add(name, &waiting),
+            false => self.add(name, &buffered),
         }
     }
 
@@ -274,12 +280,12 @@ impl History {
             self.change(name, |owner| {
                 samples
                     .iter()
-                    .try_for_each(|sample| of_machine::add(owner, sample))
+                    .try_for_each(|sample| machine_samples::add(owner, sample))
             })
         };
         match add() {
             Err(Error::Damaged) => {
-                self.forget(name)?;
+                self.clear(name)?;
                 add()
             }
             other => other,
@@ -289,21 +295,22 @@ impl History {
     fn lock(&self, name: &Name) -> MutexGuard<'_, ()> {
         let mut hasher = DefaultHasher::new();
         name.0.hash(&mut hasher);
-        // Long files of jobs hold up no machines.
+        // Jobs and machines use separate locks, so that a long event log never blocks machine
+        // samples.
         let (jobs, machines) = self.locks.split_at(self.locks.len() / 2);
         let locks = if name.0.first() == Some(&JOB) {
             jobs
         } else {
             machines
         };
-        let place = hasher.finish() % locks.len() as u64;
-        lock(&locks[usize::try_from(place).unwrap_or_default()])
+        let index = hasher.finish() % locks.len() as u64;
+        lock(&locks[usize::try_from(index).unwrap_or_default()])
     }
 
-    fn facts(&self, name: &Name) -> Result<Facts, Error> {
-        let facts = self.db.get(name.facts())?;
-        facts.map_or_else(
-            || Ok(Facts::default()),
+    fn metadata(&self, name: &Name) -> Result<Metadata, Error> {
+        let metadata = self.db.get(name.metadata())?;
+        metadata.map_or_else(
+            || Ok(Metadata::default()),
             |bytes| serde_json::from_slice(&bytes).map_err(|_| Error::Damaged),
         )
     }
@@ -315,13 +322,13 @@ impl History {
             Ok(points.transpose()?.unwrap_or_default())
         });
         Ok(Owner {
-            facts: self.facts(name)?,
+            metadata: self.metadata(name)?,
             chunks,
             marks: BTreeMap::new(),
         })
     }
 
-    /// Changes what is kept under a name, all or nothing.
+    /// Atomically updates the data stored under `name`.
     fn change<T>(
         &self,
         name: &Name,
@@ -342,9 +349,9 @@ impl History {
                 Some(mark) => batch.insert(name.mark(number), mark.encode_to_vec()),
             }
         }
-        let facts =
-            serde_json::to_vec(&owner.facts).map_err(|error| Error::Store(error.to_string()))?;
-        batch.insert(name.facts(), facts);
+        let metadata =
+            serde_json::to_vec(&owner.metadata).map_err(|error| Error::Store(error.to_string()))?;
+        batch.insert(name.metadata(), metadata);
         self.db.apply_batch(batch)?;
         Ok(changed)
     }
@@ -359,8 +366,8 @@ impl History {
         Ok(reply)
     }
 
-    fn forget(&self, name: &Name) -> Result<(), Error> {
-        tracing::warn!("a damaged part of the history is made again");
+    fn clear(&self, name: &Name) -> Result<(), Error> {
+        tracing::warn!("part of the metrics store is corrupt and will be rebuilt");
         for key in self.db.scan_prefix(&name.0).keys() {
             self.db.remove(key?)?;
         }

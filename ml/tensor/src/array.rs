@@ -1,4 +1,4 @@
-//! Arrays of f32 in the memory of the host: views without copies, and operations element by element.
+//! Strided f32 arrays in host memory, with zero-copy views and elementwise operations.
 
 use std::fmt;
 use std::ops::Range;
@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use crate::layout::{Dims, Layout, Runs, common_shape};
 
-/// Values that may be shared, and where the elements lie among them.
+/// A strided view into a shared buffer.
 #[derive(Clone)]
 pub(crate) struct Array {
     values: Arc<Vec<f32>>,
@@ -21,18 +21,24 @@ impl fmt::Debug for Array {
     }
 }
 
-/// Runs `work` with the widest vectors of this processor. They change its speed and not its results: no
-/// operation is fused with another one, and no sum is reordered. Only what is inlined into `work` gains.
+/// Runs `work` with the widest SIMD instructions that this CPU supports. This affects speed but not
+/// results, because no operations are fused and no sums are reordered. Only code that is inlined
+/// into `work` benefits.
 #[inline(always)]
 pub fn vectorized<R>(work: impl FnOnce() -> R) -> R {
     pulp::Arch::new().dispatch(work)
 }
 
 impl Array {
-    /// The values row by row.
+    /// Creates an array from values in row-major order.
     pub(crate) fn new(values: Vec<f32>, shape: impl Into<Dims>) -> Self {
         let layout = Layout::contiguous(shape.into());
-        assert_eq!(values.len(), layout.len(), "values for {:?}", layout.shape);
+        assert_eq!(
+            values.len(),
+            layout.len(),
+            "wrong number of values for shape {:?}",
+            layout.shape
+        );
         Self {
             values: Arc::new(values),
             layout,
@@ -61,18 +67,18 @@ impl Array {
         self.layout.len()
     }
 
-    /// All values that the array's memory has; the layout says where the elements are.
+    /// Returns the whole underlying buffer, which must be indexed through the layout.
     pub(crate) fn memory(&self) -> &[f32] {
         &self.values
     }
 
-    /// The elements row by row, where they lie so.
+    /// Returns the elements in row-major order, or `None` if the array is not contiguous.
     pub(crate) fn rows(&self) -> Option<&[f32]> {
         let range = self.layout.start..self.layout.start + self.len();
         self.layout.is_contiguous().then(|| &self.values[range])
     }
 
-    /// The same elements, row by row; copied where they do not lie so.
+    /// Returns a contiguous row-major array, copying only if necessary.
     pub(crate) fn contiguous(self) -> Self {
         if self.layout.is_contiguous() {
             return self;
@@ -89,7 +95,7 @@ impl Array {
         copy
     }
 
-    /// The elements row by row.
+    /// Returns the elements in row-major order.
     pub(crate) fn into_vec(self) -> Vec<f32> {
         if self.layout.is_contiguous() && self.len() == self.values.len() {
             return Arc::try_unwrap(self.values).unwrap_or_else(|shared| shared.to_vec());
@@ -97,10 +103,11 @@ impl Array {
         self.copied()
     }
 
-    /// The elements to write to, where they lie row by row and nobody else has them.
-    fn own(&mut self) -> Option<&mut [f32]> {
-        let is_whole = self.layout.is_contiguous() && self.len() == self.values.len();
-        let values = Arc::get_mut(&mut self.values).filter(|_| is_whole)?;
+    /// Returns the elements for in-place updates, if they are contiguous and fill an unshared
+    /// buffer.
+    fn unique_mut(&mut self) -> Option<&mut [f32]> {
+        let fills_buffer = self.layout.is_contiguous() && self.len() == self.values.len();
+        let values = Arc::get_mut(&mut self.values).filter(|_| fills_buffer)?;
         Some(values)
     }
 
@@ -114,7 +121,7 @@ impl Array {
         assert_eq!(
             layout.len(),
             array.len(),
-            "{:?} as {shape:?}",
+            "cannot reshape {:?} to {shape:?}",
             array.layout.shape
         );
         Self { layout, ..array }
@@ -130,10 +137,10 @@ impl Array {
         self
     }
 
-    /// `function` of each element.
+    /// Applies `function` to each element.
     #[inline(always)]
     pub(crate) fn map(mut self, function: impl Fn(f32) -> f32) -> Self {
-        if let Some(values) = self.own() {
+        if let Some(values) = self.unique_mut() {
             vectorized(
                 #[inline(always)]
                 || {
@@ -167,14 +174,14 @@ impl Array {
         self.with_shape(results, self.shape()).rounded()
     }
 
-    /// `function` of each pair of elements; dimensions of one element repeat.
+    /// Applies `function` to each pair of elements, broadcasting dimensions of size 1.
     #[inline(always)]
     pub(crate) fn zip(mut self, mut other: Self, function: impl Fn(f32, f32) -> f32) -> Self {
         let shape = common_shape(self.shape(), other.shape());
         let layouts = [&self, &other].map(|array| array.layout.broadcast(shape));
         let runs = Runs::new([&layouts[0], &layouts[1]]);
         if self.shape() == shape
-            && let Some(values) = self.own()
+            && let Some(values) = self.unique_mut()
         {
             vectorized(
                 #[inline(always)]
@@ -183,7 +190,7 @@ impl Array {
             return self.rounded();
         }
         if other.shape() == shape
-            && let Some(values) = other.own()
+            && let Some(values) = other.unique_mut()
         {
             let runs = Runs::new([&layouts[1], &layouts[0]]);
             vectorized(
@@ -220,9 +227,9 @@ impl Array {
                             let left = left[l];
                             results.extend(right[r..r + len].iter().map(|r| function(left, *r)));
                         }
-                        [of_left, of_right] => {
+                        [left_stride, right_stride] => {
                             results.extend((0..len).map(|at| {
-                                function(left[l + at * of_left], right[r + at * of_right])
+                                function(left[l + at * left_stride], right[r + at * right_stride])
                             }));
                         }
                     },
@@ -232,7 +239,7 @@ impl Array {
         self.with_shape(results, shape).rounded()
     }
 
-    /// Other values, in the precision of this array.
+    /// Creates an array with the given values and shape, and the precision of `self`.
     fn with_shape(&self, values: Vec<f32>, shape: Dims) -> Self {
         Self {
             is_bf16: self.is_bf16,
@@ -240,7 +247,7 @@ impl Array {
         }
     }
 
-    /// The results of an operation as their numbers can hold them.
+    /// Rounds the result of an operation to the array's precision.
     pub(crate) fn rounded(self) -> Self {
         if !self.is_bf16 {
             return self;
@@ -252,7 +259,7 @@ impl Array {
         wide.into_bf16()
     }
 
-    /// Rounded to bf16, as all results from here on are.
+    /// Rounds to bf16 and marks the array so that later results are rounded too.
     pub(crate) fn into_bf16(self) -> Self {
         Self {
             is_bf16: true,
@@ -267,10 +274,12 @@ impl Array {
         }
     }
 
-    /// The arrays one after the other along a dimension.
+    /// Concatenates arrays along a dimension.
     pub(crate) fn cat(arrays: Vec<Self>, dim: usize) -> Self {
         let mut arrays = arrays.into_iter().map(Self::contiguous);
-        let first = arrays.next().expect("invariant: something is joined");
+        let first = arrays
+            .next()
+            .expect("invariant: there is at least one array to concatenate");
         let rest: Vec<Self> = arrays.collect();
         if rest.is_empty() {
             return first;
@@ -290,24 +299,24 @@ impl Array {
         first.with_shape(values, shape)
     }
 
-    /// With the elements from `start` on replaced.
+    /// Overwrites the elements starting at `start` with `values`.
     pub(crate) fn replace(self, start: usize, values: &[f32]) -> Self {
         let shape = self.shape();
-        let mut own = self.into_vec();
-        own[start..start + values.len()].copy_from_slice(values);
-        Self::new(own, shape)
+        let mut updated = self.into_vec();
+        updated[start..start + values.len()].copy_from_slice(values);
+        Self::new(updated, shape)
     }
 
-    /// Zeros of `shape`, and in them this array from `start` of a dimension on.
-    pub(crate) fn within(self, shape: Dims, dim: usize, start: usize) -> Self {
+    /// Pads the array with zeros to `shape`, placing it at offset `start` along `dim`.
+    pub(crate) fn pad(self, shape: Dims, dim: usize, start: usize) -> Self {
         let mut values = vec![0.0; shape.iter().product()];
-        let place = start..start + self.shape()[dim];
-        let layout = Layout::contiguous(shape).slice_dim(dim, &place);
+        let region = start..start + self.shape()[dim];
+        let layout = Layout::contiguous(shape).slice_dim(dim, &region);
         let array = self.contiguous();
         let mut rest = array.rows().unwrap_or_default();
         Runs::new([&layout]).each(|[start], len, [stride]| {
-            let (here, behind) = rest.split_at(len);
-            rest = behind;
+            let (here, remaining) = rest.split_at(len);
+            rest = remaining;
             match stride {
                 1 => values[start..start + len].copy_from_slice(here),
                 _ => {
@@ -321,12 +330,12 @@ impl Array {
     }
 }
 
-/// Writes `function` of each pair to the place of the left one, which lie row by row.
+/// Applies `function` to each pair and writes the result in place to `left`, which is contiguous.
 #[inline(always)]
 fn into_left(left: &mut [f32], right: &[f32], runs: &Runs<2>, function: impl Fn(f32, f32) -> f32) {
     runs.each(
         #[inline(always)]
-        |[l, r], len, [of_left, of_right]| match (of_left, of_right) {
+        |[l, r], len, [left_stride, right_stride]| match (left_stride, right_stride) {
             (1, 1) => {
                 for (left, right) in left[l..l + len].iter_mut().zip(&right[r..r + len]) {
                     *left = function(*left, *right);
@@ -340,19 +349,19 @@ fn into_left(left: &mut [f32], right: &[f32], runs: &Runs<2>, function: impl Fn(
             }
             _ => {
                 for at in 0..len {
-                    let left = &mut left[l + at * of_left];
-                    *left = function(*left, right[r + at * of_right]);
+                    let left = &mut left[l + at * left_stride];
+                    *left = function(*left, right[r + at * right_stride]);
                 }
             }
         },
     );
 }
 
-/// The nearest number of bf16, of two equally near ones the even one.
+/// Rounds to the nearest bf16 value, with ties to even.
 fn nearest_bf16(value: f32) -> f32 {
     let bits = value.to_bits();
     let rounded = if value.is_nan() {
-        // What is cut off must not leave an infinity.
+        // Set the quiet bit, so that truncating the mantissa cannot turn a NaN into an infinity.
         bits | 0x0040_0000
     } else {
         bits.wrapping_add(0x7FFF + ((bits >> 16) & 1))

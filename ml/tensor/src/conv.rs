@@ -1,7 +1,8 @@
-//! Convolutions over images `[images, channels, height, width]`, and their gradients.
+//! 2D convolution of `[images, channels, height, width]` arrays, and its gradients.
 //!
-//! Each of the three is a product for every tile of positions, of two of these: the kernels, the patches of the images
-//! under them (`tile`), and the results. How large a tile is decides bits.
+//! The forward pass and both gradients use one matrix product per tile of output positions
+//! (im2col). Each multiplies two of three matrices: the kernels, the image patches (see `tile`) and
+//! the output gradient. The tile size affects floating-point rounding.
 
 mod tile;
 
@@ -13,9 +14,9 @@ use crate::threads;
 use crate::var::Convolution;
 
 impl Array {
-    /// This array of images, convolved with `kernels` `[outputs, channels, height, width]`.
-    pub(crate) fn conv2d(self, kernels: Self, way: Convolution) -> Self {
-        let sizes = Sizes::of(self.shape(), kernels.shape(), way);
+    /// Convolves the images in `self` with `kernels` of shape `[outputs, channels, height, width]`.
+    pub(crate) fn conv2d(self, kernels: Self, conv: Convolution) -> Self {
+        let sizes = Sizes::of(self.shape(), kernels.shape(), conv);
         let shape = [
             self.shape()[0],
             sizes.outputs,
@@ -31,8 +32,8 @@ impl Array {
             sizes.result_len(),
             |tile, first, results, [patches, product]| {
                 let (patches, product) = (
-                    room(patches, sizes.patch_len() * tile.len),
-                    room(product, sizes.outputs * tile.len),
+                    scratch_slice(patches, sizes.patch_len() * tile.len),
+                    scratch_slice(product, sizes.outputs * tile.len),
                 );
                 tile.take_patches(&images[first * sizes.image_len()..], patches);
                 let size = [sizes.outputs, sizes.patch_len(), tile.len];
@@ -42,28 +43,33 @@ impl Array {
                     Matrix::rows(kernels, size[1]),
                     Matrix::rows(patches, tile.len),
                 );
-                tile.each_result(|own, place| results[place].copy_from_slice(&product[own]));
+                tile.each_result(|in_tile, in_output| {
+                    results[in_output].copy_from_slice(&product[in_tile]);
+                });
             },
         );
         Self::new(results, shape)
     }
 
-    /// The gradient of [`Self::conv2d`]'s kernels; `self` are its images.
-    pub(crate) fn conv2d_kernels(self, gradient: Self, kernels: Dims, way: Convolution) -> Self {
-        let (sizes, num_images) = (Sizes::of(self.shape(), kernels, way), self.shape()[0]);
+    /// Returns the gradient of [`Self::conv2d`] with respect to the kernels. `self` holds the
+    /// images.
+    pub(crate) fn conv2d_kernels(self, gradient: Self, kernels: Dims, conv: Convolution) -> Self {
+        let (sizes, num_images) = (Sizes::of(self.shape(), kernels, conv), self.shape()[0]);
         let [images, gradient] = [self, gradient].map(Self::contiguous);
         let [images, gradient] = [&images, &gradient].map(|array| array.rows().unwrap_or_default());
-        // Transposed, so that the library lays out the gradient anew, and not the patches, which are more.
+        // Compute the transposed product, so that `gemm` repacks the gradient instead of the larger
+        // patch matrix.
         let (mut sums, [mut patches, mut product]) =
             (vec![0.0; kernels.iter().product()], Scratch::default());
         sizes.each_tile(num_images, |tile, first| {
             let (patches, product) = (
-                room(&mut patches, sizes.patch_len() * tile.len),
-                room(&mut product, sizes.outputs * tile.len),
+                scratch_slice(&mut patches, sizes.patch_len() * tile.len),
+                scratch_slice(&mut product, sizes.outputs * tile.len),
             );
             tile.take_patches(&images[first * sizes.image_len()..], patches);
-            tile.each_result(|own, place| {
-                product[own].copy_from_slice(&gradient[first * sizes.result_len()..][place]);
+            tile.each_result(|in_tile, in_output| {
+                product[in_tile]
+                    .copy_from_slice(&gradient[first * sizes.result_len()..][in_output]);
             });
             let size = [sizes.patch_len(), tile.len, sizes.outputs];
             multiply_onto(
@@ -78,9 +84,10 @@ impl Array {
             .reshape(kernels)
     }
 
-    /// The gradient of [`Self::conv2d`]'s images, whose shape is `images`; `self` are its kernels.
-    pub(crate) fn conv2d_images(self, gradient: Self, images: Dims, way: Convolution) -> Self {
-        let sizes = Sizes::of(images, self.shape(), way);
+    /// Returns the gradient of [`Self::conv2d`] with respect to the images, whose shape is
+    /// `images`. `self` holds the kernels.
+    pub(crate) fn conv2d_images(self, gradient: Self, images: Dims, conv: Convolution) -> Self {
+        let sizes = Sizes::of(images, self.shape(), conv);
         let [kernels, gradient] = [self, gradient].map(Self::contiguous);
         let [kernels, gradient] =
             [&kernels, &gradient].map(|array| array.rows().unwrap_or_default());
@@ -91,11 +98,12 @@ impl Array {
             sizes.image_len(),
             |tile, first, results, [patches, product]| {
                 let (patches, product) = (
-                    room(patches, sizes.patch_len() * tile.len),
-                    room(product, sizes.outputs * tile.len),
+                    scratch_slice(patches, sizes.patch_len() * tile.len),
+                    scratch_slice(product, sizes.outputs * tile.len),
                 );
-                tile.each_result(|own, place| {
-                    product[own].copy_from_slice(&gradient[first * sizes.result_len()..][place]);
+                tile.each_result(|in_tile, in_output| {
+                    product[in_tile]
+                        .copy_from_slice(&gradient[first * sizes.result_len()..][in_output]);
                 });
                 let size = [sizes.patch_len(), sizes.outputs, tile.len];
                 multiply(
@@ -111,16 +119,17 @@ impl Array {
     }
 }
 
-/// Memory for the patches of one tile after the other, and for its results.
+/// Buffers for a tile's patches and outputs, reused from tile to tile.
 type Scratch = [Vec<f32>; 2];
 
-fn room(scratch: &mut Vec<f32>, len: usize) -> &mut [f32] {
+fn scratch_slice(scratch: &mut Vec<f32>, len: usize) -> &mut [f32] {
     scratch.resize(len.max(scratch.len()), 0.0);
     &mut scratch[..len]
 }
 
-/// Calls `work` with each tile, the number of its first image, and `out` from that image on, which has `len` values for
-/// each. Threads get whole tiles, and all that are of one image.
+/// Calls `work` with each tile, the index of its first image, and the part of `out` that starts at
+/// that image. `out` has `len` values per image. A tile is never split across threads, and all
+/// tiles of an image run on the same thread.
 fn each_tile(
     sizes: &Sizes,
     out: &mut [f32],

@@ -1,25 +1,25 @@
-//! Where tensors are, and why they could not be read there.
+//! The devices that hold tensors, and the error for a failed read from one.
 
-/// Whose memory has the values of a tensor, and who computes with them.
+/// The device that stores a tensor's values and computes its operations.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub enum Device {
-    /// The processors of this machine.
+    /// This machine's CPUs.
     #[default]
     Host,
-    /// A device of Burn's, without autodiff.
+    /// A Burn device, without autodiff.
     #[cfg(feature = "cube")]
     Burn(burn::tensor::Device),
 }
 
 impl Device {
-    /// A GPU by its number.
+    /// Returns the CUDA GPU with the given index.
     #[cfg(feature = "cuda")]
     #[must_use]
     pub fn cuda(index: usize) -> Self {
         Self::Burn(burn::tensor::Device::cuda(index))
     }
 
-    /// The processors of this machine as CubeCL's device, which runs the kernels of GPUs.
+    /// Returns CubeCL's CPU device, which runs the GPU kernels on this machine's CPUs.
     #[cfg(feature = "cube-cpu")]
     #[must_use]
     pub fn cube_cpu() -> Self {
@@ -27,7 +27,7 @@ impl Device {
     }
 }
 
-/// A device that could not be read.
+/// An error from copying a tensor from its device to the host.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("cannot read a tensor from its device: {0}")]
 pub struct Unreadable(String);

@@ -1,4 +1,4 @@
-//! Functions of each element, and of each pair of elements; dimensions of one element repeat.
+//! Unary and binary elementwise operations. Binary operations broadcast dimensions of size 1.
 
 use crate::array::Array;
 use crate::exponential::{exp, sigmoid};
@@ -32,15 +32,15 @@ impl Array {
         self.map(sigmoid)
     }
 
-    /// What is no number stays so.
+    /// Computes `max(x, 0)`, propagating NaN.
     pub(crate) fn relu(self) -> Self {
         self.map(|x| if x > 0.0 || x.is_nan() { x } else { 0.0 })
     }
 
-    /// The elements of `other` where these are above 0, or no numbers; 0 elsewhere.
+    /// Selects the element of `other` where `self` is positive or NaN, and 0 elsewhere.
     pub(crate) fn where_positive(self, other: Self) -> Self {
-        self.zip(other, |own, other| {
-            let passes = own > 0.0 || own.is_nan();
+        self.zip(other, |x, other| {
+            let passes = x > 0.0 || x.is_nan();
             if passes { other } else { 0.0 }
         })
     }

@@ -1,19 +1,21 @@
-//! The exponential function in additions and multiplications alone, so that a loop over it becomes one of vectors and
-//! has the same bits on every machine. The C library's takes one value at a time.
+//! An exponential function built only from additions and multiplications, so that loops over it
+//! vectorize and give bitwise-identical results on every machine. The C library's `exp` handles one
+//! value at a time.
 
-/// `ln 2` in two parts, the first of which has so few digits that its multiples are exact.
+/// `ln 2` split into two parts. The first has few enough significant bits that its multiples are
+/// exact.
 const LN_2: [f32; 2] = [
     355.0 / 512.0,
     (std::f64::consts::LN_2 - 355.0 / 512.0) as f32,
 ];
 
-/// In a sum with it a number is rounded to a whole one, which the sum has in its last bits.
+/// Adding this constant rounds a value to an integer, which ends up in the low bits of the sum.
 const ROUNDER: f32 = (3 << 22) as f32;
 
-/// Below it results are 0: numbers that are smaller than normal ones take processors long.
+/// Inputs below this value return 0, because subnormal results are slow on CPUs.
 const LOWEST: f32 = -87.3;
 
-/// `e^x = 2^n * e^rest`, the latter by its series.
+/// Computes `e^x` as `2^n * e^rest`, using a Taylor series for `e^rest`.
 #[inline(always)]
 pub(crate) fn exp(x: f32) -> f32 {
     let bounded = x.clamp(LOWEST, 89.0);
@@ -27,14 +29,14 @@ pub(crate) fn exp(x: f32) -> f32 {
         .to_bits()
         .wrapping_sub(ROUNDER.to_bits())
         .cast_signed();
-    // In two factors, since 2^128 is no f32.
+    // Apply `2^n` as two factors, because 2^128 overflows f32.
     let power = |n: i32| f32::from_bits((n.wrapping_add(127) << 23).cast_unsigned());
     let result =
         (series * (rest * rest) + rest + 1.0) * power(n >> 1) * power(n.wrapping_sub(n >> 1));
     if x < LOWEST { 0.0 } else { result }
 }
 
-/// Written so that no power overflows.
+/// Computes the sigmoid in a form whose exponential never overflows.
 #[inline(always)]
 pub(crate) fn sigmoid(x: f32) -> f32 {
     let power = exp(-x.abs());
@@ -46,7 +48,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_is_right_to_the_last_place_and_at_its_ends() {
+    fn exp_is_accurate_to_f32_epsilon_and_handles_extremes() {
         let all = (0..=u32::MAX).step_by(499).map(f32::from_bits);
         for x in all.filter(|x| (LOWEST..88.72).contains(x)) {
             let error = f64::from(exp(x)) / f64::from(x).exp() - 1.0;

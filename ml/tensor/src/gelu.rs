@@ -1,8 +1,10 @@
-//! GPT-2's GELU, the approximation by a hyperbolic tangent (Hendrycks and Gimpel 2016), written as
-//! `x * sigmoid(x * (SLOPE + CURVE * x^2))`: the same function, with one exponential. The sigmoid is its *gate*.
+//! GPT-2's GELU, which is the tanh approximation (Hendrycks and Gimpel 2016). It is written in the
+//! equivalent form `x * sigmoid(x * (SLOPE + CURVE * x^2))`, which needs only one exponential. The
+//! sigmoid factor is called the *gate*.
 //!
-//! Each formula is here twice, with the same bits: as operations on tensors, which a GPU fuses, and as one loop for the
-//! host, where each operation would be a pass over memory. All tensors are f32.
+//! Each formula has two implementations with bitwise-identical results. One uses tensor operations,
+//! which a GPU fuses. The other is a single loop for the host, where each tensor operation would be
+//! a separate pass over memory. All tensors are f32.
 
 use crate::array::{Array, vectorized};
 use crate::exponential::sigmoid;
@@ -12,7 +14,7 @@ const SLOPE: f64 = 1.595_769_121_605_731;
 const CURVE: f64 = SLOPE * 0.044_715;
 
 impl Tensor<2> {
-    /// The gate of each element.
+    /// Returns the GELU gate of each element.
     #[must_use]
     pub fn gelu_gate(self) -> Self {
         let Some(arguments) = self.host_rows() else {
@@ -31,7 +33,8 @@ impl Tensor<2> {
         Self(Kind::Host(Array::new(gates, self.dims())))
     }
 
-    /// The gradient of the arguments from this one of the results, which are `argument * gate`.
+    /// Returns the input gradient of GELU, where `self` is the gradient of the output
+    /// `argument * gate`.
     #[must_use]
     pub fn gelu_gradient(self, argument: Self, gate: Self) -> Self {
         match (self.0, argument.host_rows().zip(gate.host_rows())) {
@@ -84,7 +87,7 @@ mod tests {
     use crate::device::Device;
 
     #[test]
-    fn the_loops_have_the_bits_of_the_operations() {
+    fn fused_loops_match_tensor_operations_bitwise() {
         let values = (-2500..2496)
             .map(|at| at as f32 / 173.0)
             .chain([-0.0, -1e-45, 1e12, -1e12]);

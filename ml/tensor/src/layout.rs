@@ -1,12 +1,12 @@
-//! Where the elements of an array lie in its memory, and how to walk over them in their order.
+//! Strided memory layouts, and iteration over their elements in row-major order.
 
 use std::fmt;
 use std::ops::{Deref, DerefMut, Range};
 
-/// Arrays have at most this many dimensions.
+/// Maximum number of dimensions of an array.
 pub(crate) const MAX_RANK: usize = 4;
 
-/// A number for each dimension: sizes, or strides.
+/// One number per dimension: a shape or a set of strides.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Dims {
     numbers: [usize; MAX_RANK],
@@ -41,7 +41,7 @@ impl fmt::Debug for Dims {
     }
 }
 
-/// The shape of an array, and the place of each element: `start` and a stride for each step along a dimension.
+/// An array's shape, strides and start offset, which together locate each element in the buffer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Layout {
     pub(crate) shape: Dims,
@@ -50,12 +50,12 @@ pub(crate) struct Layout {
 }
 
 impl Layout {
-    /// Row by row, without gaps.
+    /// Returns the contiguous row-major layout of `shape`.
     pub(crate) fn contiguous(shape: Dims) -> Self {
         let mut strides = shape;
         let mut stride = 1;
-        for (size, own) in shape.iter().zip(strides.iter_mut()).rev() {
-            *own = stride;
+        for (size, dim_stride) in shape.iter().zip(strides.iter_mut()).rev() {
+            *dim_stride = stride;
             stride *= size;
         }
         Self {
@@ -65,12 +65,12 @@ impl Layout {
         }
     }
 
-    /// The number of elements.
+    /// Returns the number of elements.
     pub(crate) fn len(&self) -> usize {
         self.shape.iter().product()
     }
 
-    /// Whether the elements lie row by row without gaps. A dimension of one element may have any stride.
+    /// Whether the layout is contiguous and row-major. A dimension of size 1 may have any stride.
     pub(crate) fn is_contiguous(&self) -> bool {
         let mut expected = 1;
         let mut dims = self.shape.iter().zip(self.strides.iter()).rev();
@@ -87,11 +87,11 @@ impl Layout {
         self
     }
 
-    /// The elements `range` of a dimension.
+    /// Restricts dimension `dim` to `range`.
     pub(crate) fn slice_dim(mut self, dim: usize, range: &Range<usize>) -> Self {
         assert!(
             range.start <= range.end && range.end <= self.shape[dim],
-            "{range:?} is beyond dimension {dim} of {:?}",
+            "{range:?} is out of bounds for dimension {dim} of {:?}",
             self.shape
         );
         self.start += range.start * self.strides[dim];
@@ -99,14 +99,18 @@ impl Layout {
         self
     }
 
-    /// The same elements in a larger shape, along whose other dimensions they repeat.
+    /// Broadcasts to `shape` by repeating elements along dimensions of size 1.
     pub(crate) fn broadcast(mut self, shape: Dims) -> Self {
-        assert_eq!(self.shape.len(), shape.len(), "arrays of different ranks");
+        assert_eq!(
+            self.shape.len(),
+            shape.len(),
+            "cannot broadcast arrays with different numbers of dimensions"
+        );
         for (dim, &size) in shape.iter().enumerate() {
             if self.shape[dim] != size {
                 assert_eq!(
                     self.shape[dim], 1,
-                    "{:?} does not repeat to {shape:?}",
+                    "cannot broadcast {:?} to {shape:?}",
                     self.shape
                 );
                 self.strides[dim] = 0;
@@ -117,7 +121,7 @@ impl Layout {
     }
 }
 
-/// The shape that two shapes repeat to.
+/// Returns the shape that two shapes broadcast to.
 pub(crate) fn common_shape(one: Dims, other: Dims) -> Dims {
     let mut shape = one;
     for (size, &other) in shape.iter_mut().zip(other.iter()) {
@@ -128,10 +132,11 @@ pub(crate) fn common_shape(one: Dims, other: Dims) -> Dims {
     shape
 }
 
-/// The elements of arrays of one shape in their order, in runs as long as possible.
+/// A joint row-major traversal of `N` arrays with the same shape, in the longest possible
+/// constant-stride runs.
 #[derive(Debug)]
 pub(crate) struct Runs<const N: usize> {
-    /// From the innermost dimension to the outermost: its size, and the stride in each array.
+    /// The size of each dimension and its stride in each array, innermost first.
     dims: [(usize, [usize; N]); MAX_RANK],
     rank: usize,
     starts: [usize; N],
@@ -152,11 +157,11 @@ impl<const N: usize> Runs<N> {
             let strides = layouts.map(|layout| layout.strides[dim]);
             if runs.rank > 0 {
                 let (len, inner) = &mut runs.dims[runs.rank - 1];
-                let goes_on = strides
+                let continues = strides
                     .iter()
                     .zip(&*inner)
-                    .all(|(one, own)| *one == own * *len);
-                if goes_on {
+                    .all(|(one, dim_stride)| *one == dim_stride * *len);
+                if continues {
                     *len *= size;
                     continue;
                 }
@@ -167,7 +172,7 @@ impl<const N: usize> Runs<N> {
         runs
     }
 
-    /// Calls `run` with the places of a run's first elements, its length, and its strides.
+    /// Calls `run` with each run's start offsets, length and strides.
     #[inline(always)]
     pub(crate) fn each(&self, mut run: impl FnMut([usize; N], usize, [usize; N])) {
         let (len, strides) = self.dims[0];
@@ -177,20 +182,20 @@ impl<const N: usize> Runs<N> {
             return;
         }
         let mut counts = [0; MAX_RANK];
-        let mut places = self.starts;
+        let mut offsets = self.starts;
         for _ in 0..num_runs {
-            run(places, len, strides);
+            run(offsets, len, strides);
             for ((size, strides), count) in outer.iter().zip(&mut counts) {
                 *count += 1;
-                let goes_on = *count < *size;
-                for (place, stride) in places.iter_mut().zip(strides) {
-                    *place = if goes_on {
-                        *place + stride
+                let continues = *count < *size;
+                for (offset, stride) in offsets.iter_mut().zip(strides) {
+                    *offset = if continues {
+                        *offset + stride
                     } else {
-                        *place - stride * (*size - 1)
+                        *offset - stride * (*size - 1)
                     };
                 }
-                if goes_on {
+                if continues {
                     break;
                 }
                 *count = 0;

@@ -1,28 +1,30 @@
-//! The arithmetic of models: tensors in the memory of the host or of a GPU, and the gradients of networks.
+//! Tensors on the host or a GPU, and automatic differentiation for neural networks.
 //!
-//! 1. [`Tensor`]: values, and operations on them. [`Places`] name rows of one.
-//! 2. [`Var`]: the same for networks, whose operations a [`Tape`] records; [`Gradients`] follow from it.
-//! 3. [`Device`]: where values are. Operations on the host are written here, over the products of the library
-//!    `gemm`; those on GPUs are Burn's, which is built only with the features for GPUs.
+//! 1. [`Tensor`]: values and the operations on them. [`Places`] holds indices into a tensor.
+//! 2. [`Var`]: a tensor whose operations are recorded on a [`Tape`], from which [`Gradients`] are
+//!    computed.
+//! 3. [`Device`]: the location of a tensor. Host operations are implemented in this crate, with
+//!    matrix products from the `gemm` library. GPU operations use Burn, which is built only if a
+//!    GPU feature is enabled.
 //!
-//! On the host: `layout` and `array` have the elements, `elementwise` their functions, `reduce` sums, `product`
-//! matrices, `conv` and `maps` layers over images, `rows` tables, `attended` the past of a text that is written;
-//! `recorded` has the gradient of each layer, `tape` the
-//! record, and `threads` says which work is worth several.
+//! The host backend consists of `layout` and `array` (storage), `elementwise`, `reduce` (sums and
+//! softmax), `product` (matrix products), `conv` and `maps` (image layers), `rows` (indexing),
+//! `kv_cache` (attention for text generation), `recorded` (the gradient of each layer), `tape` (the
+//! autodiff tape) and `threads` (multithreading).
 //!
-//! Promises:
+//! Guarantees:
 //!
-//! - A result depends on nothing but the values, shapes and strides that go in, the operation and the processor:
-//!   not on the number of threads, on memory, or on what was computed before.
-//! - Nothing here has random numbers.
+//! - A result depends only on the operation, the CPU, and the values, shapes and strides of the
+//!   inputs. It does not depend on the number of threads, on memory or on earlier computations.
+//! - This crate uses no random numbers.
 
 mod array;
-mod attended;
 mod conv;
 mod device;
 mod elementwise;
 mod exponential;
 mod gelu;
+mod kv_cache;
 mod layout;
 mod maps;
 mod product;
@@ -35,8 +37,8 @@ mod threads;
 mod var;
 
 pub use array::vectorized;
-pub use attended::Attended;
 pub use device::{Device, Unreadable};
+pub use kv_cache::Attended;
 pub use tensor::{Places, Read, Tensor, read_at_once};
 pub use threads::{num_threads, use_threads};
 pub use var::{Convolution, Gradients, Tape, Var};

@@ -1,19 +1,21 @@
-//! Pooling and batch norm over images `[images, channels, height, width]`, and their gradients.
+//! Max pooling and batch normalization of `[images, channels, height, width]` feature maps, and
+//! their gradients.
 
 use crate::array::{Array, vectorized};
 use crate::layout::Dims;
 use crate::reduce::sum;
 
-/// The highest values of windows of 2x2.
+/// The output of 2x2 max pooling.
 #[derive(Debug)]
 pub(crate) struct Pooled {
     pub(crate) results: Array,
-    /// The place of each in its window, row by row.
-    pub(crate) places: Vec<u8>,
+    /// The row-major index of each maximum within its window.
+    pub(crate) indices: Vec<u8>,
 }
 
 impl Array {
-    /// The highest value of each window of 2x2; a last row or column without a partner is left out.
+    /// Returns the maximum of each 2x2 window. If the height or width is odd, the last row or
+    /// column is ignored.
     pub(crate) fn max_pool(self) -> Pooled {
         let mut shape = self.shape();
         let [height, width] = [shape[2], shape[3]];
@@ -25,14 +27,15 @@ impl Array {
             .unwrap_or_default()
             .chunks_exact((height * width).max(1));
         let len = shape.iter().product();
-        let (mut results, mut places) = (vec![0.0; len], vec![0; len]);
+        let (mut results, mut indices) = (vec![0.0; len], vec![0; len]);
         let size = (shape[2] * shape[3]).max(1);
-        // The upper rows of an image's windows, and the lower ones: one long loop is made of vectors, many short ones not.
+        // Gather the upper and the lower rows of an image's windows, because one long loop
+        // vectorizes but many short ones do not.
         let mut halves: [Vec<[f32; 2]>; 2] = Default::default();
-        for (image, (results, places)) in images.zip(
+        for (image, (results, indices)) in images.zip(
             results
                 .chunks_exact_mut(size)
-                .zip(places.chunks_exact_mut(size)),
+                .zip(indices.chunks_exact_mut(size)),
         ) {
             halves.iter_mut().for_each(Vec::clear);
             for (number, row) in image.chunks_exact(width).enumerate() {
@@ -41,43 +44,44 @@ impl Array {
             vectorized(
                 #[inline(always)]
                 || {
-                    for ((upper, lower), (result, place)) in halves[0]
+                    for ((upper, lower), (result, index)) in halves[0]
                         .iter()
                         .zip(&halves[1])
-                        .zip(results.iter_mut().zip(places))
+                        .zip(results.iter_mut().zip(indices))
                     {
                         let (mut highest, mut at) = (upper[0], 0_u32);
-                        for (value, place) in [(upper[1], 1), (lower[0], 2), (lower[1], 3)] {
-                            // No number is higher than what is none.
+                        for (value, index) in [(upper[1], 1), (lower[0], 2), (lower[1], 3)] {
+                            // NaN counts as greater than any number.
                             let is_higher = (value > highest) | value.is_nan();
                             highest = if is_higher { value } else { highest };
-                            at = if is_higher { place } else { at };
+                            at = if is_higher { index } else { at };
                         }
-                        (*result, *place) = (highest, at as u8);
+                        (*result, *index) = (highest, at as u8);
                     }
                 },
             );
         }
         Pooled {
             results: Array::new(results, shape),
-            places,
+            indices,
         }
     }
 
-    /// The gradient of [`Self::max_pool`]'s images from that of its results.
-    pub(crate) fn max_pool_images(self, places: &[u8], images: Dims) -> Self {
+    /// Returns the input gradient of [`Self::max_pool`], where `self` is the output gradient.
+    pub(crate) fn max_pool_images(self, indices: &[u8], images: Dims) -> Self {
         let [height, width] = [images[2], images[3]];
         let columns = (width / 2).max(1);
         let mut results = vec![0.0; images.iter().product()];
         let gradient = self.into_vec();
         let mut rows = gradient
             .chunks_exact(columns)
-            .zip(places.chunks_exact(columns));
+            .zip(indices.chunks_exact(columns));
         for image in results.chunks_exact_mut((height * width).max(1)) {
-            for (own, (gradient, places)) in image.chunks_exact_mut(2 * width).zip(&mut rows) {
-                for (column, (value, place)) in gradient.iter().zip(places).enumerate() {
-                    let place = usize::from(*place);
-                    own[place / 2 * width + 2 * column + place % 2] += value;
+            for (row_pair, (gradient, indices)) in image.chunks_exact_mut(2 * width).zip(&mut rows)
+            {
+                for (column, (value, index)) in gradient.iter().zip(indices).enumerate() {
+                    let index = usize::from(*index);
+                    row_pair[index / 2 * width + 2 * column + index % 2] += value;
                 }
             }
         }
@@ -85,14 +89,14 @@ impl Array {
     }
 }
 
-/// The mean and the variance of each channel.
+/// The per-channel mean and variance.
 #[derive(Clone, Debug)]
 pub(crate) struct Statistics {
     pub(crate) means: Vec<f32>,
     pub(crate) variances: Vec<f32>,
 }
 
-/// Calls `work` with each channel's number, and its pixels of all images, one after the other.
+/// Calls `work` with each channel's index and its pixels, concatenated across all images.
 fn each_channel(images: &[f32], shape: Dims, mut work: impl FnMut(usize, &mut Vec<f32>)) {
     let (channels, pixels) = (shape[1], shape[2] * shape[3]);
     let mut values = Vec::with_capacity(shape[0] * pixels);
@@ -129,7 +133,8 @@ impl Statistics {
         Self { means, variances }
     }
 
-    /// The images with each channel normed by these, then scaled by its weight and moved by its bias.
+    /// Normalizes each channel with these statistics, then multiplies by its weight and adds its
+    /// bias.
     pub(crate) fn norm(
         &self,
         images: Array,
@@ -145,9 +150,9 @@ impl Statistics {
         vectorized(
             #[inline(always)]
             || {
-                let of_channels = values.chunks_exact_mut((shape[2] * shape[3]).max(1));
+                let planes = values.chunks_exact_mut((shape[2] * shape[3]).max(1));
                 for (values, ((mean, variance), (weight, bias))) in
-                    of_channels.zip(channels.iter().cycle())
+                    planes.zip(channels.iter().cycle())
                 {
                     let deviation = (*variance + epsilon).sqrt();
                     for value in values {
@@ -159,7 +164,8 @@ impl Statistics {
         Array::new(values, shape)
     }
 
-    /// The gradients of images, weights and biases, where these are the statistics of the images.
+    /// Returns the gradients of the images, weights and biases. `self` must be the statistics of
+    /// `images`.
     pub(crate) fn backward(
         &self,
         images: &Array,
@@ -172,20 +178,20 @@ impl Statistics {
         let [images, gradient] = [images, gradient].map(|array| array.clone().contiguous());
         let [images, gradient] = [&images, &gradient].map(|array| array.rows().unwrap_or_default());
         let mut results = vec![0.0; images.len()];
-        let (mut of_weights, mut of_biases) = (Vec::new(), Vec::new());
+        let (mut weight_gradients, mut bias_gradients) = (Vec::new(), Vec::new());
         let mut products = Vec::new();
         each_channel(gradient, shape, |channel, values| {
             let (mean_value, scale) = (
                 self.means[channel],
                 1.0 / (self.variances[channel] + epsilon).sqrt(),
             );
-            let own = |image: usize| {
+            let plane = |image: usize| {
                 let start = (image * num_channels + channel) * num_pixels;
                 start..start + num_pixels
             };
             products.clear();
             for (image, gradient) in values.chunks_exact(num_pixels.max(1)).enumerate() {
-                let normed = images[own(image)]
+                let normed = images[plane(image)]
                     .iter()
                     .map(|value| (value - mean_value) * scale);
                 products.extend(gradient.iter().zip(normed).map(|(one, other)| one * other));
@@ -197,17 +203,20 @@ impl Statistics {
             let [mean_product, mean_gradient] = sums.map(|sum| sum / values.len() as f32);
             let factor = weights[channel] * scale;
             for (image, gradient) in values.chunks_exact(num_pixels.max(1)).enumerate() {
-                let pixels = images[own(image)].iter();
+                let pixels = images[plane(image)].iter();
                 for ((result, gradient), pixel) in
-                    results[own(image)].iter_mut().zip(gradient).zip(pixels)
+                    results[plane(image)].iter_mut().zip(gradient).zip(pixels)
                 {
                     let normed = (pixel - mean_value) * scale;
                     *result = factor * ((gradient - mean_gradient) - normed * mean_product);
                 }
             }
-            of_weights.push(sums[0]);
-            of_biases.push(sums[1]);
+            weight_gradients.push(sums[0]);
+            bias_gradients.push(sums[1]);
         });
-        (Array::new(results, shape), [of_weights, of_biases])
+        (
+            Array::new(results, shape),
+            [weight_gradients, bias_gradients],
+        )
     }
 }

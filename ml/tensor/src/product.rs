@@ -1,11 +1,8 @@
-//! Products of matrices, by the `gemm` library.
+//! Matrix multiplication using the `gemm` library.
 //!
-//! Its results depend on the sizes of the factors, on their strides, and on the size of the processor's caches,
-//! and not on the number of threads.
-#![allow(
-    unsafe_code,
-    reason = "the library takes addresses and strides of memory"
-)]
+//! Results depend on the sizes and strides of the operands and on the CPU's cache sizes, but not on
+//! the number of threads.
+#![allow(unsafe_code, reason = "the gemm kernels take raw pointers and strides")]
 
 use std::mem::MaybeUninit;
 
@@ -14,7 +11,7 @@ use gemm_common::Parallelism;
 use crate::array::Array;
 use crate::threads;
 
-/// Values, and the strides of a matrix among them.
+/// A matrix view: a slice with a row stride and a column stride.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Matrix<'a> {
     pub(crate) values: &'a [f32],
@@ -23,7 +20,7 @@ pub(crate) struct Matrix<'a> {
 }
 
 impl<'a> Matrix<'a> {
-    /// Row by row, each `width` long.
+    /// Creates a row-major view with rows of length `width`.
     pub(crate) fn rows(values: &'a [f32], width: usize) -> Self {
         Self {
             values,
@@ -32,7 +29,7 @@ impl<'a> Matrix<'a> {
         }
     }
 
-    /// Column by column, each `height` long.
+    /// Creates a column-major view with columns of length `height`.
     pub(crate) fn columns(values: &'a [f32], height: usize) -> Self {
         Self {
             values,
@@ -41,19 +38,20 @@ impl<'a> Matrix<'a> {
         }
     }
 
-    /// Whether all elements of so many rows and columns are there.
+    /// Whether every element of a `rows` by `columns` matrix is within the slice.
     fn has(&self, rows: usize, columns: usize) -> bool {
         rows * columns == 0
             || (rows - 1) * self.row + (columns - 1) * self.column < self.values.len()
     }
 }
 
-/// Room for an element of a product, which need not hold a number before.
+/// An element of an output buffer, which may be uninitialized.
 pub(crate) trait Element {}
 impl Element for f32 {}
 impl Element for MaybeUninit<f32> {}
 
-/// Writes the product of a matrix `[rows, inner]` and one `[inner, columns]` to `out`, row by row.
+/// Writes the product of `left` (`[rows, inner]`) and `right` (`[inner, columns]`) to `out` in
+/// row-major order.
 pub(crate) fn multiply(
     out: &mut [impl Element],
     sizes: [usize; 3],
@@ -63,7 +61,7 @@ pub(crate) fn multiply(
     product(out, false, sizes, left, right);
 }
 
-/// Adds that product to `out`.
+/// Like [`multiply`], but adds the product to `out`.
 pub(crate) fn multiply_onto(
     out: &mut [f32],
     sizes: [usize; 3],
@@ -80,17 +78,22 @@ fn product(
     left: Matrix<'_>,
     right: Matrix<'_>,
 ) {
-    assert_eq!(out.len(), rows * columns, "room for the product");
+    assert_eq!(
+        out.len(),
+        rows * columns,
+        "the output must have the size of the product"
+    );
     assert!(
         left.has(rows, inner) && right.has(inner, columns),
-        "whole factors"
+        "an operand is too short for its shape"
     );
-    let parallelism = match threads::are_worth(rows * inner * columns) {
+    let parallelism = match threads::should_parallelize(rows * inner * columns) {
         true => Parallelism::Rayon(0),
         false => Parallelism::None,
     };
     let stride = |stride: usize| stride as isize;
-    // The library's kernels write columns: rows are written as the columns of the transposed product.
+    // The `gemm` kernels write column by column, so compute the transposed product to get row-major
+    // output.
     let (sizes, strides, [one, other]) = if columns > 1 {
         let [one, other] = [right, left].map(|factor| Matrix {
             row: factor.column,
@@ -102,9 +105,9 @@ fn product(
         ([rows, columns], [1, 1], [left, right])
     };
     let gemm = gemm_f32::gemm::f32::get_gemm_fn();
-    // SAFETY: all elements that the library reads and writes are in the three slices, as asserted above, and
-    // `out` is borrowed from nobody else, has the layout of f32, and is read before it is written only
-    // for `multiply_onto`, whose elements are numbers.
+    // SAFETY: every element that `gemm` reads or writes is within the three slices, as asserted
+    // above. `out` is borrowed exclusively and has the layout of f32. It is read before being
+    // written only for `multiply_onto`, whose elements are initialized.
     unsafe {
         gemm(
             sizes[0],
@@ -131,7 +134,8 @@ fn product(
 }
 
 impl Array {
-    /// The products of the matrices that the last two dimensions are. All other dimensions are the same in both.
+    /// Computes a batched matrix product over the last two dimensions. All other dimensions must
+    /// match.
     pub(crate) fn matmul(self, other: Self) -> Self {
         let is_bf16 = self.is_bf16();
         let [left, right] =
@@ -142,7 +146,7 @@ impl Array {
         let columns = right.shape()[rank - 1];
         assert!(
             shape[..rank - 2] == right.shape()[..rank - 2] && right.shape()[rank - 2] == inner,
-            "a product of {shape:?} and {:?}",
+            "cannot multiply matrices of shapes {shape:?} and {:?}",
             right.shape()
         );
         shape[rank - 1] = columns;
@@ -158,8 +162,8 @@ impl Array {
             (start, layout.strides[rank - 2], layout.strides[rank - 1])
         };
         let size = rows * columns;
-        let room = &mut products.spare_capacity_mut()[..len];
-        threads::each_part(room, size, size * inner, |number, product| {
+        let output = &mut products.spare_capacity_mut()[..len];
+        threads::each_part(output, size, size * inner, |number, product| {
             let [one, other] = [&left, &right].map(|array| {
                 let (start, row, column) = matrix(array, number);
                 Matrix {
@@ -170,7 +174,7 @@ impl Array {
             });
             multiply(product, [rows, inner, columns], one, other);
         });
-        // SAFETY: the parts are all of these elements, and `multiply` has written each.
+        // SAFETY: the parts cover all `len` elements, and `multiply` has initialized every part.
         unsafe { products.set_len(len) };
         let products = Self::new(products, shape);
         if is_bf16 {

@@ -1,6 +1,6 @@
-//! Operations of networks on the host, each with its gradient.
+//! Differentiable operations on the host. Each records its backward step on the tape.
 //!
-//! Nothing here is generic: these loops are compiled once, in this crate.
+//! The operations are not generic, so their loops are compiled once, in this crate.
 
 use std::ops::Range;
 
@@ -10,7 +10,7 @@ use crate::maps::Statistics;
 use crate::tape::{Gradients, Node};
 use crate::var::Convolution;
 
-/// An array, and its place on the tape if it depends on a parameter.
+/// An array, with its tape node if it depends on a parameter.
 #[derive(Clone, Debug)]
 pub(crate) struct Recorded {
     pub(crate) array: Array,
@@ -23,13 +23,14 @@ impl From<Array> for Recorded {
     }
 }
 
-/// The first input that depends on a parameter.
+/// Returns the node of the first input that depends on a parameter.
 fn first(inputs: [&Option<Node>; 3]) -> Option<Node> {
     inputs.into_iter().flatten().next().cloned()
 }
 
 impl Recorded {
-    /// The result of an operation with one input; `backward` gives the input's gradient from the result's.
+    /// Wraps the output of a unary operation. `backward` maps the output gradient to the input
+    /// gradient.
     fn from_one(
         array: Array,
         node: Option<Node>,
@@ -42,7 +43,8 @@ impl Recorded {
         Self { array, node }
     }
 
-    /// The result of an operation with several inputs, of which `first` depends on a parameter.
+    /// Wraps the output of an operation with several inputs. `first` is the node of an input that
+    /// depends on a parameter, if there is one.
     fn from_some(
         array: Array,
         first: Option<Node>,
@@ -64,7 +66,7 @@ impl Recorded {
         Self::from_one(
             self.array.slice_dim(dim, range),
             self.node,
-            move |gradient| gradient.within(shape, dim, start),
+            move |gradient| gradient.pad(shape, dim, start),
         )
     }
 
@@ -96,7 +98,7 @@ impl Recorded {
         })
     }
 
-    /// Both are of one shape where one of them is recorded.
+    /// Adds elementwise. The shapes must match if either operand is recorded.
     pub(crate) fn plus(self, other: Self) -> Self {
         self.check_shape(&other);
         let first = first([&self.node, &other.node, &None]);
@@ -111,7 +113,7 @@ impl Recorded {
         })
     }
 
-    /// As [`Self::plus`].
+    /// Multiplies elementwise, with the same shape rule as [`Self::plus`].
     pub(crate) fn times(self, other: Self) -> Self {
         self.check_shape(&other);
         let Some(first) = first([&self.node, &other.node, &None]) else {
@@ -132,7 +134,7 @@ impl Recorded {
         let is_recorded = self.node.is_some() || other.node.is_some();
         assert!(
             !is_recorded || self.array.shape() == other.array.shape(),
-            "recorded arrays do not repeat: {:?} and {:?}",
+            "broadcasting is not supported for arrays that require gradients: {:?} and {:?}",
             self.array,
             other.array
         );
@@ -140,14 +142,14 @@ impl Recorded {
 
     pub(crate) fn linear(self, weight: Self, bias: Option<Self>) -> Self {
         let product = self.array.clone().matmul(weight.array.clone());
-        let (results, of_bias) = match bias {
+        let (results, bias_node) = match bias {
             Some(bias) => {
                 let row = [1, bias.array.len()];
                 (product.plus(bias.array.reshape(row)), bias.node)
             }
             None => (product, None),
         };
-        let first = first([&self.node, &weight.node, &of_bias]);
+        let first = first([&self.node, &weight.node, &bias_node]);
         Self::from_some(results, first, |gradient, all| {
             if let Some(node) = self.node {
                 let transposed = weight.array.swap_dims(0, 1);
@@ -157,9 +159,9 @@ impl Recorded {
                 let transposed = self.array.swap_dims(0, 1);
                 all.add(&node, transposed.matmul(gradient.clone()));
             }
-            if let Some(node) = of_bias {
+            if let Some(node) = bias_node {
                 let [rows, len] = [gradient.shape()[0], gradient.shape()[1]];
-                // A sum would make -0 of a single row 0.
+                // Skip the sum for a single row, because it would turn -0 into 0.
                 let sum = if rows == 1 {
                     gradient
                 } else {
@@ -175,19 +177,19 @@ impl Recorded {
         Self::from_one(results, self.node, move |gradient| saved.backward(gradient))
     }
 
-    pub(crate) fn conv2d(self, weight: Self, bias: Option<Self>, way: Convolution) -> Self {
-        let maps = self.array.clone().conv2d(weight.array.clone(), way);
-        let (results, of_bias) = match bias {
+    pub(crate) fn conv2d(self, weight: Self, bias: Option<Self>, conv: Convolution) -> Self {
+        let maps = self.array.clone().conv2d(weight.array.clone(), conv);
+        let (results, bias_node) = match bias {
             Some(bias) => {
                 let channel = [1, bias.array.len(), 1, 1];
                 (maps.plus(bias.array.reshape(channel)), bias.node)
             }
             None => (maps, None),
         };
-        let first = first([&self.node, &weight.node, &of_bias]);
+        let first = first([&self.node, &weight.node, &bias_node]);
         Self::from_some(results, first, move |gradient, all| {
             let (images, kernels) = (self.array.shape(), weight.array.shape());
-            if let Some(node) = of_bias {
+            if let Some(node) = bias_node {
                 let shape = gradient.shape();
                 let maps = gradient
                     .clone()
@@ -195,11 +197,11 @@ impl Recorded {
                 all.add(&node, maps.sum_dim(2).sum_dim(0).reshape([shape[1]]));
             }
             if let Some(node) = self.node {
-                let of_images = weight.array.conv2d_images(gradient.clone(), images, way);
-                all.add(&node, of_images);
+                let image_gradient = weight.array.conv2d_images(gradient.clone(), images, conv);
+                all.add(&node, image_gradient);
             }
             if let Some(node) = weight.node {
-                all.add(&node, self.array.conv2d_kernels(gradient, kernels, way));
+                all.add(&node, self.array.conv2d_kernels(gradient, kernels, conv));
             }
         })
     }
@@ -207,13 +209,13 @@ impl Recorded {
     pub(crate) fn max_pool(self) -> Self {
         let shape = self.array.shape();
         let pooled = self.array.max_pool();
-        let places = pooled.places;
+        let indices = pooled.indices;
         Self::from_one(pooled.results, self.node, move |gradient| {
-            gradient.max_pool_images(&places, shape)
+            gradient.max_pool_images(&indices, shape)
         })
     }
 
-    /// The mean of each row `[.., .., values]`, whose last dimension has one element then.
+    /// Averages a 3D array over its last dimension, which is kept with size 1.
     pub(crate) fn means(self) -> Self {
         let shape = self.array.shape();
         let share = (1.0 / shape[2] as f64) as f32;
@@ -223,7 +225,7 @@ impl Recorded {
         })
     }
 
-    /// A batch norm by the statistics of the images, which are returned, too.
+    /// Applies batch normalization using the statistics of this batch, and also returns them.
     pub(crate) fn batch_norm(self, [weight, bias]: [Self; 2], epsilon: f32) -> (Self, Statistics) {
         let first = first([&self.node, &weight.node, &bias.node]);
         let statistics = Statistics::of(&self.array);
@@ -232,12 +234,12 @@ impl Recorded {
         let results = statistics.norm(self.array.clone(), &weight, &bias, epsilon);
         let found = statistics.clone();
         let normed = Self::from_some(results, first, move |gradient, all| {
-            let (of_images, of_parameters) =
+            let (image_gradient, parameter_gradients) =
                 statistics.backward(&self.array, &weight, epsilon, &gradient);
             if let Some(node) = self.node {
-                all.add(&node, of_images);
+                all.add(&node, image_gradient);
             }
-            for (node, gradient) in nodes.into_iter().zip(of_parameters) {
+            for (node, gradient) in nodes.into_iter().zip(parameter_gradients) {
                 if let Some(node) = node {
                     let len = gradient.len();
                     all.add(&node, Array::new(gradient, [len]));

@@ -1,13 +1,14 @@
-//! Sums, means and maxima along a dimension.
+//! Reductions along a dimension: sums, means, maxima and softmax.
 //!
-//! The order of additions is part of a sum's bits. Where the summed elements lie one after the other they are
-//! added in [`LANES`] lanes, else one by one; which of the two follows from shape and strides alone.
+//! The order of additions affects rounding. Adjacent elements are summed in [`LANES`] parallel
+//! lanes, and other elements sequentially. The choice depends only on the shape and strides.
 
 use crate::array::{Array, vectorized};
 use crate::exponential::exp;
 use crate::layout::Layout;
 
-/// As many as the widest vectors of today's processors hold. Narrower ones add the same numbers in the same order.
+/// The number of f32 values in the widest current SIMD registers. CPUs with narrower registers add
+/// the same numbers in the same order.
 const LANES: usize = 16;
 
 type Lanes = [f32; LANES];
@@ -27,8 +28,8 @@ fn lanes(values: &[f32]) -> Lanes {
     lanes
 }
 
-/// The sum of values in eight times [`LANES`] lanes, then in [`LANES`], which are added by halves; last what is
-/// left over.
+/// Sums `values` in a fixed order: first in 8 × [`LANES`] accumulators, then in [`LANES`]
+/// accumulators, which are combined by repeated halving. The remaining values are added last.
 #[inline(always)]
 pub(crate) fn sum(values: &[f32]) -> f32 {
     let mut blocks = values.chunks_exact(8 * LANES);
@@ -58,10 +59,11 @@ pub(crate) fn sum(values: &[f32]) -> f32 {
 }
 
 impl Array {
-    /// The sums along `dim`, which has one element then.
+    /// Sums along `dim`, which is kept with size 1.
     pub(crate) fn sum_dim(self, dim: usize) -> Self {
         let rank = self.shape().len();
-        // Elements before and behind `dim` are walked over with one stride each.
+        // The dimensions before `dim`, and those after it, must each be traversable with a single
+        // stride.
         let is_simple = dim <= 1 && rank - dim <= 2;
         let array = if is_simple { self } else { self.contiguous() };
         let &Layout {
@@ -72,7 +74,7 @@ impl Array {
         let (size, stride) = (shape[dim], strides[dim]);
         let num_outer: usize = shape[..dim].iter().product();
         let num_inner: usize = shape[dim + 1..].iter().product();
-        let [of_outer, of_inner] = if array.layout().is_contiguous() {
+        let [outer_stride, inner_stride] = if array.layout().is_contiguous() {
             [size * num_inner, 1]
         } else {
             [
@@ -87,13 +89,13 @@ impl Array {
             #[inline(always)]
             || {
                 for (outer, sums) in sums.chunks_exact_mut(num_inner.max(1)).enumerate() {
-                    let start = start + outer * of_outer;
+                    let start = start + outer * outer_stride;
                     if in_lanes {
-                        for (inner, own) in sums.iter_mut().enumerate() {
-                            let start = start + inner * of_inner;
-                            *own = sum(&values[start..start + size]);
+                        for (inner, total) in sums.iter_mut().enumerate() {
+                            let start = start + inner * inner_stride;
+                            *total = sum(&values[start..start + size]);
                         }
-                    } else if of_inner == 1 {
+                    } else if inner_stride == 1 {
                         for at in 0..size {
                             let start = start + at * stride;
                             for (sum, value) in sums.iter_mut().zip(&values[start..]) {
@@ -103,7 +105,7 @@ impl Array {
                     } else {
                         for (inner, sum) in sums.iter_mut().enumerate() {
                             for at in 0..size {
-                                *sum += values[start + inner * of_inner + at * stride];
+                                *sum += values[start + inner * inner_stride + at * stride];
                             }
                         }
                     }
@@ -115,25 +117,25 @@ impl Array {
         Self::new(sums, shape)
     }
 
-    /// The means along `dim`, which has one element then.
+    /// Averages along `dim`, which is kept with size 1.
     pub(crate) fn mean_dim(self, dim: usize) -> Self {
         let size = self.shape()[dim] as f32;
         self.sum_dim(dim).map(|sum| sum / size)
     }
 
-    /// The highest value of each row and its place in it: of equal ones the first, and before all a value that is
-    /// no number.
+    /// Returns the maximum of each row and its index. Ties go to the first element, and NaN counts
+    /// as the maximum.
     pub(crate) fn highest(self) -> (Self, Vec<u32>) {
         let mut shape = self.shape();
         let rank = shape.len();
         let size = std::mem::replace(&mut shape[rank - 1], 1);
         let rows = self.contiguous();
         let rows = rows.rows().unwrap_or_default().chunks_exact(size.max(1));
-        let (values, places) = rows.map(highest).unzip();
-        (Self::new(values, shape), places)
+        let (values, indices) = rows.map(highest).unzip();
+        (Self::new(values, shape), indices)
     }
 
-    /// The softmax of each row.
+    /// Computes the softmax of each row.
     pub(crate) fn softmax(self) -> Self {
         let (shape, size) = (self.shape(), self.shape().last().copied().unwrap_or(1));
         let mut values = self.into_vec();
@@ -170,43 +172,44 @@ fn maximum(row: &[f32]) -> f32 {
 
 fn highest(row: &[f32]) -> (f32, u32) {
     let mut best = (f32::NEG_INFINITY, 0);
-    for (place, &value) in row.iter().enumerate() {
+    for (index, &value) in row.iter().enumerate() {
         if value.is_nan() {
-            return (value, place as u32);
+            return (value, index as u32);
         }
         if value > best.0 {
-            best = (value, place as u32);
+            best = (value, index as u32);
         }
     }
     best
 }
 
-/// What the gradient of [`Array::log_softmax`] needs: the powers, and their sum in each row.
-pub(crate) struct Softmaxed {
-    powers: Vec<f32>,
+/// The values saved for the backward pass of [`Array::log_softmax`]: the exponentials and their row
+/// sums.
+pub(crate) struct LogSoftmaxSaved {
+    exps: Vec<f32>,
     sums: Vec<f32>,
 }
 
 impl Array {
-    /// The logarithm of each row's softmax.
-    pub(crate) fn log_softmax(self) -> (Self, Softmaxed) {
+    /// Computes the log-softmax of each row.
+    pub(crate) fn log_softmax(self) -> (Self, LogSoftmaxSaved) {
         let shape = self.shape();
         let size = shape.last().copied().unwrap_or(1).max(1);
         let mut results = self.into_vec();
-        let mut powers = vec![0.0; results.len()];
+        let mut exps = vec![0.0; results.len()];
         let mut sums = Vec::with_capacity(results.len() / size);
-        for (row, powers) in results
+        for (row, exps) in results
             .chunks_exact_mut(size)
-            .zip(powers.chunks_exact_mut(size))
+            .zip(exps.chunks_exact_mut(size))
         {
             let (max, _) = highest(row);
-            for (value, power) in row.iter_mut().zip(powers.iter_mut()) {
+            for (value, exp_value) in row.iter_mut().zip(exps.iter_mut()) {
                 *value -= max;
-                *power = value.exp();
+                *exp_value = value.exp();
             }
             let sum = vectorized(
                 #[inline(always)]
-                || sum(powers),
+                || sum(exps),
             );
             let logarithm = sum.ln();
             for value in row {
@@ -214,31 +217,31 @@ impl Array {
             }
             sums.push(sum);
         }
-        (Self::new(results, shape), Softmaxed { powers, sums })
+        (Self::new(results, shape), LogSoftmaxSaved { exps, sums })
     }
 }
 
-impl Softmaxed {
-    /// The gradient of the rows from that of the results.
+impl LogSoftmaxSaved {
+    /// Returns the input gradient for the given output gradient.
     pub(crate) fn backward(&self, gradient: Array) -> Array {
         let shape = gradient.shape();
         let size = shape.last().copied().unwrap_or(1).max(1);
         let mut results = gradient.into_vec();
         let rows = results
             .chunks_exact_mut(size)
-            .zip(self.powers.chunks_exact(size));
+            .zip(self.exps.chunks_exact(size));
         let mut negated = vec![0.0; size];
-        for ((row, powers), own) in rows.zip(&self.sums) {
+        for ((row, exps), row_sum) in rows.zip(&self.sums) {
             for (negated, value) in negated.iter_mut().zip(row.iter()) {
                 *negated = -value;
             }
-            let of_sum = 0.0
+            let sum_gradient = 0.0
                 + vectorized(
                     #[inline(always)]
                     || sum(&negated),
-                ) * (1.0 / own);
-            for (value, power) in row.iter_mut().zip(powers) {
-                *value += of_sum * power;
+                ) * (1.0 / row_sum);
+            for (value, exp_value) in row.iter_mut().zip(exps) {
+                *value += sum_gradient * exp_value;
             }
         }
         Array::new(results, shape)

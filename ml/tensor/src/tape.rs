@@ -1,20 +1,22 @@
-//! The record of a forward pass on the host: for each result a step from its gradient to those of its inputs.
+//! The tape for reverse-mode automatic differentiation on the host. For each result of the forward
+//! pass, it stores a step that propagates the result's gradient to the inputs.
 
 use std::fmt;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use crate::array::Array;
 
-/// Gives the gradients of an operation's inputs, from that of its result.
+/// Accumulates the gradients of an operation's inputs, given the gradient of its output.
 type Step = Box<dyn FnOnce(Array, &mut Gradients) + Send>;
 
 enum Entry {
     Step(Step),
-    /// Its gradient is wanted; perhaps at once, under this name.
+    /// A parameter that requires a gradient. If it has a name, its gradient is reported as soon as
+    /// it is complete.
     Leaf(Option<usize>),
 }
 
-/// The operations of a pass in their order.
+/// The operations of one forward pass, in execution order.
 #[derive(Clone, Default)]
 pub(crate) struct Tape(Arc<Mutex<Vec<Entry>>>);
 
@@ -24,14 +26,14 @@ impl fmt::Debug for Tape {
     }
 }
 
-/// A result on a tape.
+/// A handle to a result on a tape.
 #[derive(Clone, Debug)]
 pub(crate) struct Node {
     tape: Tape,
     number: usize,
 }
 
-/// The gradients of a tape's results, as far as they are known, by their numbers.
+/// The gradients accumulated so far, indexed by node number.
 #[derive(Debug)]
 pub(crate) struct Gradients(Vec<Option<Array>>);
 
@@ -51,16 +53,17 @@ impl Tape {
 }
 
 impl Node {
-    /// Records an operation that has this as an input.
+    /// Records an operation that has this node as an input.
     pub(crate) fn then(&self, step: impl FnOnce(Array, &mut Gradients) + Send + 'static) -> Node {
         self.tape.push(Entry::Step(Box::new(step)))
     }
 
-    /// The gradients of all leaves, from that of this result. The tape is empty after it.
+    /// Backpropagates `gradient` from this node and returns the gradients of all leaves. Empties
+    /// the tape.
     pub(crate) fn backward(
         &self,
         gradient: Array,
-        mut tell: impl FnMut(usize, &Array),
+        mut on_gradient: impl FnMut(usize, &Array),
     ) -> Gradients {
         let mut steps = self.tape.0.lock().unwrap_or_else(PoisonError::into_inner);
         let steps = std::mem::take(&mut *steps);
@@ -72,10 +75,10 @@ impl Node {
             };
             match step {
                 Entry::Step(step) => step(gradient, &mut gradients),
-                // All that uses a leaf was recorded behind it.
+                // Every use of a leaf was recorded after it, so its gradient is complete here.
                 Entry::Leaf(name) => {
                     if let Some(name) = name {
-                        tell(name, &gradient);
+                        on_gradient(name, &gradient);
                     }
                     gradients.0[number] = Some(gradient);
                 }
@@ -86,7 +89,7 @@ impl Node {
 }
 
 impl Gradients {
-    /// Adds a part of a result's gradient.
+    /// Adds `part` to the gradient of `node`.
     pub(crate) fn add(&mut self, node: &Node, part: Array) {
         let gradient = &mut self.0[node.number];
         *gradient = Some(match gradient.take() {

@@ -1,4 +1,5 @@
-//! [`Tensor`]: values of a known rank, on the host or on another device, and the operations on them.
+//! [`Tensor`], an array with a fixed number of dimensions on the host or another device, and its
+//! operations.
 
 use std::fmt;
 use std::ops::{Add, Div, Mul, Range, Sub};
@@ -8,11 +9,11 @@ use crate::device::{Device, Unreadable};
 #[cfg(feature = "cube")]
 use burn::tensor::{FloatDType, IndexingUpdateOp, Int, TensorData, Transaction, activation};
 
-/// Values in the memory of a device, `D` dimensions of them. A clone shares them. Sizes of one repeat where an
-/// operation takes two tensors.
+/// A `D`-dimensional array in the memory of a device. Clones share their values. Binary operations
+/// broadcast dimensions of size 1.
 ///
 /// # Panics
-/// Operations panic where shapes do not fit each other, or tensors are on different devices.
+/// Operations panic if the shapes are incompatible or the tensors are on different devices.
 #[derive(Clone)]
 pub struct Tensor<const D: usize>(pub(crate) Kind<D>);
 
@@ -23,7 +24,7 @@ pub(crate) enum Kind<const D: usize> {
     Device(burn::tensor::Tensor<D>),
 }
 
-/// Places of rows, or of one element in each row.
+/// Indices that select either rows or one element in each row.
 #[derive(Clone, Debug)]
 pub struct Places(PlacesKind);
 
@@ -35,16 +36,16 @@ enum PlacesKind {
 }
 
 impl Places {
-    /// The places, on a device.
+    /// Stores indices on a device.
     #[must_use]
-    pub fn new(places: Vec<u32>, device: &Device) -> Self {
+    pub fn new(indices: Vec<u32>, device: &Device) -> Self {
         match device {
-            Device::Host => Self(PlacesKind::Host(places)),
+            Device::Host => Self(PlacesKind::Host(indices)),
             #[cfg(feature = "cube")]
             Device::Burn(device) => {
-                let places: Vec<i64> = places.into_iter().map(i64::from).collect();
-                let len = places.len();
-                let data = TensorData::new(places, [len]);
+                let indices: Vec<i64> = indices.into_iter().map(i64::from).collect();
+                let len = indices.len();
+                let data = TensorData::new(indices, [len]);
                 Self(PlacesKind::Device(burn::tensor::Tensor::from_data(
                     data, device,
                 )))
@@ -53,19 +54,19 @@ impl Places {
     }
 }
 
-/// The result of an operation that is written for both kinds.
-macro_rules! either {
-    ($tensor:expr, $host:ident => $of_host:expr, $device:ident => $of_device:expr) => {
+/// Dispatches an operation to its host or device implementation.
+macro_rules! dispatch {
+    ($tensor:expr, $host:ident => $host_op:expr, $device:ident => $device_op:expr) => {
         match $tensor.0 {
-            Kind::Host($host) => Tensor(Kind::Host($of_host)),
+            Kind::Host($host) => Tensor(Kind::Host($host_op)),
             #[cfg(feature = "cube")]
-            Kind::Device($device) => Tensor(Kind::Device($of_device)),
+            Kind::Device($device) => Tensor(Kind::Device($device_op)),
         }
     };
 }
 
 impl<const D: usize> Tensor<D> {
-    /// The values, row by row, on a device.
+    /// Creates a tensor on a device from values in row-major order.
     #[must_use]
     pub fn new(values: Vec<f32>, shape: [usize; D], device: &Device) -> Self {
         Self(match device {
@@ -78,7 +79,7 @@ impl<const D: usize> Tensor<D> {
         })
     }
 
-    /// Zeros on a device.
+    /// Creates a tensor of zeros on a device.
     #[must_use]
     pub fn zeros(shape: [usize; D], device: &Device) -> Self {
         Self(match device {
@@ -88,7 +89,7 @@ impl<const D: usize> Tensor<D> {
         })
     }
 
-    /// The sizes.
+    /// Returns the shape.
     #[must_use]
     pub fn dims(&self) -> [usize; D] {
         match &self.0 {
@@ -102,13 +103,13 @@ impl<const D: usize> Tensor<D> {
         }
     }
 
-    /// The number of elements.
+    /// Returns the number of elements.
     #[must_use]
     pub fn num_elements(&self) -> usize {
         self.dims().iter().product()
     }
 
-    /// Where the values are.
+    /// Returns the device that holds the values.
     #[must_use]
     pub fn device(&self) -> Device {
         match &self.0 {
@@ -118,10 +119,10 @@ impl<const D: usize> Tensor<D> {
         }
     }
 
-    /// The values row by row, on the host.
+    /// Returns the values on the host, in row-major order.
     ///
     /// # Errors
-    /// When the device cannot be read.
+    /// Returns an error if reading from the device fails.
     pub fn into_vec(self) -> Result<Vec<f32>, Unreadable> {
         match self.0 {
             Kind::Host(array) => Ok(array.into_vec()),
@@ -130,7 +131,7 @@ impl<const D: usize> Tensor<D> {
         }
     }
 
-    /// The values, where they lie on the host row by row.
+    /// Returns the values in row-major order, or `None` unless they are contiguous in host memory.
     #[must_use]
     pub fn as_slice(&self) -> Option<&[f32]> {
         match &self.0 {
@@ -140,46 +141,48 @@ impl<const D: usize> Tensor<D> {
         }
     }
 
-    /// The same values in another shape.
+    /// Returns the same values with a different shape.
     #[must_use]
     pub fn reshape<const E: usize>(self, shape: [usize; E]) -> Tensor<E> {
-        either!(self, x => x.reshape(shape), x => x.reshape(shape))
+        dispatch!(self, x => x.reshape(shape), x => x.reshape(shape))
     }
 
-    /// The same values in one dimension.
+    /// Flattens the tensor to one dimension.
     #[must_use]
     pub fn flat(self) -> Tensor<1> {
         let len = self.num_elements();
         self.reshape([len])
     }
 
-    /// With two dimensions in each other's place.
+    /// Swaps two dimensions.
     #[must_use]
     pub fn swap_dims(self, one: usize, other: usize) -> Self {
-        either!(self, x => x.swap_dims(one, other), x => x.swap_dims(one, other))
+        dispatch!(self, x => x.swap_dims(one, other), x => x.swap_dims(one, other))
     }
 
-    /// With the last two dimensions in each other's place.
+    /// Swaps the last two dimensions.
     #[must_use]
     pub fn transpose(self) -> Self {
         self.swap_dims(D - 2, D - 1)
     }
 
-    /// The elements `range` of a dimension.
+    /// Restricts dimension `dim` to `range`.
     #[must_use]
     pub fn slice_dim(self, dim: usize, range: Range<usize>) -> Self {
-        either!(self, x => x.slice_dim(dim, &range), x => x.slice_dim(dim, range))
+        dispatch!(self, x => x.slice_dim(dim, &range), x => x.slice_dim(dim, range))
     }
 
-    /// The tensors one after the other along a dimension.
+    /// Concatenates tensors along a dimension.
     ///
     /// # Panics
-    /// Where there is none.
+    /// Panics if `tensors` is empty.
     #[must_use]
     pub fn cat(tensors: Vec<Self>, dim: usize) -> Self {
         let mut tensors = tensors.into_iter();
-        let first = tensors.next().expect("invariant: something is joined");
-        either!(
+        let first = tensors
+            .next()
+            .expect("invariant: there is at least one tensor to concatenate");
+        dispatch!(
             first,
             x => Array::cat(std::iter::once(x).chain(tensors.map(Self::into_host)).collect(), dim),
             x => {
@@ -193,103 +196,104 @@ impl<const D: usize> Tensor<D> {
         match self.0 {
             Kind::Host(array) => array,
             #[cfg(feature = "cube")]
-            Kind::Device(_) => panic!("the tensors of an operation are on one device"),
+            Kind::Device(_) => panic!("all operands must be on the same device"),
         }
     }
 
     #[cfg(feature = "cube")]
     fn into_burn(self) -> burn::tensor::Tensor<D> {
         self.burn()
-            .expect("the tensors of an operation are on one device")
+            .expect("all operands must be on the same device")
     }
 
-    /// With `value` added to each element.
+    /// Adds `value` to each element.
     #[must_use]
     pub fn add_scalar(self, value: f64) -> Self {
-        either!(self, x => x.plus_scalar(value as f32), x => x.add_scalar(value))
+        dispatch!(self, x => x.plus_scalar(value as f32), x => x.add_scalar(value))
     }
 
-    /// With each element multiplied by `value`.
+    /// Multiplies each element by `value`.
     #[must_use]
     pub fn mul_scalar(self, value: f64) -> Self {
-        either!(self, x => x.times_scalar(value as f32), x => x.mul_scalar(value))
+        dispatch!(self, x => x.times_scalar(value as f32), x => x.mul_scalar(value))
     }
 
-    /// `1 / x`.
+    /// Computes `1 / x` elementwise.
     #[must_use]
     pub fn recip(self) -> Self {
-        either!(self, x => x.recip(), x => x.recip())
+        dispatch!(self, x => x.recip(), x => x.recip())
     }
 
-    /// The square root.
+    /// Computes the square root elementwise.
     #[must_use]
     pub fn sqrt(self) -> Self {
-        either!(self, x => x.sqrt(), x => x.sqrt())
+        dispatch!(self, x => x.sqrt(), x => x.sqrt())
     }
 
-    /// The exponential.
+    /// Computes the exponential elementwise.
     #[must_use]
     pub fn exp(self) -> Self {
-        either!(self, x => x.exp(), x => x.exp())
+        dispatch!(self, x => x.exp(), x => x.exp())
     }
 
-    /// The natural logarithm.
+    /// Computes the natural logarithm elementwise.
     #[must_use]
     pub fn log(self) -> Self {
-        either!(self, x => x.log(), x => x.log())
+        dispatch!(self, x => x.log(), x => x.log())
     }
 
-    /// `1 / (1 + exp(-x))`.
+    /// Computes `1 / (1 + exp(-x))` elementwise.
     #[must_use]
     pub fn sigmoid(self) -> Self {
-        either!(self, x => x.sigmoid(), x => activation::sigmoid(x))
+        dispatch!(self, x => x.sigmoid(), x => activation::sigmoid(x))
     }
 
-    /// The sums along a dimension, which has one element then.
+    /// Sums along a dimension, which is kept with size 1.
     #[must_use]
     pub fn sum_dim(self, dim: usize) -> Self {
-        either!(self, x => x.sum_dim(dim), x => x.sum_dim(dim))
+        dispatch!(self, x => x.sum_dim(dim), x => x.sum_dim(dim))
     }
 
-    /// The means along a dimension, which has one element then.
+    /// Averages along a dimension, which is kept with size 1.
     #[must_use]
     pub fn mean_dim(self, dim: usize) -> Self {
-        either!(self, x => x.mean_dim(dim), x => x.mean_dim(dim))
+        dispatch!(self, x => x.mean_dim(dim), x => x.mean_dim(dim))
     }
 
-    /// The softmax along the last dimension.
+    /// Computes the softmax along the last dimension.
     #[must_use]
     pub fn softmax(self) -> Self {
-        either!(self, x => x.softmax(), x => activation::softmax(x, D - 1))
+        dispatch!(self, x => x.softmax(), x => activation::softmax(x, D - 1))
     }
 
-    /// The products of the matrices that the last two dimensions are.
+    /// Computes a batched matrix product over the last two dimensions.
     #[must_use]
     pub fn matmul(self, other: Self) -> Self {
-        either!(self, x => x.matmul(other.into_host()), x => x.matmul(other.into_burn()))
+        dispatch!(self, x => x.matmul(other.into_host()), x => x.matmul(other.into_burn()))
     }
 
-    /// Rounded to bf16. Operations take tensors of one precision. Products, and operations element by element, round
-    /// their results to it; on the host the others give f32.
+    /// Converts to bf16. The operands of an operation must have the same precision. Matrix products
+    /// and elementwise operations round their results to that precision. On the host, other
+    /// operations return f32.
     #[must_use]
     pub fn into_bf16(self) -> Self {
-        either!(self, x => x.into_bf16(), x => x.cast(FloatDType::BF16))
+        dispatch!(self, x => x.into_bf16(), x => x.cast(FloatDType::BF16))
     }
 
-    /// The same values in f32.
+    /// Converts to f32.
     #[must_use]
     pub fn into_f32(self) -> Self {
-        either!(self, x => x.into_f32(), x => x.cast(FloatDType::F32))
+        dispatch!(self, x => x.into_f32(), x => x.cast(FloatDType::F32))
     }
 }
 
 impl Tensor<1> {
-    /// With the elements from `start` on replaced by `values`.
+    /// Overwrites the elements starting at `start` with `values`.
     #[must_use]
     pub fn replace(self, start: usize, values: Self) -> Self {
         #[cfg(feature = "cube")]
         let end = start + values.num_elements();
-        either!(
+        dispatch!(
             self,
             x => x.replace(start, &values.into_host().into_vec()),
             x => x.slice_assign(start..end, values.into_burn())
@@ -298,116 +302,118 @@ impl Tensor<1> {
 }
 
 impl Tensor<2> {
-    /// The rows at `places`.
+    /// Gathers the rows at `indices`.
     #[must_use]
-    pub fn take_rows(self, places: &Places) -> Self {
-        match (self.0, &places.0) {
-            (Kind::Host(x), PlacesKind::Host(places)) => Self(Kind::Host(x.take_rows(places))),
+    pub fn take_rows(self, indices: &Places) -> Self {
+        match (self.0, &indices.0) {
+            (Kind::Host(x), PlacesKind::Host(indices)) => Self(Kind::Host(x.take_rows(indices))),
             #[cfg(feature = "cube")]
-            (Kind::Device(x), PlacesKind::Device(places)) => {
-                Self(Kind::Device(x.select(0, places.clone())))
+            (Kind::Device(x), PlacesKind::Device(indices)) => {
+                Self(Kind::Device(x.select(0, indices.clone())))
             }
             #[cfg(feature = "cube")]
-            _ => panic!("places are where the rows are"),
+            _ => panic!("indices must be on the same device as the tensor"),
         }
     }
 
-    /// With each of `rows` added to that at its place. No two have the same place, since a device adds to one in
-    /// any order.
+    /// Adds each of `rows` to the row at the corresponding index. The indices must be distinct,
+    /// because a GPU accumulates into a repeated index in a nondeterministic order.
     #[must_use]
-    pub fn add_rows(self, places: &Places, rows: Self) -> Self {
-        match (self.0, &places.0, rows.0) {
-            (Kind::Host(x), PlacesKind::Host(places), Kind::Host(rows)) => {
-                Self(Kind::Host(x.add_rows(places, rows)))
+    pub fn add_rows(self, indices: &Places, rows: Self) -> Self {
+        match (self.0, &indices.0, rows.0) {
+            (Kind::Host(x), PlacesKind::Host(indices), Kind::Host(rows)) => {
+                Self(Kind::Host(x.add_rows(indices, rows)))
             }
             #[cfg(feature = "cube")]
-            (Kind::Device(x), PlacesKind::Device(places), Kind::Device(rows)) => {
-                let added = x.select_assign(0, places.clone(), rows, IndexingUpdateOp::Add);
+            (Kind::Device(x), PlacesKind::Device(indices), Kind::Device(rows)) => {
+                let added = x.select_assign(0, indices.clone(), rows, IndexingUpdateOp::Add);
                 Self(Kind::Device(added))
             }
             #[cfg(feature = "cube")]
-            _ => panic!("places are where the rows are"),
+            _ => panic!("indices must be on the same device as the tensor"),
         }
     }
 
-    /// The element of each row at its place, `[rows, 1]`.
+    /// Gathers one element per row, from the column given by `indices`. The result has shape
+    /// `[rows, 1]`.
     #[must_use]
-    pub fn pick(self, places: &Places) -> Self {
-        match (self.0, &places.0) {
-            (Kind::Host(x), PlacesKind::Host(places)) => Self(Kind::Host(x.pick(places))),
+    pub fn pick(self, indices: &Places) -> Self {
+        match (self.0, &indices.0) {
+            (Kind::Host(x), PlacesKind::Host(indices)) => Self(Kind::Host(x.pick(indices))),
             #[cfg(feature = "cube")]
-            (Kind::Device(x), PlacesKind::Device(places)) => {
-                let places = places.clone().reshape([x.dims()[0], 1]);
-                Self(Kind::Device(x.gather(1, places)))
+            (Kind::Device(x), PlacesKind::Device(indices)) => {
+                let indices = indices.clone().reshape([x.dims()[0], 1]);
+                Self(Kind::Device(x.gather(1, indices)))
             }
             #[cfg(feature = "cube")]
-            _ => panic!("places are where the rows are"),
+            _ => panic!("indices must be on the same device as the tensor"),
         }
     }
 
-    /// With 1 taken from the element of each row at its place.
+    /// Subtracts 1 from one element per row, in the column given by `indices`.
     #[must_use]
-    pub fn subtract_one_at(self, places: &Places) -> Self {
-        match (self.0, &places.0) {
-            (Kind::Host(x), PlacesKind::Host(places)) => {
-                Self(Kind::Host(x.subtract_one_at(places)))
+    pub fn subtract_one_at(self, indices: &Places) -> Self {
+        match (self.0, &indices.0) {
+            (Kind::Host(x), PlacesKind::Host(indices)) => {
+                Self(Kind::Host(x.subtract_one_at(indices)))
             }
             #[cfg(feature = "cube")]
-            (Kind::Device(x), PlacesKind::Device(places)) => {
-                let places = places.clone().reshape([x.dims()[0], 1]);
-                let ones = burn::tensor::Tensor::ones(places.dims(), (&x.device(), x.dtype()));
-                let taken = x.scatter(1, places, ones.neg(), IndexingUpdateOp::Add);
+            (Kind::Device(x), PlacesKind::Device(indices)) => {
+                let indices = indices.clone().reshape([x.dims()[0], 1]);
+                let ones = burn::tensor::Tensor::ones(indices.dims(), (&x.device(), x.dtype()));
+                let taken = x.scatter(1, indices, ones.neg(), IndexingUpdateOp::Add);
                 Self(Kind::Device(taken))
             }
             #[cfg(feature = "cube")]
-            _ => panic!("places are where the rows are"),
+            _ => panic!("indices must be on the same device as the tensor"),
         }
     }
 
-    /// The highest element of each row, `[rows, 1]`, and its place; of equal ones the first.
+    /// Returns the maximum of each row, with shape `[rows, 1]`, and its index. Ties go to the first
+    /// element.
     #[must_use]
     pub fn highest(self) -> (Self, Places) {
         match self.0 {
             Kind::Host(x) => {
-                let (values, places) = x.highest();
-                (Self(Kind::Host(values)), Places(PlacesKind::Host(places)))
+                let (values, indices) = x.highest();
+                (Self(Kind::Host(values)), Places(PlacesKind::Host(indices)))
             }
             #[cfg(feature = "cube")]
             Kind::Device(x) => {
-                let (values, places) = x.max_dim_with_indices(1);
-                let places = places.flatten(0, 1);
+                let (values, indices) = x.max_dim_with_indices(1);
+                let indices = indices.flatten(0, 1);
                 (
                     Self(Kind::Device(values)),
-                    Places(PlacesKind::Device(places)),
+                    Places(PlacesKind::Device(indices)),
                 )
             }
         }
     }
 }
 
-/// The values of tensors, each row by row, and places.
+/// The result of [`read_at_once`]: the row-major values of each tensor, and each list of indices.
 pub type Read = (Vec<Vec<f32>>, Vec<Vec<u32>>);
 
-/// The values of `tensors` and the places, all copied to the host at once.
+/// Copies `tensors` and `indices` to the host in a single transfer.
 ///
 /// # Errors
-/// When the device cannot be read.
-pub fn read_at_once(tensors: Vec<Tensor<2>>, places: Vec<Places>) -> Result<Read, Unreadable> {
+/// Returns an error if reading from the device fails.
+pub fn read_at_once(tensors: Vec<Tensor<2>>, indices: Vec<Places>) -> Result<Read, Unreadable> {
     #[cfg(feature = "cube")]
     if let Some(Kind::Device(_)) = tensors.first().map(|tensor| &tensor.0) {
-        return read_from_device(tensors, places);
+        return read_from_device(tensors, indices);
     }
     let tensors: Result<_, _> = tensors.into_iter().map(Tensor::into_vec).collect();
-    let places = places.into_iter().map(|places| match places.0 {
-        PlacesKind::Host(places) => places,
+    let indices = indices.into_iter().map(|indices| match indices.0 {
+        PlacesKind::Host(indices) => indices,
         #[cfg(feature = "cube")]
-        PlacesKind::Device(_) => panic!("places are where the rows are"),
+        PlacesKind::Device(_) => panic!("indices must be on the same device as the tensors"),
     });
-    Ok((tensors?, places.collect()))
+    Ok((tensors?, indices.collect()))
 }
 
 #[cfg(feature = "cube")]
-fn read_from_device(tensors: Vec<Tensor<2>>, places: Vec<Places>) -> Result<Read, Unreadable> {
+fn read_from_device(tensors: Vec<Tensor<2>>, indices: Vec<Places>) -> Result<Read, Unreadable> {
     let num_tensors = tensors.len();
     let mut all = Transaction::default();
     for tensor in tensors {
@@ -415,35 +421,35 @@ fn read_from_device(tensors: Vec<Tensor<2>>, places: Vec<Places>) -> Result<Read
             all = all.register(tensor);
         }
     }
-    for places in places {
-        if let PlacesKind::Device(places) = places.0 {
-            all = all.register(places);
+    for indices in indices {
+        if let PlacesKind::Device(indices) = indices.0 {
+            all = all.register(indices);
         }
     }
     let all = all.try_execute().map_err(Unreadable::because)?;
-    let (tensors, places) = all.split_at(num_tensors);
+    let (tensors, indices) = all.split_at(num_tensors);
     let tensors = tensors.iter().cloned().map(TensorData::try_into_vec_as);
     let tensors: Result<_, _> = tensors.collect();
-    let places = places.iter().cloned().map(|places| {
-        let places = places.try_into_vec_as::<i64>()?;
-        Ok(places.into_iter().map(|place| place as u32).collect())
+    let indices = indices.iter().cloned().map(|indices| {
+        let indices = indices.try_into_vec_as::<i64>()?;
+        Ok(indices.into_iter().map(|index| index as u32).collect())
     });
-    let places: Result<_, burn::tensor::DataError> = places.collect();
+    let indices: Result<_, burn::tensor::DataError> = indices.collect();
     Ok((
         tensors.map_err(Unreadable::because)?,
-        places.map_err(Unreadable::because)?,
+        indices.map_err(Unreadable::because)?,
     ))
 }
 
 macro_rules! operator {
-    ($operator:ident, $method:ident, $of_host:ident) => {
+    ($operator:ident, $method:ident, $host_op:ident) => {
         impl<const D: usize> $operator for Tensor<D> {
             type Output = Self;
 
             fn $method(self, other: Self) -> Self {
-                either!(
+                dispatch!(
                     self,
-                    x => x.$of_host(other.into_host()),
+                    x => x.$host_op(other.into_host()),
                     x => x.$method(other.into_burn())
                 )
             }
@@ -464,7 +470,7 @@ impl<const D: usize> fmt::Debug for Tensor<D> {
 
 #[cfg(feature = "cube")]
 impl<const D: usize> Tensor<D> {
-    /// Burn's tensor, of values that are on one of its devices.
+    /// Returns the underlying Burn tensor, or `None` for a host tensor.
     #[must_use]
     pub fn burn(&self) -> Option<burn::tensor::Tensor<D>> {
         match &self.0 {

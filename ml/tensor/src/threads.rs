@@ -1,31 +1,33 @@
-//! Which work is worth several threads. It changes no result: the order in which a sum is added up does
-//! not depend on it.
+//! Splits large operations across threads. Results are unaffected, because the summation order does
+//! not depend on the number of threads.
 
 use rayon::prelude::*;
 
-/// The number of multiplications that take longer than it takes to wake the others.
-const WORTH_WAKING: usize = 192 * 192 * 192;
+/// The number of multiplications from which the work outweighs the cost of waking other threads.
+const PARALLEL_THRESHOLD: usize = 192 * 192 * 192;
 
-/// How many threads this process computes with.
+/// Returns the number of compute threads in this process.
 #[must_use]
 pub fn num_threads() -> usize {
     rayon::current_num_threads()
 }
 
-/// Has this process compute with so many threads, unless it has computed already.
+/// Sets the number of compute threads for this process. Has no effect once the thread pool has
+/// started.
 pub fn use_threads(num_threads: usize) {
     let _ = rayon::ThreadPoolBuilder::new()
         .num_threads(num_threads)
         .build_global();
 }
 
-/// Whether so many multiplications are worth several threads.
-pub(crate) fn are_worth(multiplications: usize) -> bool {
-    multiplications >= WORTH_WAKING && rayon::current_num_threads() > 1
+/// Whether an operation with this many multiplications should use several threads.
+pub(crate) fn should_parallelize(multiplications: usize) -> bool {
+    multiplications >= PARALLEL_THRESHOLD && rayon::current_num_threads() > 1
 }
 
-/// Calls `work` with the number and the elements of each part of `out`; parts are `len` long but for the last, and each is worth
-/// so many multiplications.
+/// Splits `out` into parts of length `len` (the last may be shorter) and calls `work` with each
+/// part's index and elements. `multiplications` is the cost of one part, which determines whether
+/// the parts run in parallel.
 pub(crate) fn each_part<T: Send>(
     out: &mut [T],
     len: usize,
@@ -34,7 +36,7 @@ pub(crate) fn each_part<T: Send>(
 ) {
     let len = len.max(1);
     let num_parts = out.len().div_ceil(len);
-    if num_parts > 1 && are_worth(num_parts.saturating_mul(multiplications)) {
+    if num_parts > 1 && should_parallelize(num_parts.saturating_mul(multiplications)) {
         let parts = out.par_chunks_mut(len).enumerate();
         parts.for_each(|(number, part)| work(number, part));
     } else {

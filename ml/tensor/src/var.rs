@@ -1,4 +1,4 @@
-//! [`Var`]: a value of a network whose operations are recorded, so that the gradients of its parameters follow.
+//! [`Var`], a tensor whose operations are recorded so that parameter gradients can be computed.
 
 use std::fmt;
 use std::ops::{Add, Mul, Range};
@@ -12,11 +12,11 @@ use crate::tensor::{Kind, Tensor};
 #[cfg(feature = "cube")]
 use burn::tensor::{activation, module, ops};
 
-/// Added to a variance before its root is taken, as in PyTorch.
+/// Added to the variance before taking its square root, as in PyTorch.
 const EPSILON: f64 = 1e-5;
 
-/// A tensor whose operations are recorded where one of their inputs is a parameter. Its operations are those of
-/// [`Tensor`] that the networks need, and layers.
+/// A differentiable tensor. An operation is recorded if any of its inputs depends on a parameter.
+/// Provides neural network layers and the [`Tensor`] operations that networks need.
 #[derive(Clone)]
 pub struct Var<const D: usize>(VarKind<D>);
 
@@ -27,13 +27,13 @@ enum VarKind<const D: usize> {
     Device(burn::tensor::Tensor<D>),
 }
 
-/// The result of an operation that is written for both kinds.
-macro_rules! either {
-    ($var:expr, $host:ident => $of_host:expr, $device:ident => $of_device:expr) => {
+/// Dispatches an operation to its host or device implementation.
+macro_rules! dispatch {
+    ($var:expr, $host:ident => $host_op:expr, $device:ident => $device_op:expr) => {
         match $var.0 {
-            VarKind::Host($host) => Var(VarKind::Host($of_host)),
+            VarKind::Host($host) => Var(VarKind::Host($host_op)),
             #[cfg(feature = "cube")]
-            VarKind::Device($device) => Var(VarKind::Device($of_device)),
+            VarKind::Device($device) => Var(VarKind::Device($device_op)),
         }
     };
 }
@@ -43,13 +43,14 @@ macro_rules! either {
 pub struct Tape(tape::Tape);
 
 impl Tape {
-    /// A parameter, whose gradient is wanted.
+    /// Registers a parameter that requires a gradient.
     #[must_use]
     pub fn parameter<const D: usize>(&self, values: Tensor<D>) -> Var<D> {
         self.leaf(None, values)
     }
 
-    /// A parameter whose gradient [`Var::backward_telling`] tells: the sooner, the later it is made.
+    /// Registers a parameter whose gradient [`Var::backward_telling`] reports under `name`.
+    /// Parameters are reported in reverse order of registration.
     #[must_use]
     pub fn named(&self, name: usize, values: Tensor<1>) -> Var<1> {
         self.leaf(Some(name), values)
@@ -67,7 +68,7 @@ impl Tape {
     }
 }
 
-/// The gradients of a pass.
+/// The parameter gradients from one backward pass.
 pub struct Gradients(GradientsKind);
 
 enum GradientsKind {
@@ -83,11 +84,12 @@ impl fmt::Debug for Gradients {
 }
 
 impl Gradients {
-    /// The gradient of a parameter; `None` where the result does not depend on it, or when it was taken before.
+    /// Removes and returns a parameter's gradient. Returns `None` if the output does not depend on
+    /// the parameter or the gradient was already taken.
     pub fn take<const D: usize>(&mut self, parameter: &Var<D>) -> Option<Tensor<D>> {
         match (&mut self.0, &parameter.0) {
-            (GradientsKind::Host(gradients), VarKind::Host(own)) => {
-                let gradient = gradients.take(own.node.as_ref()?)?;
+            (GradientsKind::Host(gradients), VarKind::Host(recorded)) => {
+                let gradient = gradients.take(recorded.node.as_ref()?)?;
                 Some(Tensor(Kind::Host(gradient)))
             }
             #[cfg(feature = "cube")]
@@ -110,66 +112,66 @@ impl<const D: usize> From<Tensor<D>> for Var<D> {
     }
 }
 
-/// How a convolution walks over an image, the same in both directions.
+/// The stride and padding of a convolution. Both apply equally to height and width.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Convolution {
-    /// From one place of the kernel to the next.
+    /// The distance between successive kernel positions.
     pub stride: usize,
-    /// Zeros around the image.
+    /// The number of zeros added on each side of the image.
     pub padding: usize,
 }
 
 impl<const D: usize> Var<D> {
-    /// The sizes.
+    /// Returns the shape.
     #[must_use]
     pub fn dims(&self) -> [usize; D] {
         self.value().dims()
     }
 
-    /// The values alone.
+    /// Returns the values, detached from the tape.
     #[must_use]
     pub fn value(&self) -> Tensor<D> {
         Tensor(match &self.0 {
-            VarKind::Host(own) => Kind::Host(own.array.clone()),
+            VarKind::Host(recorded) => Kind::Host(recorded.array.clone()),
             #[cfg(feature = "cube")]
             VarKind::Device(tensor) => Kind::Device(tensor.clone().inner()),
         })
     }
 
-    /// Where the values are.
+    /// Returns the device that holds the values.
     #[must_use]
     pub fn device(&self) -> Device {
         self.value().device()
     }
 
-    /// The same values in another shape.
+    /// Returns the same values with a different shape.
     #[must_use]
     pub fn reshape<const E: usize>(self, shape: [usize; E]) -> Var<E> {
-        either!(self, x => x.reshape(shape.into()), x => x.reshape(shape))
+        dispatch!(self, x => x.reshape(shape.into()), x => x.reshape(shape))
     }
 
-    /// The elements `range` of a dimension.
+    /// Restricts dimension `dim` to `range`.
     #[must_use]
     pub fn slice_dim(self, dim: usize, range: Range<usize>) -> Self {
-        either!(self, x => x.slice_dim(dim, &range), x => x.slice_dim(dim, range))
+        dispatch!(self, x => x.slice_dim(dim, &range), x => x.slice_dim(dim, range))
     }
 
-    /// The values above 0; 0 in the place of others.
+    /// Computes `max(x, 0)` elementwise.
     #[must_use]
     pub fn relu(self) -> Self {
-        either!(self, x => x.relu(), x => activation::relu(x))
+        dispatch!(self, x => x.relu(), x => activation::relu(x))
     }
 
-    /// `1 / (1 + exp(-x))`.
+    /// Computes `1 / (1 + exp(-x))` elementwise.
     #[must_use]
     pub fn sigmoid(self) -> Self {
-        either!(self, x => x.sigmoid(), x => activation::sigmoid(x))
+        dispatch!(self, x => x.sigmoid(), x => activation::sigmoid(x))
     }
 
-    /// The hyperbolic tangent.
+    /// Computes the hyperbolic tangent elementwise.
     #[must_use]
     pub fn tanh(self) -> Self {
-        either!(self, x => x.tanh(), x => x.tanh())
+        dispatch!(self, x => x.tanh(), x => x.tanh())
     }
 
     #[cfg(feature = "cube")]
@@ -182,24 +184,24 @@ impl<const D: usize> Var<D> {
 
     fn into_recorded(self) -> Recorded {
         match self.0 {
-            VarKind::Host(own) => own,
+            VarKind::Host(recorded) => recorded,
             #[cfg(feature = "cube")]
-            VarKind::Device(_) => panic!("a layer is where its samples are"),
+            VarKind::Device(_) => panic!("a layer must be on the same device as its input"),
         }
     }
 }
 
-/// An operation on two tensors, whose shapes are the same where one of them is recorded.
+/// Implements a binary operator. The shapes must match if either operand is recorded.
 macro_rules! operator {
-    ($operator:ident, $method:ident, $of_host:ident) => {
+    ($operator:ident, $method:ident, $host_op:ident) => {
         impl<const D: usize> $operator for Var<D> {
             type Output = Self;
 
             fn $method(self, other: Self) -> Self {
-                either!(
+                dispatch!(
                     self,
-                    x => x.$of_host(other.into_recorded()),
-                    x => x.$method(other.into_burn().expect("invariant: both are on one device"))
+                    x => x.$host_op(other.into_recorded()),
+                    x => x.$method(other.into_burn().expect("invariant: both operands are on the same device"))
                 )
             }
         }
@@ -210,98 +212,108 @@ operator!(Add, add, plus);
 operator!(Mul, mul, times);
 
 impl Var<2> {
-    /// A linear layer: the product with `weight` `[inputs, outputs]`, and `bias` added to each row.
+    /// Applies a linear layer: multiplies by `weight` of shape `[inputs, outputs]` and adds `bias`
+    /// to each row.
     #[must_use]
     pub fn linear(self, weight: Var<2>, bias: Option<Var<1>>) -> Self {
-        either!(
+        dispatch!(
             self,
             x => x.linear(weight.into_recorded(), bias.map(Var::into_recorded)),
             x => {
-                let weight = weight.into_burn().expect("invariant: all are on one device");
+                let weight = weight.into_burn().expect("invariant: all operands are on the same device");
                 module::linear(x, weight, bias.and_then(Var::into_burn))
             }
         )
     }
 
-    /// The logarithm of each row's softmax.
+    /// Computes the log-softmax of each row.
     #[must_use]
     pub fn log_softmax(self) -> Self {
-        either!(self, x => x.log_softmax(), x => activation::log_softmax(x, 1))
+        dispatch!(self, x => x.log_softmax(), x => activation::log_softmax(x, 1))
     }
 
-    /// The gradients of all parameters, from that of this result. Only the first call of a pass finds any.
+    /// Backpropagates `gradient`, the gradient of this output, to all parameters. Only the first
+    /// call after a forward pass yields any gradients.
     ///
     /// # Panics
-    /// Where this depends on no parameter.
+    /// Panics if this output does not depend on any parameter.
     #[must_use]
     pub fn backward(self, gradient: Tensor<2>) -> Gradients {
         self.backward_telling(gradient, &mut |_, _| {})
     }
 
-    /// As [`Self::backward`]. On the host the gradient of each [named](Tape::named) parameter is told when it is whole.
+    /// Like [`Self::backward`], but on the host also calls `on_gradient` for each
+    /// [named](Tape::named) parameter as soon as its gradient is complete.
     ///
     /// # Panics
-    /// Where this depends on no parameter.
+    /// Panics if this output does not depend on any parameter.
     #[must_use]
     pub fn backward_telling(
         self,
         gradient: Tensor<2>,
-        tell: &mut dyn FnMut(usize, &Tensor<1>),
+        on_gradient: &mut dyn FnMut(usize, &Tensor<1>),
     ) -> Gradients {
         match (self.0, gradient.0) {
-            (VarKind::Host(own), Kind::Host(gradient)) => {
-                let node = own.node.expect("invariant: a network has parameters");
-                let tell = |name, whole: &Array| tell(name, &Tensor(Kind::Host(whole.clone())));
-                Gradients(GradientsKind::Host(node.backward(gradient, tell)))
+            (VarKind::Host(recorded), Kind::Host(gradient)) => {
+                let node = recorded
+                    .node
+                    .expect("invariant: the output depends on a parameter");
+                let on_gradient = |name, complete: &Array| {
+                    on_gradient(name, &Tensor(Kind::Host(complete.clone())));
+                };
+                Gradients(GradientsKind::Host(node.backward(gradient, on_gradient)))
             }
             #[cfg(feature = "cube")]
             (VarKind::Device(x), Kind::Device(gradient)) => {
-                // Dimension by dimension: a sum over a whole tensor promises no bits.
+                // Sum one dimension at a time, because a whole-tensor sum is not bitwise
+                // reproducible.
                 let sum = (x * gradient).sum_dim(1).sum_dim(0);
                 Gradients(GradientsKind::Device(sum.backward()))
             }
             #[cfg(feature = "cube")]
-            _ => panic!("a gradient is where its tensor is"),
+            _ => panic!("a gradient must be on the same device as its tensor"),
         }
     }
 }
 
-/// Layers over images `[images, channels, height, width]`.
+/// Layers for images of shape `[images, channels, height, width]`.
 impl Var<4> {
-    /// A convolution with `weight` `[outputs, channels, height, width]`, and `bias` added to each channel.
+    /// Convolves with `weight` of shape `[outputs, channels, height, width]` and adds `bias` to
+    /// each output channel.
     #[must_use]
-    pub fn conv2d(self, weight: Var<4>, bias: Option<Var<1>>, way: Convolution) -> Self {
-        either!(
+    pub fn conv2d(self, weight: Var<4>, bias: Option<Var<1>>, conv: Convolution) -> Self {
+        dispatch!(
             self,
-            x => x.conv2d(weight.into_recorded(), bias.map(Var::into_recorded), way),
+            x => x.conv2d(weight.into_recorded(), bias.map(Var::into_recorded), conv),
             x => {
-                let options = ops::ConvOptions::new([way.stride; 2], [way.padding; 2], [1, 1], 1);
-                let weight = weight.into_burn().expect("invariant: all are on one device");
+                let options = ops::ConvOptions::new([conv.stride; 2], [conv.padding; 2], [1, 1], 1);
+                let weight = weight.into_burn().expect("invariant: all operands are on the same device");
                 module::conv2d(x, weight, bias.and_then(Var::into_burn), options)
             }
         )
     }
 
-    /// The highest value of each window of 2x2; a last row or column without a partner is left out.
+    /// Applies 2x2 max pooling. If the height or width is odd, the last row or column is ignored.
     #[must_use]
     pub fn max_pool(self) -> Self {
-        either!(
+        dispatch!(
             self,
             x => x.max_pool(),
             x => module::max_pool2d(x, ops::MaxPoolOptions::new([2, 2]))
         )
     }
 
-    /// The mean of each channel, `[images, channels]`.
+    /// Applies global average pooling. The result has shape `[images, channels]`.
     #[must_use]
     pub fn means(self) -> Var<2> {
         let [images, channels, height, width] = self.dims();
         let rows: Var<3> = self.reshape([images, channels, height * width]);
-        let means: Var<3> = either!(rows, x => x.means(), x => x.mean_dim(2));
+        let means: Var<3> = dispatch!(rows, x => x.means(), x => x.mean_dim(2));
         means.reshape([images, channels])
     }
 
-    /// A batch norm by the mean and the variance of each channel of these images, which are returned, too.
+    /// Applies batch normalization using this batch's per-channel mean and variance, and also
+    /// returns both.
     #[must_use]
     pub fn batch_norm(self, [weight, bias]: [Var<1>; 2]) -> (Self, [Tensor<1>; 2]) {
         match self.0 {
@@ -320,7 +332,7 @@ impl Var<4> {
                 let [weight, bias] = [weight, bias].map(|values| {
                     values
                         .into_burn()
-                        .expect("invariant: all are on one device")
+                        .expect("invariant: all operands are on the same device")
                 });
                 let normed = module::batch_norm_train(x, weight, bias, EPSILON);
                 let found = [normed.mean, normed.variance]
@@ -330,11 +342,12 @@ impl Var<4> {
         }
     }
 
-    /// A batch norm by given means and variances, of which nothing is recorded.
+    /// Applies batch normalization with the given means and variances. Nothing is recorded for the
+    /// backward pass.
     #[must_use]
     pub fn norm_by(self, [means, variances]: [Var<1>; 2], [weight, bias]: [Var<1>; 2]) -> Self {
         let all = [means, variances, weight, bias];
-        either!(
+        dispatch!(
             self,
             x => {
                 let all = all.map(|values| values.into_recorded().array.into_vec());
@@ -344,7 +357,7 @@ impl Var<4> {
             },
             x => {
                 let [means, variances, weight, bias] =
-                    all.map(|values| values.into_burn().expect("invariant: all are on one device"));
+                    all.map(|values| values.into_burn().expect("invariant: all operands are on the same device"));
                 module::batch_norm(x, weight, bias, means, variances, EPSILON)
             }
         )

@@ -1,15 +1,15 @@
-//! Operations on the host against plain loops over their indices. Values are small whole numbers, whose sums and
-//! products are exact, so that results are compared to the bit whatever the order of additions.
+//! Compares host operations with naive reference loops. The inputs are small integers, whose sums
+//! and products are exact, so results can be compared exactly regardless of the summation order.
 
 #![allow(
     clippy::unwrap_used,
-    reason = "a test that cannot go on fails, and says where"
+    reason = "a failed unwrap fails the test and reports its location"
 )]
 
 use muster_tensor::{Convolution, Device, Places, Tape, Tensor, Var};
 use proptest::prelude::*;
 
-/// Whole numbers from -4 to 4, from a seed.
+/// Returns seeded pseudorandom integers from -4 to 4.
 fn numbers(len: usize, mut seed: u64) -> Vec<f32> {
     let mut next = || {
         seed = seed
@@ -28,28 +28,28 @@ fn values<const D: usize>(tensor: &Tensor<D>) -> Vec<f32> {
     tensor.clone().into_vec().unwrap()
 }
 
-/// The element at `place` of values that lie row by row.
-fn at<const D: usize>(values: &[f32], shape: [usize; D], place: [usize; D]) -> f32 {
+/// Returns the element at the given coordinates of a row-major array.
+fn at<const D: usize>(values: &[f32], shape: [usize; D], coords: [usize; D]) -> f32 {
     let index = shape
         .iter()
-        .zip(place)
+        .zip(coords)
         .fold(0, |index, (size, at)| index * size + at);
     values[index]
 }
 
-/// All places of a shape, in order.
-fn places<const D: usize>(shape: [usize; D]) -> impl Iterator<Item = [usize; D]> {
+/// Returns all coordinates of a shape in row-major order.
+fn all_coords<const D: usize>(shape: [usize; D]) -> impl Iterator<Item = [usize; D]> {
     (0..shape.iter().product()).map(move |mut index| {
-        let mut place = [0; D];
+        let mut coords = [0; D];
         for dim in (0..D).rev() {
-            place[dim] = index % shape[dim];
+            coords[dim] = index % shape[dim];
             index /= shape[dim];
         }
-        place
+        coords
     })
 }
 
-/// A tensor whose elements do not lie row by row: a part of one whose dimensions were swapped.
+/// Returns a non-contiguous tensor: a slice of a transposed one.
 fn view(shape: [usize; 3], seed: u64) -> Tensor<3> {
     let [a, b, c] = shape;
     tensor([c, b + 2, a], seed)
@@ -59,7 +59,7 @@ fn view(shape: [usize; 3], seed: u64) -> Tensor<3> {
 
 proptest! {
     #[test]
-    fn pairs_of_views_are_taken_by_their_places(
+    fn elementwise_operations_broadcast_strided_views(
         shape in [1usize..5, 1usize..5, 1usize..20],
         repeats in [any::<bool>(), any::<bool>(), any::<bool>()],
         seed in any::<u64>(),
@@ -70,10 +70,10 @@ proptest! {
         }
         let (left, right) = (view(shape, seed), view(smaller, !seed));
         let (l, r) = (values(&left), values(&right));
-        let pairs = places(shape).map(|place| {
-            let mut other = place;
+        let pairs = all_coords(shape).map(|coords| {
+            let mut other = coords;
             other.iter_mut().zip(smaller).for_each(|(at, size)| *at %= size);
-            (at(&l, shape, place), at(&r, smaller, other))
+            (at(&l, shape, coords), at(&r, smaller, other))
         });
         let pairs: Vec<_> = pairs.collect();
         let of = |function: fn(f32, f32) -> f32| -> Vec<f32> {
@@ -86,7 +86,7 @@ proptest! {
     }
 
     #[test]
-    fn sums_along_each_dimension_are_those_of_the_elements(
+    fn sums_along_each_dimension_match_the_reference(
         shape in [1usize..5, 1usize..300, 1usize..5],
         is_view in any::<bool>(),
         seed in any::<u64>(),
@@ -96,11 +96,11 @@ proptest! {
         for dim in 0..3 {
             let mut smaller = shape;
             smaller[dim] = 1;
-            let sums = places(smaller).map(|place| {
+            let sums = all_coords(smaller).map(|coords| {
                 let along = (0..shape[dim]).map(|number| {
-                    let mut place = place;
-                    place[dim] = number;
-                    at(&elements, shape, place)
+                    let mut coords = coords;
+                    coords[dim] = number;
+                    at(&elements, shape, coords)
                 });
                 along.sum::<f32>()
             });
@@ -109,19 +109,19 @@ proptest! {
     }
 
     #[test]
-    fn products_of_views_are_those_of_rows_and_columns(
+    fn matmul_of_strided_views_matches_the_reference(
         sizes in [1usize..4, 1usize..40, 1usize..70, 1usize..40],
-        turned in [any::<bool>(), any::<bool>()],
+        transposed in [any::<bool>(), any::<bool>()],
         seed in any::<u64>(),
     ) {
         let [batch, rows, inner, columns] = sizes;
-        let factor = |[rows, columns]: [usize; 2], is_turned: bool, seed| {
-            if is_turned { tensor([batch, columns, rows], seed).transpose() } else { tensor([batch, rows, columns], seed) }
+        let factor = |[rows, columns]: [usize; 2], is_transposed: bool, seed| {
+            if is_transposed { tensor([batch, columns, rows], seed).transpose() } else { tensor([batch, rows, columns], seed) }
         };
-        let left = factor([rows, inner], turned[0], seed);
-        let right = factor([inner, columns], turned[1], !seed);
+        let left = factor([rows, inner], transposed[0], seed);
+        let right = factor([inner, columns], transposed[1], !seed);
         let (l, r) = (values(&left), values(&right));
-        let expected = places([batch, rows, columns]).map(|[number, row, column]| {
+        let expected = all_coords([batch, rows, columns]).map(|[number, row, column]| {
             let products = (0..inner).map(|at_inner| {
                 at(&l, [batch, rows, inner], [number, row, at_inner])
                     * at(&r, [batch, inner, columns], [number, at_inner, column])
@@ -131,10 +131,10 @@ proptest! {
         prop_assert_eq!(values(&left.matmul(right)), expected.collect::<Vec<_>>());
     }
 
-    /// Few and many channels, with and without zeros around the images: all ways that a convolution is computed in.
+    /// Covers every convolution code path: few and many channels, with and without padding.
     #[test]
-    fn convolutions_and_their_gradients_are_those_of_the_sum(
-        // Many channels; and images of which some rows make a product, or several of them.
+    fn convolutions_and_their_gradients_match_the_reference(
+        // Either many channels, or image sizes for which a tile is a few rows or several images.
         (images, channels, sides) in prop_oneof![
             (1usize..7, [1usize..40, 1usize..20], [1usize..9, 1usize..9]),
             (1usize..7, [1usize..3, 1usize..3], [6usize..50, 6usize..50]),
@@ -156,22 +156,22 @@ proptest! {
         let (pixels, kernels, biases) = (values(&x.value()), values(&weight.value()), values(&bias.value()));
         let gradient = numbers(images * outputs * down * across, seed / 7);
         let mut expected = Vec::new();
-        let mut of_pixels = vec![0.0; pixels.len()];
-        let mut of_kernels = vec![0.0; kernels.len()];
-        let mut of_biases = vec![0.0; outputs];
-        let results = places([images, outputs, down, across]).zip(&gradient);
+        let mut pixel_gradients = vec![0.0; pixels.len()];
+        let mut kernel_gradients = vec![0.0; kernels.len()];
+        let mut bias_gradients = vec![0.0; outputs];
+        let results = all_coords([images, outputs, down, across]).zip(&gradient);
         for ([image, output, y, x], gradient) in results {
             let mut sum = biases[output];
-            of_biases[output] += gradient;
-            for [input, tap_y, tap_x] in places([inputs, kernel, kernel]) {
+            bias_gradients[output] += gradient;
+            for [input, tap_y, tap_x] in all_coords([inputs, kernel, kernel]) {
                 let (y, x) = (y * stride + tap_y, x * stride + tap_x);
                 let is_inside = y >= padding && x >= padding && y - padding < height && x - padding < width;
                 if is_inside {
                     let pixel = ((image * inputs + input) * height + y - padding) * width + x - padding;
                     let tap = ((output * inputs + input) * kernel + tap_y) * kernel + tap_x;
                     sum += pixels[pixel] * kernels[tap];
-                    of_pixels[pixel] += kernels[tap] * gradient;
-                    of_kernels[tap] += pixels[pixel] * gradient;
+                    pixel_gradients[pixel] += kernels[tap] * gradient;
+                    kernel_gradients[tap] += pixels[pixel] * gradient;
                 }
             }
             expected.push(sum);
@@ -179,15 +179,15 @@ proptest! {
         prop_assert_eq!(values(&maps.value()), expected);
         let rows = [images, outputs * down * across];
         let mut all = maps.reshape(rows).backward(Tensor::new(gradient, rows, &Device::Host));
-        prop_assert_eq!(values(&all.take(&x).unwrap()), of_pixels);
-        prop_assert_eq!(values(&all.take(&weight).unwrap()), of_kernels);
-        prop_assert_eq!(values(&all.take(&bias).unwrap()), of_biases);
+        prop_assert_eq!(values(&all.take(&x).unwrap()), pixel_gradients);
+        prop_assert_eq!(values(&all.take(&weight).unwrap()), kernel_gradients);
+        prop_assert_eq!(values(&all.take(&bias).unwrap()), bias_gradients);
     }
 }
 
 #[test]
-fn the_first_of_equal_pixels_is_the_highest_and_what_is_no_number_before_all() {
-    // Two windows of 2x2, and a last row and column without partners.
+fn max_pool_picks_the_first_tie_and_propagates_nan() {
+    // Two 2x2 windows, plus a last row and column that are ignored.
     let image = vec![
         1.0,
         1.0,
@@ -219,7 +219,7 @@ fn the_first_of_equal_pixels_is_the_highest_and_what_is_no_number_before_all() {
 }
 
 #[test]
-fn a_value_that_is_used_twice_gets_both_parts_of_its_gradient() {
+fn gradients_accumulate_when_a_value_is_used_twice() {
     let tape = Tape::default();
     let x = tape.parameter(tensor([2, 3], 1));
     let other = tape.parameter(tensor([2, 3], 2));
@@ -228,18 +228,18 @@ fn a_value_that_is_used_twice_gets_both_parts_of_its_gradient() {
     let mut all = sum
         .clone()
         .backward(Tensor::new(vec![1.0; 6], [2, 3], &Device::Host));
-    let (own, others) = (values(&x.value()), values(&other.value()));
-    let expected = own.iter().zip(&others);
+    let (xs, others) = (values(&x.value()), values(&other.value()));
+    let expected = xs.iter().zip(&others);
     let expected: Vec<f32> = expected
         .map(|(x, other)| other + f32::from(u8::from(*x > 0.0)))
         .collect();
     assert_eq!(values(&all.take(&x).unwrap()), expected);
-    assert_eq!(values(&all.take(&other).unwrap()), own);
+    assert_eq!(values(&all.take(&other).unwrap()), xs);
     assert!(all.take(&unused).is_none() && all.take(&x).is_none());
 }
 
 #[test]
-fn gradients_of_functions_are_their_slopes() {
+fn activation_gradients_match_finite_differences() {
     type Function = (fn(Var<2>) -> Var<2>, fn(f64) -> f64);
     let functions: [Function; 2] = [
         (Var::sigmoid, |x| 1.0 / (1.0 + (-x).exp())),
@@ -257,7 +257,7 @@ fn gradients_of_functions_are_their_slopes() {
         for ((x, y), slope) in points.iter().zip(found).zip(slopes) {
             let x = f64::from(*x);
             let expected_slope = (expected(x + 1e-5) - expected(x - 1e-5)) / 2e-5;
-            // A few roundings of numbers up to 1.
+            // The tolerance allows a few rounding errors on values up to 1.
             assert!((f64::from(y) - expected(x)).abs() < 3e-7, "{x}: {y}");
             assert!(
                 (f64::from(slope) - expected_slope).abs() < 3e-7,
@@ -268,38 +268,40 @@ fn gradients_of_functions_are_their_slopes() {
 }
 
 #[test]
-fn rows_and_single_elements_are_found_by_their_places() {
+fn gather_and_scatter_use_the_given_indices() {
     let table = tensor([5, 3], 9);
     let elements = values(&table);
-    let places = |places: &[u32]| Places::new(places.to_vec(), &Device::Host);
-    let taken = table.clone().take_rows(&places(&[4, 0, 4]));
+    let indices = |indices: &[u32]| Places::new(indices.to_vec(), &Device::Host);
+    let taken = table.clone().take_rows(&indices(&[4, 0, 4]));
     assert_eq!(
         values(&taken),
         [&elements[12..], &elements[..3], &elements[12..]].concat()
     );
-    let added = table.clone().add_rows(&places(&[1]), tensor([1, 3], 4));
+    let added = table.clone().add_rows(&indices(&[1]), tensor([1, 3], 4));
     let row = numbers(3, 4);
     let expected = elements[3..6]
         .iter()
         .zip(row)
-        .map(|(own, added)| own + added);
+        .map(|(old, added)| old + added);
     assert_eq!(values(&added)[3..6], expected.collect::<Vec<_>>());
-    let own = [2, 0, 1, 1, 0];
-    let picked: Vec<f32> = own
+    let columns = [2, 0, 1, 1, 0];
+    let picked: Vec<f32> = columns
         .iter()
         .enumerate()
         .map(|(row, at)| elements[3 * row + *at as usize])
         .collect();
-    assert_eq!(values(&table.clone().pick(&places(&own))), picked);
-    let less = table.subtract_one_at(&places(&own)).pick(&places(&own));
+    assert_eq!(values(&table.clone().pick(&indices(&columns))), picked);
+    let less = table
+        .subtract_one_at(&indices(&columns))
+        .pick(&indices(&columns));
     assert_eq!(
         values(&less),
-        picked.iter().map(|own| own - 1.0).collect::<Vec<_>>()
+        picked.iter().map(|old| old - 1.0).collect::<Vec<_>>()
     );
 }
 
 #[test]
-fn the_highest_of_a_row_is_the_first_of_equal_ones() {
+fn row_maximum_picks_the_first_tie_and_propagates_nan() {
     let rows = vec![
         1.0,
         3.0,
@@ -311,10 +313,10 @@ fn the_highest_of_a_row_is_the_first_of_equal_ones() {
         f32::NAN,
         5.0,
     ];
-    let (highest, places) = Tensor::new(rows.clone(), [3, 3], &Device::Host).highest();
+    let (highest, indices) = Tensor::new(rows.clone(), [3, 3], &Device::Host).highest();
     let found = values(&highest);
     assert!(found[..2] == [3.0, -1.0] && found[2].is_nan(), "{found:?}");
-    let picked = values(&Tensor::new(rows, [3, 3], &Device::Host).pick(&places));
+    let picked = values(&Tensor::new(rows, [3, 3], &Device::Host).pick(&indices));
     assert!(
         picked[..2] == [3.0, -1.0] && picked[2].is_nan(),
         "{picked:?}"
@@ -322,8 +324,8 @@ fn the_highest_of_a_row_is_the_first_of_equal_ones() {
 }
 
 #[test]
-fn results_in_bf16_are_rounded_to_the_nearest_and_even() {
-    // Between 1 and 2 the numbers of bf16 are 1/128 apart.
+fn bf16_results_round_to_nearest_even() {
+    // Between 1 and 2, bf16 values are 1/128 apart.
     let numbers = vec![
         1.0 + 1.0 / 256.0,
         1.0 + 3.0 / 256.0,
@@ -336,7 +338,7 @@ fn results_in_bf16_are_rounded_to_the_nearest_and_even() {
     assert_eq!(found[..4], [1.0, 1.0 + 4.0 / 256.0, 1.0 + 2.0 / 256.0, 0.0]);
     assert!(found[3].is_sign_negative() && found[4].is_nan());
     let product = narrow.clone() * narrow;
-    // (1 + 1/64)^2 is 1 + 1/32 + 1/4096, whose last part is rounded away.
+    // (1 + 1/64)^2 is 1 + 1/32 + 1/4096, and the last term is rounded away.
     assert_eq!(values(&product)[1], 1.0 + 1.0 / 32.0);
     assert_eq!(
         values(&product.into_f32().add_scalar(1.0 / 4096.0))[1],
@@ -345,7 +347,7 @@ fn results_in_bf16_are_rounded_to_the_nearest_and_even() {
 }
 
 #[test]
-fn the_logarithm_of_a_softmax_has_rows_of_gradients_that_add_up_to_nothing() {
+fn log_softmax_gradient_rows_sum_to_zero() {
     let tape = Tape::default();
     let x = tape.parameter(tensor([7, 300], 6));
     let logarithms = x.clone().log_softmax();

@@ -1,4 +1,4 @@
-//! Messages by chance, most of them almost right: none may make a replica panic.
+//! Fuzz test with random, mostly near-valid messages. No message may make a replica panic.
 
 use protobuf::Message as _;
 use raft::eraftpb::{self, EntryType, Message, MessageType};
@@ -9,7 +9,7 @@ use super::tests::{
 };
 use crate::{Change, Input, Output, Recovered, ReplicaId, change};
 
-/// Numbers that mostly come near the replica's own.
+/// Draws a term or index, usually close to the replica's own values.
 fn number(draw: &mut impl FnMut(u64) -> u64) -> u64 {
     match draw(12) {
         0 => u64::MAX - draw(2),
@@ -100,7 +100,7 @@ fn random_change(draw: &mut impl FnMut(u64) -> u64) -> Vec<u8> {
 }
 
 #[test]
-fn no_bytes_make_a_replica_panic() {
+fn arbitrary_messages_never_cause_a_panic() {
     let mut state = 11;
     let mut draw = |bound: u64| {
         state = mix(state);
@@ -174,7 +174,7 @@ fn no_bytes_make_a_replica_panic() {
         }
         num_refused += replica.num_refused();
     }
-    // Every way through was taken often.
+    // Check that each outcome was exercised many times.
     assert!(num_broken > 100, "{num_broken}");
     assert!(num_leading > 1000, "{num_leading}");
     assert!(num_refused > 10_000, "{num_refused}");

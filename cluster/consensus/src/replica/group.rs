@@ -1,4 +1,4 @@
-//! Changes of the membership, and snapshots, behind which the log begins.
+//! Membership changes, log compaction and snapshot restoration.
 
 use raft::StateRole;
 use raft::eraftpb;
@@ -16,19 +16,21 @@ impl Replica {
         data: Vec<u8>,
         outputs: &mut Vec<Output>,
     ) {
-        let behind = self.behind();
+        let lagging = self.lagging_learners();
         let (membership, me) = (&self.applied.membership, self.options.id);
         let refusal = self.not_leading();
-        let refusal = refusal.or_else(|| change::fault_of(change, membership, me, &behind));
+        let refusal =
+            refusal.or_else(|| change::rejection_reason(change, membership, me, &lagging));
         let pending = || {
             let raft = &self.node.raft;
             let is_pending = raft.has_pending_conf() || !raft.apply_to_current_term();
-            is_pending.then(|| "the group is changing already; try again later".to_owned())
+            is_pending
+                .then(|| "another membership change is in progress; try again later".to_owned())
         };
         let refusal = refusal.or_else(pending).or_else(|| {
             let message = change::to_raft(change, data);
             let proposed = self.node.propose_conf_change(Vec::new(), message);
-            proposed.is_err().then(|| self.why_dropped().to_owned())
+            proposed.is_err().then(|| self.drop_reason().to_owned())
         });
         self.proposed(request, refusal, outputs);
     }
@@ -43,7 +45,7 @@ impl Replica {
         }
     }
 
-    /// A change of the membership is committed.
+    /// Applies a committed membership change.
     pub(super) fn changed(
         &mut self,
         index: u64,
@@ -54,14 +56,12 @@ impl Replica {
     ) {
         let Some((message, change)) = change::decode(bytes) else {
             self.is_broken = true;
-            let reason =
-                format!("entry {index} changes the group in a way that nothing is known of");
+            let reason = format!("entry {index} contains an unrecognized membership change");
             outputs.push(Output::Broken { reason });
             return;
         };
-        // The result is the same on every replica: it depends on the changes before it alone. A
-        // change that makes no sense any more, such as the removal of the last voter, changes
-        // nothing.
+        // The result depends only on earlier changes, so it is the same on every replica. A change
+        // that has become invalid, such as removing the last voter, has no effect.
         let applied = self.node.apply_conf_change(&message);
         let applied = applied.ok().and_then(|state| log::membership_of(&state));
         if let Some(membership) = applied {
@@ -69,8 +69,8 @@ impl Replica {
         }
         let raft = &mut self.node.raft;
         if !self.applied.membership.has(self.options.id) && raft.state == StateRole::Leader {
-            // The leader before this one had proposed its removal. raft-rs would let it go on as
-            // the leader.
+            // The previous leader proposed removing this replica. raft-rs would let it remain
+            // leader, so step down explicitly.
             let term = raft.term;
             raft.become_follower(term, raft::INVALID_ID);
         }
@@ -84,7 +84,7 @@ impl Replica {
         });
     }
 
-    /// The end of a snapshot that was received, if there is one.
+    /// Returns the mark of a received snapshot, or `None` if `snapshot` is empty.
     pub(super) fn restored(&self, snapshot: &eraftpb::Snapshot) -> Option<Mark> {
         let metadata = snapshot.get_metadata();
         (metadata.index > 0).then(|| Mark {
@@ -94,8 +94,8 @@ impl Replica {
         })
     }
 
-    /// The state becomes that of a snapshot. Proposals of this replica that the snapshot covers may
-    /// have been applied or not: that cannot be found out any more.
+    /// Replaces the state with a snapshot. Local proposals at indexes covered by the snapshot are
+    /// forgotten, because it is impossible to determine whether they were applied.
     pub(super) fn restore(&mut self, mark: Mark, outputs: &mut Vec<Output>) {
         self.applied = mark.clone();
         self.proposals = self.proposals.split_off(&(mark.index + 1));

@@ -1,4 +1,4 @@
-//! Proposals that come together go together: one message to each peer, one batch to the disk.
+//! Proposal batching. Proposals that arrive together share one message per peer and one disk write.
 
 use raft::eraftpb::{Entry, Message, MessageType};
 
@@ -6,7 +6,7 @@ use super::Replica;
 use crate::check;
 use crate::io::Output;
 
-/// The proposals that wait; their bytes are at most [`check::MAX_APPEND_BYTES`] and one proposal.
+/// Queued proposals. Their total size exceeds [`check::MAX_APPEND_BYTES`] by at most one proposal.
 #[derive(Debug, Default)]
 pub(super) struct QueuedProposals {
     requests: Vec<u64>,
@@ -15,15 +15,15 @@ pub(super) struct QueuedProposals {
 }
 
 impl Replica {
-    /// Takes a proposal as [`Input::Propose`](crate::Input::Propose) does, but has it wait for others
-    /// until [`Replica::flush`], or the next input.
+    /// Accepts a proposal like [`Input::Propose`](crate::Input::Propose), but queues it for
+    /// batching until [`Replica::flush`] or the next input.
     pub fn propose(&mut self, request: u64, data: Vec<u8>, outputs: &mut Vec<Output>) {
         if self.is_broken {
             return;
         }
         if data.is_empty() || data.len() > check::MAX_PROPOSAL_BYTES {
-            let (given, most) = (data.len(), check::MAX_PROPOSAL_BYTES);
-            let reason = format!("a proposal has 1 to {most} bytes, this one has {given}");
+            let (len, max) = (data.len(), check::MAX_PROPOSAL_BYTES);
+            let reason = format!("a proposal must be 1 to {max} bytes, got {len}");
             outputs.push(Output::Dropped { request, reason });
             return;
         }
@@ -37,7 +37,7 @@ impl Replica {
         }
     }
 
-    /// Writes the proposals that wait into the log.
+    /// Appends the queued proposals to the log.
     pub fn flush(&mut self, outputs: &mut Vec<Output>) {
         if !self.is_broken && !self.queued.requests.is_empty() {
             self.send_proposals(outputs);
@@ -45,15 +45,15 @@ impl Replica {
         }
     }
 
-    /// Why raft-rs did not take a proposal, though this replica leads.
-    pub(super) fn why_dropped(&self) -> &'static str {
+    /// Returns the reason why raft-rs rejected a proposal even though this replica is the leader.
+    pub(super) fn drop_reason(&self) -> &'static str {
         match self.node.raft.lead_transferee {
-            Some(_) => "another replica is about to lead; try again",
-            None => "too many proposals wait for a quorum of replicas; try again later",
+            Some(_) => "leadership is being transferred to another replica; try again",
+            None => "too many proposals are waiting for a quorum of replicas; try again later",
         }
     }
 
-    /// Gives the waiting proposals to raft-rs: they are entries from here on, or all are dropped.
+    /// Passes the queued proposals to raft-rs. Either all become log entries or all are dropped.
     pub(super) fn send_proposals(&mut self, outputs: &mut Vec<Output>) {
         if self.queued.requests.is_empty() {
             return;
@@ -67,7 +67,7 @@ impl Replica {
         message.from = self.options.id.0;
         let refusal = self.not_leading().or_else(|| {
             let dropped = self.node.raft.step(message).is_err();
-            dropped.then(|| self.why_dropped().to_owned())
+            dropped.then(|| self.drop_reason().to_owned())
         });
         match refusal {
             Some(reason) => {

@@ -1,4 +1,4 @@
-//! The refusals of a replica: damaged starts, impossible messages, and messages that no peer sends.
+//! Tests for rejected input: corrupt recovered state, safety violations and invalid messages.
 
 use protobuf::Message as _;
 use raft::eraftpb::{Message, MessageType};
@@ -11,7 +11,7 @@ use super::{Options, Replica};
 use crate::{Entry, EntryKind, Error, Input, Mark, Membership, Output, Recovered, ReplicaId};
 
 #[test]
-fn a_damaged_recovery_is_refused() {
+fn corrupt_recovered_state_is_rejected() {
     let refuse = |mut recovered: Recovered| {
         recovered.start.membership = Membership::of([ME]);
         Replica::new(options(), recovered, &mut Vec::new()).unwrap_err()
@@ -29,7 +29,7 @@ fn a_damaged_recovery_is_refused() {
     );
     assert_eq!(
         refuse(recovered(2, 0, vec![entry(1, 2, b""), entry(2, 1, b"")])),
-        Error::TermGoesBack {
+        Error::TermDecreases {
             index: 2,
             term: 1,
             before: 2
@@ -62,7 +62,7 @@ fn a_damaged_recovery_is_refused() {
         },
         ..recovered(9, 0, entries)
     };
-    // Behind a snapshot the log goes on, or begins before its end.
+    // The log must start directly after the snapshot, or overlap it with a matching term.
     assert_eq!(
         refuse(snapshot(5, 2, vec![entry(7, 2, b"")])),
         Error::Gap {
@@ -72,7 +72,7 @@ fn a_damaged_recovery_is_refused() {
     );
     assert_eq!(
         refuse(snapshot(5, 2, vec![entry(4, 1, b""), entry(5, 1, b"")])),
-        Error::TermGoesBack {
+        Error::TermDecreases {
             index: 5,
             term: 1,
             before: 2
@@ -84,18 +84,18 @@ fn a_damaged_recovery_is_refused() {
     let mut both = Recovered::genesis([ME]);
     both.start.membership.learners.insert(ME);
     let twice = Replica::new(options(), both, &mut Vec::new()).unwrap_err();
-    assert_eq!(twice, Error::TwiceAMember(ME));
+    assert_eq!(twice, Error::VoterAndLearner(ME));
 }
 
 #[test]
-fn options_that_contradict_each_other_are_refused() {
+fn inconsistent_options_are_rejected() {
     let refuse =
         |options| Replica::new(options, Recovered::default(), &mut Vec::new()).unwrap_err();
-    let nobody = Options {
+    let zero_id = Options {
         id: ReplicaId(0),
         ..options()
     };
-    assert_eq!(refuse(nobody), Error::ZeroId);
+    assert_eq!(refuse(zero_id), Error::ZeroId);
     assert_eq!(
         refuse(Options {
             heartbeat_ticks: 10,
@@ -109,7 +109,7 @@ fn options_that_contradict_each_other_are_refused() {
 }
 
 #[test]
-fn an_impossible_commit_stops_the_replica() {
+fn commit_index_past_the_log_stops_the_replica() {
     let mut follower = start(3, Recovered::default()).0;
     handle(&mut follower, from_peer(&append(&[b"a"], 1)));
     let beyond = Message {
@@ -140,7 +140,7 @@ fn an_impossible_commit_stops_the_replica() {
 }
 
 #[test]
-fn a_leader_that_lacks_what_is_committed_stops_the_replica() {
+fn leader_missing_a_committed_entry_stops_the_replica() {
     let log = vec![entry(1, 1, b"a"), entry(2, 1, b"b")];
     let mut replica = start(3, recovered(1, 2, log)).0;
     let mut other = append(&[b"c"], 0);
@@ -153,7 +153,7 @@ fn a_leader_that_lacks_what_is_committed_stops_the_replica() {
 }
 
 #[test]
-fn what_no_peer_sends_is_counted_and_ignored() {
+fn invalid_input_is_counted_and_ignored() {
     let mut replica = start(3, Recovered::default()).0;
     let good = append(&[b"a"], 0);
     let bytes = good.write_to_bytes().unwrap();
@@ -176,7 +176,7 @@ fn what_no_peer_sends_is_counted_and_ignored() {
         },
         Input::Persisted { batch: 77 },
     ];
-    let twisted: [fn(&mut Message); 10] = [
+    let mutations: [fn(&mut Message); 10] = [
         |message| message.to = 3,
         |message| message.from = 9,
         |message| message.term = 0,
@@ -188,9 +188,9 @@ fn what_no_peer_sends_is_counted_and_ignored() {
         |message| message.entries[0].term = 5,
         |message| message.msg_type = MessageType::MsgTimeoutNow,
     ];
-    bad.extend(twisted.iter().map(|twist| {
+    bad.extend(mutations.iter().map(|mutate| {
         let mut message = good.clone();
-        twist(&mut message);
+        mutate(&mut message);
         from_peer(&message)
     }));
     for (count, input) in (1..).zip(bad) {
@@ -199,12 +199,12 @@ fn what_no_peer_sends_is_counted_and_ignored() {
     }
     assert!(
         !handle(&mut replica, from_peer(&good)).is_empty(),
-        "and it still works"
+        "the replica still accepts valid messages"
     );
 }
 
 #[test]
-fn an_acknowledgement_of_what_was_not_sent_is_ignored() {
+fn acknowledgement_of_unsent_entries_is_ignored() {
     let mut leader = leader_with_a_proposal();
     for (index, reject_hint) in [(3, 0), (2, 3)] {
         let answer = message(MessageType::MsgAppendResponse, 1);
@@ -232,9 +232,10 @@ fn an_acknowledgement_of_what_was_not_sent_is_ignored() {
 }
 
 #[test]
-fn votes_are_not_counted_before_they_were_asked_for() {
+fn votes_are_not_counted_before_they_are_requested() {
     let (mut replica, _) = start(3, Recovered::default());
-    // Entries that never become durable, then silence: the requests for votes wait behind them.
+    // The entries never become durable, so the vote requests stay queued when the election timeout
+    // fires.
     handle(&mut replica, from_peer(&append(&[b"a"], 0)));
     for _ in 0..20 {
         handle(&mut replica, Input::Tick);

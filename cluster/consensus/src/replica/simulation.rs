@@ -1,8 +1,9 @@
-//! A group on a network and on disks that fail by a seed, and what must hold all the same. Replicas
-//! come and go, snapshots are taken and sent, leaders hand over, and some ask what is true now.
+//! Seeded simulation of a Raft group with network and disk faults, and the invariants that must
+//! still hold. It covers membership changes, snapshot transfers, leadership transfers and
+//! linearizable reads.
 //!
-//! A disk loses what was not synced, a whole batch at a time from the last one on; a network loses,
-//! delays, doubles and reorders. What one replica does with one input is in `tests`.
+//! In a crash, a disk loses any number of its newest unsynced batches. The network loses, delays,
+//! duplicates and reorders messages. Single-replica unit tests are in `replica::tests`.
 
 mod machine;
 mod operations;
@@ -16,8 +17,8 @@ use super::{Options, Replica, mix};
 use crate::{Input, Output, Recovered, ReplicaId, Role};
 use machine::{Applied, Machine, Packet};
 
-/// The replicas that the group begins with; others may join.
-const NUM_FOUNDERS: u64 = 3;
+/// The number of initial voters. More replicas may join later.
+const NUM_INITIAL_VOTERS: u64 = 3;
 const NUM_REPLICAS: u64 = 6;
 
 struct Simulation {
@@ -25,29 +26,28 @@ struct Simulation {
     draws: u64,
     now: u64,
     machines: BTreeMap<ReplicaId, Machine>,
-    /// The packets under way: by arrival and a tie breaker, the sender, the receiver and the
-    /// packet.
+    /// In-flight packets with their sender and receiver, keyed by arrival time and a tie breaker.
     network: BTreeMap<(u64, u64), (ReplicaId, ReplicaId, Packet)>,
     has_faults: bool,
-    /// Whether replicas come and go.
+    /// Whether replicas join and leave the group.
     changes: bool,
     joined: u64,
     leader_of_term: BTreeMap<u64, ReplicaId>,
-    /// The longest sequence that any replica applied.
-    truth: Vec<Applied>,
+    /// The longest sequence of entries that any replica has applied.
+    reference_log: Vec<Applied>,
     num_proposed: u64,
     acknowledged: BTreeSet<Vec<u8>>,
-    /// The index of the newest acknowledged proposal.
+    /// The index of the latest acknowledged proposal.
     acknowledged_index: u64,
-    /// By request, the index that a read must see at least.
+    /// The minimum index that each read must observe, keyed by request id.
     reads: BTreeMap<u64, u64>,
     dropped: BTreeSet<Vec<u8>>,
     counts: Counts,
-    /// Folds every output, where two runs are to be compared.
+    /// A running hash of all outputs, enabled when two runs are compared.
     trace: Option<u64>,
 }
 
-/// How often each thing happened, so that a test can see that it did.
+/// Event counts, which let a test verify that each case was exercised.
 #[derive(Default, Debug)]
 struct Counts {
     crashes: u64,
@@ -72,9 +72,9 @@ impl Simulation {
             network: BTreeMap::new(),
             has_faults: true,
             changes: seed.is_multiple_of(2),
-            joined: NUM_FOUNDERS,
+            joined: NUM_INITIAL_VOTERS,
             leader_of_term: BTreeMap::new(),
-            truth: Vec::new(),
+            reference_log: Vec::new(),
             num_proposed: 0,
             acknowledged: BTreeSet::new(),
             acknowledged_index: 0,
@@ -84,10 +84,10 @@ impl Simulation {
             trace: None,
         };
         for id in simulation.ids() {
-            let founders = (1..=NUM_FOUNDERS).map(ReplicaId);
+            let initial_voters = (1..=NUM_INITIAL_VOTERS).map(ReplicaId);
             let mut machine = Machine::default();
-            if id.0 <= NUM_FOUNDERS {
-                machine.disk = Recovered::genesis(founders);
+            if id.0 <= NUM_INITIAL_VOTERS {
+                machine.disk = Recovered::genesis(initial_voters);
                 machine.snapshots.insert(1, Vec::new());
             }
             simulation.machines.insert(id, machine);
@@ -100,7 +100,7 @@ impl Simulation {
         (1..=NUM_REPLICAS).map(ReplicaId).collect()
     }
 
-    /// A number below `bound`.
+    /// Returns a pseudorandom number below `bound`.
     fn draw(&mut self, bound: u64) -> u64 {
         self.draws += 1;
         mix(mix(self.seed) ^ self.draws) % bound
@@ -123,18 +123,18 @@ impl Simulation {
         let start = machine.disk.start.index;
         machine.applied = machine.snapshots.get(&start).cloned().unwrap_or_default();
         machine.replica = Some(Replica::new(options, recovered, &mut outputs).unwrap());
-        self.take(id, outputs);
+        self.execute(id, outputs);
     }
 
     fn handle(&mut self, id: ReplicaId, input: Input) {
         let mut outputs = Vec::new();
         if let Some(replica) = &mut self.machines.get_mut(&id).unwrap().replica {
             replica.handle(input, &mut outputs);
-            self.take(id, outputs);
+            self.execute(id, outputs);
         }
     }
 
-    fn take(&mut self, id: ReplicaId, outputs: Vec<Output>) {
+    fn execute(&mut self, id: ReplicaId, outputs: Vec<Output>) {
         for output in outputs {
             if let Some(trace) = &mut self.trace {
                 for byte in format!("{}{id:?}{output:?}", self.now).bytes() {
@@ -182,18 +182,19 @@ impl Simulation {
                     ..
                 } => {
                     assert_eq!(data, b"data", "seed {}", self.seed);
-                    let told = format!("{change:?} {membership:?}").into_bytes();
-                    self.applied(id, (index, term, told), None, false);
+                    let description = format!("{change:?} {membership:?}").into_bytes();
+                    self.applied(id, (index, term, description), None, false);
                 }
                 Output::Readable { request } => {
                     self.counts.reads += 1;
-                    let Some(least) = self.reads.remove(&request) else {
+                    let Some(min_index) = self.reads.remove(&request) else {
                         continue;
                     };
                     let seen = self.machines[&id].replica.as_ref().unwrap().mark().index;
                     assert!(
-                        seen >= least,
-                        "seed {}: {id:?} read what is true at {seen}, and {least} was acknowledged",
+                        seen >= min_index,
+                        "seed {}: {id:?} served a read at index {seen}, but index {min_index} \
+                         was already acknowledged",
                         self.seed
                     );
                 }
@@ -217,7 +218,7 @@ impl Simulation {
             let first = *self.leader_of_term.entry(raft.term).or_insert(id);
             assert_eq!(
                 first, id,
-                "seed {}: two leaders of term {}",
+                "seed {}: two leaders in term {}",
                 self.seed, raft.term
             );
         }
@@ -239,7 +240,7 @@ impl Simulation {
         }
     }
 
-    fn arrives(&mut self, from: ReplicaId, to: ReplicaId, packet: Packet) {
+    fn deliver(&mut self, from: ReplicaId, to: ReplicaId, packet: Packet) {
         match packet {
             Packet::Message(bytes) => self.handle(to, Input::Message { from, bytes }),
             Packet::Snapshot {
@@ -263,22 +264,22 @@ impl Simulation {
         let machine = self.machines.get_mut(&id).unwrap();
         assert!(
             !is_data || machine.has_on_disk(&applied),
-            "seed {seed}: {id:?} applied what is not durable"
+            "seed {seed}: {id:?} applied an entry that is not durable"
         );
         let at = machine.applied.len();
         machine.applied.push(applied.clone());
-        match self.truth.get(at) {
+        match self.reference_log.get(at) {
             Some(before) => assert_eq!(
                 before, &applied,
-                "seed {seed}: {id:?} applied another sequence"
+                "seed {seed}: {id:?} applied a different sequence"
             ),
-            None => self.truth.push(applied.clone()),
+            None => self.reference_log.push(applied.clone()),
         }
         if let Some(request) = request {
             assert_eq!(
                 data_of(request),
                 applied.2,
-                "seed {seed}: another proposal's number"
+                "seed {seed}: the request id belongs to a different proposal"
             );
             self.acknowledged.insert(applied.2);
             self.acknowledged_index = self.acknowledged_index.max(applied.0);
@@ -300,7 +301,7 @@ impl Simulation {
     fn crash(&mut self, id: ReplicaId) {
         self.counts.crashes += 1;
         let most = self.machines[&id].unsynced.len() as u64 + 1;
-        // The disk may have got as far as any batch before the power went.
+        // Any prefix of the unsynced batches may have reached the disk before the power failure.
         let num_written = self.draw(most) as usize;
         let machine = self.machines.get_mut(&id).unwrap();
         machine.sync(num_written);
@@ -316,7 +317,7 @@ impl Simulation {
             .filter(|entry| entry.key().0 <= self.now)
         {
             let (from, to, packet) = entry.remove();
-            self.arrives(from, to, packet);
+            self.deliver(from, to, packet);
         }
         for id in self.ids() {
             if self.machines[&id].replica.is_none() {
@@ -374,22 +375,22 @@ impl Simulation {
     }
 }
 
-/// Runs a seed: faults first, then a quiet time in which everybody must get to the same end.
+/// Runs one seed: a phase with faults, then a fault-free phase in which all replicas must converge.
 fn run(mut simulation: Simulation) -> Simulation {
     let seed = simulation.seed;
     for _ in 0..1500 {
         simulation.step();
     }
     simulation.has_faults = false;
-    let num_before = simulation.truth.len();
+    let num_before = simulation.reference_log.len();
     for _ in 0..1500 {
         simulation.step();
     }
     assert!(
-        simulation.truth.len() > num_before,
+        simulation.reference_log.len() > num_before,
         "seed {seed}: no progress without faults"
     );
-    // One more proposal, and then only time, until everybody has applied it.
+    // Make a final proposal, then only advance time until every replica has applied it.
     let leader = simulation
         .leader()
         .unwrap_or_else(|| panic!("seed {seed}: no leader without faults"));
@@ -400,7 +401,7 @@ fn run(mut simulation: Simulation) -> Simulation {
     for _ in 0..200 {
         simulation.now += 100;
         for (_, (from, to, packet)) in std::mem::take(&mut simulation.network) {
-            simulation.arrives(from, to, packet);
+            simulation.deliver(from, to, packet);
         }
         for id in simulation.ids() {
             simulation.handle(id, Input::Tick);
@@ -421,15 +422,15 @@ fn run(mut simulation: Simulation) -> Simulation {
         "seed {seed}: a read was not answered"
     );
 
-    let truth = &simulation.truth;
-    let applied: BTreeSet<&Vec<u8>> = truth.iter().map(|(_, _, data)| data).collect();
+    let reference_log = &simulation.reference_log;
+    let applied: BTreeSet<&Vec<u8>> = reference_log.iter().map(|(_, _, data)| data).collect();
     assert_eq!(
         applied.len(),
-        truth.len(),
+        reference_log.len(),
         "seed {seed}: a proposal was applied twice"
     );
     assert!(
-        truth
+        reference_log
             .windows(2)
             .all(|pair| pair[0].0 < pair[1].0 && pair[0].1 <= pair[1].1)
     );
@@ -438,36 +439,36 @@ fn run(mut simulation: Simulation) -> Simulation {
         let replica = machine.replica.as_ref().unwrap();
         if membership.has(*id) {
             assert_eq!(
-                &machine.applied, truth,
-                "seed {seed}: {id:?} ended elsewhere"
+                &machine.applied, reference_log,
+                "seed {seed}: {id:?} did not converge"
             );
             assert_eq!(replica.mark().membership, membership, "seed {seed}: {id:?}");
             let is_learner = membership.learners.contains(id);
             assert_eq!(replica.status().role == Role::Learner, is_learner);
         }
-        // A replica that was removed may still answer.
+        // A removed replica may still send responses, and those are rejected.
         if !simulation.changes {
             assert_eq!(
                 replica.num_refused(),
                 0,
-                "seed {seed}: {id:?} refused a peer"
+                "seed {seed}: {id:?} rejected a message from a peer"
             );
         }
     }
     for data in &simulation.acknowledged {
         assert!(
             applied.contains(data),
-            "seed {seed}: {data:?} was acknowledged and lost"
+            "seed {seed}: {data:?} was acknowledged but lost"
         );
         assert!(
             !simulation.dropped.contains(data),
-            "seed {seed}: {data:?} was acknowledged and dropped"
+            "seed {seed}: {data:?} was both acknowledged and dropped"
         );
     }
     for data in &simulation.dropped {
         assert!(
             !applied.contains(data),
-            "seed {seed}: {data:?} was dropped and applied"
+            "seed {seed}: {data:?} was both dropped and applied"
         );
     }
     simulation

@@ -1,4 +1,4 @@
-//! Checks the options and the recovered log that a replica is to start with.
+//! Startup validation of a replica's options and recovered log.
 
 use crate::error::Error;
 use crate::types::{Entry, EntryKind, HardState, Mark, Options, Recovered, ReplicaId};
@@ -47,11 +47,11 @@ pub(super) fn check_recovered(recovered: &Recovered) -> Result<(), Error> {
                 found: index,
             });
         }
-        // The snapshot says which term stands where it ends.
+        // The snapshot determines the term at its last index.
         let least = if index <= start.index { 1 } else { start.term };
         let is_other = index == start.index && term != start.term;
         if term < before.max(least) || is_other {
-            return Err(Error::TermGoesBack {
+            return Err(Error::TermDecreases {
                 index,
                 term,
                 before: before.max(start.term),
@@ -86,7 +86,7 @@ fn check_start(start: &Mark, recovered: &Recovered) -> Result<(), Error> {
     } = start;
     let mut both = membership.voters.intersection(&membership.learners);
     if let Some(id) = both.next() {
-        return Err(Error::TwiceAMember(*id));
+        return Err(Error::VoterAndLearner(*id));
     }
     if membership.has(ReplicaId(0)) {
         return Err(Error::ZeroId);

@@ -1,4 +1,4 @@
-//! The status of a replica and of its peers, for people.
+//! The status of a replica and its peers, for display to operators.
 
 use std::collections::BTreeSet;
 
@@ -10,18 +10,18 @@ use crate::types::{Membership, ReplicaId};
 /// The role of a replica in its group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
-    /// The replica leads.
+    /// The replica is the leader.
     Leader,
-    /// The replica asks for votes, or whether it would get them.
+    /// The replica is requesting votes or pre-votes.
     Candidate,
-    /// The replica follows a leader, or waits for one.
+    /// The replica follows a leader or is waiting for one.
     Follower,
-    /// The replica follows, and does not vote.
+    /// The replica receives the log but does not vote.
     Learner,
 }
 
 impl Role {
-    /// The word for people and scripts.
+    /// Returns the role's name as shown to users and scripts.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
@@ -33,44 +33,44 @@ impl Role {
     }
 }
 
-/// The progress of another replica, as the leader knows it.
+/// The replication progress of a peer, as seen by the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Peer {
-    /// The id of the other replica.
+    /// The peer's id.
     pub id: ReplicaId,
-    /// The last entry that it has acknowledged, with all before it.
+    /// The index through which the peer has acknowledged all entries.
     pub matched: u64,
-    /// Whether the leader has heard of it lately.
+    /// Whether the leader has recently received a message from the peer.
     pub is_active: bool,
-    /// Whether it is too far behind for the log, and needs a snapshot.
+    /// Whether the peer lags too far to catch up from the log and needs a snapshot.
     pub needs_snapshot: bool,
 }
 
 /// The status of a replica.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Status {
-    /// Its role in the group.
+    /// The replica's role in the group.
     pub role: Role,
-    /// The newest term it has seen.
+    /// The latest term seen.
     pub term: u64,
-    /// The leader of that term, as far as this replica knows.
+    /// The leader of that term, if known to this replica.
     pub leader: Option<ReplicaId>,
-    /// The last entry that is known to be committed.
+    /// The index of the last entry known to be committed.
     pub committed: u64,
-    /// The last entry that was applied.
+    /// The index of the last applied entry.
     pub applied: u64,
-    /// The first and the last entry of the log.
+    /// The first and last index of the log.
     pub log: (u64, u64),
-    /// The last entry that the newest snapshot covers.
+    /// The index of the last entry in the latest snapshot.
     pub snapshot: u64,
-    /// The members of the group, by the entries that were applied.
+    /// The membership as of the last applied entry.
     pub membership: Membership,
-    /// The other replicas; empty where this one does not lead.
+    /// The other replicas. Empty unless this replica is the leader.
     pub peers: Vec<Peer>,
 }
 
 impl Replica {
-    /// The present status of the replica.
+    /// Returns the replica's current status.
     #[must_use]
     pub fn status(&self) -> Status {
         let raft = &self.node.raft;
@@ -107,15 +107,15 @@ impl Replica {
         }
     }
 
-    /// The learners that lack committed entries, or that the leader does not hear of.
-    pub(super) fn behind(&self) -> BTreeSet<ReplicaId> {
+    /// Returns the learners that are missing committed entries or have not responded recently.
+    pub(super) fn lagging_learners(&self) -> BTreeSet<ReplicaId> {
         let raft = &self.node.raft;
         let committed = raft.raft_log.committed;
         let learners = self.applied.membership.learners.iter();
-        let behind = learners.filter(|id| {
+        let lagging = learners.filter(|id| {
             let progress = raft.prs().get(id.0);
             progress.is_none_or(|one| one.matched < committed || !one.recent_active)
         });
-        behind.copied().collect()
+        lagging.copied().collect()
     }
 }

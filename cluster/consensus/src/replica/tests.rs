@@ -1,5 +1,5 @@
-//! One replica with one input at a time. Refusals are in `refusals`, groups in `simulation`, chance
-//! messages in `fuzz`.
+//! Unit tests that drive a single replica one input at a time. See `refusals` for rejected input,
+//! `simulation` for whole groups and `fuzz` for random messages.
 
 use protobuf::Message as _;
 use raft::eraftpb::{self, Message, MessageType};
@@ -40,7 +40,7 @@ pub(super) fn recovered(term: u64, commit: u64, entries: Vec<Entry>) -> Recovere
     }
 }
 
-/// A replica with what came out of its start; its group began with so many voters.
+/// Starts a replica in a group of `num_voters` initial voters. Returns it with its first outputs.
 pub(super) fn start(num_voters: u64, mut recovered: Recovered) -> (Replica, Vec<Output>) {
     recovered.start.membership = Membership::of((1..=num_voters).map(ReplicaId));
     let mut outputs = Vec::new();
@@ -76,7 +76,7 @@ pub(super) fn batch_of(outputs: &[Output]) -> u64 {
         .iter()
         .rev()
         .find_map(batch)
-        .expect("something to persist")
+        .expect("a batch to persist")
 }
 
 pub(super) fn message(kind: MessageType, term: u64) -> Message {
@@ -96,7 +96,7 @@ pub(super) fn from_peer(message: &Message) -> Input {
     }
 }
 
-/// Entries 1.. of a leader of term 1, the peer; the follower has them in memory.
+/// Builds an append message from `PEER`, the leader of term 1, with entries starting at index 1.
 pub(super) fn append(data: &[&[u8]], commit: u64) -> Message {
     let entries = (1..).zip(data).map(|(index, data)| eraftpb::Entry {
         index,
@@ -121,7 +121,7 @@ fn applied(index: u64, term: u64, data: &[u8], request: Option<u64>) -> Output {
 }
 
 #[test]
-fn a_single_voter_leads_once_its_first_entry_is_durable() {
+fn single_voter_leads_once_its_first_entry_is_durable() {
     let (mut replica, outputs) = start(1, Recovered::default());
     assert_eq!(
         outputs,
@@ -163,7 +163,7 @@ fn nothing_is_applied_before_it_is_durable() {
     handle(&mut replica, Input::Persisted { batch: 1 });
     let first = propose(&mut replica, 70, b"a");
     let second = propose(&mut replica, 71, b"b");
-    // The commit index of the first entry rides with the next batch.
+    // The commit index of the first entry is included in the next batch.
     let hard_state = Some(HardState {
         term: 1,
         vote: 1,
@@ -180,7 +180,7 @@ fn nothing_is_applied_before_it_is_durable() {
         }]
     );
     assert_eq!(second.len(), 1);
-    // One sync for both batches: the later number stands for both.
+    // Both batches share one sync, so reporting the later batch covers both.
     let outputs = handle(
         &mut replica,
         Input::Persisted {
@@ -194,14 +194,14 @@ fn nothing_is_applied_before_it_is_durable() {
 }
 
 #[test]
-fn proposals_that_come_together_are_one_batch() {
+fn queued_proposals_share_one_batch() {
     let (mut replica, _) = start(1, Recovered::default());
     handle(&mut replica, Input::Persisted { batch: 1 });
     let mut outputs = Vec::new();
     for (request, data) in [(70, "a"), (71, "b"), (72, "")] {
         replica.propose(request, data.into(), &mut outputs);
     }
-    let empty = "a proposal has 1 to 4194304 bytes, this one has 0".to_owned();
+    let empty = "a proposal must be 1 to 4194304 bytes, got 0".to_owned();
     let dropped = |request, reason| Output::Dropped { request, reason };
     assert_eq!(outputs, [dropped(72, empty)]);
     outputs.clear();
@@ -211,21 +211,21 @@ fn proposals_that_come_together_are_one_batch() {
         panic!("{outputs:?}");
     };
     assert_eq!(entries[..], [entry(2, 1, b"a"), entry(3, 1, b"b")]);
-    // Any other input sends the waiting proposals first.
+    // Any other input flushes the queued proposals first.
     outputs.clear();
     replica.propose(73, b"c".to_vec(), &mut outputs);
     replica.handle(Input::Persisted { batch }, &mut outputs);
     let is_next = |output: &Output| matches!(output, Output::Persist { entries, .. } if entries[..] == [entry(4, 1, b"c")]);
     assert!(outputs.iter().any(is_next), "{outputs:?}");
     assert!(outputs.contains(&applied(3, 1, b"b", Some(71))));
-    // A proposal of this size does not wait for others.
+    // A proposal this large is flushed immediately.
     outputs.clear();
     replica.propose(74, vec![7; 1 << 20], &mut outputs);
     assert_eq!(outputs.len(), 1, "{outputs:?}");
 }
 
 #[test]
-fn a_restart_applies_the_whole_log_again_and_leads_after_it() {
+fn restart_replays_the_whole_log_before_leading() {
     let log = vec![entry(1, 1, b""), entry(2, 1, b"a"), entry(3, 2, b"b")];
     let (mut replica, outputs) = start(1, recovered(2, 2, log));
     assert!(outputs.contains(&applied(2, 1, b"a", None)));
@@ -248,7 +248,7 @@ fn a_restart_applies_the_whole_log_again_and_leads_after_it() {
 }
 
 #[test]
-fn a_follower_acknowledges_entries_only_when_they_are_durable() {
+fn follower_acknowledges_entries_only_once_they_are_durable() {
     let (mut replica, _) = start(3, Recovered::default());
     let outputs = handle(&mut replica, from_peer(&append(&[b"a"], 1)));
     assert!(
@@ -275,7 +275,7 @@ fn a_follower_acknowledges_entries_only_when_they_are_durable() {
 }
 
 #[test]
-fn a_vote_leaves_only_when_it_is_durable() {
+fn vote_is_sent_only_once_it_is_durable() {
     let (mut replica, _) = start(3, Recovered::default());
     let outputs = handle(
         &mut replica,
@@ -310,7 +310,7 @@ fn a_vote_leaves_only_when_it_is_durable() {
 }
 
 #[test]
-fn proposals_that_cannot_be_made_are_dropped_with_a_reason() {
+fn rejected_proposals_are_dropped_with_a_reason() {
     let reason = |outputs: &[Output]| match outputs {
         [Output::Dropped { request: 9, reason }] => reason.clone(),
         other => panic!("{other:?}"),
@@ -323,16 +323,16 @@ fn proposals_that_cannot_be_made_are_dropped_with_a_reason() {
     handle(&mut follower, from_peer(&append(&[], 0)));
     assert_eq!(
         reason(&propose(&mut follower, 9, b"a")),
-        "replica 2 leads; ask it"
+        "replica 2 is the leader; try again on that replica"
     );
     let (mut leader, _) = start(1, Recovered::default());
-    assert!(reason(&propose(&mut leader, 9, b"")).contains("this one has 0"));
+    assert!(reason(&propose(&mut leader, 9, b"")).contains("bytes, got 0"));
     assert!(
-        reason(&propose(&mut leader, 9, &vec![0; (4 << 20) + 1])).contains("this one has 4194305")
+        reason(&propose(&mut leader, 9, &vec![0; (4 << 20) + 1])).contains("bytes, got 4194305")
     );
 }
 
-/// A leader of term 1 in a group of three, with proposal 8 in its log at index 2, not committed.
+/// Returns the term 1 leader of a three-voter group, with proposal 8 uncommitted at index 2.
 pub(super) fn leader_with_a_proposal() -> Replica {
     let (mut replica, _) = start(3, Recovered::default());
     let (mut outputs, mut num_ticks) = (Vec::new(), 0);
@@ -377,13 +377,14 @@ pub(super) fn leader_with_a_proposal() -> Replica {
 }
 
 #[test]
-fn an_overtaken_proposal_is_dropped_when_another_entry_takes_its_place() {
+fn overwritten_proposal_is_dropped_once_its_replacement_commits() {
     let mut replica = leader_with_a_proposal();
     let mut other = append(&[b"", b"b"], 1);
     other.term = 2;
     other.entries[1].term = 2;
     let outputs = handle(&mut replica, from_peer(&other));
-    // The proposal is overwritten here, but another replica might still hold it and lead.
+    // The proposal is overwritten locally, but another replica could still hold it and become
+    // leader.
     assert!(
         !outputs
             .iter()

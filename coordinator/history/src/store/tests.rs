@@ -1,6 +1,6 @@
-//! Tests of the store, over files of events as coordinators write them.
+//! Tests for the metrics store, using event logs in the format that coordinators write.
 
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
+#![allow(clippy::unwrap_used, reason = "a failed unwrap should fail the test")]
 
 use std::fmt::Write as _;
 use std::fs;
@@ -19,7 +19,7 @@ fn world(history: u64, from_step: u64) -> String {
     )
 }
 
-/// The points of a curve, as places with values.
+/// Returns a curve's points as (position, value) pairs.
 fn points(reply: &CurvesReply, name: &str) -> Vec<(u64, f32)> {
     let curve = reply.curves.iter().find(|curve| curve.name == name);
     let points = curve.map(|curve| curve.at.iter().copied().zip(curve.mean.iter().copied()));
@@ -38,13 +38,13 @@ impl Job {
         Self { folder, text }
     }
 
-    fn tell(&mut self, event: &str) {
+    fn append(&mut self, event: &str) {
         writeln!(self.text, "{event}").unwrap();
     }
 
-    fn ask(&self, history: &History, request: &CurvesRequest) -> CurvesReply {
+    fn query(&self, history: &History, request: &CurvesRequest) -> CurvesReply {
         let path = self.folder.path().join("a.jsonl");
-        // What is behind the end may be written over, and does not count.
+        // Bytes after `end` may still be overwritten and must be ignored.
         fs::write(&path, format!("{}{{\"unfin", self.text)).unwrap();
         let end = self.text.len() as u64;
         history.job("a", &path, end, request).unwrap()
@@ -52,76 +52,79 @@ impl Job {
 }
 
 #[test]
-fn a_client_is_told_what_is_new_and_all_of_it_where_points_became_void() {
+fn replies_are_incremental_unless_points_were_discarded() {
     let mut job = Job::new();
     let store = job.folder.path().join("history");
     let history = History::open(&store).unwrap();
-    job.tell(&world(1, 0));
+    job.append(&world(1, 0));
     for number in 1..=20 {
-        job.tell(&step(1, number, number as f64));
+        job.append(&step(1, number, number as f64));
     }
     let mut request = CurvesRequest::default();
-    let first = job.ask(&history, &request);
+    let first = job.query(&history, &request);
     assert!(!first.adds);
     assert_eq!(points(&first, "loss").len(), 20);
     assert_eq!(points(&first, "ranks").last(), Some(&(20, 2.0)));
     assert_eq!(first.marks[0].text, "2 ranks: new");
 
     request.known = first.known;
-    assert_eq!(job.ask(&history, &request).curves, []);
-    job.tell(&step(1, 21, 0.5));
-    let second = job.ask(&history, &request);
+    assert_eq!(job.query(&history, &request).curves, []);
+    job.append(&step(1, 21, 0.5));
+    let second = job.query(&history, &request);
     assert!(second.adds && second.marks.is_empty());
     assert_eq!(points(&second, "loss"), [(20, 20.0), (21, 0.5)]);
 
-    // A fallback, and a late record of the line of steps that it ended.
+    // A rollback to step 10, followed by a late event from the abandoned history.
     request.known = second.known;
-    job.tell(&world(2, 10));
-    job.tell(&step(1, 22, 9.0));
-    job.tell(&step(2, 11, 0.25));
-    let third = job.ask(&history, &request);
+    job.append(&world(2, 10));
+    job.append(&step(1, 22, 9.0));
+    job.append(&step(2, 11, 0.25));
+    let third = job.query(&history, &request);
     assert!(!third.adds);
     assert_eq!(points(&third, "loss")[9..], [(10, 10.0), (11, 0.25)]);
 
-    // The same again when the store is opened again, and when it is damaged.
+    // The curves are the same after reopening the store and after corrupting it.
     drop(history);
     let history = History::open(&store).unwrap();
-    let again = job.ask(&history, &CurvesRequest::default());
+    let again = job.query(&history, &CurvesRequest::default());
     assert_eq!(again.curves, third.curves);
     let name = Name::job("a");
-    history.db.insert(name.facts(), b"{").unwrap();
-    let healed = job.ask(&history, &CurvesRequest::default());
-    assert_eq!(healed.curves, third.curves);
+    history.db.insert(name.metadata(), b"{").unwrap();
+    let rebuilt = job.query(&history, &CurvesRequest::default());
+    assert_eq!(rebuilt.curves, third.curves);
     drop(history);
     fs::write(store.join("conf"), "damaged").unwrap();
     let history = History::open(&store).unwrap();
-    let anew = job.ask(&history, &CurvesRequest::default());
-    assert_eq!((anew.curves, anew.marks), (third.curves, again.marks));
+    let recreated = job.query(&history, &CurvesRequest::default());
+    assert_eq!(
+        (recreated.curves, recreated.marks),
+        (third.curves, again.marks)
+    );
 }
 
 #[test]
-fn of_checkpoints_in_a_row_the_newest_is_told_and_the_number_of_marks_is_bounded() {
+fn only_the_newest_consecutive_checkpoint_is_kept_and_marks_are_bounded() {
     let mut job = Job::new();
     let history = History::open(&job.folder.path().join("history")).unwrap();
     for number in 0..2000 {
         let checkpoint = format!(
             r#"{{"time":1,"job":"a","history":1,"event":"checkpoint","step":{number},"path":"","bytes":1,"manifest_hash":""}}"#
         );
-        job.tell(&checkpoint);
+        job.append(&checkpoint);
     }
-    let marks = job.ask(&history, &CurvesRequest::default()).marks;
+    let marks = job.query(&history, &CurvesRequest::default()).marks;
     let steps: Vec<u64> = marks.iter().map(|mark| mark.step).collect();
     assert_eq!(steps, [1999]);
     for number in 0..2000 {
-        job.tell(&world(1, number));
+        job.append(&world(1, number));
     }
-    let marks = job.ask(&history, &CurvesRequest::default()).marks;
+    let marks = job.query(&history, &CurvesRequest::default()).marks;
     assert_eq!(marks.len(), 500);
     assert_eq!(marks.last().unwrap().step, 1999);
 }
 
 #[test]
-fn samples_of_a_machine_are_there_at_once_and_can_be_taken_from_another_coordinator() {
+fn machine_samples_are_readable_immediately_and_can_be_backfilled() {
     let folder = tempfile::tempdir().unwrap();
     let (one, other) = (folder.path().join("1"), folder.path().join("2"));
     let (one, other) = (History::open(&one).unwrap(), History::open(&other).unwrap());

@@ -1,5 +1,6 @@
-//! The positions of a convolution that make one product: some small images, or some rows of a large one. Their patches
-//! are `[channels, taps, positions]`, a *tap* being one element of a kernel.
+//! Convolution tiles. A tile is the set of output positions computed by one matrix product: several
+//! small images, or some rows of a large one. Its patches have shape `[channels, taps, positions]`,
+//! where a *tap* is one element of the kernel.
 
 use std::ops::Range;
 
@@ -8,35 +9,39 @@ use crate::layout::Dims;
 use crate::threads;
 use crate::var::Convolution;
 
-/// About so many positions make a product that is worth its preparation, and stays in the cache.
+/// The target number of positions per tile: enough to amortize the setup of a matrix product, and
+/// few enough to stay in the CPU cache.
 const POSITIONS: usize = 400;
 
 /// The sizes of a convolution.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Sizes {
-    /// Channels of the images and of the results.
+    /// The number of input channels and output channels, respectively.
     inputs: usize,
     pub(super) outputs: usize,
-    /// `[height, width]` of an image, of a kernel, and of a result.
+    /// The `[height, width]` of an image, a kernel and an output map, respectively.
     image: [usize; 2],
     kernel: [usize; 2],
     pub(super) result: [usize; 2],
-    way: Convolution,
+    conv: Convolution,
 }
 
 impl Sizes {
-    pub(super) fn of(images: Dims, kernels: Dims, way: Convolution) -> Self {
+    pub(super) fn of(images: Dims, kernels: Dims, conv: Convolution) -> Self {
         let [image, kernel] = [images, kernels].map(|dims| [dims[2], dims[3]]);
-        assert_eq!(images[1], kernels[1], "as many channels in both");
+        assert_eq!(
+            images[1], kernels[1],
+            "images and kernels must have the same number of input channels"
+        );
         let result =
-            [0, 1].map(|side| (image[side] + 2 * way.padding - kernel[side]) / way.stride + 1);
+            [0, 1].map(|side| (image[side] + 2 * conv.padding - kernel[side]) / conv.stride + 1);
         Self {
             inputs: images[1],
             outputs: kernels[0],
             image,
             kernel,
             result,
-            way,
+            conv,
         }
     }
 
@@ -56,7 +61,8 @@ impl Sizes {
         (POSITIONS / (self.result[0] * self.result[1])).max(1)
     }
 
-    /// Calls `work` with each tile of so many images, and the number of its first one.
+    /// Splits `num_images` images into tiles and calls `work` with each tile and the index of its
+    /// first image.
     pub(super) fn each_tile(&self, num_images: usize, mut work: impl FnMut(&Tile<'_>, usize)) {
         let ([height, width], at_once) = (self.result, self.images_at_once());
         let num_rows = height.div_ceil((height * width).div_ceil(POSITIONS));
@@ -73,39 +79,41 @@ impl Sizes {
         }
     }
 
-    /// The positions along a side at which a tap lies on the image, and not on the zeros around it.
+    /// Returns the output positions along one axis at which a tap falls on the image rather than on
+    /// the zero padding.
     fn inside(&self, side: usize, tap: usize) -> Range<usize> {
         let [start, end] = [0, self.image[side]].map(|edge| {
-            (edge + self.way.padding)
+            (edge + self.conv.padding)
                 .saturating_sub(tap)
-                .div_ceil(self.way.stride)
+                .div_ceil(self.conv.stride)
         });
         start.min(self.result[side])..end.min(self.result[side])
     }
 }
 
-/// The same rows of the results of some images.
+/// A range of output rows in one or more images.
 pub(super) struct Tile<'a> {
     sizes: &'a Sizes,
     num_images: usize,
     rows: Range<usize>,
-    /// The number of its positions.
+    /// The number of output positions in the tile.
     pub(super) len: usize,
     taps: Vec<Tap>,
 }
 
-/// Where a tap lies at the positions of a tile, in the first channel.
+/// The pixels that one tap reads at the positions of a tile, as offsets into the first channel.
 #[derive(Default)]
 struct Tap {
-    /// Positions with the pixel under the first one; the next are a stride apart. Where rows follow each other in both,
-    /// a run goes on over the positions that are outside.
+    /// Runs of positions, each with the pixel offset of its first position. Successive pixels are
+    /// one stride apart. If consecutive rows line up in both the image and the output, one run
+    /// spans them, including the padding positions listed in `outside`.
     runs: Vec<(Range<usize>, usize)>,
     outside: Vec<usize>,
 }
 
 impl<'a> Tile<'a> {
     fn new(sizes: &'a Sizes, num_images: usize, rows: Range<usize>) -> Self {
-        let (Convolution { stride, padding }, width) = (sizes.way, sizes.result[1]);
+        let (Convolution { stride, padding }, width) = (sizes.conv, sizes.result[1]);
         let tap = |number: usize| {
             let (down, across, mut tap) = (
                 number / sizes.kernel[1],
@@ -119,19 +127,21 @@ impl<'a> Tile<'a> {
                     tap.outside.extend(start..start + width);
                     continue;
                 }
-                let own = start + columns.start..start + columns.end;
+                let in_tile = start + columns.start..start + columns.end;
                 tap.outside
-                    .extend((start..own.start).chain(own.end..start + width));
+                    .extend((start..in_tile.start).chain(in_tile.end..start + width));
                 let pixel = image * sizes.image_len()
                     + (row * stride + down - padding) * sizes.image[1]
                     + columns.start * stride
                     + across
                     - padding;
                 match tap.runs.last_mut() {
-                    Some((run, first)) if *first + (own.start - run.start) * stride == pixel => {
-                        run.end = own.end;
+                    Some((run, first))
+                        if *first + (in_tile.start - run.start) * stride == pixel =>
+                    {
+                        run.end = in_tile.end;
                     }
-                    _ => tap.runs.push((own, pixel)),
+                    _ => tap.runs.push((in_tile, pixel)),
                 }
             }
             tap
@@ -146,12 +156,12 @@ impl<'a> Tile<'a> {
         }
     }
 
-    /// Copies the pixels under the kernel.
+    /// Copies the pixels covered by the kernel into `patches` (im2col).
     pub(super) fn take_patches(&self, images: &[f32], patches: &mut [f32]) {
         let (
             Sizes {
                 image,
-                way,
+                conv,
                 outputs,
                 ..
             },
@@ -159,25 +169,25 @@ impl<'a> Tile<'a> {
         ) = (self.sizes, self.taps.len() * self.len);
         threads::each_part(patches, len, len * outputs, |channel, patches| {
             let pixels = &images[channel * image[0] * image[1]..];
-            for (tap, own) in self.taps.iter().zip(patches.chunks_exact_mut(self.len)) {
+            for (tap, in_tile) in self.taps.iter().zip(patches.chunks_exact_mut(self.len)) {
                 for (run, first) in &tap.runs {
-                    let (own, pixels) = (&mut own[run.clone()], &pixels[*first..]);
-                    match way.stride {
-                        1 => own.copy_from_slice(&pixels[..run.len()]),
-                        stride => own
+                    let (in_tile, pixels) = (&mut in_tile[run.clone()], &pixels[*first..]);
+                    match conv.stride {
+                        1 => in_tile.copy_from_slice(&pixels[..run.len()]),
+                        stride => in_tile
                             .iter_mut()
                             .enumerate()
-                            .for_each(|(at, own)| *own = pixels[at * stride]),
+                            .for_each(|(at, in_tile)| *in_tile = pixels[at * stride]),
                     }
                 }
-                tap.outside.iter().for_each(|at| own[*at] = 0.0);
+                tap.outside.iter().for_each(|at| in_tile[*at] = 0.0);
             }
         });
     }
 
-    /// Adds patches to the pixels under them.
+    /// Accumulates `patches` into the pixels that they cover (col2im).
     pub(super) fn add_patches(&self, patches: &mut [f32], images: &mut [f32]) {
-        let Sizes { image, way, .. } = self.sizes;
+        let Sizes { image, conv, .. } = self.sizes;
         vectorized(
             #[inline(always)]
             || {
@@ -186,19 +196,19 @@ impl<'a> Tile<'a> {
                     .enumerate()
                 {
                     let pixels = &mut images[channel * image[0] * image[1]..];
-                    for (tap, own) in self.taps.iter().zip(patches.chunks_exact_mut(self.len)) {
-                        tap.outside.iter().for_each(|at| own[*at] = 0.0);
+                    for (tap, in_tile) in self.taps.iter().zip(patches.chunks_exact_mut(self.len)) {
+                        tap.outside.iter().for_each(|at| in_tile[*at] = 0.0);
                         for (run, first) in &tap.runs {
-                            let (own, pixels) = (&own[run.clone()], &mut pixels[*first..]);
-                            match way.stride {
+                            let (in_tile, pixels) = (&in_tile[run.clone()], &mut pixels[*first..]);
+                            match conv.stride {
                                 1 => pixels
                                     .iter_mut()
-                                    .zip(own)
-                                    .for_each(|(pixel, own)| *pixel += own),
-                                stride => own
+                                    .zip(in_tile)
+                                    .for_each(|(pixel, in_tile)| *pixel += in_tile),
+                                stride => in_tile
                                     .iter()
                                     .enumerate()
-                                    .for_each(|(at, own)| pixels[at * stride] += own),
+                                    .for_each(|(at, in_tile)| pixels[at * stride] += in_tile),
                             }
                         }
                     }
@@ -207,15 +217,16 @@ impl<'a> Tile<'a> {
         );
     }
 
-    /// Calls `work` with each part of the tile's product `[outputs, positions]`, and its place among the results.
+    /// Calls `work` with each contiguous range of the tile's `[outputs, positions]` product and the
+    /// matching range of the output array.
     pub(super) fn each_result(&self, mut work: impl FnMut(Range<usize>, Range<usize>)) {
         let ([height, width], len) = (self.sizes.result, self.len / self.num_images);
         for image in 0..self.num_images {
             for output in 0..self.sizes.outputs {
-                let own = output * self.len + image * len;
-                let place =
+                let in_tile = output * self.len + image * len;
+                let in_output =
                     image * self.sizes.result_len() + (output * height + self.rows.start) * width;
-                work(own..own + len, place..place + len);
+                work(in_tile..in_tile + len, in_output..in_output + len);
             }
         }
     }

@@ -1,4 +1,4 @@
-//! Changes of the membership, snapshots and reads, one input at a time.
+//! Unit tests for membership changes, snapshots and reads.
 
 use super::super::tests::{
     ME, PEER, batch_of, entry, from_peer, handle, leader_with_a_proposal, message, options,
@@ -9,8 +9,8 @@ use crate::types::{Membership, Recovered, ReplicaId};
 use crate::{Input, Role};
 use raft::eraftpb::{Message, MessageType};
 
-/// The only voter of a group, which leads.
-fn alone() -> Replica {
+/// Returns the leader of a single-voter group.
+fn single_voter_leader() -> Replica {
     let (mut replica, outputs) = start(1, Recovered::default());
     let batch = batch_of(&outputs);
     handle(&mut replica, Input::Persisted { batch });
@@ -44,8 +44,8 @@ fn reason(outputs: &[Output]) -> &str {
 }
 
 #[test]
-fn a_group_grows_by_a_learner_that_votes_once_it_has_caught_up() {
-    let mut replica = alone();
+fn learner_can_be_promoted_once_it_has_caught_up() {
+    let mut replica = single_voter_leader();
     let outputs = change(&mut replica, Change::AddLearner(PEER));
     let mut membership = Membership::of([ME]);
     membership.learners.insert(PEER);
@@ -60,15 +60,18 @@ fn a_group_grows_by_a_learner_that_votes_once_it_has_caught_up() {
     assert!(outputs.contains(&changed), "{outputs:?}");
     assert_eq!(replica.mark().membership, membership);
     for (made, expected) in [
-        (Change::AddLearner(PEER), "belongs to the group already"),
-        (Change::AddLearner(ReplicaId(0)), "means nobody"),
+        (Change::AddLearner(PEER), "is already a member of the group"),
+        (Change::AddLearner(ReplicaId(0)), "id 0 is reserved"),
         (
             Change::Promote(ReplicaId(7)),
-            "does not belong to the group",
+            "is not a member of the group",
         ),
-        (Change::Remove(ReplicaId(7)), "does not belong to the group"),
-        (Change::Promote(ME), "votes already"),
-        (Change::Remove(ME), "have another one lead first"),
+        (Change::Remove(ReplicaId(7)), "is not a member of the group"),
+        (Change::Promote(ME), "is already a voter"),
+        (
+            Change::Remove(ME),
+            "transfer leadership to another replica first",
+        ),
         (Change::Promote(PEER), "has not caught up"),
     ] {
         let outputs = change(&mut replica, made);
@@ -82,7 +85,7 @@ fn a_group_grows_by_a_learner_that_votes_once_it_has_caught_up() {
     change(&mut replica, Change::Promote(PEER));
     assert_eq!(replica.mark().membership, Membership::of([ME, PEER]));
     assert_eq!(replica.status().peers.len(), 1);
-    // From now on nothing counts without the other one.
+    // With two voters, nothing commits without the peer.
     let outputs = propose(&mut replica, 9, b"a");
     let batch = batch_of(&outputs);
     let outputs = handle(&mut replica, Input::Persisted { batch });
@@ -94,8 +97,8 @@ fn a_group_grows_by_a_learner_that_votes_once_it_has_caught_up() {
 }
 
 #[test]
-fn a_group_is_durably_another_one_where_its_change_is_applied() {
-    let mut replica = alone();
+fn applying_a_membership_change_persists_the_commit_index() {
+    let mut replica = single_voter_leader();
     let add = Input::Change {
         request: 5,
         change: Change::AddLearner(PEER),
@@ -112,16 +115,19 @@ fn a_group_is_durably_another_one_where_its_change_is_applied() {
 }
 
 #[test]
-fn only_one_change_is_under_way() {
+fn only_one_membership_change_runs_at_a_time() {
     let mut replica = leader_with_a_proposal();
-    // Nothing of its own term is applied yet.
+    // The leader has not applied any entry from its own term yet.
     let outputs = change(&mut replica, Change::AddLearner(ReplicaId(4)));
-    assert!(reason(&outputs).contains("changing already"), "{outputs:?}");
+    assert!(
+        reason(&outputs).contains("membership change is in progress"),
+        "{outputs:?}"
+    );
 }
 
 #[test]
-fn a_read_of_a_leader_waits_for_a_quorum() {
-    let mut replica = alone();
+fn leader_read_waits_for_a_quorum() {
+    let mut replica = single_voter_leader();
     let outputs = handle(&mut replica, Input::Read { request: 3 });
     assert_eq!(outputs, [Output::Readable { request: 3 }]);
 
@@ -155,7 +161,7 @@ fn a_read_of_a_leader_waits_for_a_quorum() {
         "{outputs:?}"
     );
 
-    // A replica that does not lead any more cannot answer.
+    // A replica that has lost leadership cannot serve reads.
     handle(&mut leader, Input::Read { request: 6 });
     let outputs = handle(
         &mut leader,
@@ -168,8 +174,8 @@ fn a_read_of_a_leader_waits_for_a_quorum() {
 }
 
 #[test]
-fn a_log_is_cut_behind_a_snapshot_and_goes_on_from_it() {
-    let mut replica = alone();
+fn log_is_compacted_after_a_snapshot_and_restarts_from_it() {
+    let mut replica = single_voter_leader();
     for request in 0..10 {
         let outputs = propose(&mut replica, request, b"a");
         let batch = batch_of(&outputs);
@@ -200,8 +206,7 @@ fn a_log_is_cut_behind_a_snapshot_and_goes_on_from_it() {
     assert_eq!((status.log, status.snapshot), ((8, 11), 11));
     assert_eq!(status.role, Role::Leader);
 
-    // The rest of the log is enough for another start: only entries behind the snapshot are
-    // applied.
+    // The remaining log is enough to restart. Only entries after the snapshot are applied.
     let log = (8..=12).map(|index| entry(index, 1, b"a")).collect();
     let recovered = Recovered {
         start: mark,
@@ -217,7 +222,7 @@ fn a_log_is_cut_behind_a_snapshot_and_goes_on_from_it() {
 }
 
 #[test]
-fn a_replica_that_joins_takes_a_snapshot_first() {
+fn joining_replica_restores_a_snapshot_first() {
     let mut outputs = Vec::new();
     let mut replica = Replica::new(options(), Recovered::default(), &mut outputs).unwrap();
     assert_eq!(outputs, []);
@@ -251,7 +256,7 @@ fn a_replica_that_joins_takes_a_snapshot_first() {
     );
     assert_eq!(replica.mark(), &mark);
     assert_eq!(replica.status().role, Role::Learner);
-    // A learner never asks for votes.
+    // A learner never requests votes.
     for _ in 0..100 {
         assert!(
             !handle(&mut replica, Input::Tick)

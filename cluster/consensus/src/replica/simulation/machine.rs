@@ -1,23 +1,23 @@
-//! One machine of a simulated group: its disk, and what crosses the network.
+//! A simulated machine with its disk, and the packets that machines exchange.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use super::super::Replica;
 use crate::{Entry, HardState, Mark, Recovered};
 
-/// An entry that was applied: index, term and data.
+/// An applied entry: index, term and data.
 pub(super) type Applied = (u64, u64, Vec<u8>);
 
-/// A batch that is to be made durable.
+/// A batch waiting to be persisted.
 pub(super) type Batch = (u64, Vec<Entry>, Option<HardState>, Option<Mark>);
 
-/// One machine, with its disk, which survives a crash, and its memory, which does not.
+/// A simulated machine. Its disk survives a crash, but its memory does not.
 #[derive(Default)]
 pub(super) struct Machine {
     pub(super) disk: Recovered,
-    /// The files of snapshots, by where they end.
+    /// Snapshot files, keyed by the index of their last entry.
     pub(super) snapshots: BTreeMap<u64, Vec<Applied>>,
-    /// Batches that were handed over and are not synced.
+    /// Batches that were submitted but are not synced yet.
     pub(super) unsynced: VecDeque<Batch>,
     pub(super) replica: Option<Replica>,
     pub(super) applied: Vec<Applied>,

@@ -1,16 +1,15 @@
-//! The operations of a simulated group beside proposals: snapshots, changes of the membership, and
-//! reads.
+//! Simulated operations other than proposals: snapshots, membership changes and reads.
 
 use super::{NUM_REPLICAS, Simulation, data_of};
 use crate::{Change, Input, Membership, ReplicaId};
 
 impl Simulation {
-    /// A machine snapshots what it has applied.
+    /// Takes a snapshot of the entries that a machine has applied.
     pub(super) fn snapshot(&mut self, id: ReplicaId) {
         let num_kept = self.draw(8);
         let machine = self.machines.get_mut(&id).unwrap();
         let mark = machine.replica.as_ref().unwrap().mark().clone();
-        // A snapshot that was received comes first.
+        // A received snapshot that is still being restored takes priority.
         let is_restoring = machine.unsynced.iter().any(|batch| batch.3.is_some());
         if mark.index > machine.disk.start.index && !is_restoring {
             machine
@@ -21,7 +20,7 @@ impl Simulation {
         }
     }
 
-    /// An operator changes the group at the replica that leads.
+    /// Submits a random membership change to the leader.
     pub(super) fn change(&mut self) {
         let Some(leader) = self.leader() else { return };
         let membership = self.membership_at(leader);

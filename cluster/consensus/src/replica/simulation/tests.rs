@@ -1,11 +1,14 @@
-//! Simulations of many seeds, and whether one seed is one run.
+//! Tests that run the simulation over many seeds and check that it is deterministic.
 
 use super::{Counts, Simulation, run};
 
-/// Runs the seeds of `SEEDS=from..to`.
+/// Runs the range of seeds in the environment variable `SEEDS=from..to`.
 #[test]
-#[ignore = "for minutes, not for seconds"]
-#[expect(clippy::disallowed_methods, reason = "a test is told what to run")]
+#[ignore = "takes several minutes"]
+#[expect(
+    clippy::disallowed_methods,
+    reason = "the test reads its seed range from the environment"
+)]
 fn many_seeds() {
     let range = std::env::var("SEEDS").unwrap_or_else(|_| "0..5000".to_owned());
     let (from, to) = range.split_once("..").unwrap();
@@ -30,7 +33,8 @@ fn a_group_agrees_whatever_the_network_and_the_disks_do() {
         all.changes += counts.changes;
         all.transfers += counts.transfers;
     }
-    // The faults were felt, and work went on: without this the oracles would have nothing to say.
+    // Check that faults occurred and the group made progress. Otherwise the invariants would hold
+    // trivially.
     println!("{num_terms} terms, {num_acknowledged} acknowledged, {all:?}");
     assert!(num_terms > 300, "{num_terms} terms");
     assert!(num_acknowledged > 10_000, "{num_acknowledged} acknowledged");
@@ -42,7 +46,7 @@ fn a_group_agrees_whatever_the_network_and_the_disks_do() {
 }
 
 #[test]
-fn a_seed_runs_the_same_way_twice() {
+fn same_seed_produces_the_same_run() {
     let trace = |seed| {
         let trace = Some(seed);
         run(Simulation {

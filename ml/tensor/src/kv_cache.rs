@@ -1,17 +1,18 @@
-//! Causal attention on the host, token by token: keys and values are kept, so that a token costs one row.
+//! Incremental causal attention on the host. A key-value (KV) cache reduces the cost of each new
+//! token to one row of the attention matrix.
 
 use crate::product::{Matrix, multiply};
 
-/// The keys and values of the tokens so far.
+/// The cached keys and values of all tokens so far.
 #[derive(Clone, Debug)]
 pub struct Attended {
-    /// By head: a row for each token.
+    /// The keys and values of each head, with one row per token.
     heads: Vec<[Vec<f32>; 2]>,
     head_width: usize,
 }
 
 impl Attended {
-    /// Before the first token; `num_heads` divides `width`.
+    /// Creates an empty cache. `width` must be a multiple of `num_heads`.
     #[must_use]
     pub fn new(num_heads: usize, width: usize) -> Self {
         Self {
@@ -20,7 +21,8 @@ impl Attended {
         }
     }
 
-    /// The outputs for the next tokens, each of which has query, key and value side by side.
+    /// Caches the next tokens and returns their attention outputs. Each token in `tokens` is its
+    /// query, key and value concatenated.
     pub fn attend(&mut self, tokens: &[f32]) -> Vec<f32> {
         let (size, width) = (self.head_width, self.head_width * self.heads.len());
         let (mut outputs, mut weights) = (vec![0.0; tokens.len() / 3], Vec::new());

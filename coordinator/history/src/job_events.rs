@@ -1,4 +1,4 @@
-//! What the events of a job add to its curves.
+//! Derives a job's curves and marks (timeline annotations) from its event log.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -13,27 +13,27 @@ use serde::Deserialize;
 use crate::error::Error;
 use crate::owner::Owner;
 
-/// How much of a file is read before what it adds is stored.
+/// The number of bytes of the event log to read before storing the results.
 const MAX_READ_BYTES: u64 = 8 << 20;
 
-/// Takes the next events of a job's file up to a place in it. Returns whether there are more.
-pub(crate) fn take(owner: &mut Owner<'_>, events: &Path, end: u64) -> Result<bool, Error> {
+/// Ingests the next events from a job's log, up to byte offset `end`. Returns whether more remain.
+pub(crate) fn ingest(owner: &mut Owner<'_>, events: &Path, end: u64) -> Result<bool, Error> {
     let unreadable = |source| Error::Events {
         path: events.to_owned(),
         source,
     };
     let mut file = File::open(events).map_err(unreadable)?;
-    let from = owner.facts.position;
+    let from = owner.metadata.position;
     file.seek(SeekFrom::Start(from)).map_err(unreadable)?;
     let mut lines = BufReader::new(file.take(end - from));
     let mut line = Vec::new();
-    while owner.facts.position - from < MAX_READ_BYTES {
+    while owner.metadata.position - from < MAX_READ_BYTES {
         line.clear();
         let num_bytes = lines.read_until(b'\n', &mut line).map_err(unreadable)?;
         if num_bytes == 0 {
             return Ok(false);
         }
-        owner.facts.position += num_bytes as u64;
+        owner.metadata.position += num_bytes as u64;
         if let Ok(step) = serde_json::from_slice::<Step>(&line)
             && step.event == "step"
         {
@@ -41,13 +41,13 @@ pub(crate) fn take(owner: &mut Owner<'_>, events: &Path, end: u64) -> Result<boo
         } else if let Ok(event) = serde_json::from_slice(&line) {
             add(owner, &event)?;
         }
-        // A later build may have written an event that this one does not know.
+        // Other lines are skipped: a newer version may have written an unknown kind of event.
     }
-    Ok(owner.facts.position < end)
+    Ok(owner.metadata.position < end)
 }
 
-/// A step's event without the rest. Nearly all events are steps, and one whose kind is known beforehand is read in a third of
-/// the time.
+/// The fields of a step event that curves need. Almost all events are steps, and parsing one
+/// directly takes a third of the time of parsing a general event.
 #[derive(Deserialize)]
 struct Step<'a> {
     event: &'a str,
@@ -65,13 +65,13 @@ struct Step<'a> {
 }
 
 fn add_step(owner: &mut Owner<'_>, step: &Step<'_>) -> Result<(), Error> {
-    if step.history < owner.facts.history {
+    if step.history < owner.metadata.history {
         return Ok(());
     }
-    owner.facts.step = step.step;
+    owner.metadata.step = step.step;
     let known = [
         ("loss", step.loss),
-        ("ranks", Some(f64::from(owner.facts.num_ranks))),
+        ("ranks", Some(f64::from(owner.metadata.num_ranks))),
         ("samples/s", step.samples_per_s),
         ("learning rate", step.learning_rate),
         ("gradient norm", step.grad_norm),
@@ -79,9 +79,9 @@ fn add_step(owner: &mut Owner<'_>, step: &Step<'_>) -> Result<(), Error> {
         ("reduce ms", step.reduce_ms),
         ("update ms", step.update_ms),
     ];
-    let own = step.metrics.iter().map(|(name, value)| (&**name, *value));
-    for (name, value) in known.into_iter().chain(own) {
-        // A number that is not finite is written as none.
+    let custom = step.metrics.iter().map(|(name, value)| (&**name, *value));
+    for (name, value) in known.into_iter().chain(custom) {
+        // Non-finite numbers are written as JSON null.
         owner.put(name, step.step, value.unwrap_or(f64::NAN))?;
     }
     Ok(())
@@ -94,9 +94,9 @@ fn add(owner: &mut Owner<'_>, event: &Event) -> Result<(), Error> {
         step,
         text,
     };
-    let step = owner.facts.step;
+    let step = owner.metadata.step;
     match &event.what {
-        What::Evaluated { .. } if event.history < owner.facts.history => {}
+        What::Evaluated { .. } if event.history < owner.metadata.history => {}
         What::Evaluated { step, metrics } => {
             for (name, value) in metrics {
                 owner.put(&format!("held-out {name}"), *step, *value)?;
@@ -113,7 +113,7 @@ fn add(owner: &mut Owner<'_>, event: &Event) -> Result<(), Error> {
             ..
         } => {
             begin_history(owner, event.history, *from_step)?;
-            owner.facts.num_ranks = *world_size;
+            owner.metadata.num_ranks = *world_size;
             let ranks = if *world_size == 1 { "rank" } else { "ranks" };
             let text = format!("{world_size} {ranks}: {reason}");
             owner.mark(mark("world", *from_step, text));
@@ -123,7 +123,7 @@ fn add(owner: &mut Owner<'_>, event: &Event) -> Result<(), Error> {
             worker,
             reason,
         } => {
-            let text = format!("rank {rank} on {worker} is lost: {reason}");
+            let text = format!("rank {rank} on {worker} was lost: {reason}");
             owner.mark(mark("lost", step, text));
         }
         What::Checkpoint { step, .. } => {
@@ -149,11 +149,12 @@ fn add(owner: &mut Owner<'_>, event: &Event) -> Result<(), Error> {
     Ok(())
 }
 
-/// What an older history has above the step from which a new one goes on is void.
+/// Switches to a newer history (line of committed steps) and discards the values that the previous
+/// one recorded after `from_step`.
 fn begin_history(owner: &mut Owner<'_>, history: u64, from_step: u64) -> Result<(), Error> {
-    if history > owner.facts.history {
-        owner.facts.history = history;
-        owner.cut(from_step)?;
+    if history > owner.metadata.history {
+        owner.metadata.history = history;
+        owner.truncate(from_step)?;
     }
     Ok(())
 }

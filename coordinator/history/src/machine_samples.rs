@@ -1,0 +1,44 @@
+//! Adds the machine usage samples that a worker reports to its curves.
+
+use muster_proto::v1::MachineUse;
+
+use crate::error::Error;
+use crate::owner::Owner;
+
+/// The interval between machine usage samples, in seconds.
+pub const SECONDS_A_SAMPLE: u64 = 10;
+
+/// The number of intervals by which stored samples may be ahead of a new one, to allow for clock
+/// skew between coordinators.
+const MAX_AHEAD: u64 = 6;
+
+/// A machine usage sample with its timestamp, in sample intervals since the Unix epoch.
+pub(crate) type Sample = (u64, MachineUse);
+
+pub(crate) fn add(owner: &mut Owner<'_>, (at, sample): &Sample) -> Result<(), Error> {
+    // The clock was ahead earlier. Samples with those future timestamps would block all new ones.
+    if owner.last().is_some_and(|last| last > at + MAX_AHEAD) {
+        owner.truncate(at.saturating_sub(1))?;
+    }
+    let to_f64 = |bytes: u64| bytes as f64;
+    let values = [
+        ("processors", sample.processors),
+        ("memory", to_f64(sample.memory_bytes)),
+        ("disk free", to_f64(sample.disk_free_bytes)),
+        ("received", sample.received_bytes_per_s),
+        ("sent", sample.sent_bytes_per_s),
+    ];
+    for (name, value) in values {
+        owner.put(name, *at, value)?;
+    }
+    for gpu in &sample.gpus {
+        let index = gpu.index;
+        owner.put(&format!("GPU {index}"), *at, gpu.busy)?;
+        owner.put(
+            &format!("GPU {index} memory"),
+            *at,
+            to_f64(gpu.memory_bytes),
+        )?;
+    }
+    Ok(())
+}
