@@ -25,12 +25,14 @@ use crate::ranks::WorldWatch;
 use crate::snapshot::Snapshot;
 
 mod admission;
+mod compaction;
 mod duties;
 mod entries;
 mod group;
 mod io;
 mod job_events;
 mod options;
+mod pending;
 mod reconciler;
 mod records;
 mod reports;
@@ -39,14 +41,12 @@ mod snapshots;
 mod submissions;
 
 pub use admission::Stranger;
-use duties::Duty;
-use group::PendingReply;
+use compaction::Snapshots;
+pub use compaction::Thresholds;
 pub use io::{Input, Now, Output, Reply, ReplyTo};
 pub use options::{GENESIS_INDEX, Options};
-use records::PendingObservations;
+use pending::{Duty, PendingObservations, PendingReply};
 use send_budget::SendBudget;
-use snapshots::Snapshots;
-pub use snapshots::Thresholds;
 
 /// The time between two ticks, in milliseconds.
 pub const TICK_MS: u64 = 25;

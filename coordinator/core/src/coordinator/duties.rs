@@ -7,35 +7,14 @@ use std::sync::Arc;
 
 use muster_cluster::apply::{Answer, Refusal};
 use muster_cluster::command::{Command, Outcome, OutcomeKind, StopWhy};
-use muster_cluster::ids::{Incarnation, JobName, Step, WorkerName};
+use muster_cluster::ids::{Incarnation, Step, WorkerName};
 use muster_cluster::plan;
 use muster_cluster::state::{Job, Manifest, Phase, World};
-use muster_consensus::ReplicaId;
 use muster_proto::v1;
 
-use super::{Coordinator, Now, Output};
+use super::{Coordinator, Duty, Now, Output};
 use crate::links::{Link, Session};
 use crate::ranks::WorldWatch;
-
-/// The purpose of a proposal that the leader makes by itself. For each purpose only one is on its
-/// way through the log.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Duty {
-    /// A decision of the planner about this job.
-    Plan(JobName),
-    /// A checkpoint of this job has all its files.
-    Commit(JobName),
-    /// A checkpoint of this job is damaged.
-    Reject(JobName),
-    /// This job is over.
-    End(JobName),
-    /// The worker of this stream is not registered, or not as it is now.
-    Register(Session),
-    /// A member of the group has caught up, and is to vote.
-    Promote,
-    /// This member's address or disk is not as the log has it.
-    Seen(ReplicaId),
-}
 
 impl Coordinator {
     /// Proposes the commands that the state calls for. The planner is asked again only when its

@@ -10,7 +10,7 @@ use muster_consensus::{Change, Membership, ReplicaId, Status};
 use muster_proto::convert::LogEntry;
 use muster_proto::{convert, v1};
 
-use super::{Coordinator, Duty, Options, Output, Reply, ReplyTo};
+use super::{Coordinator, Duty, Options, Output, PendingReply, Reply, ReplyTo};
 use crate::members::{Members, is_everywhere};
 use crate::ranks::WorldWatch;
 use crate::snapshot::Snapshot;
@@ -18,27 +18,6 @@ use crate::snapshot::Snapshot;
 /// How far above the highest number so far a new member's number may be. Numbers only grow, so that
 /// a mistyped large one would leave none for later members.
 const MAX_SKIPPED: u64 = 1000;
-
-/// A client that waits for a proposal or a read.
-#[derive(Clone, Debug)]
-pub(super) enum PendingReply {
-    /// For a command to be applied.
-    Command(ReplyTo),
-    /// To read the present state.
-    Read(ReplyTo),
-    /// For a change of the group.
-    Change(ReplyTo),
-}
-
-impl PendingReply {
-    fn reply_to(&self) -> ReplyTo {
-        match self {
-            PendingReply::Command(reply_to)
-            | PendingReply::Read(reply_to)
-            | PendingReply::Change(reply_to) => *reply_to,
-        }
-    }
-}
 
 impl Coordinator {
     /// The status of its consensus replica.

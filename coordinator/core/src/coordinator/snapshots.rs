@@ -1,85 +1,14 @@
 //! When a snapshot of the state is taken, how one that came from another member becomes the state,
 //! and which members are sent one. Its bytes are made in `snapshot`, and the shell keeps its file.
 
-use std::collections::BTreeSet;
-
 use muster_consensus::{Mark, ReplicaId};
 
-use super::{Coordinator, Output};
+use super::{Coordinator, Output, Thresholds};
 use crate::snapshot::{Snapshot, Taken};
-
-/// How long the log may grow before a snapshot replaces it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Thresholds {
-    /// A snapshot is taken when the entries since the last one have so many bytes, and at least as
-    /// many as the last one has: so no more is written for snapshots than for entries, but for the
-    /// limit on entries below.
-    pub min_log_bytes: u64,
-    /// Or when there are so many entries, or, where that is more, one for every 4096 bytes of the
-    /// last snapshot: each entry takes time to apply again after a restart.
-    pub max_log_entries: u64,
-    /// How many entries before a snapshot are kept, for members that are a little behind.
-    pub num_kept: u64,
-}
-
-impl Default for Thresholds {
-    fn default() -> Self {
-        Self {
-            min_log_bytes: 16 << 20,
-            max_log_entries: 20_000,
-            num_kept: 5_000,
-        }
-    }
-}
 
 /// At least so many bytes of a snapshot are read in the time that it takes to apply one entry: so
 /// at most half of a start is spent on entries, however large the state is.
 const BYTES_PER_ENTRY: u64 = 4096;
-
-/// The snapshots of one coordinator.
-#[derive(Debug)]
-pub(super) struct Snapshots {
-    thresholds: Thresholds,
-    /// The last entry that the newest snapshot covers.
-    mark: Mark,
-    /// The size of its file.
-    num_bytes: u64,
-    /// The bytes of the entries that were applied since.
-    log_bytes: u64,
-    /// Whether the shell is writing a snapshot.
-    is_under_way: bool,
-    /// The members that need a newer snapshot than the newest one.
-    wanted_by: BTreeSet<ReplicaId>,
-    /// A snapshot that came from another member, and is to become the state.
-    received: Option<Box<Snapshot>>,
-}
-
-impl Snapshots {
-    pub(super) fn behind(mark: Mark, num_bytes: u64) -> Self {
-        Self {
-            thresholds: Thresholds::default(),
-            mark,
-            num_bytes,
-            log_bytes: 0,
-            is_under_way: false,
-            wanted_by: BTreeSet::new(),
-            received: None,
-        }
-    }
-
-    pub(super) fn applied(&mut self, num_bytes: usize) {
-        self.log_bytes += num_bytes as u64;
-    }
-
-    /// Drops the snapshot that was received, since consensus does not restore it.
-    pub(super) fn forget_received(&mut self) {
-        self.received = None;
-    }
-
-    pub(super) fn receive(&mut self, snapshot: Box<Snapshot>) {
-        self.received = Some(snapshot);
-    }
-}
 
 impl Coordinator {
     /// Sets how long the log may grow, in place of [`Thresholds::default`].
