@@ -19,7 +19,7 @@ pub use crate::findings::{Column, Found, Role};
 
 /// A version string that is hashed into cache entry names. Change it whenever the inspection
 /// results change, so that results from an older build are not reused.
-const VERSION: &str = "muster 7: what a file holds";
+const VERSION: &str = "muster 8: data file inspection";
 
 /// Detects the format of a file for which the user specified none.
 ///
