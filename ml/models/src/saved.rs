@@ -102,6 +102,15 @@ impl Matched {
             match tensors.remove(&stored_as.name) {
                 Some(tensor) if tensor.shape == shape => {
                     let summand = stored_as.summand.and_then(|name| tensors.remove(name));
+                    if let Some(name) = stored_as.summand
+                        && summand.as_ref().is_none_or(|one| one.shape != shape)
+                    {
+                        return Err(saved.fault(format!(
+                            "{} needs a matching {name} of shape {shape:?}; save the complete \
+                             state_dict of the model",
+                            stored_as.name
+                        )));
+                    }
                     sources.insert(
                         entry.name.clone(),
                         Source {
