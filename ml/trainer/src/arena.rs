@@ -1,4 +1,5 @@
-//! All parameters of a model as one flat vector of f32, and the layout that names its parts.
+//! The arena: all parameters of a model as one flat f32 vector, with a layout that names its
+//! tensors.
 
 mod layout;
 

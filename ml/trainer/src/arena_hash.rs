@@ -1,5 +1,8 @@
-//! BLAKE3 of all parameters where nobody has them all. That hash is a tree over chunks of 1 KiB, of the same shape as
-//! the tree over shards, and segments begin at chunks: each holder hashes the subtrees that lie in its segments.
+//! Computes the BLAKE3 hash of all parameters when they are sharded across ranks.
+//!
+//! BLAKE3 is a tree hash over 1 KiB chunks, and its tree has the same shape as the reduction tree
+//! over shards. Segments start at chunk boundaries, so each rank can hash the subtrees inside its
+//! own segments.
 
 use std::collections::BTreeMap;
 
@@ -23,7 +26,7 @@ fn subtrees(num_elements: usize, segment: u32) -> Vec<Run> {
     )
 }
 
-/// What the holder of a segment with these parameters adds to the hash of an arena of `num_elements`.
+/// Returns the subtree hashes of one segment's `parameters`, in an arena of `num_elements`.
 #[must_use]
 pub fn of_segment(num_elements: usize, segment: u32, mut parameters: &[f32]) -> Vec<u8> {
     let hashes = subtrees(num_elements, segment).into_iter().flat_map(|run| {
@@ -42,7 +45,8 @@ pub fn of_segment(num_elements: usize, segment: u32, mut parameters: &[f32]) -> 
     hashes.collect()
 }
 
-/// The hash in hex. `next` gives the next 32 bytes of what was added for a segment; `None` where they are missing.
+/// Combines the subtree hashes into the arena's hash, in hex. `next` yields the next 32 bytes of
+/// [`of_segment`]'s output for a segment. Returns `None` if any are missing.
 pub fn join(num_elements: usize, mut next: impl FnMut(u32) -> Option<[u8; 32]>) -> Option<String> {
     let mut nodes = BTreeMap::new();
     for segment in segments::all() {
@@ -68,14 +72,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_hashes_of_segments_make_that_of_the_whole() {
+    fn segment_hashes_combine_into_the_arena_hash() {
         for len in [
             1, 256, 257, 1024, 1025, 3072, 22_602, 32_768, 100_000, 777_777,
         ] {
             let arena: Vec<f32> = (0..len).map(|at| at as f32).collect();
             let part = |segment| of_segment(len, segment, &arena[Cut::new(len).range(segment)]);
-            let told: Vec<u8> = segments::all().flat_map(part).collect();
-            let mut hashes = told.as_chunks().0.iter().copied();
+            let subtree_hashes: Vec<u8> = segments::all().flat_map(part).collect();
+            let mut hashes = subtree_hashes.as_chunks().0.iter().copied();
             let whole = blake3::hash(bytemuck::cast_slice(&arena));
             assert_eq!(
                 join(len, |_| hashes.next()),

@@ -1,25 +1,25 @@
-//! Which evaluation of a job is its best, and when it has waited long enough for a better one.
+//! Best-model selection and early stopping, based on validation metrics.
 
 use std::collections::BTreeMap;
 
 use muster_cluster::job::{Table, TableError};
 use serde::{Deserialize, Serialize};
 
-/// What the held-out samples say of the parameters after a step. Both numbers are finite.
+/// The validation metrics at one step. Both metrics are finite.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Score {
-    /// After so many steps.
+    /// The number of steps completed before the evaluation.
     pub step: u64,
     /// The mean loss.
     pub loss: f64,
-    /// The share of right predictions.
+    /// The fraction of correct predictions.
     pub accuracy: f64,
 }
 
 impl Eq for Score {}
 
 impl Score {
-    /// `None` where the loss is no number: such parameters are never the best.
+    /// Returns `None` if the loss is not finite, so that such parameters are never selected.
     pub(crate) fn of(step: u64, means: &BTreeMap<String, f64>) -> Option<Self> {
         Some(Self {
             step,
@@ -29,7 +29,7 @@ impl Score {
     }
 }
 
-/// How a job chooses among its evaluations.
+/// The metric that selects the best evaluation, and the early stopping patience.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Selection {
     is_by_accuracy: bool,
@@ -37,14 +37,14 @@ pub struct Selection {
 }
 
 impl Selection {
-    /// `None` for a job that keeps its newest parameters alone.
+    /// Returns `None` if the job keeps only its latest parameters.
     pub(crate) fn of(table: &Table) -> Result<Option<Self>, TableError> {
         let patience = table.optional("train.patience")?;
         let is_by_accuracy = match table.get("train.best") {
             None if patience.is_none() => return Ok(None),
             None | Some("loss") => false,
             Some("accuracy") => true,
-            Some(_) => return Err(table.unknown("train.best", "a metric of this build")),
+            Some(_) => return Err(table.unknown("train.best", "a metric supported by this build")),
         };
         Ok(Some(Self {
             is_by_accuracy,
@@ -52,7 +52,7 @@ impl Selection {
         }))
     }
 
-    /// The better one; of equal accuracies that with the lower loss, and else the earlier.
+    /// Returns the better score. Ties in accuracy go to the lower loss, then to the earlier step.
     pub(crate) fn better(self, earlier: Option<Score>, later: Option<Score>) -> Option<Score> {
         let rank = |score: Score| (self.is_by_accuracy.then_some(score.accuracy), -score.loss);
         if later.map(rank) > earlier.map(rank) {
@@ -62,7 +62,8 @@ impl Selection {
         }
     }
 
-    /// Why a job ends whose best evaluation lies so many back, if it does.
+    /// Returns the reason to stop early, if `num_evaluations` without improvement exhaust the
+    /// patience.
     pub(crate) fn reason_to_stop(self, num_evaluations: u64) -> Option<String> {
         let patience = self
             .patience
@@ -73,17 +74,18 @@ impl Selection {
             "loss"
         };
         Some(format!(
-            "stopped early, as the held-out {metric} got no better (train.patience = {patience})"
+            "stopped early because the validation {metric} did not improve (train.patience \
+             = {patience})"
         ))
     }
 }
 
-/// Where a job stands by its evaluations.
+/// A job's best evaluation and early stopping status.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Standing {
-    /// The best one so far, where the job keeps its parameters.
+    /// The best evaluation so far, if the job keeps its best parameters.
     pub best: Option<Score>,
-    /// Why no more steps are made, before the job's last one.
+    /// The reason for stopping before the last step, if any.
     pub early_end: Option<String>,
 }
 
@@ -92,7 +94,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_metric_decides_then_the_loss_then_the_earlier_step() {
+    fn best_score_is_chosen_by_metric_then_loss_then_earlier_step() {
         let score = |step, loss, accuracy| {
             Score::of(
                 step,

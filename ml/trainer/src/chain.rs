@@ -1,11 +1,12 @@
-//! Models that can be cut: a chain of sections, of which a rank computes any run, with the parameters of that run
-//! alone.
+//! The interface for models that can be partitioned. Such a model is a chain of sections
+//! (indivisible groups of layers). A rank can compute any *run* of consecutive sections with only
+//! that run's parameters.
 //!
 //! ```text
 //!   samples -> [section 0] -> activations -> [section 1] -> ... -> [last section] -> loss
 //! ```
-//! A whole model is the run of all its sections. So it is computed by the same code as a model that is cut, and a
-//! [`Chain`] is a [`Learner`] without another line.
+//! An unpartitioned model is the run of all its sections, so both cases use the same code, and
+//! every [`Chain`] is automatically a [`Learner`].
 
 use std::fmt;
 use std::ops::Range;
@@ -16,39 +17,41 @@ use crate::arena::{Arena, Entry, Layout};
 use crate::learner::{Batch, Learner, LearnerError, Metrics};
 use crate::rng::ShardRng;
 
-/// A model as a chain of sections. Activations are `[samples, values]`, row by row without gaps; there is one sample at
-/// least, but where metrics are measured.
+/// A model as a chain of sections. Activations have the shape `[samples, values]` and are
+/// contiguous in row-major order. A batch has at least one sample, except when measuring metrics.
 ///
-/// The results are the same, to the bit, for every way to cut the chain into runs.
+/// Results are bitwise identical for every way of splitting the chain into runs.
 pub trait Chain: Send + Sync {
-    /// As [`Learner::layout`].
+    /// See [`Learner::layout`].
     fn layout(&self) -> &Layout;
 
-    /// The sections in their order: one at least.
+    /// Returns the sections in order. There is at least one.
     fn sections(&self) -> &[Section];
 
-    /// About how many activations a section has for so many samples.
+    /// Estimates the number of activations that a section needs for `num_samples` samples.
     fn activations(&self, section: usize, num_samples: usize) -> Activations;
 
-    /// Where the model computes.
+    /// Returns the device that the model runs on.
     fn device(&self) -> &Device;
 
-    /// The first values of an entry, drawn from `seed` and its name.
+    /// Writes an entry's initial values to `out`, derived from `seed` and the entry's name.
     fn first_values(&self, entry: &Entry, seed: u64, out: &mut [f32]);
 
-    /// The saved model that a job starts from, if there is one. Nobody asks once the job has a state.
+    /// Loads the saved model that the job starts from, if any. Not called once the job has training
+    /// state.
     ///
     /// # Errors
-    /// When it cannot be read, or is not the one that was submitted.
+    /// Returns an error if the model cannot be read or differs from the one that was submitted.
     fn saved_values(&self) -> Result<Option<SavedValues>, LearnerError> {
         Ok(None)
     }
 
-    /// The forward pass of a run that ends before the last section: its activations, and what its backward pass
-    /// needs. `input` are the activations of the section before; the first section has none.
+    /// Runs the forward pass of a run that ends before the last section. Returns its activations
+    /// and the state saved for the backward pass. `input` is the previous section's output, or
+    /// `None` for the first section.
     ///
     /// # Errors
-    /// When the samples do not fit the model.
+    /// Returns an error if the samples do not match the model.
     fn forward<'a>(
         &'a self,
         run: Range<usize>,
@@ -57,24 +60,26 @@ pub trait Chain: Send + Sync {
         input: Option<Tensor<2>>,
     ) -> Result<(Tensor<2>, Box<dyn Kept + 'a>), LearnerError>;
 
-    /// Both passes of the run from section `first` to the loss. The device is not waited for.
+    /// Runs the forward and backward passes from section `first` to the loss, without waiting for
+    /// the device.
     ///
     /// # Errors
-    /// When the samples do not fit the model.
+    /// Returns an error if the samples do not match the model.
     fn finish<'a>(
         &'a self,
         first: usize,
         parameters: &Parameters,
         shard: Shard<'a>,
         input: Option<Tensor<2>>,
-        tell: Tell<'_>,
+        on_gradient: Tell<'_>,
     ) -> Result<(Gradients, LateMetrics<'a>), LearnerError>;
 
-    /// The activations of a run that ends before the last section, of which nothing is dropped out or recorded. Of a
-    /// classifier the run may take in the last one, and gives the logits then.
+    /// Computes the activations of a run that ends before the last section, without dropout and
+    /// without saving state for a backward pass. For a classifier, the run may include the last
+    /// section and then returns the logits.
     ///
     /// # Errors
-    /// When the samples do not fit the model.
+    /// Returns an error if the samples do not match the model.
     fn infer(
         &self,
         run: Range<usize>,
@@ -83,10 +88,10 @@ pub trait Chain: Send + Sync {
         input: Option<Tensor<2>>,
     ) -> Result<Tensor<2>, LearnerError>;
 
-    /// The metrics of samples, by the run from section `first` on.
+    /// Computes the metrics of a batch, starting at section `first`.
     ///
     /// # Errors
-    /// When the samples do not fit the model.
+    /// Returns an error if the samples do not match the model.
     fn measure(
         &self,
         first: usize,
@@ -96,79 +101,83 @@ pub trait Chain: Send + Sync {
     ) -> Result<Metrics, LearnerError>;
 }
 
-/// Is told the whole contribution to an entry, by its number, while the backward pass goes on: of any entries, and of
-/// each once at most.
+/// A gradient hook that receives an entry's index and complete contribution during the backward
+/// pass. It is called at most once per entry, and may skip entries.
 pub type Tell<'a> = &'a mut dyn FnMut(usize, &Tensor<1>);
 
-/// As [`Tell`], with the place in the arena at which the values begin.
-pub type TellPart<'a> = &'a mut dyn FnMut(usize, &[f32]);
+/// Like [`Tell`], but receives the arena offset of the values instead of an entry index.
+pub type PartHook<'a> = &'a mut dyn FnMut(usize, &[f32]);
 
-/// Replaces the first values of an entry, where it has others.
+/// Overwrites an entry's initial values with the saved ones, if there are any.
 pub type SavedValues = Box<dyn Fn(&Entry, &mut [f32])>;
 
-/// A part of a model that is never cut.
+/// An indivisible part of a model.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Section {
-    /// Its name, for people.
+    /// The display name.
     pub name: String,
-    /// The layout's entries with which it computes, by their numbers. An entry belongs to one section, or is *tied*: it
-    /// belongs to the first and the last.
+    /// Indices of the layout entries that the section uses. An entry belongs to one section, unless
+    /// it is *tied*: shared by the first and last sections.
     pub entries: Vec<usize>,
-    /// The activations that come in, of one sample; 0 for the first section, which takes the sample itself.
+    /// The number of input activations per sample; 0 for the first section, which reads the sample
+    /// directly.
     pub num_inputs: usize,
 }
 
-/// The values that a section has beside parameters, gradients and its input. Memory is planned by them.
+/// The number of values that a section needs in addition to its parameters, gradients and input.
+/// Used for memory planning.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Activations {
-    /// From its forward to its backward pass.
+    /// Values saved from the forward pass until the backward pass.
     pub kept: usize,
-    /// During the backward pass of its run, where that computes the run once more to record it; else none.
+    /// Values recomputed during the run's backward pass (activation checkpointing); 0 without
+    /// recomputation.
     pub recorded: usize,
-    /// Beside both, while it is computed itself.
+    /// Additional temporary values while the section itself is computed.
     pub passing: usize,
-    /// While it evaluates the samples.
+    /// Values needed during evaluation.
     pub evaluating: usize,
 }
 
-/// The samples of a logical shard, and its random numbers.
+/// The samples and random number generator of a logical shard.
 #[derive(Clone, Copy, Debug)]
 pub struct Shard<'a> {
     /// The samples.
     pub batch: &'a Batch,
-    /// The random numbers.
+    /// The random number generator.
     pub rng: &'a ShardRng,
 }
 
-/// What a run keeps from its forward to its backward pass. No parameter is among it.
+/// State that a run saves in its forward pass for its backward pass. Contains no parameters.
 pub trait Kept {
-    /// The gradients of the run, from that of its activations. `parameters` are those of the forward pass.
+    /// Computes the run's gradients from the gradient of its output. `parameters` must be the same
+    /// as in the forward pass.
     fn backward(self: Box<Self>, parameters: &Parameters, gradient: Tensor<2>) -> Gradients;
 }
 
 /// The result of a backward pass through a run.
 #[derive(Debug)]
 pub struct Gradients {
-    /// The gradient of the activations that came in; `None` from the first section.
+    /// The gradient of the input activations; `None` for the first section.
     pub input: Option<Tensor<2>>,
-    /// What the run contributes to entries of the layout, by their numbers: nothing to those that are missing.
+    /// The run's contributions, by layout entry index. Entries that are not listed receive none.
     pub entries: Vec<(usize, Contribution)>,
 }
 
-/// What a run contributes to an entry.
+/// A run's contribution to one entry.
 #[derive(Debug)]
 pub enum Contribution {
     /// The gradient, or a buffer's new value.
     Values(Tensor<1>),
-    /// Rows of a table's gradient, where few of them are not 0; each row at most once. They are added when all else
-    /// is.
+    /// The nonzero rows of a sparse gradient, such as an embedding table's. Each row appears at
+    /// most once. They are added after all dense contributions.
     Rows(Places, Tensor<2>),
 }
 
-/// Metrics that may still be on a device, which is waited for when they are asked for.
+/// Metrics that may still be on a device. Calling the closure waits for the device.
 pub type LateMetrics<'a> = Box<dyn FnOnce() -> Result<Metrics, LearnerError> + 'a>;
 
-/// The values of a layout's entries: of all, or of some sections alone.
+/// The values of a layout's entries, for all sections or only some.
 #[derive(Clone)]
 pub struct Parameters(Vec<Option<Tensor<1>>>);
 
@@ -180,23 +189,24 @@ impl fmt::Debug for Parameters {
 }
 
 impl Parameters {
-    /// Some entries of a layout, by their numbers.
+    /// Collects the values of some of a layout's entries, by entry index.
     ///
     /// # Panics
-    /// When an entry is not one of the layout, or has another length there.
+    /// Panics if an entry is not in the layout or has the wrong length.
     #[must_use]
     pub fn new(layout: &Layout, values: impl IntoIterator<Item = (usize, Tensor<1>)>) -> Self {
         let entries = layout.entries();
         let mut all = vec![None; entries.len()];
         for (number, values) in values {
             let expected = entries[number].len();
-            assert_eq!(values.num_elements(), expected, "a whole entry");
+            assert_eq!(values.num_elements(), expected, "an entry must be complete");
             all[number] = Some(values);
         }
         Self(all)
     }
 
-    /// All entries, as views of an arena. One on the host is copied to the device; one on another device is refused.
+    /// Returns all entries as views of `arena`. A host arena is copied to `device`; an arena on
+    /// another device is an error.
     fn whole(arena: &Arena, layout: &Layout, device: &Device) -> Result<Self, LearnerError> {
         let len = arena.len();
         if len != layout.len() {
@@ -220,10 +230,10 @@ impl Parameters {
         Ok(Self(views.collect()))
     }
 
-    /// The values of an entry.
+    /// Returns the values of an entry.
     ///
     /// # Panics
-    /// When they are not here: a run is computed with the entries of all its sections.
+    /// Panics if the entry is absent. A run needs the entries of all its sections.
     #[must_use]
     pub fn get(&self, entry: usize) -> Tensor<1> {
         let values = self.0[entry].clone();
@@ -231,30 +241,30 @@ impl Parameters {
     }
 }
 
-/// What all runs of a model contribute to one shard, entry by entry.
+/// The contributions of all runs of a model for one shard, grouped by entry.
 #[derive(Debug)]
 pub struct Contributions(Vec<Vec<Contribution>>);
 
 impl Contributions {
-    /// None, to a layout's entries.
+    /// Creates an empty collection for the entries of `layout`.
     #[must_use]
     pub fn new(layout: &Layout) -> Self {
         Self(layout.entries().iter().map(|_| Vec::new()).collect())
     }
 
-    /// Takes in those of a run.
+    /// Adds the contributions of one run.
     pub fn add(&mut self, entries: Vec<(usize, Contribution)>) {
         for (number, contribution) in entries {
             self.0[number].push(contribution);
         }
     }
 
-    /// Takes the contributions to an entry as they came.
+    /// Removes and returns an entry's contributions, unsummed and in the order added.
     pub(crate) fn take_parts(&mut self, number: usize) -> Vec<Contribution> {
         std::mem::take(&mut self.0[number])
     }
 
-    /// Takes the whole contribution to an entry, which has this number; `None` stands for zeros.
+    /// Removes and sums the contributions to the entry with index `number`. `None` means all zeros.
     pub fn take(&mut self, number: usize, entry: &Entry) -> Option<Tensor<1>> {
         let mut rows = Vec::new();
         let mut sum: Option<Tensor<1>> = None;
@@ -281,53 +291,54 @@ impl Contributions {
         sum
     }
 
-    /// The whole contribution to each entry of `layout`.
+    /// Returns the summed contribution to each entry of `layout`.
     pub fn sums(mut self, layout: &Layout) -> impl Iterator<Item = (&Entry, Option<Tensor<1>>)> {
         let entries = layout.entries().iter().enumerate();
         entries.map(move |(number, entry)| (entry, self.take(number, entry)))
     }
 }
 
-/// The contributions of a whole model to one shard.
+/// Computes the contributions of an unpartitioned model for one shard.
 fn whole<'a>(
     chain: &'a dyn Chain,
     arena: &Arena,
     shard: Shard<'a>,
-    tell: Tell<'_>,
+    on_gradient: Tell<'_>,
 ) -> Result<(Contributions, LateMetrics<'a>), LearnerError> {
     let layout = Chain::layout(chain);
     let parameters = Parameters::whole(arena, layout, Chain::device(chain))?;
-    let (gradients, metrics) = chain.finish(0, &parameters, shard, None, tell)?;
+    let (gradients, metrics) = chain.finish(0, &parameters, shard, None, on_gradient)?;
     let mut contributions = Contributions::new(layout);
     contributions.add(gradients.entries);
     Ok((contributions, metrics))
 }
 
-/// [`Learner::contribute`], which tells parts of the contribution as they become whole.
+/// Like [`Learner::contribute`], but passes parts of the contribution to a hook as soon as they are
+/// complete.
 ///
 /// # Errors
-/// When the samples do not fit the model.
+/// Returns an error if the samples do not match the model.
 pub fn contribute(
     chain: &dyn Chain,
     arena: &Arena,
     shard: Shard<'_>,
     out: &mut [f32],
-    tell: TellPart<'_>,
+    on_gradient: PartHook<'_>,
 ) -> Result<Metrics, LearnerError> {
     let layout = chain.layout();
     if out.len() != layout.len() {
         return Err(LearnerError(format!(
-            "the contribution has room for {} elements; the model's layout has {}",
+            "the contribution buffer has {} elements; the model's layout has {}",
             out.len(),
             layout.len()
         )));
     }
-    let mut tell = |entry: usize, values: &Tensor<1>| {
+    let mut on_gradient = |entry: usize, values: &Tensor<1>| {
         if let Some(values) = values.as_slice() {
-            tell(layout.entries()[entry].range().start, values);
+            on_gradient(layout.entries()[entry].range().start, values);
         }
     };
-    let (contributions, metrics) = whole(chain, arena, shard, &mut tell)?;
+    let (contributions, metrics) = whole(chain, arena, shard, &mut on_gradient)?;
     for (entry, values) in contributions.sums(layout) {
         let own = &mut out[entry.range()];
         match values {
@@ -382,7 +393,7 @@ impl<C: Chain> Learner for C {
         let parts = contributions
             .sums(layout)
             .map(|(entry, values)| values.unwrap_or_else(|| Tensor::zeros([entry.len()], device)));
-        // The whole contribution is queued before the metrics are waited for.
+        // Queue the entire contribution before waiting for the metrics.
         let vector = Tensor::cat(parts.collect(), 0);
         Ok((vector, metrics()?))
     }

@@ -1,15 +1,20 @@
-//! The files of a checkpoint: what is in them ([`format`], `reader`) and how they reach and leave a folder
+//! Checkpoint files: their format ([`format`], `reader`) and their durable storage in a folder
 //! (`files`).
 //!
-//! Files are named by their content and not by the rank that wrote them: `params`, the arena, and
-//! `optimizer`, the optimizer's state, or a file for each segment of it, `optimizer.00` and so on,
-//! where ranks keep segments. A divided model has a `head` without tensors, and `segment.00` and so on, each with
-//! parameters and state: no rank has more than its own. All are safetensors files, which PyTorch reads. Beside them lies the
-//! checkpoint's description (`description`), by which another machine finds it. Not here: which files
-//! belong to a committed checkpoint, and which rank writes which file; the coordinator and `rank` decide
-//! that.
+//! Files are named after their content, not after the rank that wrote them:
 //!
-//! A checkpoint says what model it has (`card`), so that the model can be taken out of it (`saved`).
+//! - `params` holds the arena (the flat parameter vector).
+//! - `optimizer` holds the optimizer state. If that state is sharded across ranks, each segment has
+//!   a separate file instead: `optimizer.00` and so on.
+//! - A partitioned model has a `head` without tensors, and `segment.00` and so on, each with one
+//!   segment's parameters and optimizer state, because a rank holds only its own segments.
+//!
+//! All are safetensors files that PyTorch can read. A description file (`description`) next to them
+//! lets another machine discover the checkpoint. The coordinator and `rank` decide which files
+//! belong to a committed checkpoint and which rank writes each file.
+//!
+//! A checkpoint includes a model card (`card`), so the model can be loaded or exported without its
+//! job (`saved`).
 
 mod card;
 mod content;
@@ -38,18 +43,19 @@ pub use tensors::Named;
 use crate::arena::Layout;
 use crate::snapshot::Head;
 
-/// The bytes of one tensor in the file of a checkpoint's parameters.
+/// Returns the bytes of one tensor in a checkpoint's `params` file.
 ///
 /// # Errors
-/// Where the file is none, or has no such tensor.
+/// Returns an error if the file is invalid or has no such tensor.
 pub fn tensor(params: &[u8], name: &str) -> Result<Vec<u8>, CheckpointError> {
     reader::tensor(params, name)
 }
 
-/// Reads a state that is all in one vector, as [`Snapshot::of_arena`](crate::Snapshot::of_arena) has it.
+/// Reads training state that is stored as a single vector, as in
+/// [`Snapshot::of_arena`](crate::Snapshot::of_arena).
 ///
 /// # Errors
-/// As those of [`Trainer::restore`](crate::Trainer::restore).
+/// Returns the same errors as [`Trainer::restore`](crate::Trainer::restore).
 pub fn restore_arena(
     files: &Files,
     layout: &Layout,

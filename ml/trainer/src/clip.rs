@@ -1,31 +1,33 @@
-//! Clipping by the global norm, as PyTorch's `clip_grad_norm_` does it, in one fixed order of
-//! additions: [`LANES`] sums a block of 64 Ki elements of the arena.
+//! Gradient clipping by global norm, like PyTorch's `clip_grad_norm_`. The norm uses a fixed
+//! summation order, with [`LANES`] partial sums per block of 64 Ki arena elements, so it is
+//! deterministic.
 
 use std::ops::Range;
 
 use crate::arena::{Group, Layout};
 
-/// The length of a block, in elements of the arena. It decides bits.
+/// The block length, in arena elements. Changing it changes the results.
 pub const BLOCK: usize = 64 * 1024;
 
-/// The number of sums for the squares of a block: element `i` is added to sum `i % LANES`. It decides
-/// bits. Processors add several sums at a time, and a GPU has a unit for each.
+/// The number of partial sums per block: the square of element `i` goes to sum `i % LANES`.
+/// Changing it changes the results. CPUs process the lanes with SIMD, and GPUs use one thread per
+/// lane.
 pub const LANES: usize = 256;
 
-/// PyTorch adds this to the norm before it divides by it.
+/// The constant that PyTorch adds to the norm before dividing by it.
 const EPSILON: f64 = 1e-6;
 
-/// The L2 norm of `sum / divisor`, a vector of the layout, without its buffers: squares are summed in
-/// f64, in [`LANES`] sums a block, which are added in order, and then block by block.
+/// Returns the L2 norm of `sum / divisor`, excluding buffers. Squares are accumulated in f64 in
+/// [`LANES`] partial sums per block. The lanes are then added in order, and then the blocks.
 ///
 /// # Panics
-/// When `sum` is not as long as the layout.
+/// Panics if the length of `sum` differs from the layout's.
 #[must_use]
 pub fn global_norm(layout: &Layout, sum: &[f32], divisor: f32) -> f64 {
     assert_eq!(
         sum.len(),
         layout.len(),
-        "a gradient is as long as its layout"
+        "the gradient must have the layout's length"
     );
     let blocks = sum.chunks(BLOCK).enumerate();
     let squares =
@@ -33,7 +35,7 @@ pub fn global_norm(layout: &Layout, sum: &[f32], divisor: f32) -> f64 {
     squares.fold(0.0, |sum, squares| sum + squares).sqrt()
 }
 
-/// The sum of the squares of `block / divisor`, the block of a vector that begins at `start`.
+/// Returns the sum of squares of `block / divisor`, where `block` starts at arena offset `start`.
 pub(crate) fn block_squares(layout: &Layout, start: usize, block: &[f32], divisor: f32) -> f64 {
     let mut lanes = [0.0_f64; LANES];
     let entries = layout.entries_in(start..start + block.len());
@@ -41,7 +43,7 @@ pub(crate) fn block_squares(layout: &Layout, start: usize, block: &[f32], diviso
         let mut at = inside.start - start;
         let end = inside.end - start;
         while at < end {
-            // Up to the end of a row, so that lanes and values lie side by side.
+            // Stop at the end of a row of lanes, so that lanes and values line up.
             let row_end = end.min((at / LANES + 1) * LANES);
             let lanes = &mut lanes[at % LANES..];
             muster_tensor::vectorized(
@@ -63,7 +65,8 @@ pub(crate) fn block_squares(layout: &Layout, start: usize, block: &[f32], diviso
 pub fn mean(sums: &[f32], divisor: f32, mean: &mut [f32]) {
     let factor = 1.0 / divisor;
     let pairs = mean.iter_mut().zip(sums);
-    // Each element has one rounding. A factor that is exact gives the same, several times as fast.
+    // Each element is rounded once. If the reciprocal is exact, multiplying gives the same result
+    // several times faster.
     if factor.is_normal() && divisor.to_bits().trailing_zeros() >= f32::MANTISSA_DIGITS - 1 {
         pairs.for_each(|(mean, sum)| *mean = sum * factor);
     } else {
@@ -71,17 +74,19 @@ pub fn mean(sums: &[f32], divisor: f32, mean: &mut [f32]) {
     }
 }
 
-/// The sum of the squares of values, for people: where a norm decides bits, [`global_norm`] has an order that is fixed.
+/// Returns the sum of squares, for reporting only. Use [`global_norm`] if the norm affects training
+/// results.
 #[must_use]
 pub fn squares(values: &[f32]) -> f64 {
-    // Several sums at a time, as one alone would wait for each addition; and few additions in f32 before one in f64.
-    const SIDE_BY_SIDE: usize = 16;
-    let (rows, rest) = values.as_chunks::<SIDE_BY_SIDE>();
+    // Independent accumulators hide the latency of each addition. Only a few additions are done in
+    // f32 before accumulating in f64.
+    const NUM_ACCUMULATORS: usize = 16;
+    let (rows, rest) = values.as_chunks::<NUM_ACCUMULATORS>();
     let mut total = 0.0_f64;
     for rows in rows.chunks(16) {
-        let mut sums = [0.0_f32; SIDE_BY_SIDE];
+        let mut sums = [0.0_f32; NUM_ACCUMULATORS];
         for row in rows {
-            for at in 0..SIDE_BY_SIDE {
+            for at in 0..NUM_ACCUMULATORS {
                 sums[at] += row[at] * row[at];
             }
         }
@@ -93,21 +98,22 @@ pub fn squares(values: &[f32]) -> f64 {
     if total.is_normal() && total > f64::from(f32::MIN_POSITIVE) {
         return total;
     }
-    // Squares of such values are beyond f32.
+    // The squares overflowed or underflowed f32.
     in_f64(values)
 }
 
-/// The factor that scales a gradient of that norm down to `max_norm`; `None` where it is no larger.
+/// Returns the factor that scales a gradient with `norm` down to `max_norm`, or `None` if no
+/// clipping is needed.
 #[must_use]
 pub fn factor(norm: f64, max_norm: f64) -> Option<f32> {
     let factor = max_norm / (norm + EPSILON);
     (factor < 1.0).then_some(factor as f32)
 }
 
-/// Scales the part of a gradient that lies at `range` of the layout; buffers stay.
+/// Scales `part`, the elements `range` of a gradient. Buffers are left unchanged.
 ///
 /// # Panics
-/// When `part` is not as long as `range`.
+/// Panics if `part` and `range` differ in length.
 pub fn scale(layout: &Layout, part: &mut [f32], range: Range<usize>, factor: f32) {
     for (_, inside) in layout
         .entries_in(range.clone())
@@ -157,29 +163,29 @@ mod tests {
     }
 
     #[test]
-    fn larger_gradients_are_scaled_down_to_the_norm_and_buffers_stay() {
+    fn large_gradients_are_clipped_and_buffers_are_unchanged() {
         let layout = layout();
         let mut gradient = vec![0.5_f32; layout.len()];
-        // sqrt(140000 / 4), a closed form.
+        // Closed form: sqrt(140000 / 4).
         let norm = global_norm(&layout, &gradient, 1.0);
         assert_eq!(norm, 35_000.0_f64.sqrt());
         assert_eq!(global_norm(&layout, &gradient, 2.0), norm / 2.0);
-        let factor = factor(norm, 2.0).expect("it is larger");
-        // In two parts, as segments are.
+        let factor = factor(norm, 2.0).expect("the norm exceeds the limit");
+        // Scale in two parts, as with segments.
         for range in [0..50_000, 50_000..layout.len()] {
             scale(&layout, &mut gradient[range.clone()], range, factor);
         }
-        // One rounding of the scale and one of each product: 2^-23 of the value.
+        // The factor and each product are rounded once, for a relative error of 2^-23.
         assert!(
             (global_norm(&layout, &gradient, 1.0) - 2.0 * norm / (norm + 1e-6)).abs()
                 < 2.0 * 1.2e-7
         );
-        assert_eq!(gradient[120_003], 0.5, "a buffer is no gradient");
+        assert_eq!(gradient[120_003], 0.5, "buffers must not be clipped");
         assert!(gradient[0] < 0.5 && gradient[139_000] < 0.5);
     }
 
     #[test]
-    fn a_mean_has_one_rounding_an_element_and_squares_are_summed_at_any_size() {
+    fn mean_rounds_once_and_squares_handles_any_magnitude() {
         let sums: Vec<f32> = (0..37).map(|i| i as f32).collect();
         let mut means = vec![9.0; sums.len()];
         for divisor in [1.0, 2.0, 4096.0] {
@@ -191,7 +197,8 @@ mod tests {
         let squares_of_means = squares(&means);
         let expected: Vec<f32> = sums.iter().map(|sum| sum / 3.0).collect();
         assert_eq!(means, expected);
-        // The sum of squares up to 36 is 16206; means, squares and sums are rounded by at most 2^-24 of themselves.
+        // The squares of 0..=36 sum to 16206. Each mean, square and sum has a relative error of at
+        // most 2^-24.
         let close = |found: f64, expected: f64| (found / expected - 1.0).abs() < 3e-7;
         assert!(
             close(squares_of_means, 16_206.0 / 9.0),

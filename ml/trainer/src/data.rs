@@ -1,6 +1,6 @@
-//! The samples of a job as batches for a model.
+//! A job's dataset, which turns samples into batches for the model.
 //!
-//! Not here: how files are read ([`muster_data`]), and in which order ([`crate::permutation`]).
+//! See [`muster_data`] for file formats and [`crate::permutation`] for the sample order.
 
 use std::ops::Range;
 use std::path::Path;
@@ -13,7 +13,7 @@ use crate::learner::{Batch, Inputs};
 pub use muster_data::spec::{is_tokens, judge, section, wants};
 pub use muster_data::{DataError, DataSpec, listed};
 
-/// The samples of a job: rows of a table, or windows of tokens. The methods count both as rows.
+/// The samples of a job: table rows or token windows. The methods refer to both as rows.
 #[derive(Clone, Debug)]
 pub struct Dataset {
     shape: Vec<usize>,
@@ -22,10 +22,10 @@ pub struct Dataset {
 }
 
 impl Dataset {
-    /// Reads and checks the data file of a job.
+    /// Loads and validates a job's data file.
     ///
     /// # Errors
-    /// [`DataError`], with the file, and the place of a row or token at fault.
+    /// Returns a [`DataError`] with the file and the position of any invalid row or token.
     pub fn load(spec: &DataSpec) -> Result<Self, DataError> {
         Ok(Self {
             shape: spec.shape.iter().map(|&size| size as usize).collect(),
@@ -34,30 +34,30 @@ impl Dataset {
         })
     }
 
-    /// BLAKE3 of a file's bytes, in hex: the digest in a job's specification.
+    /// Returns the BLAKE3 hash of a file in hex, as recorded in the job specification.
     ///
     /// # Errors
-    /// When the file cannot be read.
+    /// Returns an error if the file cannot be read.
     pub fn digest_file(path: &Path) -> Result<String, DataError> {
         muster_data::digest_file(path)
     }
 
-    /// Reads a job's data file to see that it is the one that was submitted. [`Dataset::load`] does not read
-    /// the file where its samples are in the cache already.
+    /// Verifies that a job's data file is unchanged since submission. [`Dataset::load`] does not
+    /// read the file if its samples are already cached.
     ///
     /// # Errors
-    /// When the file is another one, or cannot be read.
+    /// Returns an error if the file has changed or cannot be read.
     pub fn check_file(spec: &DataSpec) -> Result<(), DataError> {
         muster_data::check_file(spec)
     }
 
-    /// The names of a table's classes, and the means and deviations of its features.
+    /// Returns a table's class names, and the means and standard deviations of its features.
     #[must_use]
     pub fn facts(&self) -> &Facts {
         self.samples.facts()
     }
 
-    /// The names of the classes, or their numbers; none of tokens.
+    /// Returns the class names, or their indices if they are unnamed. Empty for token data.
     #[must_use]
     pub fn classes(&self, spec: &DataSpec) -> Vec<String> {
         match &self.facts().classes[..] {
@@ -68,46 +68,47 @@ impl Dataset {
         }
     }
 
-    /// The samples in the cache's file.
+    /// Returns the underlying samples in the cache file.
     #[must_use]
     pub fn samples(&self) -> &Samples {
         &self.samples
     }
 
-    /// The number of samples to train on.
+    /// The number of training samples.
     #[must_use]
     pub fn train_len(&self) -> u64 {
         self.samples.training().len() as u64
     }
 
-    /// The number of samples held out.
+    /// The number of validation samples.
     #[must_use]
     pub fn heldout_len(&self) -> u64 {
         self.samples.held_out().len() as u64
     }
 
-    /// The training samples with the numbers `ids`, in that order.
+    /// Returns a batch of the training samples `ids`, in that order.
     ///
     /// # Panics
-    /// When a number is not below [`Dataset::train_len`].
+    /// Panics if an id is not less than [`Dataset::train_len`].
     #[must_use]
     pub fn batch(&self, ids: &[u64]) -> Batch {
         self.rows(ids.iter().map(|&id| self.row(id)))
     }
 
-    /// The row of the data file, from 0, that a training sample is; the trace is made of these numbers.
+    /// Returns the zero-based data file row of a training sample. The trace hashes these row
+    /// numbers.
     ///
     /// # Panics
-    /// When `id` is not below [`Dataset::train_len`].
+    /// Panics if `id` is not less than [`Dataset::train_len`].
     #[must_use]
     pub fn row(&self, id: u64) -> u64 {
         self.samples.training()[id as usize]
     }
 
-    /// A range of the samples held out.
+    /// Returns a batch with a range of the validation samples.
     ///
     /// # Panics
-    /// When the range ends beyond [`Dataset::heldout_len`].
+    /// Panics if the range extends past [`Dataset::heldout_len`].
     #[must_use]
     pub fn heldout_batch(&self, range: Range<u64>) -> Batch {
         let rows = &self.samples.held_out()[range.start as usize..range.end as usize];

@@ -1,16 +1,16 @@
-//! Vectors of the arena's length in the memory of a device: sums along the canonical tree, updates,
-//! norms and hashes, computed without copying the vectors to the host. A step copies only a few words
-//! for each block of a vector to the host.
+//! Operations on arena-sized vectors in device memory: sums along the canonical reduction tree,
+//! optimizer updates, norms and hashes. The vectors stay on the device; a step copies only a few
+//! words per block to the host.
 //!
-//! Each operation has a twin on the host, and gives the same bits. Not here: what a model computes,
-//! and how vectors get from rank to rank.
+//! Each operation is bitwise identical to its host implementation. Model computation and
+//! communication between ranks are implemented elsewhere.
 
 mod blake3;
 pub mod check;
 #[allow(
     clippy::needless_pass_by_value,
     clippy::needless_range_loop,
-    reason = "what a kernel is compiled for is handed over, and loops count, as its macro wants it"
+    reason = "the CubeCL macro requires comptime arguments by value and indexed loops"
 )]
 mod kernels;
 pub mod memory;
@@ -27,11 +27,11 @@ use self::ops::ArenaOps as _;
 pub(crate) use self::ops::{AdamScalars, Scale, SgdScalars};
 use crate::arena::{Group, Layout};
 use crate::clip::BLOCK;
-use crate::finite::{NoNumber, NotFinite, VectorFacts};
+use crate::finite::{NonFiniteKind, NotFinite, VectorFacts};
 use crate::rng::Site;
 use crate::vector::{DeviceError, to_host};
 
-/// The groups of a layout, two bits an element, on a device.
+/// The parameter group of each layout element, packed as two bits per element in device memory.
 #[derive(Clone, Debug)]
 pub(crate) struct Groups(Primitive<1, Int>);
 
@@ -54,8 +54,8 @@ impl Groups {
         Groups(Primitive::from_data(words, of_burn(device)))
     }
 
-    /// The groups of the elements `range`, which must begin at a multiple of 16, since a word has 16 groups.
-    /// Every segment begins at one.
+    /// Returns the groups of the elements `range`. The range must start at a multiple of 16,
+    /// because each word packs 16 groups. All segments satisfy this.
     pub(crate) fn part(&self, range: &Range<usize>) -> Self {
         let words = range.start / 16..range.end.div_ceil(16);
         if words == (0..self.0.shape().num_elements()) {
@@ -65,20 +65,20 @@ impl Groups {
     }
 }
 
-/// The device of a vector that kernels work on.
+/// Returns the underlying Burn device. Panics for the host.
 pub(crate) fn of_burn(device: &Device) -> &burn::tensor::Device {
     match device {
         Device::Burn(device) => device,
-        Device::Host => panic!("kernels run on devices, and not on the host"),
+        Device::Host => panic!("kernels cannot run on the host"),
     }
 }
 
-/// A vector as kernels take it.
+/// Returns the underlying Burn tensor, for use as a kernel argument.
 pub(crate) fn primitive(vector: &Tensor<1>) -> Primitive<1> {
-    vector.burn().expect("kernels work on vectors of devices")
+    vector.burn().expect("kernel arguments must be on a device")
 }
 
-/// The norm of `values / divisor`, and the first value that is no number.
+/// Computes the norm of `values / divisor` and finds the first non-finite value.
 pub(crate) fn facts(
     values: &Tensor<1>,
     groups: &Groups,
@@ -108,9 +108,9 @@ pub(crate) fn facts(
 fn not_finite_at(values: &Tensor<1>, at: usize) -> Result<NotFinite, DeviceError> {
     let value = to_host(&values.clone().slice_dim(0, at..at + 1))?;
     let value = match value.first() {
-        Some(value) if value.is_nan() => NoNumber::Nan,
-        Some(value) if *value > 0.0 => NoNumber::Infinity,
-        _ => NoNumber::NegativeInfinity,
+        Some(value) if value.is_nan() => NonFiniteKind::Nan,
+        Some(value) if *value > 0.0 => NonFiniteKind::Infinity,
+        _ => NonFiniteKind::NegativeInfinity,
     };
     let at = at as u64;
     Ok(NotFinite { at, value })
@@ -119,21 +119,21 @@ fn not_finite_at(values: &Tensor<1>, at: usize) -> Result<NotFinite, DeviceError
 fn read_words(words: Primitive<1, Int>) -> Result<Vec<u32>, DeviceError> {
     let words = words
         .try_into_vec_as::<i32>()
-        .map_err(|error| DeviceError(format!("cannot read a device's memory: {error}")))?;
+        .map_err(|error| DeviceError(format!("cannot read device memory: {error}")))?;
     Ok(words.into_iter().map(i32::cast_unsigned).collect())
 }
 
-/// Levels of a hash's tree with no more nodes than these are computed on the host.
+/// Hash tree levels with at most this many nodes are computed on the host.
 const MAX_HOST_NODES: usize = 64;
 
-/// BLAKE3 over the little-endian values of a vector, as the host computes it.
+/// Computes the BLAKE3 hash of a vector's little-endian values. The result matches the host's.
 ///
 /// # Errors
-/// When the device could not be read.
+/// Returns an error if the device cannot be read.
 pub fn hash(values: &Tensor<1>) -> Result<::blake3::Hash, DeviceError> {
     let num_bytes = values.num_elements() * 4;
     if num_bytes <= blake3::CHUNK_BYTES {
-        // One chunk is its own root.
+        // A single chunk is the root of the tree.
         return Ok(::blake3::hash(bytemuck::cast_slice(&to_host(values)?)));
     }
     let mut nodes = Dispatch::arena_chunks(primitive(values).into_dispatch());
@@ -166,16 +166,16 @@ pub fn hash(values: &Tensor<1>) -> Result<::blake3::Hash, DeviceError> {
     match &nodes[..] {
         [left, right] => Ok(merge_subtrees_root(left, right, Mode::Hash)),
         _ => Err(DeviceError(format!(
-            "the hash's tree has {} nodes at its top; expected two",
+            "the top level of the hash tree has {} nodes; expected two",
             nodes.len()
         ))),
     }
 }
 
-/// A mask of inverted dropout of `len` elements, made on the device; its twin is [`Site::mask`].
+/// Generates an inverted dropout mask of `len` elements on the device. Matches [`Site::mask`].
 ///
 /// # Panics
-/// When `keep` is not in `(0, 1]`.
+/// Panics if `keep` is not in `(0, 1]`.
 #[must_use]
 pub fn mask(site: &Site, keep: f32, len: usize, device: &Device) -> Tensor<1> {
     if len == 0 {
@@ -192,12 +192,12 @@ pub fn mask(site: &Site, keep: f32, len: usize, device: &Device) -> Tensor<1> {
     ))
 }
 
-/// The vector that a kernel has made.
+/// Wraps a kernel's output as a tensor.
 fn made(vector: burn::backend::DispatchTensor) -> Tensor<1> {
     Primitive::from_dispatch(vector).into()
 }
 
-/// Makes an update of SGD without momentum; returns the new parameters.
+/// Runs one SGD update without momentum and returns the new parameters.
 pub(crate) fn sgd(
     sums: &Tensor<1>,
     groups: &Groups,
@@ -214,7 +214,7 @@ pub(crate) fn sgd(
     ))
 }
 
-/// Makes an update of SGD with momentum; returns the new parameters and velocities.
+/// Runs one SGD update with momentum and returns the new parameters and velocities.
 pub(crate) fn sgd_momentum(
     sums: &Tensor<1>,
     groups: &Groups,
@@ -234,7 +234,7 @@ pub(crate) fn sgd_momentum(
     [parameters, velocities].map(made)
 }
 
-/// Makes an update of Adam or AdamW; returns the new parameters, first and second moments.
+/// Runs one Adam or AdamW update and returns the new parameters, first moments and second moments.
 pub(crate) fn adam(
     sums: &Tensor<1>,
     groups: &Groups,

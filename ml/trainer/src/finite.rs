@@ -1,5 +1,5 @@
-//! Values that are no numbers: the place of the first one in a vector, and the text that tells why a step
-//! has no update. Not here: whether the job stops or skips such a step ([`crate::trainer`]).
+//! Detection of NaN and infinite values, and the messages that explain why a step has no update.
+//! [`crate::trainer`] decides whether the job stops or skips such a step.
 
 use std::fmt;
 
@@ -7,33 +7,33 @@ use muster_cluster::ShardId;
 
 use crate::arena::Layout;
 
-/// The number of values that are checked before the first possible exit from the search.
+/// The number of values that the search checks between early exits.
 const BLOCK: usize = 4096;
 
-/// The most rows of the data that a message names.
+/// The maximum number of data rows listed in a message.
 const MAX_ROWS: usize = 8;
 
-/// The first value of a vector that is NaN or infinite.
+/// The first NaN or infinite value in a vector.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct NotFinite {
-    /// Its place in the vector, in elements from 0.
+    /// The zero-based element index.
     pub at: u64,
-    /// The kind of the value.
-    pub value: NoNumber,
+    /// The kind of value.
+    pub value: NonFiniteKind,
 }
 
-/// The norm of a vector, and its first value that is no number: both are needed before an update.
+/// The norm and the first non-finite value of a vector. Both are needed before an update.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) struct VectorFacts {
-    /// The L2 norm of all elements but buffers, as [`crate::clip::global_norm`] computes it.
+    /// The L2 norm excluding buffers, as computed by [`crate::clip::global_norm`].
     pub(crate) norm: f64,
-    /// The first value that is no number.
+    /// The first non-finite value.
     pub(crate) not_finite: Option<NotFinite>,
 }
 
-/// A value that is not finite.
+/// The kind of a non-finite value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum NoNumber {
+pub enum NonFiniteKind {
     /// A NaN with any payload.
     Nan,
     /// Positive infinity.
@@ -42,21 +42,21 @@ pub enum NoNumber {
     NegativeInfinity,
 }
 
-impl fmt::Display for NoNumber {
+impl fmt::Display for NonFiniteKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            NoNumber::Nan => "NaN",
-            NoNumber::Infinity => "inf",
-            NoNumber::NegativeInfinity => "-inf",
+            NonFiniteKind::Nan => "NaN",
+            NonFiniteKind::Infinity => "inf",
+            NonFiniteKind::NegativeInfinity => "-inf",
         })
     }
 }
 
 impl NotFinite {
-    /// Looks for the first value that is NaN or infinite.
+    /// Finds the first NaN or infinite value.
     #[must_use]
     pub fn find(values: &[f32]) -> Option<Self> {
-        // Without an early exit inside a block, several values are looked at in one instruction.
+        // Having no early exit inside a block lets the compiler vectorize the loop.
         let is_bad = |block: &[f32]| {
             let largest = muster_tensor::vectorized(
                 #[inline(always)]
@@ -75,17 +75,18 @@ impl NotFinite {
         Some(Self {
             at: at as u64,
             value: if value.is_nan() {
-                NoNumber::Nan
+                NonFiniteKind::Nan
             } else if value > 0.0 {
-                NoNumber::Infinity
+                NonFiniteKind::Infinity
             } else {
-                NoNumber::NegativeInfinity
+                NonFiniteKind::NegativeInfinity
             },
         })
     }
 
-    /// [`Self::find`] in the part of a vector that begins at `start`, where `known` was found in other parts.
-    pub(crate) fn find_beside(known: Option<Self>, start: usize, values: &[f32]) -> Option<Self> {
+    /// Searches the part of a vector that starts at `start`. Returns the earlier of the result and
+    /// `known`, the result from other parts.
+    pub(crate) fn find_in_part(known: Option<Self>, start: usize, values: &[f32]) -> Option<Self> {
         let found = Self::find(values).map(|found| Self {
             at: found.at + start as u64,
             ..found
@@ -93,12 +94,12 @@ impl NotFinite {
         Self::first([known, found])
     }
 
-    /// The one that comes first in the vector.
+    /// Returns the value with the lower index.
     pub(crate) fn first(both: [Option<Self>; 2]) -> Option<Self> {
         both.into_iter().flatten().min_by_key(|one| one.at)
     }
 
-    /// The value in words, with the name of its entry: `NaN in conv1.weight, element 12`.
+    /// Describes the value and its entry, for example `NaN in conv1.weight, element 12`.
     pub(crate) fn describe(self, layout: &Layout) -> String {
         let at = self.at;
         let entry = layout.entries().iter().find(|entry| {
@@ -115,23 +116,23 @@ impl NotFinite {
     }
 }
 
-/// Why the update of a step cannot be made.
+/// The reason why a step's update cannot be applied.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Fault {
     /// A shard's contribution is not finite.
     Contribution {
-        /// The first such shard.
+        /// The first affected shard.
         shard: ShardId,
-        /// The first such value of the shard's contribution, in words.
+        /// A description of the first non-finite value in that shard's contribution.
         what: String,
-        /// The rows of the data file, from 0, that the shard's samples are.
+        /// The zero-based data file rows of the shard's samples.
         rows: Vec<u64>,
-        /// The number of other shards with such values.
+        /// The number of other affected shards.
         num_others: usize,
     },
-    /// All contributions are finite, and their sum is not.
+    /// All contributions are finite, but their sum is not.
     Sum {
-        /// The first such value, in words.
+        /// A description of the first non-finite value.
         what: String,
     },
 }
@@ -159,13 +160,14 @@ impl fmt::Display for Fault {
                 f.write_str(" of the data, counted from 0")?;
                 match num_others {
                     0 => Ok(()),
-                    1 => f.write_str("; nor is that of 1 other shard"),
-                    others => write!(f, "; nor are those of {others} other shards"),
+                    1 => f.write_str("; 1 other shard is also affected"),
+                    others => write!(f, "; {others} other shards are also affected"),
                 }
             }
             Fault::Sum { what } => write!(
                 f,
-                "the gradient is not finite ({what}), although that of each shard is: their sum overflows"
+                "the gradient is not finite ({what}): each shard's gradient is finite, but \
+                 their sum overflows"
             ),
         }
     }
@@ -177,21 +179,21 @@ mod tests {
     use crate::arena::Group;
 
     #[test]
-    fn the_first_value_that_is_no_number_is_found_wherever_it_is() {
+    fn first_non_finite_value_is_found_at_any_position() {
         let finite = vec![f32::MAX; 3 * BLOCK + 5];
         assert_eq!(NotFinite::find(&finite), None);
         assert_eq!(NotFinite::find(&[]), None);
         let kinds = [
-            (f32::NAN, NoNumber::Nan),
-            (-f32::NAN, NoNumber::Nan),
-            (f32::INFINITY, NoNumber::Infinity),
-            (f32::NEG_INFINITY, NoNumber::NegativeInfinity),
+            (f32::NAN, NonFiniteKind::Nan),
+            (-f32::NAN, NonFiniteKind::Nan),
+            (f32::INFINITY, NonFiniteKind::Infinity),
+            (f32::NEG_INFINITY, NonFiniteKind::NegativeInfinity),
         ];
         for at in [0, 1, BLOCK - 1, BLOCK, 2 * BLOCK + 17, 3 * BLOCK + 4] {
             for (bad, value) in kinds {
                 let mut values = finite.clone();
                 values[at] = bad;
-                // A later value of that kind is not reported.
+                // A later non-finite value is not reported.
                 values[3 * BLOCK + 4] = bad;
                 let at = at as u64;
                 assert_eq!(NotFinite::find(&values), Some(NotFinite { at, value }));
@@ -200,17 +202,17 @@ mod tests {
     }
 
     #[test]
-    fn a_value_is_named_by_its_entry_and_a_fault_by_its_shard_and_samples() {
+    fn messages_name_the_entry_shard_and_sample_rows() {
         let mut layout = Layout::default();
         layout.push("weight", [2, 3], Group::Weight);
         layout.push("bias", [3], Group::Bias);
         let named = |at| {
-            let value = NoNumber::NegativeInfinity;
+            let value = NonFiniteKind::NegativeInfinity;
             NotFinite { at, value }.describe(&layout)
         };
         assert_eq!(named(5), "-inf in weight, element 5");
         assert_eq!(named(6), "-inf in bias, element 0");
-        // Another rank may say anything.
+        // An index received from another rank may be out of range.
         assert_eq!(named(9), "-inf in element 9");
         let fault = |num_rows, num_others| {
             let fault = Fault::Contribution {
@@ -229,7 +231,7 @@ mod tests {
         assert!(
             fault(10, 0).contains("rows 10, 11, 12, 13, 14, 15, 16, 17 and 2 more of the data")
         );
-        assert!(fault(1, 1).ends_with("; nor is that of 1 other shard"));
-        assert!(fault(1, 4).ends_with("; nor are those of 4 other shards"));
+        assert!(fault(1, 1).ends_with("; 1 other shard is also affected"));
+        assert!(fault(1, 4).ends_with("; 4 other shards are also affected"));
     }
 }

@@ -8,34 +8,38 @@ use muster_tensor::{Device, Tensor, Unreadable};
 use crate::arena::{Arena, Layout};
 use crate::chain::Chain;
 
-/// A model as a function of logical shards: all that a rank needs to know of the model.
+/// A trainable model, computed one logical shard at a time. This is a rank's only interface to the
+/// model.
 ///
-/// A learner has no state that outlives a call: its results depend, to the bit, only on the arena, the
-/// samples and the random numbers.
+/// A learner keeps no state between calls. Given the same arena, samples and random numbers, its
+/// results must be bitwise identical.
 pub trait Learner: Send + Sync {
-    /// The names, shapes and groups of the arena, always the same for one job.
+    /// Returns the names, shapes and groups of the arena's entries. Must be constant for a job.
     fn layout(&self) -> Layout;
 
-    /// The first values of the arena; each drawn from `seed` and the parameter's name.
+    /// Returns the initial arena values, each derived from `seed` and the parameter's name.
     fn init(&self, seed: u64) -> Vec<f32>;
 
-    /// The device on which the learner computes, and which must hold the arena; `None` for the host.
+    /// Returns the device that the learner runs on and that must hold the arena; `None` for the
+    /// host.
     fn device(&self) -> Option<Device> {
         None
     }
 
-    /// The model as a chain of sections; `None` where it cannot be cut.
+    /// Returns the model as a chain of sections, or `None` if it cannot be partitioned.
     fn chain(&self) -> Option<&dyn Chain> {
         None
     }
 
-    /// Computes the contribution of one logical shard to a step, and writes it into `out`, which has the
-    /// layout's length: for weights and biases the gradient of the mean loss over the shard's samples (of
-    /// a model of tokens: over their tokens), for buffers their new value. The metrics are sums over the
-    /// same samples or tokens.
+    /// Computes one logical shard's contribution to a step and writes it to `out`, which has the
+    /// layout's length.
+    ///
+    /// For weights and biases, the contribution is the gradient of the mean loss over the shard's
+    /// samples (over their tokens for a token model). For buffers, it is the new value. The
+    /// returned metrics are sums over the same samples or tokens.
     ///
     /// # Errors
-    /// When the samples do not fit the model.
+    /// Returns an error if the samples do not match the model.
     fn contribute(
         &mut self,
         arena: &Arena,
@@ -44,10 +48,10 @@ pub trait Learner: Send + Sync {
         out: &mut [f32],
     ) -> Result<Metrics, LearnerError>;
 
-    /// [`Self::contribute`] for a learner that has a [`Self::device`]: the contribution stays on it.
+    /// Like [`Self::contribute`], but keeps the contribution on the learner's [`Self::device`].
     ///
     /// # Errors
-    /// When the samples do not fit the model, or the learner has no device.
+    /// Returns an error if the samples do not match the model or the learner has no device.
     fn contribute_on_device(
         &mut self,
         arena: &Arena,
@@ -55,27 +59,29 @@ pub trait Learner: Send + Sync {
         rng: &crate::rng::ShardRng,
     ) -> Result<(Tensor<1>, Metrics), LearnerError> {
         let _ = (arena, batch, rng);
-        Err(LearnerError("this model computes on the host".to_owned()))
+        Err(LearnerError(
+            "this model runs on the host, not on a device".to_owned(),
+        ))
     }
 
-    /// The metrics of samples with the parameters as they are; nothing is recorded for a
-    /// backward pass and nothing is dropped out.
+    /// Computes the metrics of a batch in evaluation mode: without dropout and without saving state
+    /// for a backward pass.
     ///
     /// # Errors
-    /// When the samples do not fit the model.
+    /// Returns an error if the samples do not match the model.
     fn evaluate(&mut self, arena: &Arena, batch: &Batch) -> Result<Metrics, LearnerError>;
 }
 
-/// Why a learner refused its input: the text says what was found, and what was expected.
+/// An error for invalid learner input. The message states what was found and what was expected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct LearnerError(pub String);
 
 impl LearnerError {
-    /// For a shard that is empty.
+    /// Creates the error for an empty shard.
     #[must_use]
     pub fn no_samples() -> Self {
-        Self("a shard without samples has no mean loss".to_owned())
+        Self("cannot compute the mean loss of a shard without samples".to_owned())
     }
 }
 
@@ -91,32 +97,32 @@ impl From<TableError> for LearnerError {
     }
 }
 
-/// Samples, in the order of the step's permutation.
+/// A batch of samples, in the order of the step's permutation.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Batch {
     /// The shape of one sample.
     pub shape: Vec<usize>,
-    /// The samples back to back, `shape.product()` values each.
+    /// The concatenated samples, with `shape.product()` values each.
     pub inputs: Inputs,
-    /// The targets of the prediction: the class of each sample, or, where the inputs are tokens, the
-    /// token that follows each.
+    /// The prediction targets: the class of each sample or, for token inputs, the next token at
+    /// each position.
     pub labels: Vec<u32>,
 }
 
 impl Batch {
-    /// How many samples it has.
+    /// The number of samples.
     #[must_use]
     pub fn num_samples(&self) -> usize {
         self.inputs.len() / self.shape.iter().product::<usize>().max(1)
     }
 }
 
-/// The values of samples.
+/// The input values of a batch.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Inputs {
-    /// Numbers with which a model computes.
+    /// Numeric features.
     Features(Vec<f32>),
-    /// Tokens, by their numbers in the vocabulary.
+    /// Token ids.
     Tokens(Vec<u32>),
 }
 
@@ -136,13 +142,13 @@ impl Inputs {
         }
     }
 
-    /// Whether there is no value.
+    /// Whether there are no values.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// The features; none where the inputs are tokens.
+    /// Returns the features, or an empty slice for token inputs.
     #[must_use]
     pub fn features(&self) -> &[f32] {
         match self {
@@ -152,19 +158,18 @@ impl Inputs {
     }
 }
 
-/// Sums of named quantities over a number of predictions.
+/// Named metrics, summed over a set of predictions.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Metrics {
-    /// The number of predictions over which the sums are: one a sample, or one a token where the inputs
-    /// are tokens. So the mean loss of a model of tokens is the loss of a token, and its exponential is
-    /// the perplexity.
+    /// The number of predictions summed: one per sample, or one per token for token inputs. The
+    /// mean loss of a token model is therefore per token, and its exponential is the perplexity.
     pub num_samples: u64,
-    /// By name: `loss` (the sum of the losses), `accuracy` (the number of right predictions).
+    /// The sums by name: `loss` (total loss) and `accuracy` (number of correct predictions).
     pub sums: BTreeMap<String, f64>,
 }
 
 impl Metrics {
-    /// Those of a model over no prediction.
+    /// Returns zero loss and accuracy over zero predictions.
     #[must_use]
     pub fn none() -> Self {
         let names = ["loss", "accuracy"].into_iter();
@@ -174,7 +179,7 @@ impl Metrics {
         }
     }
 
-    /// Adds the sums of `other`, name by name.
+    /// Adds each sum in `other` to the sum of the same name.
     pub fn add(&mut self, other: &Metrics) {
         self.num_samples += other.num_samples;
         for (name, sum) in &other.sums {
@@ -182,7 +187,7 @@ impl Metrics {
         }
     }
 
-    /// The mean of each quantity over the predictions; empty where there were none.
+    /// Returns the mean of each metric, or an empty map if there were no predictions.
     #[must_use]
     pub fn means(&self) -> BTreeMap<String, f64> {
         if self.num_samples == 0 {

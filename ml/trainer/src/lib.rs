@@ -1,29 +1,32 @@
-//! The computations of a rank, without sockets or job control. The only use of a clock is to measure how
-//! long samples were read.
+//! The training computation of a rank, without networking or job control. Clocks are used only for
+//! timing measurements.
 //!
-//! 1. [`learner`]: the trait that a model implements; [`chain`]: that of a model that can be cut.
-//! 2. [`arena`]: all parameters of a model as one flat [`vector`], and the layout that names its parts.
-//! 3. [`trainer`]: the state of a job, and the step that moves it. Where its parameters are divided over ranks,
-//!    a [`passage`] takes a shard through some sections, [`sums`] has what a rank needs of the sum of all, and
-//!    [`arena_hash`] puts the hash of all parameters together.
-//! 4. [`data`]: the samples, in the order that [`permutation`] says.
-//! 5. [`optimizers`], [`optimizer`], [`clip`] and [`schedule`]: how the parameters follow a gradient.
-//!    [`recipe`]: what a job says of all this.
-//! 6. [`rng`]: random numbers that depend on nothing but their place.
-//! 7. [`segments`]: how an optimizer's state is cut, so that each rank may keep a part of it.
-//! 8. [`notes`]: what travels beside a contribution; [`trace`]: which samples were read; [`finite`]:
-//!    values that are no numbers.
-//! 9. `device` (feature `cube`): the same over the memory of a device.
-//! 10. [`checkpoint`]: the state as files, and the models in them. [`best`]: which parameters those are.
+//! 1. [`learner`]: the trait that a model implements. [`chain`]: the trait for models that can be
+//!    partitioned.
+//! 2. [`arena`]: all parameters of a model as one flat [`vector`], and the layout that names its
+//!    tensors.
+//! 3. [`trainer`]: a job's training state and the training step. For a partitioned model, a
+//!    [`passage`] runs a shard through some sections, [`sums`] holds a rank's part of the gradient
+//!    sum, and [`arena_hash`] combines the hash of all parameters.
+//! 4. [`data`]: the samples, in the order defined by [`permutation`].
+//! 5. [`optimizers`], [`optimizer`], [`clip`] and [`schedule`]: optimizers, gradient clipping and
+//!    learning rate schedules. [`recipe`]: the job settings that configure them.
+//! 6. [`rng`]: counter-based random numbers that depend only on where they are used.
+//! 7. [`segments`]: how optimizer state is split so that it can be sharded across ranks.
+//! 8. [`notes`]: the metadata sent with each contribution. [`trace`]: a hash of the samples read.
+//!    [`finite`]: NaN and infinity detection.
+//! 9. `device` (feature `cube`): the same operations on device memory.
+//! 10. [`checkpoint`]: checkpoint files and saved models. [`best`]: best-model selection and early
+//!     stopping.
 //!
-//! The types of `muster-cluster` that its functions take and return, a job's specification above
-//! all, are re-exported, so that an author of models needs this crate alone.
+//! The `muster-cluster` types used in this API, such as the job specification, are re-exported, so
+//! model authors need only this crate.
 //!
-//! Promises:
+//! Guarantees:
 //!
-//! - No result depends on how many ranks there are, on threads or on time.
-//! - A vector with NaN or infinities moves neither parameters nor optimizer, and all ranks see in their notes
-//!   whose it was (`finite`).
+//! - Results do not depend on the number of ranks, on threads or on timing.
+//! - A gradient with NaN or infinite values never changes the parameters or the optimizer state,
+//!   and the shard notes show every rank which shard produced it (`finite`).
 
 pub mod arena;
 pub mod arena_hash;
@@ -59,7 +62,7 @@ pub use muster_tensor::{num_threads, use_threads};
 
 pub use arena::{Arena, Entry, Group, Layout};
 pub use data::{DataError, Dataset};
-pub use finite::{Fault, NoNumber, NotFinite};
+pub use finite::{Fault, NonFiniteKind, NotFinite};
 pub use learner::{Batch, Inputs, Learner, LearnerError, Metrics};
 pub use notes::{NoteError, ShardNote};
 pub use optimizer::Optimizer;

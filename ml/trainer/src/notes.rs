@@ -1,11 +1,12 @@
-//! The note that ranks exchange for each contribution: its shard, its metrics, and a digest of the samples
-//! that were read. The bytes come from other ranks, so decoding trusts nothing.
+//! Shard notes: the metadata that ranks exchange with each contribution. A note has the shard id,
+//! the metrics and a digest of the samples read. Notes come from other ranks, so decoding treats
+//! them as untrusted.
 //!
-//! Not here: how notes reach the other ranks (`collective` and `rank`).
+//! `collective` and `rank` transport the notes. The wire format is:
 //!
 //! ```text
 //! note    = shard: u32, digest: 32 bytes, not finite: u8 (0 none, 1 NaN, 2 inf, 3 -inf),
-//!           its place: u64 unless none, metrics
+//!           index: u64 (omitted if none), metrics
 //! metrics = num_samples: u64, count: u32, count * (length: u16, name: UTF-8, sum: f64)
 //! ```
 //! All numbers are little-endian; names are in alphabetical order.
@@ -14,55 +15,55 @@ use std::collections::BTreeMap;
 
 use muster_cluster::ShardId;
 
-use crate::finite::{NoNumber, NotFinite};
+use crate::finite::{NonFiniteKind, NotFinite};
 use crate::learner::Metrics;
 
-/// The most quantities of one set of metrics; more are refused before memory is asked for.
-const MAX_QUANTITIES: u32 = 1024;
+/// The maximum number of metrics in a set. Larger counts are rejected before allocating.
+const MAX_METRICS: u32 = 1024;
 
-/// The longest name of a quantity, in bytes.
+/// The maximum length of a metric name, in bytes.
 const MAX_NAME: usize = 255;
 
-/// The note of one logical shard's contribution to a step.
+/// The metadata of one logical shard's contribution to a step.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ShardNote {
-    /// The shard that made the contribution.
+    /// The shard that produced the contribution.
     pub shard: ShardId,
-    /// Sums over the shard's samples.
+    /// Metrics summed over the shard's samples.
     pub metrics: Metrics,
-    /// BLAKE3 over the row numbers of the samples that were read, each a little-endian u64.
+    /// The BLAKE3 hash of the row numbers of the samples read, each as a little-endian u64.
     pub digest: [u8; 32],
-    /// The first value of the contribution that is not finite.
+    /// The first non-finite value in the contribution.
     pub not_finite: Option<NotFinite>,
 }
 
-/// Bytes that are no note or no metrics.
+/// An error from decoding a note or metrics.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NoteError {
-    /// The bytes end too early.
-    #[error("a note ends in the middle of {what}")]
+    /// The input is truncated.
+    #[error("shard note is truncated in {what}")]
     Truncated {
-        /// The part of the note that is cut off, in words.
+        /// The truncated field.
         what: &'static str,
     },
-    /// A count or a length is beyond its bound.
-    #[error("a note states {found} {what}; at most {most} are allowed")]
+    /// A count or length exceeds its limit.
+    #[error("shard note declares {found} {what}; at most {most} are allowed")]
     TooMany {
-        /// The things that are counted, in words.
+        /// The items being counted.
         what: &'static str,
-        /// The number that the note states.
+        /// The declared count.
         found: u64,
-        /// The largest number that is allowed.
+        /// The limit.
         most: u64,
     },
-    /// The code for the kind of a value that is not finite is unknown.
-    #[error("a note names a value of kind {found}, which there is not")]
+    /// The code for the kind of non-finite value is unknown.
+    #[error("shard note has the unknown non-finite value code {found}")]
     BadValue {
-        /// The code that the note states.
+        /// The unknown code.
         found: u8,
     },
     /// A name is not UTF-8, or the names are not in alphabetical order.
-    #[error("the names of a note are not UTF-8 in alphabetical order")]
+    #[error("metric names in a shard note must be UTF-8 and in alphabetical order")]
     BadName,
 }
 
@@ -74,9 +75,9 @@ impl ShardNote {
         let value = self.not_finite.map(|not_finite| not_finite.value);
         out.push(match value {
             None => 0,
-            Some(NoNumber::Nan) => 1,
-            Some(NoNumber::Infinity) => 2,
-            Some(NoNumber::NegativeInfinity) => 3,
+            Some(NonFiniteKind::Nan) => 1,
+            Some(NonFiniteKind::Infinity) => 2,
+            Some(NonFiniteKind::NegativeInfinity) => 3,
         });
         if let Some(NotFinite { at, .. }) = self.not_finite {
             out.extend(at.to_le_bytes());
@@ -84,25 +85,25 @@ impl ShardNote {
         self.metrics.encode(out);
     }
 
-    /// Reads a note from the front of `bytes`, and leaves the rest in `bytes`.
+    /// Decodes a note from the start of `bytes` and advances `bytes` past it.
     ///
     /// # Errors
-    /// [`NoteError`] for bytes that [`ShardNote::encode`] does not write.
+    /// Returns a [`NoteError`] if the bytes are not valid output of [`ShardNote::encode`].
     pub fn decode(bytes: &mut &[u8]) -> Result<Self, NoteError> {
         let shard = ShardId(u32::from_le_bytes(take(bytes, "the shard")?));
         let digest = take(bytes, "the digest")?;
-        let [kind] = take(bytes, "a kind of value")?;
+        let [kind] = take(bytes, "the non-finite value code")?;
         let value = match kind {
             0 => None,
-            1 => Some(NoNumber::Nan),
-            2 => Some(NoNumber::Infinity),
-            3 => Some(NoNumber::NegativeInfinity),
+            1 => Some(NonFiniteKind::Nan),
+            2 => Some(NonFiniteKind::Infinity),
+            3 => Some(NonFiniteKind::NegativeInfinity),
             found => return Err(NoteError::BadValue { found }),
         };
         let not_finite = match value {
             None => None,
             Some(value) => {
-                let at = u64::from_le_bytes(take(bytes, "the place of a value")?);
+                let at = u64::from_le_bytes(take(bytes, "the non-finite value index")?);
                 Some(NotFinite { at, value })
             }
         };
@@ -119,20 +120,20 @@ impl Metrics {
     /// Appends the metrics to `out`.
     ///
     /// # Panics
-    /// When a name is longer than 255 bytes or there are more than 1024: names are a learner's
-    /// constants.
+    /// Panics if a name is longer than 255 bytes or there are more than 1024 metrics. Names are
+    /// constants in a learner, so either is a programming error.
     pub fn encode(&self, out: &mut Vec<u8>) {
         let count = u32::try_from(self.sums.len()).unwrap_or(u32::MAX);
         assert!(
-            count <= MAX_QUANTITIES,
-            "a learner has at most {MAX_QUANTITIES} quantities"
+            count <= MAX_METRICS,
+            "a learner may have at most {MAX_METRICS} metrics"
         );
         out.extend(self.num_samples.to_le_bytes());
         out.extend(count.to_le_bytes());
         for (name, sum) in &self.sums {
             assert!(
                 name.len() <= MAX_NAME,
-                "a quantity's name has at most {MAX_NAME} bytes"
+                "a metric name may have at most {MAX_NAME} bytes"
             );
             out.extend((name.len() as u16).to_le_bytes());
             out.extend(name.as_bytes());
@@ -140,18 +141,18 @@ impl Metrics {
         }
     }
 
-    /// Reads metrics from the front of `bytes`, and leaves the rest in `bytes`.
+    /// Decodes metrics from the start of `bytes` and advances `bytes` past them.
     ///
     /// # Errors
-    /// [`NoteError`] for bytes that [`Metrics::encode`] does not write.
+    /// Returns a [`NoteError`] if the bytes are not valid output of [`Metrics::encode`].
     pub fn decode(bytes: &mut &[u8]) -> Result<Self, NoteError> {
         let num_samples = u64::from_le_bytes(take(bytes, "the number of samples")?);
-        let count = u32::from_le_bytes(take(bytes, "the number of quantities")?);
-        bounded("quantities", u64::from(count), u64::from(MAX_QUANTITIES))?;
+        let count = u32::from_le_bytes(take(bytes, "the number of metrics")?);
+        bounded("metrics", u64::from(count), u64::from(MAX_METRICS))?;
         let mut sums = BTreeMap::new();
         for _ in 0..count {
             let length = usize::from(u16::from_le_bytes(take(bytes, "the length of a name")?));
-            bounded("bytes of a name", length as u64, MAX_NAME as u64)?;
+            bounded("bytes in a name", length as u64, MAX_NAME as u64)?;
             let Some((name, rest)) = bytes.split_at_checked(length) else {
                 return Err(NoteError::Truncated { what: "a name" });
             };
@@ -200,13 +201,13 @@ mod tests {
             digest: [7; 32],
             not_finite: Some(NotFinite {
                 at: 1 << 40,
-                value: NoNumber::NegativeInfinity,
+                value: NonFiniteKind::NegativeInfinity,
             }),
         }
     }
 
     #[test]
-    fn notes_are_read_back_one_behind_another() {
+    fn consecutive_notes_round_trip() {
         let mut bytes = Vec::new();
         note().encode(&mut bytes);
         let other = ShardNote {
@@ -223,45 +224,45 @@ mod tests {
     }
 
     #[test]
-    fn every_shortened_note_is_refused() {
+    fn every_truncated_note_is_rejected() {
         let mut bytes = Vec::new();
         note().encode(&mut bytes);
         for length in 0..bytes.len() {
-            let refusal = ShardNote::decode(&mut &bytes[..length]);
+            let rejection = ShardNote::decode(&mut &bytes[..length]);
             assert!(
-                matches!(refusal, Err(NoteError::Truncated { .. })),
-                "{length} bytes: {refusal:?}"
+                matches!(rejection, Err(NoteError::Truncated { .. })),
+                "{length} bytes: {rejection:?}"
             );
         }
     }
 
     #[test]
-    fn values_of_no_kind_are_refused() {
+    fn unknown_value_codes_are_rejected() {
         let mut bytes = Vec::new();
         note().encode(&mut bytes);
         for found in [4, 0xff] {
             bytes[36] = found;
-            let refusal = ShardNote::decode(&mut &bytes[..]);
-            assert_eq!(refusal, Err(NoteError::BadValue { found }));
+            let rejection = ShardNote::decode(&mut &bytes[..]);
+            assert_eq!(rejection, Err(NoteError::BadValue { found }));
         }
     }
 
     #[test]
-    fn absurd_counts_and_names_out_of_order_are_refused() {
+    fn excessive_counts_and_unsorted_names_are_rejected() {
         let mut bytes = Vec::new();
         note().metrics.encode(&mut bytes);
         let mut absurd = bytes.clone();
         absurd[8..12].fill(0xff);
-        let refusal = Metrics::decode(&mut &absurd[..]);
+        let rejection = Metrics::decode(&mut &absurd[..]);
         assert!(
             matches!(
-                refusal,
+                rejection,
                 Err(NoteError::TooMany {
-                    what: "quantities",
+                    what: "metrics",
                     ..
                 })
             ),
-            "{refusal:?}"
+            "{rejection:?}"
         );
         let mut disordered = bytes.clone();
         disordered[14] = b'z';

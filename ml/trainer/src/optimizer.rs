@@ -1,6 +1,6 @@
-//! An optimizer with its state: which elements it has of which vector, in which segments, and where. How
-//! elements follow their gradient is said by a rule ([`crate::optimizers`]). Not here: where the gradient
-//! comes from, how it is clipped ([`crate::clip`]), and how the learning rate moves ([`crate::schedule`]).
+//! An optimizer and its state, stored by segment (a fixed slice of the arena) so that it can be
+//! sharded across ranks. See [`crate::optimizers`] for the update rules, [`crate::clip`] for
+//! gradient clipping and [`crate::schedule`] for learning rate schedules.
 
 mod any;
 #[cfg(feature = "cube")]
@@ -19,7 +19,7 @@ use crate::arena::{Group, Layout};
 use crate::optimizers::{OptimizerSpec, Rule, Update};
 use crate::segments::{self, Cut};
 
-/// An optimizer on the host, with its state.
+/// An optimizer with its state in host memory.
 #[derive(Clone, Debug)]
 pub struct Optimizer {
     rule: Arc<dyn Rule>,
@@ -29,25 +29,25 @@ pub struct Optimizer {
     state: State,
 }
 
-/// The state of an optimizer, or the segments of it that a rank keeps.
+/// The optimizer state, or the segments of it that a rank holds.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct State {
-    /// The names of its vectors ([`Rule::vectors`]), each with one number for every element of the arena,
-    /// which is zero over buffers.
+    /// The names of the state vectors ([`Rule::vectors`]). Each has one value per arena element,
+    /// which is zero for buffers.
     pub vectors: &'static [&'static str],
-    /// By the number of a segment: its elements of each vector, one vector after the other.
+    /// The values by segment index: the segment's part of each vector, concatenated.
     pub segments: BTreeMap<u32, Vec<f32>>,
 }
 
 impl State {
-    /// BLAKE3 over a segment: for each vector its name and the segment's part of it, each preceded by
-    /// its length. `None` where the segment is not kept.
+    /// Returns the BLAKE3 digest of a segment, or `None` if it is not held. The digest covers each
+    /// vector's name and its values in the segment, both prefixed with their length.
     #[must_use]
     pub fn digest(&self, segment: u32) -> Option<[u8; 32]> {
         Some(digest(self.vectors, self.segments.get(&segment)?))
     }
 
-    /// BLAKE3 of the whole state, in hex; `None` where it is not all here.
+    /// Returns the BLAKE3 hash of the entire state in hex, or `None` if any segment is not held.
     #[must_use]
     pub fn hash(&self) -> Option<String> {
         let digests: Option<Vec<_>> = segments::all()
@@ -56,14 +56,14 @@ impl State {
         Some(optimizer_hash(&digests?))
     }
 
-    /// The number of values that are kept.
+    /// The number of values held.
     #[must_use]
     pub fn num_values(&self) -> usize {
         self.segments.values().map(Vec::len).sum()
     }
 }
 
-/// BLAKE3 over the values of a segment, as [`State::digest`] has it.
+/// Hashes the values of a segment as described in [`State::digest`].
 pub(crate) fn digest(vectors: &[&str], values: &[f32]) -> [u8; 32] {
     let mut hasher = blake3::Hasher::new();
     let len = values.len() / vectors.len().max(1);
@@ -77,7 +77,7 @@ pub(crate) fn digest(vectors: &[&str], values: &[f32]) -> [u8; 32] {
 }
 
 impl Optimizer {
-    /// An optimizer that has made no step, for an arena of that layout.
+    /// Creates an optimizer with zeroed state for an arena with `layout`.
     #[must_use]
     pub fn new(spec: &OptimizerSpec, layout: &Layout) -> Self {
         let mut optimizer = Self::without_values(spec, layout);
@@ -87,7 +87,8 @@ impl Optimizer {
         optimizer
     }
 
-    /// One that is yet to be given the values of the segments that it keeps: all may be more than there is room for.
+    /// Creates an optimizer without allocating state, because the full state may not fit in memory.
+    /// The values of its segments must be supplied later.
     pub(crate) fn without_values(spec: &OptimizerSpec, layout: &Layout) -> Self {
         let (vectors, cut) = (spec.rule.vectors(), Cut::new(layout.len()));
         Self {
@@ -104,21 +105,21 @@ impl Optimizer {
         }
     }
 
-    /// The state, as far as it is kept.
+    /// Returns the state of the segments held.
     #[must_use]
     pub fn state(&self) -> &State {
         &self.state
     }
 
-    /// Gives up the segments that are not `kept`.
+    /// Drops the segments that are not in `kept`.
     pub fn keep(&mut self, kept: &BTreeSet<u32>) {
         self.state
             .segments
             .retain(|segment, _| kept.contains(segment));
     }
 
-    /// Takes over the values of segments, by their numbers. Takes none, and returns `false`, where one of
-    /// them has the wrong length.
+    /// Stores the values of segments, by index. Stores nothing and returns `false` if any has the
+    /// wrong length.
     pub(crate) fn take_all(&mut self, values: Vec<(u32, Vec<f32>)>) -> bool {
         let fits = values.iter().all(|(segment, values)| {
             let expected = self.state.vectors.len() * self.cut.range(*segment).len();
@@ -130,15 +131,14 @@ impl Optimizer {
         fits
     }
 
-    /// Makes update number `t` of the elements of all segments that are kept, as
-    /// [`Self::step_segment`] does.
+    /// Applies update number `t` to all segments held; see [`Self::step_segment`].
     ///
     /// # Panics
-    /// When a slice is not as long as the layout, or `t` is 0.
+    /// Panics if a slice's length differs from the layout's, or if `t` is 0.
     pub fn step(&mut self, arena: &mut [f32], gradient: &[f32], learning_rate: f64, t: u64) {
         assert!(
             arena.len() == self.layout.len() && gradient.len() == self.layout.len(),
-            "both are as long as the layout"
+            "parameters and gradient must have the layout's length"
         );
         let kept: Vec<u32> = self.state.segments.keys().copied().collect();
         for segment in kept {
@@ -148,14 +148,14 @@ impl Optimizer {
         }
     }
 
-    /// Makes update number `t`, counted from 1, of the elements of one segment that is kept, whose
-    /// parameters and gradients these are: moves weights and biases along the gradient, and sets
-    /// buffers to it, since for a buffer a "gradient" is the mean of the new values.
+    /// Applies update number `t` (starting at 1) to the `parameters` of one segment. Weights and
+    /// biases are updated by the rule. Buffers are set to their "gradient", which is the mean of
+    /// their new values.
     ///
-    /// Biases and buffers do not decay.
+    /// Weight decay does not apply to biases and buffers.
     ///
     /// # Panics
-    /// When the segment is not kept, a slice is not as long as the segment, or `t` is 0.
+    /// Panics if the segment is not held, a slice's length differs from the segment's, or `t` is 0.
     pub fn step_segment(
         &mut self,
         segment: u32,
@@ -167,11 +167,11 @@ impl Optimizer {
         let range = self.cut.range(segment);
         assert!(
             parameters.len() == range.len() && gradient.len() == range.len(),
-            "both are as long as the segment"
+            "parameters and gradient must have the segment's length"
         );
-        assert!(t > 0, "updates are counted from 1");
+        assert!(t > 0, "update numbers start at 1");
         let state = self.state.segments.get_mut(&segment);
-        let state = state.expect("a segment that is updated is kept");
+        let state = state.expect("only segments held by this rank are updated");
         let update = Update {
             learning_rate,
             decay: self.weight_decay,
@@ -182,8 +182,8 @@ impl Optimizer {
     }
 }
 
-/// Makes one update of the elements of `range`: parameters, their gradient, and their part of each vector of
-/// the state, one vector after the other. `update` has the decay of weights.
+/// Applies one update to the elements `range`, given their parameters, gradient and concatenated
+/// state vectors. `update.decay` applies only to weights.
 fn update_elements(
     rule: &dyn Rule,
     layout: &Layout,
@@ -207,7 +207,7 @@ fn update_elements(
     }
 }
 
-/// The same elements of each vector of a segment of `len` elements.
+/// Returns the range `inside` of each state vector in a segment of `len` elements.
 fn parts<'a>(state: &'a mut [f32], len: usize, inside: &Range<usize>) -> Vec<&'a mut [f32]> {
     let vectors = state.chunks_mut(len.max(1));
     vectors.map(|vector| &mut vector[inside.clone()]).collect()

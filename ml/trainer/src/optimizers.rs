@@ -1,5 +1,5 @@
-//! The optimizers: a file each, and a line each in [`ALL`]. A rule says how elements follow their gradient;
-//! where they lie, in which segments and on which device, is known elsewhere ([`crate::optimizer`]).
+//! The available optimizers, each with one file and one line in [`ALL`]. They implement only the
+//! elementwise update rule; [`crate::optimizer`] handles segments and device placement.
 
 pub mod adam;
 pub mod adamw;
@@ -17,8 +17,8 @@ pub use self::rule::{Listed, OptimizerSpec, Rule, Update, weight_decay};
 #[cfg(feature = "cube")]
 pub use self::rule::{Moved, OnDevice};
 
-/// Every optimizer that a job file may name, in alphabetical order.
-#[rustfmt::skip] // A line each.
+/// All optimizers that a job file can select, in alphabetical order.
+#[rustfmt::skip] // One entry per line.
 pub const ALL: &[&Listed] = &[
     &adam::LISTED,
     &adamw::LISTED,
@@ -27,7 +27,7 @@ pub const ALL: &[&Listed] = &[
     &sgd::LISTED,
 ];
 
-/// The section `[optimizer]` of a job file.
+/// Returns the schema of the `[optimizer]` section of a job file.
 #[must_use]
 pub fn section() -> Section {
     use std::ops::Bound::{Excluded, Included};
@@ -39,25 +39,28 @@ pub fn section() -> Section {
     };
     Section {
         name: "optimizer",
-        keys: vec![learning_rate.about("The learning rate before the schedule.")],
+        keys: vec![
+            learning_rate
+                .about("The base learning rate, before warmup and the schedule are applied."),
+        ],
         choice: Some(Choice {
             key: Key::choice("kind", "optimizer", &[], "\"adamw\"")
                 .or_example()
-                .about("The rule."),
+                .about("The optimization algorithm."),
             alternatives: ALL.iter().map(alternative).collect(),
         }),
     }
 }
 
-/// The optimizer of a job.
+/// Reads the optimizer configuration from a job's settings.
 ///
 /// # Errors
-/// Where the table names one that this build does not have, or lacks a constant.
+/// Returns an error if this build does not have the optimizer or a hyperparameter is missing.
 pub fn of(table: &Table) -> Result<OptimizerSpec, TableError> {
     let kind = table.text("optimizer.kind")?;
     let listed = ALL.iter().find(|one| one.name == kind);
-    let listed =
-        listed.ok_or_else(|| table.unknown("optimizer.kind", "an optimizer of this build"))?;
+    let listed = listed
+        .ok_or_else(|| table.unknown("optimizer.kind", "an optimizer supported by this build"))?;
     Ok(OptimizerSpec {
         rule: (listed.rule)(table)?,
         learning_rate: table.value("optimizer.learning_rate")?,

@@ -1,8 +1,9 @@
-//! The way of a shard through the sections that one rank computes of a divided model. Parameters are handed in for each
-//! pass; activations stay for the next run, or cross to another rank as plain values.
+//! A *passage*: one shard's forward and backward passes through the sections that a rank computes
+//! in a partitioned model. Parameters are supplied for each pass. Activations are either kept for
+//! the next run of sections or sent to another rank as plain values.
 //!
 //! ```text
-//!   [receive] forward(run) ... [hand on | receive] ... backward [hand on] take(entry) ... note
+//!   [receive] forward(run) ... [send | receive] ... backward [send] take(entry) ... note
 //! ```
 
 mod tied;
@@ -19,21 +20,23 @@ use crate::learner::{Batch, LearnerError, Metrics};
 use crate::notes::ShardNote;
 use crate::rng::ShardRng;
 
-/// The chunks of an evaluation that a rank takes through borrowed sections at a time.
+/// The number of evaluation chunks that a rank processes each time it fetches a section's
+/// parameters from other ranks.
 pub const CHUNKS_AT_ONCE: usize = 4;
 
-/// What the computation of a shard begins with.
+/// The inputs for computing one shard.
 #[derive(Debug)]
 pub struct ShardSamples {
-    /// The shard's number.
+    /// The shard's id.
     pub shard: ShardId,
     pub(crate) batch: Batch,
     pub(crate) rng: ShardRng,
-    /// The digest of which samples these are.
+    /// The digest of the samples' row numbers.
     pub(crate) digest: [u8; 32],
 }
 
-/// What is between two runs of sections: activations on the way forward, their gradient on the way back.
+/// The values passed between two runs of sections: activations in the forward pass, and their
+/// gradient in the backward pass.
 #[derive(Debug)]
 pub struct Rows {
     num_samples: usize,
@@ -48,22 +51,22 @@ impl Rows {
         }
     }
 
-    /// How many values cross the cut in front of a section.
+    /// Returns the number of values that cross the boundary before `section`.
     #[must_use]
     pub fn len_at(&self, chain: &dyn Chain, section: usize) -> usize {
         self.num_samples * chain.sections()[section].num_inputs
     }
 
-    /// Takes the values that another rank has handed on.
+    /// Stores values received from another rank.
     pub fn receive(&mut self, chain: &dyn Chain, values: Vec<f32>) {
         let shape = [self.num_samples, values.len() / self.num_samples.max(1)];
         self.values = Some(Tensor::new(values, shape, chain.device()));
     }
 
-    /// Gives up the values, for another rank; none in front of the first section.
+    /// Removes the values so that they can be sent to another rank. Empty before the first section.
     ///
     /// # Errors
-    /// When the device cannot be read.
+    /// Returns an error if the device cannot be read.
     pub fn hand_on(&mut self) -> Result<Vec<f32>, LearnerError> {
         Ok(self
             .values
@@ -74,13 +77,13 @@ impl Rows {
     }
 }
 
-/// A shard on its way.
+/// The in-progress computation of one shard on one rank.
 pub struct Passage<'a> {
     chain: &'a dyn Chain,
     samples: &'a ShardSamples,
-    /// What the last pass has given, or the next one takes.
+    /// The output of the last pass, or the input of the next.
     pub rows: Rows,
-    /// Of the runs that it has come forward through.
+    /// The saved state of the runs that still need their backward pass.
     kept: Vec<Box<dyn Kept + 'a>>,
     contributions: Contributions,
     metrics: Metrics,
@@ -94,7 +97,7 @@ impl std::fmt::Debug for Passage<'_> {
 }
 
 impl<'a> Passage<'a> {
-    /// A shard of which nothing is computed yet.
+    /// Starts the computation of a shard.
     #[must_use]
     pub fn new(chain: &'a dyn Chain, samples: &'a ShardSamples) -> Self {
         Self {
@@ -108,16 +111,17 @@ impl<'a> Passage<'a> {
         }
     }
 
-    /// The shard's number.
+    /// Returns the shard's id.
     #[must_use]
     pub fn shard(&self) -> ShardId {
         self.samples.shard
     }
 
-    /// Takes the shard forward through a run of sections; through one that ends in the loss back, too.
+    /// Runs the forward pass through `run`. If the run ends in the loss, also runs its backward
+    /// pass.
     ///
     /// # Errors
-    /// When the samples do not fit the model.
+    /// Returns an error if the samples do not match the model.
     pub fn forward(
         &mut self,
         run: Range<usize>,
@@ -142,11 +146,14 @@ impl<'a> Passage<'a> {
         Ok(())
     }
 
-    /// Takes the shard back through the last run that it has only come forward through.
+    /// Runs the backward pass of the most recent run that still needs one.
     pub fn backward(&mut self, parameters: &Parameters) {
-        let kept = self.kept.pop().expect("invariant: there is such a run");
+        let kept = self
+            .kept
+            .pop()
+            .expect("invariant: a forward pass precedes each backward pass");
         let gradient = self.rows.values.take();
-        let gradient = gradient.expect("invariant: the section behind has given a gradient");
+        let gradient = gradient.expect("invariant: the next section has produced a gradient");
         self.keep(kept.backward(parameters, gradient));
     }
 
@@ -155,21 +162,22 @@ impl<'a> Passage<'a> {
         self.contributions.add(gradients.entries);
     }
 
-    /// The shard's contribution to an entry to which no other section contributes any more.
+    /// Removes and returns the shard's contribution to an entry. All sections that use the entry
+    /// must have finished.
     ///
     /// # Errors
-    /// When the device cannot be read.
+    /// Returns an error if the device cannot be read.
     pub fn take(&mut self, number: usize) -> Result<Vec<f32>, LearnerError> {
         let entry = &self.chain.layout().entries()[number];
         let values = match self.contributions.take(number, entry) {
             Some(values) => values.into_vec()?,
             None => vec![0.0; entry.len()],
         };
-        self.not_finite = NotFinite::find_beside(self.not_finite, entry.offset, &values);
+        self.not_finite = NotFinite::find_in_part(self.not_finite, entry.offset, &values);
         Ok(values)
     }
 
-    /// What this rank knows of the shard, whose contributions are all taken.
+    /// Returns this rank's note for the shard. Call it after all contributions have been taken.
     #[must_use]
     pub fn note(self) -> ShardNote {
         ShardNote {
@@ -181,8 +189,8 @@ impl<'a> Passage<'a> {
     }
 }
 
-/// Makes one note of those that the stages of a shard have written, which lie side by side. Notes of other samples stay
-/// apart, and no step is made with them.
+/// Merges the adjacent notes that pipeline stages wrote for the same shard. Notes with different
+/// sample digests are not merged, which causes the step to be rejected.
 pub fn join_notes(notes: &mut Vec<ShardNote>) {
     notes.dedup_by(|later, first| {
         let is_same = (later.shard, later.digest) == (first.shard, first.digest);
@@ -194,16 +202,16 @@ pub fn join_notes(notes: &mut Vec<ShardNote>) {
     });
 }
 
-/// The chunk of an evaluation on its way through a model.
+/// An evaluation chunk being processed by a partitioned model.
 #[derive(Debug)]
 pub struct InEvaluation {
     batch: Batch,
-    /// What the last run has given, or the next one takes.
+    /// The output of the last run, or the input of the next.
     pub rows: Rows,
 }
 
 impl InEvaluation {
-    /// Samples of which nothing is computed yet.
+    /// Starts the evaluation of a batch.
     #[must_use]
     pub fn new(batch: Batch) -> Self {
         Self {
@@ -212,10 +220,10 @@ impl InEvaluation {
         }
     }
 
-    /// Takes the samples through a run of sections; one that ends in the loss gives their metrics.
+    /// Runs the batch through `run`. Returns the metrics if the run ends in the loss.
     ///
     /// # Errors
-    /// When they do not fit the model.
+    /// Returns an error if the samples do not match the model.
     pub fn forward(
         &mut self,
         chain: &dyn Chain,
@@ -233,7 +241,7 @@ impl InEvaluation {
     }
 }
 
-/// The entries with which a run of sections computes.
+/// Returns the indices of the entries that a run of sections uses.
 #[must_use]
 pub fn entries(chain: &dyn Chain, run: Range<usize>) -> BTreeSet<usize> {
     let sections = chain.sections()[run].iter();
@@ -243,7 +251,7 @@ pub fn entries(chain: &dyn Chain, run: Range<usize>) -> BTreeSet<usize> {
         .collect()
 }
 
-/// The entries of the first section with which the last one computes, too.
+/// Returns the indices of the entries shared by the first and last sections.
 #[must_use]
 pub fn tied_entries(chain: &dyn Chain) -> BTreeSet<usize> {
     match chain.sections().len() {
@@ -252,10 +260,10 @@ pub fn tied_entries(chain: &dyn Chain) -> BTreeSet<usize> {
     }
 }
 
-/// Parameters where the model computes, from the values of entries by their numbers.
+/// Builds [`Parameters`] on the model's device from pairs of entry index and values.
 ///
 /// # Panics
-/// When an entry has another length.
+/// Panics if an entry has the wrong length.
 #[must_use]
 pub fn parameters(
     chain: &dyn Chain,

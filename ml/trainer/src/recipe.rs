@@ -1,5 +1,5 @@
-//! What a rank computes, read from the table of its job: data, steps, optimizer and schedule. The options of
-//! the model stay in the table, for its family.
+//! The recipe: a job's data, training, optimizer and schedule settings, parsed from its table into
+//! typed values. Model options stay in the table for the model family to read.
 
 use std::collections::BTreeMap;
 
@@ -15,101 +15,102 @@ use crate::schedule::{self, ScheduleSpec};
 
 pub use muster_cluster::job::spec::StopSpec;
 
-/// The work of a job, by type.
+/// The typed training configuration of a job.
 #[derive(Clone, Debug)]
 pub struct Recipe {
-    /// Names what decides the job's bits.
+    /// A digest of all settings that affect the job's results.
     pub identity: String,
-    /// The samples.
+    /// The dataset settings.
     pub data: DataSpec,
-    /// Steps, batches and seeds.
+    /// The `[train]` settings.
     pub train: TrainSpec,
-    /// How the parameters follow the gradients.
+    /// The optimizer and its hyperparameters.
     pub optimizer: OptimizerSpec,
-    /// How the learning rate moves.
+    /// The learning rate schedule.
     pub schedule: ScheduleSpec,
-    /// Every key of the job, those of its model among them.
+    /// All of the job's keys, including the model's.
     pub table: Table,
 }
 
-/// Steps, batches and seeds.
+/// The `[train]` section of a job: steps, batches and seed.
 #[derive(Clone, Debug, PartialEq)]
 pub struct TrainSpec {
-    /// Decides every random draw of the job.
+    /// The seed for all of the job's random numbers.
     pub seed: u64,
-    /// Samples in one step.
+    /// The number of samples per step.
     pub global_batch_size: u32,
-    /// Slices of a step's batch; divides `global_batch_size`.
+    /// The number of micro-batches per step. Must divide `global_batch_size`.
     pub logical_shards: u32,
-    /// Where to stop.
+    /// The length of the job, in steps or epochs.
     pub stop: StopSpec,
-    /// The largest global norm of a gradient; larger ones are scaled down to it.
+    /// The global norm for gradient clipping. Larger gradients are scaled down to it.
     pub clip_norm: Option<f64>,
-    /// What comes of a step whose gradient is not finite.
+    /// The policy for a step with a non-finite gradient.
     pub not_finite: NotFinitePolicy,
-    /// Evaluate after every so many steps; always once at the end.
+    /// The evaluation interval in steps. There is always an evaluation at the end.
     pub evaluate_every_steps: Option<u64>,
-    /// How the best evaluation is chosen, where its parameters are kept.
+    /// Best-model selection, if the job keeps its best parameters.
     pub selection: Option<Selection>,
-    /// One shard of every so many steps is computed a second time, by another rank.
+    /// The interval in steps at which another rank recomputes one shard as a check.
     pub audit_every: Option<u64>,
-    /// In which numbers the model computes.
+    /// The floating-point precision of the model's computation.
     pub precision: Precision,
-    /// In which order ranks sum their contributions.
+    /// The order in which ranks sum their contributions.
     pub reduction: Reduction,
-    /// What the backward pass computes again. It decides no bits.
+    /// The activation checkpointing mode. It does not affect results.
     pub recompute: Recompute,
 }
 
-/// In which numbers a model computes. Parameters, gradients and the optimizer's state are f32 in
-/// any case, and so is what needs it in a model: norms, softmax and the loss.
+/// The floating-point precision of a model's computation. Parameters, gradients and optimizer state
+/// are always f32, as are the sensitive operations: normalization, softmax and the loss.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Precision {
-    /// All of it in f32.
+    /// Everything in f32.
     F32,
-    /// Products of matrices, and what is kept of activations, in bf16.
+    /// Mixed precision: matrix products and saved activations in bf16.
     Bf16,
 }
 
-/// In which order the contributions of a step are summed over the ranks.
+/// The order in which a step's contributions are summed across ranks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reduction {
-    /// Along the canonical tree over logical shards: the same bits for any number of ranks.
+    /// Along the canonical tree over logical shards. Results are bitwise identical for any number
+    /// of ranks.
     Canonical,
-    /// On GPUs as NCCL's all-reduce does, which moves fewer bytes: the bits depend on the number of
-    /// ranks. Where vectors go over the host it is the canonical order all the same.
+    /// NCCL's all-reduce on GPUs, which transfers fewer bytes. Results depend on the number of
+    /// ranks. Vectors exchanged through host memory still use the canonical order.
     Fast,
 }
 
-/// What of a model's activations is computed again in the backward pass, with the same bits, instead
-/// of being kept for it (Chen et al. 2016).
+/// Activation checkpointing (Chen et al. 2016): the activations that are recomputed in the backward
+/// pass instead of being stored. Results are bitwise identical in every mode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Recompute {
-    /// Nothing.
+    /// Store all activations.
     None,
-    /// What is inside a transformer block, from its input: a second forward pass but for its last
-    /// product, which is a quarter to a third more computation. Of all blocks but the one at hand only
-    /// the inputs are in memory.
+    /// Recompute each transformer block from its input. This repeats the forward pass except for
+    /// the block's last matrix product, adding a quarter to a third to the computation. For all
+    /// blocks but the current one, only the inputs are in memory.
     Blocks,
 }
 
-/// What comes of a step whose gradient holds NaN or an infinity. It is never applied.
+/// The policy for a step whose gradient contains NaN or infinity. Such a gradient is never applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NotFinitePolicy {
     /// The job fails.
     Stop,
-    /// The step counts without an update, and the job goes on.
+    /// The step is counted without an update, and the job continues.
     Skip,
 }
 
-/// Samples of a step.
+/// The maximum number of samples per step.
 const MAX_BATCH: u64 = 1 << 24;
-/// TOML's integers end there.
+/// The largest TOML integer.
 const MAX_SEED: u64 = i64::MAX.unsigned_abs();
-/// Passes over the data: with any number of samples, fewer steps than fill 64 bits.
+/// The maximum number of epochs, chosen so that the step count fits in 64 bits for any dataset.
 const MAX_EPOCHS: u64 = 1_000_000;
 
-/// The sections of a job file that say what a rank computes, but for its model.
+/// Returns the schemas of the job file sections that configure training, except the model's.
 #[must_use]
 pub fn sections() -> [Section; 4] {
     let train = Section {
@@ -125,98 +126,129 @@ pub fn sections() -> [Section; 4] {
     ]
 }
 
-/// The keys of the section `[train]`.
+/// The keys of the `[train]` section.
 const TRAIN: [Key; 14] = [
     Key::whole("seed", 0, MAX_SEED, "0")
         .or_example()
-        .about("Decides every random draw."),
+        .about("Random seed for everything in the job; the same seed gives reproducible results."),
     Key::whole("global_batch_size", 1, MAX_BATCH, "32")
         .or_example()
-        .about("Samples in one step, over all ranks together."),
-    Key::whole("logical_shards", 1, MAX_SHARDS as u64, "4").or_example().about(
-        "Slices of a step's batch that are handed to ranks; divides global_batch_size, decides bits, bounds \
-         workers.max.",
-    ),
+        .about("Samples per step, summed over all ranks."),
+    Key::whole("logical_shards", 1, MAX_SHARDS as u64, "4")
+        .or_example()
+        .about(
+            "Micro-batches per step, distributed over the ranks (gradient accumulation if a \
+             rank has several). Must divide global_batch_size, affects the results, and limits \
+             workers.max.",
+        ),
     Key::whole("epochs", 1, MAX_EPOCHS, "30")
         .or_nothing()
         .decides(Decides::Course)
-        .about("Stop after so many passes over the training samples; either this or steps; without both, \
-             200 with patience = 10."),
+        .about(
+            "Number of passes over the training set. Set either this or steps; default: 200 \
+             with patience = 10.",
+        ),
     Key::whole("steps", 1, MAX_STEPS, "600")
         .or_nothing()
         .decides(Decides::Course)
-        .about("Stop after so many steps; either this or epochs."),
+        .about("Number of training steps. Set either this or epochs."),
     Key::positive("clip_norm", "1.0")
         .or_nothing()
         .decides(Decides::Steps)
-        .about("Scale a gradient down to this global norm; default: no clipping."),
-    Key::choice("not_finite", "policy of train.not_finite", &["skip", "stop"], "\"stop\"")
-        .or_example()
-        .decides(Decides::Steps)
-        .later()
-        .about(
-            "What comes of a step whose gradient holds NaN or an infinity: \"stop\" the job, or \"skip\" the step.",
-        ),
+        .about("Gradient clipping: the maximum global norm of the gradient; default: no clipping."),
+    Key::choice(
+        "not_finite",
+        "train.not_finite policy",
+        &["skip", "stop"],
+        "\"stop\"",
+    )
+    .or_example()
+    .decides(Decides::Steps)
+    .later()
+    .about(
+        "Action when a step's gradient contains NaN or infinity: \"stop\" the job or \
+         \"skip\" the step.",
+    ),
     Key::whole("evaluate_every_steps", 1, MAX_STEPS, "100")
         .or_nothing()
         .decides(Decides::Course)
-        .about("Evaluate on the held-out samples so often; default: at the end alone, or with best once an epoch."),
+        .about(
+            "Steps between evaluations on the validation set; default: only at the end, or once \
+             per epoch if best is set.",
+        ),
     Key::choice("best", "metric", &["accuracy", "loss"], "\"loss\"")
         .or_nothing()
         .decides(Decides::Course)
-        .about("Keep the parameters of the evaluation that is best by this; default: by the loss with patience, \
-             or where the batch or the \
-             optimizer is left to its default; else none."),
+        .about(
+            "Keep the parameters with the best value of this validation metric; default: loss \
+             if patience is set or the batch or optimizer settings are left at their defaults, \
+             otherwise none.",
+        ),
     Key::whole("patience", 1, MAX_STEPS, "10")
         .or_nothing()
         .decides(Decides::Course)
-        .about("Stop early, when so many evaluations in a row were no better than the best."),
+        .about("Early stopping: stop after this many consecutive evaluations without improvement."),
     Key::whole("audit_every", 1, MAX_STEPS, "100")
         .or_nothing()
         .decides(Decides::Nothing)
         .about(
-            "Compute one shard of every so many steps a second time, on another rank, and compare; default: never.",
+            "Every this many steps, recompute one shard on another rank and compare the \
+             results; default: never.",
         ),
     Key::choice("precision", "precision", &["f32", "bf16"], "\"f32\"")
         .or_example()
         .later()
-        .about("gpt: \"f32\", or \"bf16\" for matrix products and activations (parameters stay f32)."),
-    Key::choice("reduction", "reduction", &["canonical", "fast"], "\"canonical\"")
-        .or_example()
-        .later()
         .about(
-            "The order of a step's sum: \"canonical\", the same bits for any number of ranks; \"fast\", on GPUs \
-             NCCL's own.",
+            "gpt only: \"f32\", or \"bf16\" for mixed precision (bf16 matrix products and \
+             activations, f32 parameters).",
         ),
-    Key::choice("recompute", "choice of train.recompute", &["none", "blocks"], "\"none\"")
-        .or_example()
-        .decides(Decides::Nothing)
-        .about(
-            "gpt: \"none\", or \"blocks\" to compute a block's activations again in the backward pass instead of \
-             keeping them: about a third more computation, far less memory, the same bits.",
-        ),
+    Key::choice(
+        "reduction",
+        "reduction",
+        &["canonical", "fast"],
+        "\"canonical\"",
+    )
+    .or_example()
+    .later()
+    .about(
+        "Summation order of the gradient all-reduce: \"canonical\" is bitwise identical \
+         for any number of ranks; \"fast\" uses NCCL's order on GPUs.",
+    ),
+    Key::choice(
+        "recompute",
+        "choice of train.recompute",
+        &["none", "blocks"],
+        "\"none\"",
+    )
+    .or_example()
+    .decides(Decides::Nothing)
+    .about(
+        "gpt only: \"none\", or \"blocks\" for activation checkpointing, which \
+         recomputes each block's activations in the backward pass: about a third more \
+         computation, far less memory, identical results.",
+    ),
 ];
 
 impl Recipe {
-    /// Reads the work of a job.
+    /// Parses a job's recipe and verifies its identity.
     ///
     /// # Errors
-    /// Where its table was made by another build, and has other keys, or is not the one that its identity
-    /// names.
+    /// Returns an error if the table was written by a build with different keys, or does not match
+    /// the job's identity.
     pub fn of(spec: &JobSpec) -> Result<Self, TableError> {
         let recipe = Self::read(&spec.work.table)?;
         if recipe.identity == spec.work.identity {
             return Ok(recipe);
         }
-        let expected = "the one that its keys lead to";
+        let expected = "the digest of its settings";
         let found = Some(spec.work.identity.as_str());
         Err(TableError::new("its identity", found, expected))
     }
 
-    /// Reads a table, and names it.
+    /// Parses a table and computes its identity.
     ///
     /// # Errors
-    /// Where the table has other keys than those of this build.
+    /// Returns an error if the table's keys differ from those of this build.
     pub fn read(table: &Table) -> Result<Self, TableError> {
         let mut table = table.clone();
         for section in sections() {
@@ -234,7 +266,7 @@ impl Recipe {
         Ok(recipe)
     }
 
-    /// Names everything that decides the bits of the job, and nothing else.
+    /// Hashes exactly the settings that affect the job's results.
     fn digest(&self) -> String {
         let decide = self.table.iter();
         let decide =
@@ -242,19 +274,19 @@ impl Recipe {
         let mut keys: BTreeMap<_, _> = decide
             .map(|(key, entry)| (key, entry.text.as_str()))
             .collect();
-        // A decay over the whole job has another rate when the job ends elsewhere, so where to stop decides
-        // bits there, and only there.
+        // If the decay spans the whole job, the learning rate depends on the job's length. Only
+        // then does the length affect results.
         let end = schedule::end_of(&self.schedule, self.train.stop);
         if let Some(end) = &end {
             keys.insert("schedule.decay_steps", end);
         }
-        // The device decides bits through the numerics class, not here. Jobs said so when there were only
-        // processors: the line stays as it was, so that their checkpoints remain theirs.
+        // The device affects results through the numerics class, not the identity. This constant
+        // key is part of existing identities, and removing it would invalidate their checkpoints.
         keys.insert("workers.device", "cpu");
         identity(&keys)
     }
 
-    /// Refuses what values of these sections must not be to each other. Each is sound alone.
+    /// Rejects combinations of settings that are individually valid but inconsistent.
     pub fn judge(&self, resolved: &mut Resolved<'_>) {
         let (batch, shards) = (self.train.global_batch_size, self.train.logical_shards);
         if !batch.is_multiple_of(shards) {
@@ -269,12 +301,13 @@ impl Recipe {
 
 impl TrainSpec {
     fn of(table: &Table) -> Result<Self, TableError> {
-        // Whether a key has the second of its two values. A third one is a later build's.
+        // Returns whether a key has the second of its two values. Any other value comes from a
+        // newer build.
         let is_second = |key: &str, [first, second]: [&str; 2]| -> Result<bool, TableError> {
             match table.text(key)? {
                 text if text == first => Ok(false),
                 text if text == second => Ok(true),
-                _ => Err(table.unknown(key, "a value that this build knows")),
+                _ => Err(table.unknown(key, "a value supported by this build")),
             }
         };
         Ok(Self {
@@ -305,15 +338,16 @@ impl TrainSpec {
         })
     }
 
-    /// Samples in one logical shard.
+    /// The number of samples per logical shard.
     #[must_use]
     pub fn samples_per_shard(&self) -> u32 {
         self.global_batch_size / self.logical_shards
     }
 }
 
-/// Refuses a job that says twice where it stops. One that does not say it stops when it gets no better; one
-/// that leaves its batch or optimizer to the defaults keeps its best parameters wherever it stops.
+/// Validates the stopping condition and applies its defaults. Setting both `epochs` and `steps` is
+/// an error, and setting neither enables early stopping. A job that uses default batch or optimizer
+/// settings always keeps its best parameters.
 pub fn judge_stop(resolved: &mut Resolved<'_>) {
     let draft = resolved.draft();
     let is_written = |path| draft.value(path).is_some();
@@ -326,7 +360,7 @@ pub fn judge_stop(resolved: &mut Resolved<'_>) {
     let keeps_best = !own.into_iter().all(is_written) && !is_written("train.best");
     match (is_written("train.steps"), is_written("train.epochs")) {
         (true, true) => {
-            let message = "both epochs and steps say where to stop; remove one of them";
+            let message = "both epochs and steps are set; remove one of them";
             resolved.refuse("train.steps", message);
         }
         (false, false) => {
@@ -342,16 +376,16 @@ pub fn judge_stop(resolved: &mut Resolved<'_>) {
     }
 }
 
-/// "the nearest that do are 4 and 8": what to write instead of a number of shards that does not
-/// divide the batch.
+/// Suggests valid shard counts near one that does not divide the batch, for example "the nearest
+/// divisors are 4 and 8".
 fn nearest_divisors(batch: u32, shards: u32) -> String {
     let divides = |candidate: &u32| batch.is_multiple_of(*candidate);
     let below = (1..shards).rev().find(divides);
     let above = (shards..=batch.min(MAX_SHARDS)).find(divides);
     match (below, above) {
-        (Some(below), Some(above)) => format!("the nearest that do are {below} and {above}"),
-        (Some(one), None) | (None, Some(one)) => format!("the nearest that does is {one}"),
-        (None, None) => "1 does".to_owned(),
+        (Some(below), Some(above)) => format!("the nearest divisors are {below} and {above}"),
+        (Some(one), None) | (None, Some(one)) => format!("the nearest divisor is {one}"),
+        (None, None) => "use 1".to_owned(),
     }
 }
 
@@ -360,7 +394,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_value_of_a_later_build_is_refused_and_not_taken_for_the_default() {
+    fn value_from_a_newer_build_is_rejected_instead_of_defaulted() {
         let mut table = Table::default();
         for (key, text) in [
             ("train.seed", "0"),
@@ -374,11 +408,14 @@ mod tests {
         ] {
             table.set(key, text, Decides::State);
         }
-        let train = TrainSpec::of(&table).expect("values of this build");
+        let train = TrainSpec::of(&table).expect("supported values");
         assert_eq!(train.precision, Precision::Bf16);
         table.set("train.precision", "fp8", Decides::State);
-        let refused = TrainSpec::of(&table).expect_err("a later build's");
-        let refused = refused.to_string();
-        assert!(refused.contains("\"fp8\" for train.precision"), "{refused}");
+        let rejected = TrainSpec::of(&table).expect_err("unsupported value");
+        let rejected = rejected.to_string();
+        assert!(
+            rejected.contains("\"fp8\" for train.precision"),
+            "{rejected}"
+        );
     }
 }

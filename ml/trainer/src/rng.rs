@@ -1,17 +1,18 @@
-//! Random numbers that depend on nothing but their key and their place: Philox4x32-10 (Salmon et
-//! al., "Parallel random numbers: as easy as 1, 2, 3", SC 2011), a counter-based generator.
+//! Counter-based random numbers that depend only on a key and a position: Philox4x32-10 (Salmon et
+//! al., "Parallel random numbers: as easy as 1, 2, 3", SC 2011).
 //!
-//! A stream is named by what it is for (a job's seed, step, shard and site, or a seed and a
-//! parameter); its element `i` can be computed without the ones before it. No state is shared, so
-//! that a draw in one place never changes another. Not here: the order of samples
-//! ([`muster_data::permutation`]), which uses the same function with keys of its own.
+//! A stream is identified by its purpose: either a seed, step, shard and site, or a seed and a
+//! parameter name. Element `i` can be computed without the preceding ones. No state is shared, so
+//! drawing from one stream never affects another. Sample shuffling ([`muster_data::permutation`])
+//! uses the same generator with separate keys.
 
 pub use muster_data::philox::philox;
 #[cfg(feature = "cube")]
 pub(crate) use muster_data::philox::{MULTIPLIERS, ROUNDS, WEYL};
 
-/// An endless sequence of words. The first half of Philox's counter is the place in the stream; the key and
-/// the second half are 128 bits of a hash of the stream's name, so that two streams never meet.
+/// An infinite sequence of random words. The first half of the Philox counter is the position in
+/// the stream. The key and the second half are 128 bits of a hash of the stream's name, so streams
+/// do not overlap.
 #[derive(Clone, Copy, Debug)]
 struct Stream {
     key: [u32; 2],
@@ -19,7 +20,8 @@ struct Stream {
 }
 
 impl Stream {
-    /// The stream with the name `purpose` and `parts`, which have fixed lengths, but for the last one.
+    /// Derives a stream from `purpose` and `parts`. All parts except the last must have fixed
+    /// lengths.
     fn new(purpose: &str, parts: &[&[u8]]) -> Self {
         let mut hasher = blake3::Hasher::new_derive_key(purpose);
         for part in parts {
@@ -34,7 +36,7 @@ impl Stream {
         }
     }
 
-    /// Words `4*block` to `4*block + 3`.
+    /// Returns words `4*block` to `4*block + 3`.
     fn block(self, block: u64) -> [u32; 4] {
         let counter = [
             block as u32,
@@ -57,7 +59,8 @@ impl Stream {
         self.fill(out, |words| words.map(unit));
     }
 
-    /// Box and Muller's transform of pairs, in f64 with `libm`: the same bits on every machine.
+    /// Applies the Box-Muller transform in f64 with `libm`, which is bitwise identical on every
+    /// machine.
     fn normal(self, out: &mut [f32]) {
         let pair = |a: u32, b: u32| {
             // In (0, 1], so that the logarithm is finite.
@@ -75,12 +78,12 @@ impl Stream {
     }
 }
 
-/// The upper 24 bits as a number in `[0, 1)`, exactly.
+/// Converts the upper 24 bits exactly to a number in `[0, 1)`.
 fn unit(word: u32) -> f32 {
     (word >> 8) as f32 / 16_777_216.0
 }
 
-/// The random numbers of one logical shard in one step of a job.
+/// The random number generator for one logical shard in one step.
 #[derive(Clone, Debug)]
 pub struct ShardRng {
     seed: u64,
@@ -89,13 +92,14 @@ pub struct ShardRng {
 }
 
 impl ShardRng {
-    /// The random numbers of `shard` in the step that turns state `step` into the next.
+    /// Creates the generator for `shard` in the step that follows `step` completed steps.
     #[must_use]
     pub fn new(seed: u64, step: u64, shard: u32) -> Self {
         Self { seed, step, shard }
     }
 
-    /// The random numbers of the place `name` in a model. Two places of one name draw the same numbers.
+    /// Returns the stream for the model location `name`. Sites with the same name draw the same
+    /// numbers.
     #[must_use]
     pub fn site(&self, name: &str) -> Site {
         let parts = [
@@ -108,15 +112,16 @@ impl ShardRng {
     }
 }
 
-/// The random numbers of one place in a model, for one shard in one step.
+/// The random stream for one location in a model, such as a dropout layer, for one shard in one
+/// step.
 #[derive(Clone, Debug)]
 pub struct Site(Stream);
 
 impl Site {
-    /// A mask of inverted dropout: each element is `1 / keep` with probability `keep`, else 0.
+    /// Fills `out` with an inverted dropout mask: `1 / keep` with probability `keep`, otherwise 0.
     ///
     /// # Panics
-    /// When `keep` is not in `(0, 1]`.
+    /// Panics if `keep` is not in `(0, 1]`.
     pub fn mask(&self, keep: f32, out: &mut [f32]) {
         let (threshold, kept) = self.threshold(keep);
         self.0.fill(out, |words| {
@@ -124,41 +129,42 @@ impl Site {
         });
     }
 
-    /// The number below which a word's upper 24 bits are with probability `keep`, and `1 / keep`.
+    /// Returns the threshold that a word's upper 24 bits fall below with probability `keep`, and
+    /// `1 / keep`.
     pub(crate) fn threshold(&self, keep: f32) -> (u32, f32) {
         assert!(
             keep > 0.0 && keep <= 1.0,
-            "a mask keeps more than nothing and at most everything"
+            "the keep probability must be in (0, 1]"
         );
-        // As a comparison of numbers in [0, 1): the product is exact.
+        // The product is exact, so this is equivalent to comparing numbers in [0, 1).
         let threshold = (f64::from(keep) * 16_777_216.0).ceil() as u32;
         (threshold, 1.0 / keep)
     }
 
-    /// The key and the name of the site's stream.
+    /// Returns the key and name of the site's stream.
     #[cfg(feature = "cube")]
     pub(crate) fn words(&self) -> [u32; 4] {
         let Stream { key, name } = self.0;
         [key[0], key[1], name[0], name[1]]
     }
 
-    /// Uniform numbers in `[0, 1)`.
+    /// Fills `out` with uniform samples in `[0, 1)`.
     pub fn uniform(&self, out: &mut [f32]) {
         self.0.uniform(out);
     }
 
-    /// Numbers of the standard normal distribution.
+    /// Fills `out` with standard normal samples.
     pub fn normal(&self, out: &mut [f32]) {
         self.0.normal(out);
     }
 }
 
-/// The random numbers from which a parameter's first values are made.
+/// The random stream for initializing one parameter.
 #[derive(Clone, Debug)]
 pub struct ParamRng(Stream);
 
 impl ParamRng {
-    /// The random numbers of the parameter `name` in a job with that seed.
+    /// Creates the stream for the parameter `name` in a job with `seed`.
     #[must_use]
     pub fn new(seed: u64, name: &str) -> Self {
         Self(Stream::new(
@@ -167,12 +173,12 @@ impl ParamRng {
         ))
     }
 
-    /// Uniform numbers in `[0, 1)`.
+    /// Fills `out` with uniform samples in `[0, 1)`.
     pub fn uniform(&self, out: &mut [f32]) {
         self.0.uniform(out);
     }
 
-    /// Numbers of the standard normal distribution.
+    /// Fills `out` with standard normal samples.
     pub fn normal(&self, out: &mut [f32]) {
         self.0.normal(out);
     }

@@ -1,5 +1,5 @@
-//! How the learning rate moves: a factor that depends on the step alone. In f64 with `libm`, whose
-//! bits are the same on every machine.
+//! Learning rate schedules: linear warmup followed by a constant rate or cosine decay. Computed in
+//! f64 with `libm`, which is bitwise identical on every machine.
 
 use std::ops::Bound::Included;
 
@@ -7,26 +7,26 @@ use muster_cluster::job::key::{Decides, Key};
 use muster_cluster::job::spec::{MAX_STEPS, StopSpec};
 use muster_cluster::job::{Alternative, Choice, Resolved, Section, Table, TableError};
 
-/// A schedule multiplies the learning rate by a factor that depends on the step alone.
+/// A schedule, which multiplies the learning rate by a factor that depends only on the step.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct ScheduleSpec {
-    /// The factor rises linearly from `1/(warmup_steps+1)` over so many steps.
+    /// The number of steps over which the factor rises linearly from `1/(warmup_steps+1)`.
     pub warmup_steps: u64,
-    /// What happens after the warm-up.
+    /// The schedule after warmup.
     pub kind: ScheduleKind,
 }
 
-/// The shape of a schedule after its warm-up.
+/// The shape of a schedule after warmup.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum ScheduleKind {
-    /// Stays at 1.
+    /// The factor stays at 1.
     Constant,
-    /// Half a cosine from 1 to `final_factor` over `decay_steps` steps counted from the first
-    /// step of the job, warm-up included; stays there afterwards. `None`: over the whole job.
+    /// Cosine decay from 1 to `final_factor`, which is then held constant.
     Cosine {
-        /// How long the decay takes.
+        /// The step at which the decay ends, counted from the start of the job including warmup.
+        /// `None` means the end of the job.
         decay_steps: Option<u64>,
-        /// Where it ends.
+        /// The factor at the end of the decay.
         final_factor: f64,
     },
 }
@@ -35,17 +35,17 @@ const COSINE: [Key; 2] = [
     Key::whole("decay_steps", 1, MAX_STEPS, "600")
         .or_nothing()
         .decides(Decides::Steps)
-        .about("How long the decay takes, warm-up included; default: the whole job."),
+        .about("Length of the cosine decay in steps, including warmup; default: the whole job."),
     Key::number("final_factor", Included(0.0), Included(1.0), "0.0")
         .or_example()
         .decides(Decides::Steps)
-        .about("The part of the learning rate that is left at the end."),
+        .about("Final learning rate, as a fraction of the base learning rate."),
 ];
 
-/// In a table: a decay over the whole job.
+/// The stored value of `decay_steps` for a decay over the whole job.
 const WHOLE_JOB: &str = "all of them";
 
-/// The section `[schedule]` of a job file.
+/// Returns the schema of the `[schedule]` section of a job file.
 #[must_use]
 pub fn section() -> Section {
     let kind = Key::choice("kind", "schedule", &[], "\"constant\"").or_example();
@@ -55,15 +55,15 @@ pub fn section() -> Section {
     let alternative = |name, keys| Alternative { name, keys };
     Section {
         name: "schedule",
-        keys: vec![warmup.about("The learning rate rises over so many steps.")],
+        keys: vec![warmup.about("Number of steps of linear learning rate warmup.")],
         choice: Some(Choice {
-            key: kind.about("How the learning rate moves after the warm-up."),
+            key: kind.about("Learning rate schedule after warmup."),
             alternatives: vec![alternative("constant", &[]), alternative("cosine", &COSINE)],
         }),
     }
 }
 
-/// Has the table of a job say what follows from its other keys.
+/// Adds the implied `decay_steps` of a cosine schedule to a job's table.
 pub fn spell_out(table: &mut Table) {
     let key = "schedule.decay_steps";
     if table.get("schedule.kind") == Some("cosine") && table.get(key).is_none() {
@@ -71,7 +71,8 @@ pub fn spell_out(table: &mut Table) {
     }
 }
 
-/// Where a decay over the whole job ends, as an identity has it; `None` for any other schedule.
+/// Returns the end of a whole-job decay as it is hashed into the job's identity, or `None` for
+/// other schedules.
 pub(crate) fn end_of(spec: &ScheduleSpec, stop: StopSpec) -> Option<String> {
     match (spec.kind, stop) {
         (
@@ -90,7 +91,7 @@ pub(crate) fn end_of(spec: &ScheduleSpec, stop: StopSpec) -> Option<String> {
     }
 }
 
-/// Refuses a warm-up that leaves the decay no step.
+/// Rejects a warmup that leaves no steps for the decay.
 pub(crate) fn judge(spec: &ScheduleSpec, stop: StopSpec, resolved: &mut Resolved<'_>) {
     let ScheduleKind::Cosine { decay_steps, .. } = spec.kind else {
         return;
@@ -101,17 +102,18 @@ pub(crate) fn judge(spec: &ScheduleSpec, stop: StopSpec, resolved: &mut Resolved
     };
     let warmup = spec.warmup_steps;
     if let Some(end) = decay_steps.or(steps).filter(|end| *end <= warmup) {
-        let message = format!("warmup_steps = {warmup} leaves no step for the decay");
-        let expected = format!("expected fewer than the {end} that both take together");
+        let message = format!("warmup_steps = {warmup} leaves no steps for the decay");
+        let expected =
+            format!("expected fewer than {end}, the combined length of warmup and decay");
         resolved.refuse("schedule.warmup_steps", format!("{message}; {expected}"));
     }
 }
 
 impl ScheduleSpec {
-    /// The schedule of a job.
+    /// Reads the schedule from a job's settings.
     ///
     /// # Errors
-    /// Where the table lacks a key.
+    /// Returns an error if a key is missing or invalid.
     pub fn of(table: &Table) -> Result<Self, TableError> {
         Ok(Self {
             warmup_steps: table.value("schedule.warmup_steps")?,
@@ -124,17 +126,20 @@ impl ScheduleSpec {
                     },
                     final_factor: table.value("schedule.final_factor")?,
                 },
-                _ => return Err(table.unknown("schedule.kind", "a schedule of this build")),
+                _ => {
+                    return Err(
+                        table.unknown("schedule.kind", "a schedule supported by this build")
+                    );
+                }
             },
         })
     }
 }
 
-/// The factor of the learning rate in the step that turns state `step` into the next, in a job of
-/// `total_steps`. Always finite and in `[0, 1]`.
+/// Returns the learning rate factor for the step that follows `step` completed steps, in a job of
+/// `total_steps`. Always in `[0, 1]`.
 ///
-/// A warm-up that is as long as the decay, or longer, leaves the decay no step: after the warm-up the
-/// factor is `final_factor`.
+/// If the warmup is at least as long as the decay, the factor jumps to `final_factor` after warmup.
 #[must_use]
 pub fn factor(spec: &ScheduleSpec, total_steps: u64, step: u64) -> f64 {
     let warmup = spec.warmup_steps;
@@ -174,13 +179,13 @@ mod tests {
     }
 
     #[test]
-    fn warm_up_rises_linearly_and_ends_at_one() {
+    fn warmup_rises_linearly_and_ends_at_one() {
         let spec = ScheduleSpec {
             warmup_steps: 4,
             kind: ScheduleKind::Constant,
         };
         let factors: Vec<f64> = (0..6).map(|step| factor(&spec, 100, step)).collect();
-        // The quotients themselves are correctly rounded.
+        // Division is correctly rounded, so the comparison is exact.
         assert_eq!(
             factors,
             [1.0 / 5.0, 2.0 / 5.0, 3.0 / 5.0, 4.0 / 5.0, 1.0, 1.0]
@@ -191,7 +196,7 @@ mod tests {
     fn cosine_falls_from_one_to_its_final_factor() {
         let spec = cosine(10, None, 0.2);
         assert_eq!(factor(&spec, 110, 10), 1.0);
-        // Half-way the cosine is 0, and a third of the way it is a half, to a few roundings.
+        // The cosine is 0 halfway and 0.5 a third of the way, up to rounding.
         assert!((factor(&spec, 110, 60) - 0.6).abs() < 1e-15);
         assert!((factor(&cosine(0, Some(90), 0.0), 7, 30) - 0.75).abs() < 1e-15);
         assert_eq!(factor(&spec, 110, 110), 0.2);
@@ -220,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn warm_up_as_long_as_the_job_leaves_the_decay_nothing() {
+    fn warmup_as_long_as_the_job_skips_the_decay() {
         let spec = cosine(100, None, 0.5);
         assert_eq!(factor(&spec, 100, 99), 100.0 / 101.0);
         assert_eq!(factor(&spec, 100, 100), 0.5);

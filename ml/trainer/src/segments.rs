@@ -1,5 +1,5 @@
-//! How the elements of an arena, and the optimizer's state with them, are divided into segments. Which
-//! rank keeps which segment is decided elsewhere; the division knows nothing of ranks.
+//! Splits the arena, and the optimizer state with it, into a fixed number of contiguous segments.
+//! The split is independent of the ranks; segments are assigned to ranks elsewhere.
 
 use std::ops::Range;
 
@@ -8,33 +8,34 @@ use muster_cluster::segments::NUM_SEGMENTS;
 /// Segments start at a multiple of this many elements (4 KiB).
 const BLOCK: usize = 1024;
 
-/// The division of an arena of `num_elements` into segments.
+/// The split of an arena of `num_elements` into segments.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Cut {
     num_elements: usize,
 }
 
 impl Cut {
-    /// The division of an arena of that length.
+    /// Creates the split for an arena of `num_elements`.
     #[must_use]
     pub fn new(num_elements: usize) -> Self {
         Self { num_elements }
     }
 
-    /// The elements of a segment; empty for some segments of a small arena, and beyond the last.
+    /// Returns a segment's element range. It is empty for some segments of a small arena, and for
+    /// indices past the last segment.
     #[must_use]
     pub fn range(self, segment: u32) -> Range<usize> {
         let num_blocks = self.num_elements.div_ceil(BLOCK) as u128;
         let bound = |segment: u32| {
             let segment = u128::from(segment.min(NUM_SEGMENTS));
             let block = num_blocks * segment / u128::from(NUM_SEGMENTS);
-            let block = usize::try_from(block).expect("a part of a usize is a usize");
+            let block = usize::try_from(block).expect("a fraction of a usize fits in a usize");
             block.saturating_mul(BLOCK).min(self.num_elements)
         };
         bound(segment)..bound(segment.saturating_add(1))
     }
 
-    /// The segments in which these elements lie, each with those of them that do.
+    /// Returns the segments that overlap `elements`, each with the overlapping range.
     pub fn parts(self, elements: Range<usize>) -> impl Iterator<Item = (u32, Range<usize>)> {
         all().filter_map(move |segment| {
             let own = self.range(segment);
@@ -44,7 +45,7 @@ impl Cut {
     }
 }
 
-/// The numbers of all segments.
+/// Returns the indices of all segments.
 pub fn all() -> impl Iterator<Item = u32> {
     0..NUM_SEGMENTS
 }

@@ -13,31 +13,33 @@ use crate::{segments, trace};
 
 const _: () = assert!(
     cfg!(target_endian = "little"),
-    "hashes and checkpoint files hold little-endian values as they lie in memory"
+    "hashes and checkpoint files use in-memory values directly and require little-endian"
 );
 
-/// Parameters, buffers and optimizer state after `step()` updates, or some of them.
+/// A full or partial copy of the parameters, buffers and optimizer state after `step()` updates.
 #[derive(Debug, PartialEq)]
 pub struct Snapshot {
     pub(crate) step: Step,
     pub(crate) trace: [u8; 32],
     pub(crate) layout: Layout,
-    /// `None` where only the optimizer's state was copied.
+    /// The parameters; `None` if only optimizer state was copied.
     pub(crate) arena: Option<Vec<f32>>,
-    /// Of a divided model instead: the parameters of the segments that were copied, and the hash of all.
-    pub(crate) divided: BTreeMap<u32, Vec<f32>>,
+    /// For a partitioned model: the parameters of the copied segments. `arena_hash` then covers all
+    /// parameters.
+    pub(crate) partitioned: BTreeMap<u32, Vec<f32>>,
     pub(crate) arena_hash: Option<String>,
     pub(crate) optimizer: State,
-    /// The names of classes, and the means and deviations of features: new samples must be read with
-    /// them before the model can use them.
+    /// The class names and the feature means and deviations, needed to preprocess new samples for
+    /// the model.
     pub(crate) facts: Facts,
     pub(crate) card: Option<Card>,
-    /// The best evaluation before this step, with its parameters in the segments that were copied.
+    /// The best evaluation before this step, with its parameters for the copied segments.
     pub(crate) best: Option<(Score, BTreeMap<u32, Vec<f32>>)>,
 }
 
 impl Snapshot {
-    /// A state that is all in one vector; `None` where only its place is wanted.
+    /// Creates a snapshot of state that is stored as a single vector. With `arena = None`, it
+    /// records only the position.
     #[must_use]
     pub fn of_arena(head: Head, layout: Layout, arena: Option<Vec<f32>>) -> Self {
         let segments = segments::all().map(|segment| (segment, Vec::new()));
@@ -46,7 +48,7 @@ impl Snapshot {
             trace: head.trace,
             layout,
             arena,
-            divided: BTreeMap::new(),
+            partitioned: BTreeMap::new(),
             arena_hash: None,
             optimizer: State {
                 vectors: &[],
@@ -58,25 +60,26 @@ impl Snapshot {
         }
     }
 
-    /// Of a divided model, with the hash that its ranks have found for all parameters.
+    /// Sets the hash of all parameters, which the ranks of a partitioned model compute together.
     #[must_use]
     pub fn with_arena_hash(self, arena_hash: Option<String>) -> Self {
         Self { arena_hash, ..self }
     }
 
-    /// The number of updates that led to it.
+    /// Returns the number of completed steps.
     #[must_use]
     pub fn step(&self) -> Step {
         self.step
     }
 
-    /// The running hash of the samples that were read, in hex.
+    /// Returns the running hash of the samples read, in hex.
     #[must_use]
     pub fn trace(&self) -> String {
         hex(self.trace)
     }
 
-    /// BLAKE3 of the arena, in hex; `None` where it was not copied.
+    /// Returns the BLAKE3 hash of the arena in hex, or `None` if the arena was not copied and no
+    /// hash was set.
     #[must_use]
     pub fn arena_hash(&self) -> Option<String> {
         self.arena
@@ -85,26 +88,26 @@ impl Snapshot {
             .or_else(|| self.arena_hash.clone())
     }
 
-    /// The optimizer's state, as far as it was copied.
+    /// Returns the copied optimizer state.
     #[must_use]
     pub fn optimizer(&self) -> &State {
         &self.optimizer
     }
 }
 
-/// The step and the trace of a state, without its values.
+/// The position of a training state (step and trace), without its values.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Head {
-    /// The number of updates that led to it.
+    /// The number of completed steps.
     pub step: Step,
-    /// The running hash of the samples that were read.
+    /// The running hash of the samples read.
     pub trace: [u8; 32],
-    /// The best evaluation before this step, where the job keeps its parameters.
+    /// The best evaluation before this step, if the job keeps its best parameters.
     pub best: Option<Score>,
 }
 
 impl Head {
-    /// The state of a job that has made no step.
+    /// Returns the position before the first step.
     #[must_use]
     pub fn start() -> Self {
         Self {
@@ -114,7 +117,7 @@ impl Head {
         }
     }
 
-    /// The state behind the next step, which has read the samples of these digests, by shard.
+    /// Returns the position after the next step, given that step's sample digests in shard order.
     #[must_use]
     pub fn next(&self, digests: impl IntoIterator<Item = [u8; 32]>) -> Self {
         Self {
@@ -124,19 +127,19 @@ impl Head {
         }
     }
 
-    /// The running hash of the samples that were read, in hex.
+    /// Returns the running hash of the samples read, in hex.
     #[must_use]
     pub fn trace(&self) -> String {
         hex(self.trace)
     }
 }
 
-/// 32 bytes in hex.
+/// Formats 32 bytes as hex.
 pub(crate) fn hex(bytes: [u8; 32]) -> String {
     blake3::Hash::from(bytes).to_hex().to_string()
 }
 
-/// BLAKE3 over the little-endian values of an arena, in hex.
+/// Returns the BLAKE3 hash of an arena's little-endian values, in hex.
 pub(crate) fn arena_hash(values: &[f32]) -> String {
     blake3::hash(bytemuck::cast_slice(values))
         .to_hex()

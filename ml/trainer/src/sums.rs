@@ -1,5 +1,6 @@
-//! The sum of a step as a rank has it that keeps some segments of the model. It comes part by part and in any order: the
-//! rank keeps what moves its own segments, and counts all of the norm, or some blocks of it while others count the rest.
+//! A step's gradient sum on a rank that holds only some segments of the model. The sum arrives in
+//! parts, in any order. The rank stores the parts for its own segments, and computes either the
+//! entire gradient norm or some of its blocks while other ranks compute the rest.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -7,34 +8,35 @@ use std::ops::Range;
 
 use crate::arena::Layout;
 use crate::clip::{BLOCK, block_squares};
-use crate::finite::{NoNumber, NotFinite, VectorFacts};
+use crate::finite::{NonFiniteKind, NotFinite, VectorFacts};
 use crate::segments::Cut;
 
-/// The sum over all shards of a step, while it comes.
+/// Collects the sum over all shards of a step as its parts arrive.
 #[derive(Debug)]
 pub struct IncomingSums {
     layout: Layout,
     cut: Cut,
     divisor: f32,
     kept: BTreeMap<u32, Vec<f32>>,
-    /// By the number of a block of the norm: the sum of its squares.
+    /// The sum of squares of each norm block, by block index.
     squares: BTreeMap<usize, f64>,
-    /// The values of blocks that came in part, and how many of each are there.
+    /// Partially received blocks: their values and the number received.
     partial: BTreeMap<usize, (Vec<f32>, usize)>,
     not_finite: Option<NotFinite>,
 }
 
-/// What a rank needs of a step's sum.
+/// The part of a step's sum that a rank needs for its update.
 #[derive(Clone, Debug)]
 pub struct SegmentSums {
-    /// By the numbers of the segments that are kept.
+    /// The sums for the segments held, by segment index.
     pub(crate) segments: BTreeMap<u32, Vec<f32>>,
-    /// Those of the whole sum.
+    /// The norm and first non-finite value of the entire sum.
     pub(crate) facts: VectorFacts,
 }
 
 impl IncomingSums {
-    /// Of these segments the sums are kept. The norm is that of the sum divided by `num_shards`.
+    /// Creates a collector that stores the segments `kept` and computes the norm of
+    /// `sum / num_shards`.
     #[must_use]
     pub fn new(layout: &Layout, kept: impl IntoIterator<Item = u32>, num_shards: u32) -> Self {
         let cut = Cut::new(layout.len());
@@ -50,7 +52,8 @@ impl IncomingSums {
         }
     }
 
-    /// Keeps the elements of the sum from `start` on, as far as they lie in its segments.
+    /// Stores the parts of `values`, which start at offset `start`, that overlap this rank's
+    /// segments.
     pub fn keep(&mut self, start: usize, values: &[f32]) {
         let range = start..start + values.len();
         for (segment, kept) in &mut self.kept {
@@ -63,10 +66,11 @@ impl IncomingSums {
         }
     }
 
-    /// Counts these elements into the norm. A block of the norm is counted by one rank, each element once.
+    /// Adds `values` to the norm. Each block must be counted by a single rank, and each element
+    /// once.
     pub fn count(&mut self, start: usize, values: &[f32]) {
         let range = start..start + values.len();
-        self.not_finite = NotFinite::find_beside(self.not_finite, start, values);
+        self.not_finite = NotFinite::find_in_part(self.not_finite, start, values);
         for block in range.start / BLOCK..range.end.div_ceil(BLOCK) {
             let whole = block * BLOCK..((block + 1) * BLOCK).min(self.layout.len());
             let inside = whole.start.max(range.start)..whole.end.min(range.end);
@@ -79,7 +83,8 @@ impl IncomingSums {
         }
     }
 
-    /// The norm sums each block in one order, whatever the order is in which its parts come.
+    /// Buffers a block until it is complete, so that the summation order is independent of the
+    /// arrival order.
     fn add_to_block(
         &mut self,
         block: usize,
@@ -103,8 +108,8 @@ impl IncomingSums {
         }
     }
 
-    /// What was counted here, for the other ranks: the first value that is no number (place, kind from 1), and then
-    /// each block (number, bits of its squares).
+    /// Encodes this rank's partial results for other ranks: the first non-finite value (index, kind
+    /// starting at 1), then each block (index, f64 bits of its sum of squares).
     #[must_use]
     pub fn counted(&self) -> Vec<u64> {
         let found = self
@@ -117,15 +122,15 @@ impl IncomingSums {
         found.into_iter().chain(blocks).collect()
     }
 
-    /// Takes what another rank has counted.
+    /// Merges another rank's partial results from [`Self::counted`].
     pub fn learn(&mut self, counted: &[u64]) {
         let Some(([at, kind], blocks)) = counted.as_chunks().0.split_first() else {
             return;
         };
         let mut kinds = [
-            NoNumber::Nan,
-            NoNumber::Infinity,
-            NoNumber::NegativeInfinity,
+            NonFiniteKind::Nan,
+            NonFiniteKind::Infinity,
+            NonFiniteKind::NegativeInfinity,
         ]
         .into_iter();
         let value = kinds.find(|value| *value as u64 + 1 == *kind);
@@ -140,15 +145,15 @@ impl IncomingSums {
         );
     }
 
-    /// The sums, once all of the norm is counted; else `None`.
+    /// Returns the sums, or `None` if any block of the norm is missing.
     #[must_use]
     pub fn finish(self) -> Option<SegmentSums> {
-        let is_whole = self
+        let is_complete = self
             .squares
             .keys()
             .copied()
             .eq(0..self.layout.len().div_ceil(BLOCK));
-        is_whole.then(|| SegmentSums {
+        is_complete.then(|| SegmentSums {
             segments: self.kept,
             facts: VectorFacts {
                 norm: self
@@ -162,7 +167,7 @@ impl IncomingSums {
     }
 }
 
-/// `left + right`, in the memory of one that is not borrowed.
+/// Returns `left + right`, reusing an owned operand's memory if there is one.
 #[must_use]
 pub fn add<'a>(left: Cow<'a, [f32]>, right: Cow<'a, [f32]>) -> Cow<'a, [f32]> {
     let (mut sum, other) = match left {
@@ -182,7 +187,7 @@ mod tests {
     use crate::clip::global_norm;
 
     #[test]
-    fn a_sum_that_comes_in_parts_has_the_norm_of_the_whole() {
+    fn sum_received_in_parts_has_the_same_norm() {
         let mut layout = Layout::default();
         layout.push("a", [3, 40_000], Group::Weight);
         layout.push("mean", [7], Group::Buffer);

@@ -1,12 +1,14 @@
-//! The running hash of the samples that a job read, and its computation without training.
+//! The trace: a running hash of the samples that a job has read. [`Replay`] recomputes it without
+//! training.
 //!
 //! ```text
-//! shard(step, s) = BLAKE3(row numbers of its samples, in order)          in a note beside each contribution
+//! shard(step, s) = BLAKE3(row numbers of its samples, in order)    sent in each shard note
 //! trace(0)       = BLAKE3("muster trace 1")
 //! trace(step+1)  = BLAKE3(trace(step), step, shard(step, 0), shard(step, 1), ...)
 //! ```
-//! All numbers are little-endian u64. The trainer takes the shards' digests from the ranks' notes. A
-//! [`Replay`] computes them from the samples that the ranks had to read, and counts those.
+//! All numbers are little-endian u64. The trainer takes the shard digests from the ranks' notes. A
+//! [`Replay`] computes them from the samples that the ranks should have read, and counts those
+//! samples.
 
 use muster_cluster::{ShardId, Step};
 
@@ -14,12 +16,12 @@ use crate::data::Dataset;
 use crate::permutation::SampleOrder;
 use crate::recipe::Recipe;
 
-/// The trace before the first step.
+/// Returns the trace before the first step.
 pub(crate) fn start() -> [u8; 32] {
     blake3::hash(b"muster trace 1").into()
 }
 
-/// The digest of the rows that a shard's samples are.
+/// Hashes the row numbers of a shard's samples.
 pub(crate) fn shard_digest(dataset: &Dataset, ids: &[u64]) -> [u8; 32] {
     let mut digest = blake3::Hasher::new();
     for &id in ids {
@@ -28,7 +30,7 @@ pub(crate) fn shard_digest(dataset: &Dataset, ids: &[u64]) -> [u8; 32] {
     digest.finalize().into()
 }
 
-/// The trace after a step, from the trace before it and the digests of its shards in shard order.
+/// Returns the trace after a step, given the previous trace and the step's digests in shard order.
 pub(crate) fn after_step(
     trace: [u8; 32],
     step: Step,
@@ -43,23 +45,23 @@ pub(crate) fn after_step(
     next.finalize().into()
 }
 
-/// A sample that a step reads although an earlier shard or step of the epoch has read it.
+/// An error for a sample that is read twice in one epoch.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("step {step} reads row {row} of the data in shard {shard}, which epoch {epoch} had before")]
+#[error("step {step}, shard {shard} reads data row {row}, which was already read in epoch {epoch}")]
 pub struct ReadTwice {
-    /// The step, by the number of steps before it.
+    /// The zero-based step.
     pub step: Step,
     /// The shard that reads the sample again.
     pub shard: ShardId,
-    /// The row of the data file, from 0.
+    /// The zero-based row of the data file.
     pub row: u64,
-    /// The epoch, from 0.
+    /// The zero-based epoch.
     pub epoch: u64,
 }
 
-/// The steps of a job as they follow from its data and its seed, without a model: the trace, and a count
-/// of every sample of every epoch. Steps run over the ends of epochs, so that no tail of one is
-/// dropped; the last epoch of a job may be incomplete.
+/// Replays a job's sample order from its data and seed, without a model. Computes the trace and
+/// checks that each epoch reads every sample once. Steps span epoch boundaries, so no samples are
+/// dropped; a job's last epoch may be incomplete.
 #[derive(Debug)]
 pub struct Replay<'a> {
     dataset: &'a Dataset,
@@ -68,13 +70,13 @@ pub struct Replay<'a> {
     step: Step,
     trace: [u8; 32],
     num_whole_epochs: u64,
-    /// Whether the present epoch has read each sample, and the number of samples that it has read.
-    had: Vec<bool>,
+    /// Whether each sample has been read in the current epoch.
+    seen: Vec<bool>,
     num_had: u64,
 }
 
 impl<'a> Replay<'a> {
-    /// A replay before the first step. `None` where there is no sample to train on.
+    /// Starts a replay before the first step. Returns `None` if there are no training samples.
     #[must_use]
     pub fn new(recipe: &Recipe, dataset: &'a Dataset) -> Option<Self> {
         let (train, num_samples) = (&recipe.train, dataset.train_len());
@@ -90,15 +92,15 @@ impl<'a> Replay<'a> {
             step: Step(0),
             trace: start(),
             num_whole_epochs: 0,
-            had: vec![false; dataset.train_len() as usize],
+            seen: vec![false; dataset.train_len() as usize],
             num_had: 0,
         })
     }
 
-    /// Makes the next step.
+    /// Replays the next step.
     ///
     /// # Errors
-    /// When an epoch reads a sample twice. The replay cannot go on then.
+    /// Returns an error if an epoch reads a sample twice. The replay cannot continue after that.
     pub fn advance(&mut self) -> Result<(), ReadTwice> {
         let mut shards = Vec::new();
         for shard in (0..self.num_shards).map(ShardId) {
@@ -113,10 +115,10 @@ impl<'a> Replay<'a> {
         Ok(())
     }
 
-    /// Counts a sample. When an epoch has read as many samples as there are, and none twice, it has read
-    /// each once.
+    /// Records a sample. An epoch is complete once it has read as many distinct samples as the
+    /// dataset has.
     fn count(&mut self, shard: ShardId, id: u64) -> Result<(), ReadTwice> {
-        if std::mem::replace(&mut self.had[id as usize], true) {
+        if std::mem::replace(&mut self.seen[id as usize], true) {
             return Err(ReadTwice {
                 step: self.step,
                 shard,
@@ -128,30 +130,30 @@ impl<'a> Replay<'a> {
         if self.num_had == self.dataset.train_len() {
             self.num_whole_epochs += 1;
             self.num_had = 0;
-            self.had.fill(false);
+            self.seen.fill(false);
         }
         Ok(())
     }
 
-    /// The number of steps made so far.
+    /// The number of steps replayed so far.
     #[must_use]
     pub fn step(&self) -> Step {
         self.step
     }
 
-    /// The trace after these steps, in hex.
+    /// Returns the current trace, in hex.
     #[must_use]
     pub fn trace(&self) -> String {
         blake3::Hash::from(self.trace).to_hex().to_string()
     }
 
-    /// The epochs in which every sample was read exactly once.
+    /// The number of complete epochs, in which every sample was read exactly once.
     #[must_use]
     pub fn num_whole_epochs(&self) -> u64 {
         self.num_whole_epochs
     }
 
-    /// The number of samples that the present, incomplete epoch has read, each once.
+    /// The number of samples read so far in the current, incomplete epoch.
     #[must_use]
     pub fn num_had(&self) -> u64 {
         self.num_had
@@ -164,10 +166,10 @@ mod tests {
     use crate::trainer::tests::{ADAMW, job, run, trainer};
 
     #[test]
-    fn a_replay_finds_the_trace_of_every_step_without_a_model() {
-        let folder = tempfile::tempdir().expect("a folder");
+    fn replay_matches_the_trainers_trace_at_every_step() {
+        let folder = tempfile::tempdir().expect("a temporary folder");
         let spec = job(folder.path(), ADAMW);
-        let dataset = Dataset::load(&spec.data).expect("good rows");
+        let dataset = Dataset::load(&spec.data).expect("valid rows");
         let (mut trainer, mut replay) = (
             trainer(&spec),
             Replay::new(&spec, &dataset).expect("samples"),
@@ -188,10 +190,10 @@ mod tests {
     }
 
     #[test]
-    fn a_replay_with_another_seed_is_another() {
-        let folder = tempfile::tempdir().expect("a folder");
+    fn different_seed_gives_a_different_trace() {
+        let folder = tempfile::tempdir().expect("a temporary folder");
         let mut spec = job(folder.path(), ADAMW);
-        let dataset = Dataset::load(&spec.data).expect("good rows");
+        let dataset = Dataset::load(&spec.data).expect("valid rows");
         let of = |recipe: &Recipe| {
             let mut replay = Replay::new(recipe, &dataset).expect("samples");
             replay.advance().expect("each sample once");
@@ -203,15 +205,15 @@ mod tests {
     }
 
     #[test]
-    fn a_sample_that_comes_twice_is_named() {
-        let folder = tempfile::tempdir().expect("a folder");
+    fn sample_read_twice_is_reported() {
+        let folder = tempfile::tempdir().expect("a temporary folder");
         let spec = job(folder.path(), ADAMW);
-        let dataset = Dataset::load(&spec.data).expect("good rows");
+        let dataset = Dataset::load(&spec.data).expect("valid rows");
         let mut replay = Replay::new(&spec, &dataset).expect("samples");
-        // As if the first step had read what the second shard of it reads.
+        // Pretend that a sample of shard 1 was already read in the first step.
         let id = replay.order.ids(0, ShardId(1))[0];
-        replay.count(ShardId(3), id).expect("for the first time");
-        let twice = replay.advance().expect_err("it was read");
+        replay.count(ShardId(3), id).expect("first read");
+        let twice = replay.advance().expect_err("second read");
         assert_eq!(
             twice,
             ReadTwice {

@@ -1,21 +1,22 @@
-//! The state of a job on one rank, and the step that moves it:
+//! A job's training state on one rank, and the training step:
 //! `state = update(state, reduced(contributions))`.
 //!
 //! ```text
-//!   contribute(shard) for own shards --> (reduced over all ranks, elsewhere) --> apply(reduced, notes)
-//!         reads arena, samples                                    moves arena, optimizer, step, trace
+//!   contribute(shard) per local shard --> (all-reduce, elsewhere) --> apply(reduced, notes)
+//!         reads arena, samples                        updates arena, optimizer, step, trace
 //! ```
 //!
-//! Nothing here knows how many ranks there are: a shard's contribution depends on the state, the
-//! step and the shard's number alone. Not here: the files of a checkpoint ([`crate::checkpoint`]).
+//! This module is independent of the number of ranks: a shard's contribution (its gradient and
+//! metrics) depends only on the state, the step and the shard id. See [`crate::checkpoint`] for
+//! checkpoint files.
 
 mod contribution;
 mod costs;
-mod divided;
 mod error;
 mod evaluations;
 mod optimizer_segments;
 mod parameters;
+mod partitioned;
 mod snapshot;
 mod state_transfer;
 mod update;
@@ -28,7 +29,7 @@ use muster_cluster::{ShardId, Step};
 pub use self::costs::Trial;
 pub use self::error::{Error, Extreme};
 use self::evaluations::Evaluations;
-use self::parameters::{Kept, place_state};
+use self::parameters::{Storage, place_state};
 use crate::arena::Layout;
 use crate::checkpoint::Card;
 use crate::data::Dataset;
@@ -46,20 +47,20 @@ pub use crate::snapshot::{Head, Snapshot};
 use crate::trace;
 use crate::vector::{DeviceError, Vector, View};
 
-/// Held-out samples in one evaluation chunk. It decides the bits of an evaluation.
+/// The number of validation samples per evaluation chunk. Changing it changes evaluation results.
 pub const SAMPLES_PER_EVAL_CHUNK: u64 = 64;
 
-/// A model in training: parameters, optimizer, data, and how far it is.
+/// A model being trained: its parameters, optimizer, data and progress.
 pub struct Trainer {
     learner: Box<dyn Learner>,
     dataset: Dataset,
     layout: Layout,
     cut: Cut,
-    arena: Kept,
+    arena: Storage,
     optimizer: AnyOptimizer,
     order: SampleOrder,
     schedule: ScheduleSpec,
-    /// Its rule, and the learning rate before the schedule.
+    /// The update rule and base learning rate.
     optimizer_spec: OptimizerSpec,
     samples_per_shard: usize,
     clip_norm: Option<f64>,
@@ -72,20 +73,20 @@ pub struct Trainer {
     identity: String,
     reading: Duration,
     evaluations: Evaluations,
-    /// What checkpoints say of the model.
+    /// The model card written to checkpoints.
     card: Option<Card>,
 }
 
 /// The result of a step.
 #[derive(Clone, Debug, PartialEq)]
 pub struct StepReport {
-    /// The number of steps made, this one and those that were skipped included.
+    /// The number of completed steps, including this one and any skipped steps.
     pub step: Step,
-    /// Why no update was made, where the job skips such steps.
+    /// The reason the update was skipped, if the job skips non-finite steps.
     pub skipped: Option<Fault>,
     /// The mean of each metric over the global batch.
     pub means: BTreeMap<String, f64>,
-    /// The global norm of the gradient, before clipping; NaN for a step that was skipped.
+    /// The global gradient norm before clipping; NaN for a skipped step.
     pub grad_norm: f64,
     /// The learning rate that was used.
     pub learning_rate: f64,
@@ -103,11 +104,11 @@ impl std::fmt::Debug for Trainer {
 }
 
 impl Trainer {
-    /// The initial state of a job: values drawn from its seed, no step applied.
+    /// Creates a job's initial state, with parameters initialized from its seed.
     ///
     /// # Errors
-    /// [`Error::Unfit`] where the data and the job do not go together, [`Error::WrongInit`] for a
-    /// learner that contradicts itself.
+    /// Returns [`Error::Unfit`] if the data or model does not match the job, and
+    /// [`Error::WrongInit`] if the learner's initial values do not match its layout.
     pub fn new(
         recipe: &Recipe,
         learner: Box<dyn Learner>,
@@ -129,15 +130,16 @@ impl Trainer {
             )));
         }
         let (arena, optimizer) = place_state(learner.device(), values, &recipe.optimizer, &layout)?;
-        let state = (Kept::Whole(arena), optimizer);
+        let state = (Storage::Whole(arena), optimizer);
         Self::with_state(recipe, learner, dataset, layout, state)
     }
 
-    /// [`Self::new`] for parameters that are divided over ranks. It keeps none before [`Self::keep`] has said which,
-    /// and [`Self::begin`] or [`Self::restore`] has given them values.
+    /// Like [`Self::new`], for parameters that are sharded across ranks. The trainer holds no
+    /// parameters until [`Self::keep`] selects segments and [`Self::begin`] or [`Self::restore`]
+    /// fills them.
     ///
     /// # Errors
-    /// As [`Self::new`].
+    /// Returns the same errors as [`Self::new`].
     pub fn divided(
         recipe: &Recipe,
         learner: Box<dyn Learner>,
@@ -146,7 +148,7 @@ impl Trainer {
         let layout = learner.layout();
         check_names(&layout)?;
         let optimizer = AnyOptimizer::Host(Optimizer::without_values(&recipe.optimizer, &layout));
-        let state = (Kept::Divided(BTreeMap::new()), optimizer);
+        let state = (Storage::Partitioned(BTreeMap::new()), optimizer);
         Self::with_state(recipe, learner, dataset, layout, state)
     }
 
@@ -155,14 +157,14 @@ impl Trainer {
         learner: Box<dyn Learner>,
         dataset: Dataset,
         layout: Layout,
-        (arena, optimizer): (Kept, AnyOptimizer),
+        (arena, optimizer): (Storage, AnyOptimizer),
     ) -> Result<Self, Error> {
         let train = &recipe.train;
         let num_samples = dataset.train_len();
         if num_samples == 0 || dataset.heldout_len() == 0 {
             return Err(Error::Unfit(format!(
-                "data.holdout = {} leaves {num_samples} samples to train and {} to evaluate; \
-                 each needs one at least",
+                "data.holdout = {} leaves {num_samples} training samples and {} validation \
+                 samples; each set needs at least one",
                 recipe.data.holdout,
                 dataset.heldout_len()
             )));
@@ -174,7 +176,7 @@ impl Trainer {
                         StopSpec::Epochs(number) | StopSpec::Steps(number) => number,
                     };
                     Error::Unfit(format!(
-                        "train.epochs = {epochs} is more steps than can be counted"
+                        "train.epochs = {epochs} is too large: the step count overflows"
                     ))
                 },
             )?;
@@ -208,7 +210,7 @@ impl Trainer {
         })
     }
 
-    /// The length of the arena, and so of every contribution.
+    /// The length of the arena, and therefore of every contribution.
     #[must_use]
     pub fn num_elements(&self) -> usize {
         self.layout.len()
@@ -217,15 +219,15 @@ impl Trainer {
     /// Whether the state is on a device.
     #[must_use]
     pub fn is_on_device(&self) -> bool {
-        matches!(self.arena, Kept::Whole(Vector::Device(_)))
+        matches!(self.arena, Storage::Whole(Vector::Device(_)))
     }
 
-    /// The device that the state is on; `None` where it is on the host.
+    /// Returns the device that holds the state, or `None` for the host.
     #[must_use]
     pub fn tensor_device(&self) -> Option<muster_tensor::Device> {
         match &self.arena {
-            Kept::Whole(Vector::Device(tensor)) => Some(tensor.device()),
-            Kept::Whole(Vector::Host(_)) | Kept::Divided(_) => None,
+            Storage::Whole(Vector::Device(tensor)) => Some(tensor.device()),
+            Storage::Whole(Vector::Host(_)) | Storage::Partitioned(_) => None,
         }
     }
 
@@ -235,14 +237,14 @@ impl Trainer {
         self.step
     }
 
-    /// The number of steps after which the job ends.
+    /// The total number of steps in the job.
     #[must_use]
     pub fn total_steps(&self) -> u64 {
         self.total_steps
     }
 
-    /// The rows of the data, counted from 0, that a shard of any step reads; none where there is no
-    /// such shard.
+    /// Returns the zero-based data rows that `shard` reads in `step`. Empty if the shard does not
+    /// exist.
     #[must_use]
     pub fn rows(&self, step: Step, shard: ShardId) -> Vec<u64> {
         if shard.0 >= self.num_shards {
@@ -252,22 +254,22 @@ impl Trainer {
         ids.into_iter().map(|id| self.dataset.row(id)).collect()
     }
 
-    /// How long contributions spent reading samples since this was last asked.
+    /// Returns the time spent reading samples since the last call.
     pub fn take_reading_time(&mut self) -> Duration {
         std::mem::take(&mut self.reading)
     }
 
-    /// Makes the next step from the sum of all shards' contributions and their notes, which are in
-    /// shard order. Only the parameters whose optimizer state is kept here are updated; those of other
-    /// segments must be taken over from other ranks before anything is computed with them.
+    /// Applies the next step, given the sum of all shards' contributions and their notes in shard
+    /// order. Only parameters whose optimizer state this rank holds are updated. The other segments
+    /// must be fetched from other ranks before they are used.
     ///
-    /// A step whose gradient is not finite makes no update. Where the job skips such steps, this one
-    /// counts all the same: its samples are read, and the schedule and the optimizer's count of
-    /// updates go on with it, so that the state needs no number beside that of the step.
+    /// A non-finite gradient is never applied. If the job skips such steps, the step still counts:
+    /// its samples are consumed, and the schedule and the optimizer's update number advance. The
+    /// state therefore needs no counter other than the step.
     ///
     /// # Errors
-    /// When the vector or the notes are not those of a whole step, or a value is not finite and the
-    /// job is to stop then; nothing was applied.
+    /// Returns an error if the vector or notes do not form a complete step, or if a value is not
+    /// finite and the job's policy is to stop. The state is then unchanged.
     pub fn apply<'a>(
         &mut self,
         reduced: impl Into<View<'a>>,
@@ -275,16 +277,16 @@ impl Trainer {
     ) -> Result<StepReport, Error> {
         let reduced = reduced.into();
         self.check_len(reduced.len())?;
-        // Divided, not multiplied by a rounded 1/L: each mean has one rounding.
+        // Divide instead of multiplying by a rounded 1/L, so that each mean is rounded once.
         let facts = self.facts(reduced, self.num_shards as f32)?;
-        self.make_step(facts, notes, |trainer, norm, learning_rate| {
+        self.run_step(facts, notes, |trainer, norm, learning_rate| {
             trainer.update(reduced, norm, learning_rate)
         })
     }
 
-    /// Makes the next step, whose sum has these `facts`: `update` is given the norm and the learning rate, and is called
-    /// where the step has an update.
-    fn make_step(
+    /// Advances one step whose gradient sum has the given `facts`. Unless the step is skipped,
+    /// calls `update` with the norm and the learning rate.
+    fn run_step(
         &mut self,
         facts: VectorFacts,
         notes: &[ShardNote],
@@ -325,17 +327,17 @@ impl Trainer {
         })
     }
 
-    /// The number of chunks that the held-out samples are evaluated in, for any number of ranks.
+    /// The number of chunks in the validation set. It does not depend on the number of ranks.
     #[must_use]
     pub fn num_eval_chunks(&self) -> u32 {
         u32::try_from(self.dataset.heldout_len().div_ceil(SAMPLES_PER_EVAL_CHUNK))
             .unwrap_or(u32::MAX)
     }
 
-    /// The metrics of one chunk of the held-out samples with the parameters as they are.
+    /// Computes the metrics of one validation chunk with the current parameters.
     ///
     /// # Errors
-    /// When there is no such chunk, or the learner refuses the samples.
+    /// Returns an error if the chunk does not exist or the learner rejects the samples.
     pub fn evaluate_chunk(&mut self, chunk: u32) -> Result<Metrics, Error> {
         let batch = self.chunk(chunk)?;
         self.learner
@@ -357,35 +359,36 @@ impl Trainer {
         Ok(self.dataset.heldout_batch(start..end))
     }
 
-    /// BLAKE3 of the parameters and buffers, in hex.
+    /// Returns the BLAKE3 hash of the parameters and buffers, in hex.
     ///
     /// # Errors
-    /// When the device cannot be read.
+    /// Returns an error if the device cannot be read.
     pub fn arena_hash(&self) -> Result<String, DeviceError> {
         Ok(self.arena.whole()?.hash()?.to_hex().to_string())
     }
 
-    /// BLAKE3 of the optimizer's state, in hex; `None` where not all of it is kept here.
+    /// Returns the BLAKE3 hash of the optimizer state in hex, or `None` if this rank holds only
+    /// part of it.
     ///
     /// # Errors
-    /// When the device cannot be read.
+    /// Returns an error if the device cannot be read.
     pub fn optimizer_hash(&self) -> Result<Option<String>, DeviceError> {
         Ok(self.optimizer.state()?.hash())
     }
 
-    /// The running hash of the samples that were read, per shard in shard order, in hex.
+    /// Returns the running hash of the samples read (per shard, in shard order), in hex.
     #[must_use]
     pub fn trace(&self) -> String {
         hex(self.trace)
     }
 
-    /// The digest of the job's identity, in hex.
+    /// Returns the hex digest that identifies the job.
     #[must_use]
     pub fn identity(&self) -> &str {
         &self.identity
     }
 
-    /// The number of values that are kept here: the arena's, and those of the optimizer's state.
+    /// The number of values in the arena plus the optimizer state that this rank holds.
     #[must_use]
     pub fn num_state_values(&self) -> usize {
         let segments = self.optimizer.kept().into_iter();
@@ -426,7 +429,8 @@ impl Trainer {
     }
 }
 
-/// An entry's name is the name of its tensor in checkpoint files.
+/// Checks that entry names are valid and unique, since they become tensor names in checkpoint
+/// files.
 fn check_names(layout: &Layout) -> Result<(), Error> {
     let mut seen = BTreeSet::new();
     let bad = layout.entries().iter().find(|entry| {
@@ -435,7 +439,8 @@ fn check_names(layout: &Layout) -> Result<(), Error> {
     });
     bad.map_or(Ok(()), |entry| {
         Err(Error::Unfit(format!(
-            "the model's layout has a second entry {:?}, or it is no name; each needs its own",
+            "the model's layout has a duplicate or invalid entry name {:?}; each entry \
+             needs a unique name",
             entry.name
         )))
     })

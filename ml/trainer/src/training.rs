@@ -1,5 +1,5 @@
-//! What a rank moves from step to step, whoever computes it: a model of ours ([`Trainer`]), or a program in a process of
-//! its own.
+//! The [`Training`] trait: a rank's interface to its training state. It is implemented by built-in
+//! models ([`Trainer`]) and by programs that run in a separate process.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -10,7 +10,7 @@ use muster_cluster::partition::Model;
 use muster_cluster::{ShardId, Step};
 
 use crate::best::Standing;
-use crate::chain::{Chain, TellPart};
+use crate::chain::{Chain, PartHook};
 use crate::checkpoint::{CheckpointError, Files};
 use crate::learner::{Batch, Metrics};
 use crate::notes::ShardNote;
@@ -19,19 +19,20 @@ use crate::sums::SegmentSums;
 use crate::trainer::{Error, Head, Snapshot, StepReport, Trainer, Trial};
 use crate::vector::{DeviceError, Vector, View};
 
-/// Where the bits of a program come from.
+/// The properties of a program that must match across ranks for bitwise-identical results.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Origin {
-    /// The library that computes, with a sample of its results.
+    /// The numerical library, with a sample of its results.
     pub numerics: String,
-    /// How many samples it reads, in words.
+    /// A description of how many samples the program reads.
     pub samples: String,
-    /// The digest of the state before the first step; empty behind it.
+    /// The digest of the initial state; empty after the first step.
     pub state: String,
 }
 
-/// The state of a job on one rank, and the step that moves it. What each method promises is said at those of
-/// [`Trainer`]. Those with a default are for a state of which every rank keeps all.
+/// A job's training state on one rank, and the training step. See the methods of [`Trainer`] for
+/// each method's contract. The default implementations suit state that is fully replicated on every
+/// rank.
 pub trait Training: std::fmt::Debug {
     fn step(&self) -> Step;
     fn total_steps(&self) -> u64;
@@ -46,7 +47,7 @@ pub trait Training: std::fmt::Debug {
         &mut self,
         shard: ShardId,
         out: &mut Vector,
-        _tell: TellPart<'_>,
+        _on_gradient: PartHook<'_>,
     ) -> Result<ShardNote, Error> {
         self.contribute(shard, out)
     }
@@ -56,12 +57,12 @@ pub trait Training: std::fmt::Debug {
 
     fn num_eval_chunks(&self) -> u32;
     fn evaluate_chunk(&mut self, chunk: u32) -> Result<Metrics, Error>;
-    /// These are the means over all chunks.
+    /// Records an evaluation's mean metrics over all chunks.
     fn evaluated(&mut self, _means: &BTreeMap<String, f64>) -> Result<(), Error> {
         Ok(())
     }
-    /// Whether evaluations are a part of the state. Then a world that goes on behind one repeats it, for those of its
-    /// ranks that were not there.
+    /// Whether evaluations are part of the state. If so, a world that resumes right after an
+    /// evaluation repeats it for the ranks that missed it.
     fn keeps_evaluations(&self) -> bool {
         false
     }
@@ -81,10 +82,11 @@ pub trait Training: std::fmt::Debug {
     fn arena_hash(&self) -> Result<String, DeviceError>;
     fn optimizer_hash(&self) -> Result<Option<String>, DeviceError>;
 
-    /// The rank has this number now, among so many.
+    /// Called with the rank's index and the world size when it joins a world.
     fn entered(&mut self, _rank: u32, _size: u32) {}
 
-    /// The rank does no more steps, and its state is copied. `stopped`: before the job's last step.
+    /// Called after the rank's last step, once its state has been copied. `stopped` means that the
+    /// job has not reached its final step.
     fn finish(&mut self, _stopped: bool) -> Result<(), Error> {
         Ok(())
     }
@@ -93,7 +95,8 @@ pub trait Training: std::fmt::Debug {
         None
     }
 
-    /// What ranks have to have in common beside build and job; `None` for models of ours.
+    /// Returns the properties that ranks must share in addition to the build and job; `None` for
+    /// built-in models.
     fn origin(&self) -> Result<Option<Origin>, DeviceError> {
         Ok(None)
     }
@@ -131,43 +134,43 @@ pub trait Training: std::fmt::Debug {
     }
     fn set_parameters(&mut self, _segment: u32, _values: &[f32]) {}
 
-    // What follows is for a model that is divided.
+    // The remaining methods are for partitioned models.
 
     fn chain(&self) -> Result<&dyn Chain, Error> {
-        Err(not_divided())
+        Err(not_partitioned())
     }
     fn sizes(&self) -> Result<Model, Error> {
-        Err(not_divided())
+        Err(not_partitioned())
     }
     fn try_sections(&mut self, _now: &dyn Fn() -> Duration) -> Result<Trial, Error> {
-        Err(not_divided())
+        Err(not_partitioned())
     }
     fn begin(&mut self) -> Result<(), Error> {
         Ok(())
     }
     fn samples(&mut self, _shard: ShardId) -> Result<ShardSamples, Error> {
-        Err(not_divided())
+        Err(not_partitioned())
     }
     fn heldout(&self, _chunk: u32) -> Result<Batch, Error> {
-        Err(not_divided())
+        Err(not_partitioned())
     }
     fn apply_sums(
         &mut self,
         _sums: &SegmentSums,
         _notes: &[ShardNote],
     ) -> Result<StepReport, Error> {
-        Err(not_divided())
+        Err(not_partitioned())
     }
 }
 
-fn not_divided() -> Error {
-    Error::Unfit("a program cannot be divided".to_owned())
+fn not_partitioned() -> Error {
+    Error::Unfit("a program cannot be partitioned".to_owned())
 }
 
-/// Hands each call to the method of that name.
-macro_rules! hand_over {
+/// Forwards each trait method to the inherent method of the same name.
+macro_rules! forward_methods {
     (reads { $(fn $read:ident($($a:ident: $at:ty),*) -> $read_result:ty;)* }
-     moves { $(fn $move:ident($($b:ident: $bt:ty),*) $(-> $move_result:ty)?;)* }) => {
+     writes { $(fn $move:ident($($b:ident: $bt:ty),*) $(-> $move_result:ty)?;)* }) => {
         $(fn $read(&self $(, $a: $at)*) -> $read_result {
             Trainer::$read(self $(, $a)*)
         })*
@@ -183,7 +186,7 @@ impl Training for Trainer {
         Ok(())
     }
 
-    hand_over! {
+    forward_methods! {
         reads {
             fn step() -> Step;
             fn total_steps() -> u64;
@@ -211,9 +214,9 @@ impl Training for Trainer {
             fn sizes() -> Result<Model, Error>;
             fn heldout(chunk: u32) -> Result<Batch, Error>;
         }
-        moves {
+        writes {
             fn contribute(shard: ShardId, out: &mut Vector) -> Result<ShardNote, Error>;
-            fn contribute_telling(shard: ShardId, out: &mut Vector, tell: TellPart<'_>) -> Result<ShardNote, Error>;
+            fn contribute_telling(shard: ShardId, out: &mut Vector, on_gradient: PartHook<'_>) -> Result<ShardNote, Error>;
             fn apply(reduced: View<'_>, notes: &[ShardNote]) -> Result<StepReport, Error>;
             fn take_reading_time() -> Duration;
             fn evaluate_chunk(chunk: u32) -> Result<Metrics, Error>;

@@ -1,26 +1,26 @@
-//! A flat vector of f32 in the memory of the host or of a device. Parameters, contributions and their
-//! sums are such vectors; results of computations with them are in the same memory.
+//! A flat f32 vector in host or device memory, used for parameters, contributions and their sums.
+//! Operations leave their results in the same memory as their inputs.
 
 use std::borrow::Cow;
 use std::ops::Range;
 
 use muster_tensor::{Device, Tensor, Unreadable};
 
-/// The values of an arena, or of a vector of its length.
+/// The values of an arena, or of another vector of the same length.
 #[derive(Clone, Debug)]
 pub enum Vector {
-    /// In the memory of the host.
+    /// In host memory.
     Host(Vec<f32>),
-    /// In the memory of a device, as one flat tensor.
+    /// In device memory, as one flat tensor.
     Device(Tensor<1>),
 }
 
 /// A borrowed [`Vector`].
 #[derive(Clone, Copy, Debug)]
 pub enum View<'a> {
-    /// In the memory of the host.
+    /// In host memory.
     Host(&'a [f32]),
-    /// In the memory of a device.
+    /// In device memory.
     Device(&'a Tensor<1>),
 }
 
@@ -34,16 +34,16 @@ impl<'a> View<'a> {
         }
     }
 
-    /// Whether there is no element.
+    /// Whether there are no elements.
     #[must_use]
     pub fn is_empty(self) -> bool {
         self.len() == 0
     }
 
-    /// The values on the host: copied, where they are on a device.
+    /// Returns the values in host memory, copying them from the device if needed.
     ///
     /// # Errors
-    /// When the device cannot be read.
+    /// Returns an error if the device cannot be read.
     pub fn host(self) -> Result<Cow<'a, [f32]>, DeviceError> {
         match self {
             View::Host(values) => Ok(Cow::Borrowed(values)),
@@ -79,7 +79,7 @@ impl From<Vec<f32>> for Vector {
     }
 }
 
-/// A device that could not be read.
+/// An error from accessing a device.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct DeviceError(pub String);
@@ -91,7 +91,8 @@ impl From<Unreadable> for DeviceError {
 }
 
 impl Vector {
-    /// Calls `work` with these values as a tensor, which a model computes with as it is: no copy is made.
+    /// Calls `work` with the values wrapped as a tensor that a model can use directly, without
+    /// copying.
     pub(crate) fn as_tensor<R>(&mut self, work: impl FnOnce(&Vector) -> R) -> R {
         let Vector::Host(values) = self else {
             return work(self);
@@ -99,7 +100,7 @@ impl Vector {
         let len = values.len();
         let tensor = Tensor::new(std::mem::take(values), [len], &Device::Host);
         let result = work(&Vector::Device(tensor.clone()));
-        *values = tensor.into_vec().expect("the host can always be read");
+        *values = tensor.into_vec().expect("reading host memory cannot fail");
         result
     }
 
@@ -109,24 +110,24 @@ impl Vector {
         View::from(self).len()
     }
 
-    /// Whether there is no element.
+    /// Whether there are no elements.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// The values on the host: copied, where they are on a device.
+    /// Returns the values in host memory, copying them from the device if needed.
     ///
     /// # Errors
-    /// When the device cannot be read.
+    /// Returns an error if the device cannot be read.
     pub fn host(&self) -> Result<Cow<'_, [f32]>, DeviceError> {
         View::from(self).host()
     }
 
-    /// The values on the host.
+    /// Converts the vector to values in host memory.
     ///
     /// # Errors
-    /// When the device cannot be read.
+    /// Returns an error if the device cannot be read.
     pub fn into_host(self) -> Result<Vec<f32>, DeviceError> {
         match self {
             Vector::Host(values) => Ok(values),
@@ -134,10 +135,10 @@ impl Vector {
         }
     }
 
-    /// The elements `range` on the host: copied, where they are on a device.
+    /// Returns the elements `range` in host memory, copying them from the device if needed.
     ///
     /// # Errors
-    /// When the device cannot be read.
+    /// Returns an error if the device cannot be read.
     pub fn part(&self, range: Range<usize>) -> Result<Cow<'_, [f32]>, DeviceError> {
         match self {
             Vector::Host(values) => Ok(Cow::Borrowed(&values[range])),
@@ -146,22 +147,22 @@ impl Vector {
         }
     }
 
-    /// Replaces all values. The vector stays in the memory where it is.
+    /// Replaces all values. The vector stays on the same host or device.
     ///
     /// # Panics
-    /// When `values` has another length than the vector.
+    /// Panics if the length of `values` differs from the vector's.
     pub fn set(&mut self, values: Vec<f32>) {
-        assert_eq!(values.len(), self.len(), "a vector keeps its length");
+        assert_eq!(values.len(), self.len(), "a vector's length cannot change");
         match self {
             Vector::Host(own) => *own = values,
             Vector::Device(tensor) => *tensor = to_device(values, &tensor.device()),
         }
     }
 
-    /// Replaces the elements from `start` on.
+    /// Replaces the elements starting at `start`.
     ///
     /// # Panics
-    /// When `values` goes beyond the vector's end.
+    /// Panics if `values` extends past the end of the vector.
     pub fn set_part(&mut self, start: usize, values: &[f32]) {
         let range = start..start + values.len();
         match self {
@@ -174,10 +175,10 @@ impl Vector {
         }
     }
 
-    /// `left + right`, element by element.
+    /// Returns the elementwise sum `left + right`.
     ///
     /// # Panics
-    /// When one is on the host and the other on a device.
+    /// Panics if one vector is on the host and the other is on a device.
     #[must_use]
     pub fn sum(left: Vector, right: Vector) -> Vector {
         match (left, right) {
@@ -188,14 +189,15 @@ impl Vector {
                 Vector::Host(left)
             }
             (Vector::Device(left), Vector::Device(right)) => Vector::Device(left + right),
-            _ => unreachable!("the vectors of a job are in one place"),
+            _ => unreachable!("a job's vectors are all in the same memory"),
         }
     }
 
-    /// BLAKE3 over the little-endian values, computed on the device where they are on one.
+    /// Returns the BLAKE3 hash of the little-endian values, computed on the device if they are on
+    /// one.
     ///
     /// # Errors
-    /// When the device cannot be read.
+    /// Returns an error if the device cannot be read.
     pub fn hash(&self) -> Result<blake3::Hash, DeviceError> {
         match self {
             Vector::Host(values) => Ok(blake3::hash(bytemuck::cast_slice(values))),

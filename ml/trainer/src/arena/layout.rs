@@ -2,30 +2,30 @@
 
 use std::ops::Range;
 
-/// How an entry of the arena is updated.
+/// The parameter group of an entry, which determines how it is updated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Group {
-    /// A weight: follows its gradient and decays.
+    /// A weight: updated by the optimizer, with weight decay.
     Weight,
-    /// A bias or a scale: follows its gradient and does not decay.
+    /// A bias or a scale: updated by the optimizer, without weight decay.
     Bias,
-    /// A buffer, such as a running mean: a contribution carries its new value, and the update
-    /// sets it to the mean over the logical shards.
+    /// A buffer, such as a running mean. Each logical shard contributes a new value instead of a
+    /// gradient, and the update stores their mean.
     Buffer,
 }
 
-/// One named tensor of the arena, stored row by row.
+/// One named tensor of the arena, stored in row-major order.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Entry {
     /// A dotted name, unique in its layout, such as `conv1.weight`.
     pub name: String,
     /// The tensor's shape.
     pub shape: Vec<usize>,
-    /// Where it starts in the arena, in elements.
+    /// The start position in the arena, in elements.
     pub offset: usize,
-    /// How it is updated.
+    /// The parameter group.
     pub group: Group,
-    /// The part of a partitioned model to which the entry belongs; always 0, as models are not partitioned.
+    /// The model part that the entry belongs to; always 0.
     pub part: u32,
 }
 
@@ -36,20 +36,20 @@ impl Entry {
         self.shape.iter().product()
     }
 
-    /// Whether the entry has no element.
+    /// Whether the entry has no elements.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// Where the entry lies in the arena.
+    /// Returns the entry's element range in the arena.
     #[must_use]
     pub fn range(&self) -> Range<usize> {
         self.offset..self.offset + self.len()
     }
 }
 
-/// The entries of an arena, back to back, in order.
+/// The entries of an arena, in order and without gaps.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Layout {
     entries: Vec<Entry>,
@@ -57,7 +57,7 @@ pub struct Layout {
 }
 
 impl Layout {
-    /// Appends an entry after the others; returns its offset.
+    /// Appends an entry and returns its offset.
     pub fn push(
         &mut self,
         name: impl Into<String>,
@@ -77,19 +77,19 @@ impl Layout {
         offset
     }
 
-    /// The entries, in the order of their offsets.
+    /// Returns the entries, ordered by offset.
     #[must_use]
     pub fn entries(&self) -> &[Entry] {
         &self.entries
     }
 
-    /// The entry of that name.
+    /// Looks up an entry by name.
     #[must_use]
     pub fn entry(&self, name: &str) -> Option<&Entry> {
         self.entries.iter().find(|entry| entry.name == name)
     }
 
-    /// The entries that lie in `range` of the arena, each with the elements of the arena that do.
+    /// Returns the entries that overlap `range`, each with the overlapping arena range.
     pub fn entries_in(&self, range: Range<usize>) -> impl Iterator<Item = (&Entry, Range<usize>)> {
         let first = self
             .entries
@@ -104,13 +104,13 @@ impl Layout {
         })
     }
 
-    /// The number of elements of the arena.
+    /// The number of elements in the arena.
     #[must_use]
     pub fn len(&self) -> usize {
         self.len
     }
 
-    /// Whether the arena has no element.
+    /// Whether the arena has no elements.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len == 0

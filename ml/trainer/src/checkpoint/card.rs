@@ -1,4 +1,5 @@
-//! What a file says of the model in it: all that is needed to use it, as JSON. Keys are only ever added.
+//! The model card: JSON metadata in a checkpoint or model file, with everything needed to use the
+//! model. For compatibility, keys may be added but never changed or removed.
 
 use std::collections::BTreeMap;
 
@@ -11,45 +12,46 @@ use crate::best::Score;
 use crate::data::Dataset;
 use crate::recipe::Recipe;
 
-/// The description of a model.
+/// A model's architecture, inputs and training results.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Card {
-    /// Of this description.
+    /// The card format version.
     pub version: u32,
-    /// The name of its family.
+    /// The name of the model family.
     pub family: String,
-    /// The keys of the job that made it, its family's options among them.
+    /// The settings of the job that trained the model, including the family's options.
     pub settings: BTreeMap<String, String>,
     /// The shape of a sample.
     pub shape: Vec<usize>,
-    /// The names of the classes, in the order of the outputs; none for tokens.
+    /// The class names, in output order; empty for token models.
     pub classes: Vec<String>,
-    /// How many tokens there are, for a model of tokens.
+    /// The vocabulary size of a token model.
     pub vocabulary: Option<u32>,
-    /// How rows become samples.
+    /// The preprocessing that converts table rows to samples.
     pub inputs: Option<Preparation>,
-    /// The shapes of the parameters by their names, as Muster has both.
+    /// Parameter shapes by name, in Muster's conventions.
     pub parameters: BTreeMap<String, Vec<usize>>,
-    /// Whether the file has them as PyTorch does instead.
+    /// Whether the file's tensors use PyTorch's names and shapes instead.
     pub pytorch: bool,
-    /// How many steps they have seen.
+    /// The number of steps that the parameters were trained for.
     pub step: u64,
-    /// Their evaluation, if there was one.
+    /// The validation metrics of these parameters, if they were evaluated.
     pub metrics: Option<Score>,
-    /// The best evaluation up to them, where the job keeps its parameters.
+    /// The best evaluation up to this step, if the job keeps its best parameters.
     pub best: Option<Score>,
 }
 
 impl Card {
-    /// Its key in the metadata.
+    /// The card's key in the safetensors metadata.
     pub(super) const KEY: &str = "model";
     const VERSION: u32 = 1;
 
-    /// That of a job before its first step; `None` for a learner of no family.
+    /// Creates the card of a job before its first step. Returns `None` if the learner has no model
+    /// family.
     pub(crate) fn of(recipe: &Recipe, dataset: &Dataset, layout: &Layout) -> Option<Self> {
         let (table, data) = (&recipe.table, &recipe.data);
         let vocabulary = data.format.is_tokens().then_some(data.num_classes);
-        // New rows may lack values, though the job's own lacked none.
+        // Rows at inference time may have missing values even if the training data had none.
         let wanted = table.get("data.missing").and_then(|text| match text {
             "mean" => Some(Fill::Mean),
             "drop" => Some(Fill::Drop),
@@ -82,7 +84,7 @@ impl Card {
         })
     }
 
-    /// The settings, to be read as those of a job are.
+    /// Returns the settings as a job table.
     #[must_use]
     pub fn table(&self) -> Table {
         let mut table = Table::default();
@@ -93,12 +95,12 @@ impl Card {
     }
 
     pub(super) fn to_json(&self) -> String {
-        serde_json::to_string(self).expect("numbers and texts are always JSON")
+        serde_json::to_string(self).expect("numbers and strings always serialize to JSON")
     }
 
     pub(super) fn of_json(text: &str) -> Result<Self, String> {
         let damaged = |what: &dyn std::fmt::Display| {
-            format!("its description is damaged ({what}); copy or export it anew")
+            format!("the model card is corrupt ({what}); copy or export the model again")
         };
         let json: serde_json::Value =
             serde_json::from_str(text).map_err(|error| damaged(&error))?;
@@ -107,14 +109,14 @@ impl Card {
             .filter(|version| *version > Self::VERSION.into())
         {
             return Err(format!(
-                "its description has version {version}, expected {}; use a later muster",
+                "the model card has version {version}, expected {}; upgrade muster",
                 Self::VERSION
             ));
         }
         let card: Self = serde_json::from_value(json).map_err(|error| damaged(&error))?;
         match card.inputs.as_ref().is_none_or(Preparation::is_sound) {
             true => Ok(card),
-            false => Err(damaged(&"its inputs contradict each other")),
+            false => Err(damaged(&"its inputs are inconsistent")),
         }
     }
 }

@@ -6,27 +6,27 @@ use std::fmt;
 use bytes::Bytes;
 use muster_cluster::segments::NUM_SEGMENTS;
 
-/// The bytes of a checkpoint's files, by their logical names.
+/// The bytes of a checkpoint's files, keyed by logical name.
 pub type Files = BTreeMap<String, Bytes>;
 
-/// The content of a checkpoint file. [`Display`](fmt::Display) gives the file's logical name.
+/// The kind of a checkpoint file. [`Display`](fmt::Display) prints the file's logical name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Content {
     /// The arena.
     Params,
-    /// The optimizer's state.
+    /// The optimizer state.
     Optimizer,
-    /// The segment of the optimizer's state with this number.
+    /// One segment of the optimizer state, by index.
     Segment(u32),
-    /// Of a divided model: what [`Content::Params`] says beside the arena.
+    /// For a partitioned model: the metadata of [`Content::Params`] without the arena.
     Head,
-    /// Of a divided model: the parameters of this segment, and their optimizer's state.
+    /// For a partitioned model: the parameters and optimizer state of one segment.
     Divided(u32),
 }
 
 impl Content {
-    /// The contents of all files of a checkpoint. `is_shared` tells whether ranks keep segments of the
-    /// optimizer's state, so that each segment has a file of its own.
+    /// Lists the files of a checkpoint. If `is_shared` is set, the optimizer state is sharded
+    /// across ranks and each segment has a separate file.
     #[must_use]
     pub fn all(is_shared: bool) -> Vec<Self> {
         let mut all = vec![Content::Params];
@@ -38,14 +38,14 @@ impl Content {
         all
     }
 
-    /// The contents of all files of a divided model's checkpoint.
+    /// Lists the files of a partitioned model's checkpoint.
     #[must_use]
     pub fn all_divided() -> Vec<Self> {
         let segments = (0..NUM_SEGMENTS).map(Content::Divided);
         std::iter::once(Content::Head).chain(segments).collect()
     }
 
-    /// The content of the file with this logical name.
+    /// Parses a logical file name.
     #[must_use]
     pub fn of_logical(name: &str) -> Option<Self> {
         match name {

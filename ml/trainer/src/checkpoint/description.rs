@@ -1,12 +1,13 @@
-//! The description of a checkpoint: a small file of JSON beside its data, written last, when the checkpoint
-//! is committed. A coordinator whose log does not know the checkpoint, as on a new machine, finds it by this
-//! file.
+//! The checkpoint description: a small JSON file next to the data files, written last, when the
+//! checkpoint is committed. It is used to discover checkpoints that are not in the coordinator's
+//! log, for example on a new machine.
 //!
 //! ```text
-//! FOLDER/JOB-<cluster>/step-00000900-manifest-<hash>.json     beside step-00000900-params-<hash>.safetensors
+//! FOLDER/JOB-<cluster>/step-00000900-manifest-<hash>.json
+//! FOLDER/JOB-<cluster>/step-00000900-params-<hash>.safetensors
 //! ```
-//! It has the hashes of the data files, and its name has its own hash. It names no folder: the data files
-//! lie beside it, wherever the folder is moved.
+//! The description lists the hashes of the data files, and its own hash is part of its name. It
+//! contains no folder path, so the folder can be moved.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -27,7 +28,7 @@ const VERSION: u32 = 2;
 const LOGICAL: &str = "manifest";
 const SUFFIX: &str = ".json";
 
-/// Larger files are not read: a description has a few kilobytes.
+/// Larger files are ignored, since a description is only a few kilobytes.
 const MAX_BYTES: u64 = 1 << 20;
 
 /// The description of a committed checkpoint.
@@ -35,15 +36,15 @@ const MAX_BYTES: u64 = 1 << 20;
 pub struct Description {
     /// The job that wrote the checkpoint.
     pub job: JobName,
-    /// The job's settings, as [`Table::settings`] lists them.
+    /// The job's settings, as returned by [`Table::settings`].
     pub settings: Table,
     /// The checkpoint's files and hashes. The manifest's folder is not written to the file.
     pub manifest: Manifest,
-    /// The time at which the world that wrote the checkpoint began, in milliseconds since the Unix epoch.
+    /// The start time of the world that wrote the checkpoint, in milliseconds since the Unix epoch.
     pub stamp_ms: u64,
 }
 
-/// The content of the file; fields are written in this order.
+/// The on-disk format. Fields are written in this order.
 #[derive(Debug, Serialize, Deserialize)]
 struct DescriptionJson {
     version: u32,
@@ -52,7 +53,7 @@ struct DescriptionJson {
     history: u64,
     generation: u64,
     stamp_ms: u64,
-    /// The job's digest, which the metadata of the checkpoint's data files has, too.
+    /// The job's digest, which is also stored in the metadata of the data files.
     identity: String,
     settings: SettingsJson,
     files: Vec<FileJson>,
@@ -68,7 +69,7 @@ struct FileJson {
     blake3: String,
 }
 
-/// The job's settings by what they decide ([`Decides`]).
+/// The job's settings, grouped by what they affect ([`Decides`]).
 #[derive(Debug, Default, Serialize, Deserialize)]
 struct SettingsJson {
     state: BTreeMap<String, String>,
@@ -127,12 +128,14 @@ impl Description {
             optimizer_hash: manifest.optimizer_hash.clone(),
             trace: manifest.trace.clone(),
         };
-        let mut json = serde_json::to_vec_pretty(&text).expect("numbers and texts are always JSON");
+        let mut json =
+            serde_json::to_vec_pretty(&text).expect("numbers and strings always serialize to JSON");
         json.push(b'\n');
         json
     }
 
-    /// Reads a description that lies in `folder`; `None` where `json` is no description of this version.
+    /// Parses a description stored in `folder`. Returns `None` if `json` is invalid or has another
+    /// version.
     fn of_json(json: &[u8], folder: &Path) -> Option<Self> {
         let text: DescriptionJson = serde_json::from_slice(json).ok()?;
         let file = |file: FileJson| FileRef {
@@ -159,9 +162,8 @@ impl Description {
         })
     }
 
-    /// Whether all files are there with the size with which they were written. Their content is checked when
-    /// they are read.
-    fn is_whole(&self) -> bool {
+    /// Whether all files exist and have their recorded size. Hashes are verified later, on read.
+    fn is_complete(&self) -> bool {
         let folder = Path::new(&self.manifest.folder);
         let mut files = self.manifest.files.iter();
         !self.manifest.files.is_empty()
@@ -173,23 +175,23 @@ impl Description {
     }
 }
 
-/// Writes the description of a checkpoint durably beside its files. Writing the same one again is fine.
+/// Durably writes a checkpoint's description next to its files. Idempotent.
 ///
 /// # Errors
-/// When the file system refuses.
+/// Returns an error if a file system operation fails.
 pub fn describe(folder: &Path, description: &Description) -> Result<(), CheckpointError> {
     let (step, json) = (description.manifest.step, description.to_json());
     let file = json[..].into();
     publish_as(folder, &named(step, LOGICAL, SUFFIX, &file), &file).map(drop)
 }
 
-/// The step of a description, by the name of its file.
+/// Parses the step from a description's file name.
 pub(super) fn step_of(name: &str) -> Option<u64> {
     let (step, logical) = files::split_name(name, SUFFIX)?;
     (logical == LOGICAL).then_some(step)
 }
 
-/// The descriptions in a folder that can be read, each with its name.
+/// Returns the readable descriptions in `folder`, each with its file name.
 pub(super) fn all(folder: &Path) -> Vec<(String, Description)> {
     let entries = fs::read_dir(folder).into_iter().flatten().flatten();
     let names = entries.filter_map(|entry| entry.file_name().into_string().ok());
@@ -198,7 +200,7 @@ pub(super) fn all(folder: &Path) -> Vec<(String, Description)> {
         let path = folder.join(&name);
         let length = fs::metadata(&path).ok()?.len();
         let json = (length <= MAX_BYTES).then(|| fs::read(&path).ok())??;
-        // One that was cut short or changed is ignored.
+        // Ignore truncated or modified descriptions.
         let is_own = name.contains(files::short_hash(&blake3::hash(&json).to_hex()));
         let description = Description::of_json(&json, folder).filter(|_| is_own)?;
         Some((name, description))
@@ -206,14 +208,14 @@ pub(super) fn all(folder: &Path) -> Vec<(String, Description)> {
     descriptions.collect()
 }
 
-/// The newest whole checkpoint that `is_it` accepts, whichever cluster wrote it into `folder`, and the
-/// earlier ones of the same run, which can be used if the newest turns out to be damaged. With a `job`,
-/// only the folders of that job are searched.
+/// Finds the newest complete checkpoint under `folder` that `accept` matches, from any cluster.
+/// Also returns the earlier checkpoints of the same run, as fallbacks in case the newest is
+/// corrupt. If `job` is given, only that job's folders are searched.
 #[must_use]
 pub fn newest(
     folder: &Path,
     job: Option<&JobName>,
-    is_it: impl Fn(&Description) -> bool,
+    accept: impl Fn(&Description) -> bool,
 ) -> Option<Found> {
     let prefix = job.map(|job| format!("{job}-")).unwrap_or_default();
     let entries = fs::read_dir(folder).ok()?.flatten();
@@ -224,7 +226,7 @@ pub fn newest(
     let found = folders.flat_map(|entry| all(&entry.path()));
     let found = found.map(|(_, description)| description);
     let found: Vec<Description> = found
-        .filter(|description| is_it(description) && description.is_whole())
+        .filter(|description| accept(description) && description.is_complete())
         .collect();
     let newest = found
         .iter()
@@ -252,10 +254,10 @@ mod tests {
     use super::*;
 
     fn job() -> JobName {
-        JobName::new("digits").expect("a name")
+        JobName::new("digits").expect("valid job name")
     }
 
-    /// Writes a checkpoint with its description, as a world of that history did.
+    /// Writes a checkpoint and its description for the given history.
     fn write(folder: &Path, history: u64, step: u64, stamp_ms: u64) -> Description {
         let file = |content| {
             let bytes = format!("{content} of {history} at {step}");
@@ -281,7 +283,7 @@ mod tests {
             stamp_ms,
         };
         describe(folder, &description).expect("described");
-        describe(folder, &description).expect("once more is fine");
+        describe(folder, &description).expect("writing a description is idempotent");
         description
     }
 
@@ -294,8 +296,8 @@ mod tests {
     }
 
     #[test]
-    fn the_newest_whole_checkpoint_is_found_wherever_its_folder_was_moved() {
-        let root = tempfile::tempdir().expect("a folder");
+    fn newest_complete_checkpoint_is_found_after_its_folder_is_moved() {
+        let root = tempfile::tempdir().expect("a temporary folder");
         let before = root.path().join("before");
         let (old, new) = (before.join("digits-01"), before.join("digits-02"));
         write(&old, 1, 900, 1_000);
@@ -310,22 +312,28 @@ mod tests {
         assert_eq!(
             steps(&found),
             [25, 50, 75],
-            "the later run's, not the longer one's"
+            "the most recent run wins, not the longest"
         );
         assert_eq!(found.settings, third.settings);
         let folder = now.join("digits-02").display().to_string();
         assert!(found.manifests.iter().all(|one| one.folder == folder));
         assert_eq!(found.manifests[0].files, first.manifest.files);
 
-        // Where a data file or a description is damaged, an earlier checkpoint is used.
+        // If a data file or description is corrupt, an earlier checkpoint is used.
         let file = |description: &Description| {
             let name = &description.manifest.files[1].name;
             now.join("digits-02").join(name)
         };
         fs::write(file(&third), "cut").expect("cut");
-        assert_eq!(steps(&newest(&now, &job()).expect("another")), [25, 50]);
+        assert_eq!(
+            steps(&newest(&now, &job()).expect("an earlier checkpoint")),
+            [25, 50]
+        );
         fs::remove_file(file(&second)).expect("removed");
-        assert_eq!(steps(&newest(&now, &job()).expect("another")), [25]);
+        assert_eq!(
+            steps(&newest(&now, &job()).expect("an earlier checkpoint")),
+            [25]
+        );
         for (name, _) in all(&now.join("digits-02")) {
             fs::write(now.join("digits-02").join(name), "{}").expect("changed");
         }
@@ -334,8 +342,8 @@ mod tests {
     }
 
     #[test]
-    fn files_of_a_history_that_is_over_are_removed_with_their_description() {
-        let folder = tempfile::tempdir().expect("a folder");
+    fn files_of_a_superseded_history_are_removed_with_their_description() {
+        let folder = tempfile::tempdir().expect("a temporary folder");
         let folder = folder.path();
         let replaced = write(folder, 1, 900, 1_000);
         let kept = write(folder, 2, 25, 2_000);

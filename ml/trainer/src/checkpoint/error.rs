@@ -3,96 +3,100 @@
 use std::io;
 use std::path::PathBuf;
 
-/// Why a file of a checkpoint could not be written, read or used.
+/// An error from writing, reading or restoring a checkpoint file.
 #[derive(Debug, thiserror::Error)]
 pub enum CheckpointError {
-    /// The file system refused.
+    /// A file system operation failed.
     #[error("could not {action} {}", path.display())]
     Io {
         /// The action that failed, as a verb phrase.
         action: &'static str,
         /// The file or folder.
         path: PathBuf,
-        /// The system's error.
+        /// The operating system error.
         #[source]
         source: io::Error,
     },
-    /// The size is not the one that was recorded.
+    /// The file size differs from the recorded size.
     #[error(
-        "checkpoint file {} has {found} bytes and was written with {expected}; it is damaged and not used",
+        "checkpoint file {} has {found} bytes, expected {expected}; it is corrupt and will \
+         not be used",
         path.display()
     )]
     WrongSize {
-        /// The damaged file.
+        /// The corrupt file.
         path: PathBuf,
-        /// The size with which the file was written, in bytes.
+        /// The recorded size, in bytes.
         expected: u64,
-        /// The size that it has now, in bytes.
+        /// The actual size, in bytes.
         found: u64,
     },
-    /// The content is not the one that was recorded.
+    /// The file's hash differs from the recorded hash.
     #[error(
-        "checkpoint file {} has BLAKE3 {found} and was written with {expected}; it is damaged and not used",
+        "checkpoint file {} has BLAKE3 hash {found}, expected {expected}; it is corrupt and \
+         will not be used",
         path.display()
     )]
     WrongHash {
-        /// The damaged file.
+        /// The corrupt file.
         path: PathBuf,
-        /// BLAKE3 of the bytes that were written, in hex.
+        /// The recorded BLAKE3 hash, in hex.
         expected: String,
-        /// BLAKE3 of the bytes that are there now, in hex.
+        /// The actual BLAKE3 hash, in hex.
         found: String,
     },
-    /// The file is not there, although other files of its checkpoint are.
+    /// The file is missing, although other files of the same checkpoint exist.
     #[error(
-        "checkpoint file {} is gone, and other files of its checkpoint are there",
+        "checkpoint file {} is missing, although other files of the checkpoint exist",
         path.display()
     )]
     Gone {
         /// The missing file.
         path: PathBuf,
     },
-    /// A name that no checkpoint file has.
+    /// The name is not a valid checkpoint file name.
     #[error(
-        "{name:?} is no name of a checkpoint file; expected step-<number>-<params, optimizer, optimizer.NN, head or segment.NN>-<16 hex digits>.safetensors"
+        "{name:?} is not a valid checkpoint file name; expected step-<number>-<params, \
+         optimizer, optimizer.NN, head or segment.NN>-<16 hex digits>.safetensors"
     )]
     BadName {
-        /// The name that was given.
+        /// The invalid name.
         name: String,
     },
-    /// A file that is needed is not there.
+    /// A required file is not part of the checkpoint.
     #[error("the checkpoint has no {file} file")]
     Missing {
         /// The missing file's logical name.
         file: String,
     },
-    /// The bytes are no checkpoint file.
-    #[error("the {file} file is no checkpoint of ours: {reason}")]
+    /// The bytes are not a valid checkpoint file.
+    #[error("the {file} file is not a valid Muster checkpoint: {reason}")]
     Malformed {
         /// The file's logical name.
         file: String,
-        /// The fault, in words.
+        /// A description of the problem.
         reason: String,
     },
-    /// A checkpoint file of another job, model, optimizer or step.
+    /// The file belongs to a different job, model, optimizer or step.
     #[error(
-        "the {file} file does not belong to this state: {what} is {found}, expected {expected}"
+        "the {file} file does not match the state being restored: {what} is {found}, \
+         expected {expected}"
     )]
     Mismatch {
         /// The file's logical name.
         file: String,
-        /// The property that differs, in words.
+        /// The property that differs.
         what: String,
-        /// Its value in the state that is restored.
+        /// The property's value in the state being restored.
         expected: String,
-        /// Its value in the file.
+        /// The property's value in the file.
         found: String,
     },
 }
 
 impl CheckpointError {
-    /// Whether the file itself is damaged, so that no machine can read it. Any other error may be a fault of
-    /// this machine, and another one may read the file.
+    /// Whether the file itself is corrupt or lost, so that no machine can read it. Other errors may
+    /// be local to this machine, and another machine may succeed.
     #[must_use]
     pub fn is_damage(&self) -> bool {
         matches!(

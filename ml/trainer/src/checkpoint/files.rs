@@ -1,13 +1,14 @@
-//! How files of checkpoints reach a folder, are read back, and leave it.
+//! Durable writing, verified reading and cleanup of checkpoint files in a folder.
 //!
 //! ```text
 //! publish:  .NAME.PID-N.tmp --write, fsync--> --link, never replacing--> NAME --fsync folder--> durable
 //!                                         or --rename, never replacing-->
 //! ```
-//! Where a file system knows no second name of a file (FAT, many FUSE mounts) it is renamed.
+//! The rename is the fallback for file systems without hard links (FAT, many FUSE mounts).
 //!
-//! `NAME` is `step-<step>-<logical>-<first 16 hex digits of BLAKE3>.safetensors`, so equal content
-//! has one name, and a name is never written twice with different content.
+//! `NAME` is `step-<step>-<logical>-<first 16 hex digits of BLAKE3>.safetensors`. Files are
+//! therefore content-addressed: equal content has the same name, and a name is never reused for
+//! different content.
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -24,14 +25,15 @@ use super::{Bytes, CheckpointError, Content, FileRef};
 const SUFFIX: &str = ".safetensors";
 const HEX_DIGITS: usize = 16;
 
-/// Tells the temporary files of this process apart.
+/// A counter that makes this process's temporary file names unique.
 static NEXT_TEMPORARY: AtomicU64 = AtomicU64::new(0);
 
-/// Writes a file durably under the name that its content gives it, making the folder where there
-/// is none. Writing the same content again is fine.
+/// Durably writes a file under its content-addressed name, creating the folder if needed.
+/// Idempotent.
 ///
 /// # Errors
-/// When the file system refuses, or a file of that name has other content; nothing is replaced.
+/// Returns an error if a file system operation fails, or if a file with this name exists with
+/// different content. Existing files are never replaced.
 pub fn publish(
     folder: &Path,
     step: Step,
@@ -41,7 +43,7 @@ pub fn publish(
     publish_as(folder, &file_ref(step, content, file), file)
 }
 
-/// The bytes of a file, in parts that lie wherever they are.
+/// The bytes of a file, as a list of borrowed or owned parts.
 #[derive(Clone, Debug)]
 pub struct File<'a>(Vec<Cow<'a, [u8]>>);
 
@@ -50,7 +52,7 @@ impl<'a> File<'a> {
         Self(parts.collect())
     }
 
-    /// All of them in one place.
+    /// Concatenates the parts.
     #[must_use]
     pub fn to_vec(&self) -> Vec<u8> {
         self.0.concat()
@@ -63,13 +65,13 @@ impl<'a> From<&'a [u8]> for File<'a> {
     }
 }
 
-/// The name, size and hash of a file.
+/// Computes the name, size and hash of a file.
 #[must_use]
 pub fn file_ref(step: Step, content: Content, file: &File<'_>) -> FileRef {
     named(step, &content.to_string(), SUFFIX, file)
 }
 
-/// [`file_ref`] under any logical name and suffix.
+/// Like [`file_ref`], for any logical name and suffix.
 pub(super) fn named(step: Step, logical: &str, suffix: &str, file: &File<'_>) -> FileRef {
     let mut hasher = blake3::Hasher::new();
     for part in &file.0 {
@@ -84,7 +86,7 @@ pub(super) fn named(step: Step, logical: &str, suffix: &str, file: &File<'_>) ->
     }
 }
 
-/// [`publish`] under any name.
+/// Like [`publish`], for any file name.
 pub(super) fn publish_as(
     folder: &Path,
     file: &FileRef,
@@ -105,12 +107,13 @@ pub(super) fn publish_as(
     {
         return Err(io_error("remove", &temporary)(error));
     }
-    // The name must survive a power loss as well, not only the content.
+    // The directory entry must survive a power loss too, not only the content.
     sync_folder(folder)?;
     Ok(file.clone())
 }
 
-/// Writes a file durably, in the place of one that is there: a reader finds one of them whole.
+/// Durably and atomically replaces the file at `path`: readers see either the old file or the new
+/// one.
 pub(super) fn replace(path: &Path, content: &File<'_>) -> Result<(), CheckpointError> {
     let folder = path.parent().unwrap_or(Path::new(""));
     let (temporary, opened) = create_temporary(folder, "model").map_err(|error| match error {
@@ -124,7 +127,7 @@ pub(super) fn replace(path: &Path, content: &File<'_>) -> Result<(), CheckpointE
     sync_folder(folder)
 }
 
-/// Makes a folder, and those above it, so that a power loss does not take them away again.
+/// Creates a folder and its missing ancestors, and syncs them so that they survive a power loss.
 fn create_durably(folder: &Path) -> Result<(), CheckpointError> {
     let missing: Vec<&Path> = folder
         .ancestors()
@@ -137,16 +140,16 @@ fn create_durably(folder: &Path) -> Result<(), CheckpointError> {
         .try_for_each(sync_folder)
 }
 
-/// Makes the names in a folder durable.
+/// Syncs a folder's directory entries to disk.
 fn sync_folder(folder: &Path) -> Result<(), CheckpointError> {
-    // The parent of a relative name is the empty path.
+    // The parent of a bare file name is the empty path.
     let folder = if folder.as_os_str().is_empty() {
         Path::new(".")
     } else {
         folder
     };
     match fs::File::open(folder).and_then(|folder| folder.sync_all()) {
-        // A file system that makes no folder durable by itself does not know the call.
+        // File systems that do not support syncing a directory return `InvalidInput`.
         Err(error) if error.kind() != io::ErrorKind::InvalidInput => {
             Err(io_error("sync folder", folder)(error))
         }
@@ -154,8 +157,9 @@ fn sync_folder(folder: &Path) -> Result<(), CheckpointError> {
     }
 }
 
-/// Creates a temporary file for `name`. A killed process that had this process's id may have left a file of
-/// the same name. That file stays: on a shared folder it may be another machine's, and in use.
+/// Creates a temporary file for `name`. A killed process with the same process id may have left a
+/// file with the same name. That file is skipped, not removed: in a shared folder, another machine
+/// may be writing it.
 fn create_temporary(folder: &Path, name: &str) -> Result<(PathBuf, fs::File), CheckpointError> {
     loop {
         let path = folder.join(temporary_name(name));
@@ -172,7 +176,7 @@ fn write_durably(mut file: fs::File, content: &File<'_>) -> io::Result<()> {
     file.sync_all()
 }
 
-/// Gives a file a second name, or renames it; `false` where the name is taken.
+/// Hard-links `from` to `to`, or renames it as a fallback. Returns `false` if `to` already exists.
 fn link_new(from: &Path, to: &Path) -> Result<bool, CheckpointError> {
     let is_new = |done: io::Result<()>| match done {
         Ok(()) => Ok(true),
@@ -180,18 +184,18 @@ fn link_new(from: &Path, to: &Path) -> Result<bool, CheckpointError> {
         Err(error) => Err(error),
     };
     is_new(fs::hard_link(from, to))
-        // File systems without hard links return many different errors, so any error leads to a rename.
+        // File systems without hard links return many different errors, so fall back on any error.
         .or_else(|_| is_new(rename_new(from, to)))
         .map_err(io_error("publish", to))
 }
 
-/// Renames a file, and replaces none.
+/// Renames a file, failing if the destination exists.
 pub(super) fn rename_new(from: &Path, to: &Path) -> io::Result<()> {
     use rustix::fs::{CWD, RenameFlags, renameat_with};
     use rustix::io::Errno;
     match renameat_with(CWD, from, CWD, to, RenameFlags::NOREPLACE) {
-        // This file system does not know the flag either. Another process that takes the name between the
-        // two calls writes the same bytes, since their hash is part of the name.
+        // This file system does not support the flag either. The race between the two calls is
+        // harmless: the name includes the hash, so any other writer has the same bytes.
         Err(Errno::INVAL | Errno::NOSYS | Errno::NOTSUP) => match to.try_exists()? {
             true => Err(io::ErrorKind::AlreadyExists.into()),
             false => fs::rename(from, to),
@@ -200,19 +204,19 @@ pub(super) fn rename_new(from: &Path, to: &Path) -> io::Result<()> {
     }
 }
 
-/// The bytes of one file of a checkpoint, checked as by [`read_verified`]. They are mapped, so that a rank can take its
-/// part of a file that is larger than its memory. `all` are the files of the checkpoint.
+/// Memory-maps one checkpoint file and verifies it like [`read_verified`]. Mapping lets a rank read
+/// its part of a file that is larger than its memory. `all` lists the checkpoint's files.
 ///
 /// # Errors
-/// As [`read_verified`], but for a file that is missing while others of `all` are there. That is
-/// [`CheckpointError::Gone`], since the file was removed; a folder that is missing as a whole may only be
-/// out of reach.
+/// Returns the same errors as [`read_verified`], except that a missing file is
+/// [`CheckpointError::Gone`] if other files in `all` exist. In that case the file was deleted,
+/// whereas a missing folder may only be unreachable.
 pub fn read_part(folder: &Path, file: &FileRef, all: &[FileRef]) -> Result<Bytes, CheckpointError> {
-    let is_there =
+    let is_present =
         |other: &FileRef| step_of(&other.name).is_some() && folder.join(&other.name).is_file();
     match check_name(file).and_then(|()| read_checked(folder, file, mapped)) {
         Err(CheckpointError::Io { path, source, .. })
-            if source.kind() == io::ErrorKind::NotFound && all.iter().any(is_there) =>
+            if source.kind() == io::ErrorKind::NotFound && all.iter().any(is_present) =>
         {
             Err(CheckpointError::Gone { path })
         }
@@ -220,17 +224,17 @@ pub fn read_part(folder: &Path, file: &FileRef, all: &[FileRef]) -> Result<Bytes
     }
 }
 
-/// The bytes of a file, if they are those that were published.
+/// Reads a file and verifies its recorded size and hash.
 ///
 /// # Errors
-/// When the name is no name of a checkpoint file, the file cannot be read, or its size or hash differs
-/// from the one that was recorded.
+/// Returns an error if the name is not a valid checkpoint file name, the file cannot be read, or
+/// its size or hash differs from the recorded one.
 pub fn read_verified(folder: &Path, file: &FileRef) -> Result<Vec<u8>, CheckpointError> {
     check_name(file)?;
     read_checked(folder, file, copied).map(Vec::from)
 }
 
-/// The name came over a socket: only the name of a checkpoint file may be joined to the folder.
+/// Validates a file name before it is joined to the folder, since it was received over the network.
 fn check_name(file: &FileRef) -> Result<(), CheckpointError> {
     if step_of(&file.name).is_none() {
         return Err(CheckpointError::BadName {
@@ -240,25 +244,26 @@ fn check_name(file: &FileRef) -> Result<(), CheckpointError> {
     Ok(())
 }
 
-/// The bytes of a file that is to have `len` of them; one more is enough to see that it grows.
+/// Reads a file with the expected length `len`, plus one byte to detect a file that has grown.
 fn copied(file: fs::File, len: u64) -> io::Result<Bytes> {
     let mut bytes = Vec::new();
     file.take(len.saturating_add(1)).read_to_end(&mut bytes)?;
     Ok(bytes.into())
 }
 
-/// The same without a copy, where the file system can map files.
+/// Memory-maps a file, falling back to [`copied`] if the file system does not support mapping.
 #[expect(
     unsafe_code,
-    reason = "a mapped file is memory that the compiler cannot see the owner of"
+    reason = "the compiler cannot check who else accesses a memory-mapped file"
 )]
 pub(super) fn mapped(file: fs::File, len: u64) -> io::Result<Bytes> {
-    // SAFETY: nothing writes to the file of a checkpoint or a model once it has its name: it is unlinked, or replaced.
+    // SAFETY: checkpoint and model files are never modified once published, only unlinked or
+    // replaced.
     let map = unsafe { memmap2::Mmap::map(&file) };
     map.map(Bytes::from_owner).or_else(|_| copied(file, len))
 }
 
-/// The bytes of a file whose name was checked, if their size and hash are those of `file`.
+/// Loads a file and verifies its size and hash against `file`. The name must already be validated.
 fn read_checked(
     folder: &Path,
     file: &FileRef,
@@ -294,11 +299,10 @@ fn read_checked(
     Ok(bytes)
 }
 
-/// Whether files can be written into a folder, or into the nearest one above it that exists.
-/// Leaves nothing behind.
+/// Checks that `folder`, or its nearest existing ancestor, is writable. Leaves no files in it.
 ///
 /// # Errors
-/// With the folder that refused, and why.
+/// Returns an error with the folder and the cause if it is not writable.
 pub fn check_writable(folder: &Path) -> Result<(), CheckpointError> {
     let mut existing = folder;
     while !existing.as_os_str().is_empty()
@@ -313,23 +317,25 @@ pub fn check_writable(folder: &Path) -> Result<(), CheckpointError> {
     } else {
         existing
     };
-    let refused = io_error("write checkpoints into", folder);
+    let rejected = io_error("write checkpoints into", folder);
     let (probe, _file) =
         create_temporary(existing, "muster-probe").map_err(|error| match error {
-            CheckpointError::Io { source, .. } => refused(source),
+            CheckpointError::Io { source, .. } => rejected(source),
             other => other,
         })?;
-    fs::remove_file(&probe).map_err(refused)
+    fs::remove_file(&probe).map_err(rejected)
 }
 
-/// Removes the checkpoint files to which no manifest refers any more: those whose name is not in `keep`, and
-/// whose step is not above the newest step in `keep`. Files of newer steps may belong to a checkpoint that
-/// is being written, and stay, unless they are of a history that is over. Left-overs of interrupted writes
-/// are removed once their step is below the newest. Returns the names that were removed, in order: a
-/// checkpoint's description before its files.
+/// Removes checkpoint files that no manifest refers to: those that are not in `keep` and whose step
+/// is at most the newest step in `keep`.
+///
+/// Files of later steps may belong to a checkpoint in progress, so they are kept unless their
+/// history has been superseded. Temporary files from interrupted writes are removed once their step
+/// is below the newest. Returns the removed names in order, with each description before its data
+/// files.
 ///
 /// # Errors
-/// When the folder cannot be read or a file cannot be removed.
+/// Returns an error if the folder cannot be read or a file cannot be removed.
 pub fn remove_retired(folder: &Path, keep: &[String]) -> Result<Vec<String>, CheckpointError> {
     let Some(newest) = keep.iter().filter_map(|name| step_of(name)).max() else {
         return Ok(Vec::new());
@@ -338,7 +344,7 @@ pub fn remove_retired(folder: &Path, keep: &[String]) -> Result<Vec<String>, Che
     let mut retired = retired_descriptions(folder, newest, is_kept);
     for entry in fs::read_dir(folder).map_err(io_error("list", folder))? {
         let name = entry.map_err(io_error("list", folder))?.file_name();
-        // A name that is not UTF-8 is no name of a checkpoint file.
+        // Checkpoint file names are always valid UTF-8.
         let Some(name) = name.to_str() else { continue };
         let is_file = step_of(name).is_some_and(|step| step <= newest) && !is_kept(name);
         let is_left_over = step_of_temporary(name).is_some_and(|step| step < newest);
@@ -359,8 +365,8 @@ pub fn remove_retired(folder: &Path, keep: &[String]) -> Result<Vec<String>, Che
     Ok(retired.into_iter().collect())
 }
 
-/// The descriptions of checkpoints whose files are not all kept, and the files of those whose history
-/// is over.
+/// Returns the descriptions of checkpoints whose files are not all kept, and the data files of
+/// checkpoints from a superseded history.
 fn retired_descriptions(
     folder: &Path,
     newest: u64,
@@ -378,11 +384,11 @@ fn retired_descriptions(
     let mut retired = BTreeSet::new();
     for (name, description) in all().filter(|(_, description)| !is_current(description)) {
         let manifest = &description.manifest;
-        let is_over = present.is_some_and(|present| manifest.history < present);
-        if is_over || manifest.step.0 <= newest {
+        let is_superseded = present.is_some_and(|present| manifest.history < present);
+        if is_superseded || manifest.step.0 <= newest {
             retired.insert(name.clone());
         }
-        if is_over {
+        if is_superseded {
             let files = manifest.files.iter().map(|file| &file.name);
             let files = files.filter(|name| step_of(name).is_some() && !is_kept(name));
             retired.extend(files.cloned());
@@ -392,7 +398,7 @@ fn retired_descriptions(
 }
 
 impl Content {
-    /// The content of a published file, by its name.
+    /// Parses the kind of a published file from its name.
     #[must_use]
     pub fn of_file(name: &str) -> Option<Self> {
         parse(name).map(|(_, content)| content)
@@ -403,13 +409,13 @@ fn step_of(name: &str) -> Option<u64> {
     parse(name).map(|(step, _)| step)
 }
 
-/// The step and the content of a file, where its name is one that [`publish`] gives.
+/// Parses the step and file kind from a name produced by [`publish`].
 pub(super) fn parse(name: &str) -> Option<(u64, Content)> {
     let (step, logical) = split_name(name, SUFFIX)?;
     Some((step, Content::of_logical(logical)?))
 }
 
-/// The step and the logical name of a file, where its name is one that [`publish_as`] gives.
+/// Parses the step and logical name from a name used with [`publish_as`].
 pub(super) fn split_name<'a>(name: &'a str, suffix: &str) -> Option<(u64, &'a str)> {
     let rest = name.strip_prefix("step-")?.strip_suffix(suffix)?;
     let mut parts = rest.split('-');
@@ -425,12 +431,12 @@ pub(super) fn split_name<'a>(name: &'a str, suffix: &str) -> Option<(u64, &'a st
     Some((step, logical))
 }
 
-/// The part of a hash in hex that is in a file's name.
+/// Returns the prefix of a hex hash that is used in file names.
 pub(super) fn short_hash(hash: &str) -> &str {
     &hash[..HEX_DIGITS]
 }
 
-/// The step of a temporary file, where the name is one of [`temporary_name`].
+/// Parses the step from a name produced by [`temporary_name`].
 fn step_of_temporary(name: &str) -> Option<u64> {
     let (name, _process) = name
         .strip_prefix('.')?

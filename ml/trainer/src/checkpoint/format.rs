@@ -1,18 +1,24 @@
-//! The format of a checkpoint file, version 1.
+//! The checkpoint file format, version 1.
 //!
-//! It is a safetensors file whose header's metadata has the key `muster`: a JSON object with the keys
-//! `version`, `job`, `identity`, `history`, `step` and `trace`, in this order. Equal states give
-//! equal bytes. In `params` the object has the key `data`, too, where classes have names or features were
-//! standardized: the names of `classes`, and the `means` and `deviations` of features.
+//! Each file is a safetensors file with the metadata key `muster`, whose value is a JSON object
+//! with the keys `version`, `job`, `identity`, `history`, `step` and `trace`, in this order. Equal
+//! states encode to identical bytes. If classes are named or features were standardized, the object
+//! in `params` also has the key `data`, with the names of the `classes` and the `means` and
+//! `deviations` of the features.
 //!
-//! `params` has a tensor for each entry of the layout, under its name. `optimizer` has one for each state
-//! vector and each entry but buffers, under `<vector>.<entry>`. `optimizer.NN` has the same for segment
-//! `NN` alone: of an entry that lies only partly in the segment it has the elements `a..b` of the flat
-//! tensor, under `<vector>.<entry>[a..b]`. `segment.NN` has those tensors, and the parameters of the segment in the
-//! same way, under `<entry>` or `<entry>[a..b]`; `head` has the metadata of `params` and no tensor. All tensors are f32.
+//! All tensors are f32:
 //!
-//! Where a job keeps its best parameters, the object has the key `best`, and they are one more vector, `best`, with
-//! buffers. `params` and `head` have the [`Card`] of the model in their metadata, too.
+//! - `params` has one tensor per layout entry, with the entry's name.
+//! - `optimizer` has one tensor per state vector and non-buffer entry, named `<vector>.<entry>`.
+//! - `optimizer.NN` has the same for segment `NN` only. If the segment covers only the elements
+//!   `a..b` of a flattened entry, the tensor is named `<vector>.<entry>[a..b]`.
+//! - `segment.NN` has those tensors plus the segment's parameters, named `<entry>` or
+//!   `<entry>[a..b]`.
+//! - `head` has the metadata of `params` and no tensors.
+//!
+//! If the job keeps its best parameters, the object has the key `best`, and those parameters,
+//! including buffers, are stored as an additional vector named `best`. The metadata of `params` and
+//! `head` also contains the model [`Card`].
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -37,13 +43,13 @@ pub(super) const BEST: &str = "best";
 pub struct Meta {
     /// The name of the job.
     pub job: JobName,
-    /// The digest of the job's identity, in hex.
+    /// The hex digest that identifies the job.
     pub identity: String,
     /// The history in which the checkpoint was written.
     pub history: History,
 }
 
-/// The value of the one metadata key; fields are written in this order.
+/// The value of the `muster` metadata key. Fields are written in this order.
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Header {
@@ -59,10 +65,10 @@ pub(super) struct Header {
     pub(super) best: Option<Score>,
 }
 
-/// One of the files of a checkpoint. Most of it lies in the snapshot.
+/// Encodes one checkpoint file. Most of the data is borrowed from the snapshot.
 ///
 /// # Panics
-/// When the snapshot lacks a part of the state that the file must hold.
+/// Panics if the snapshot is missing state that the file requires.
 #[must_use]
 pub fn encode<'a>(snapshot: &'a Snapshot, content: Content, meta: &Meta) -> File<'a> {
     let layout = &snapshot.layout;
@@ -91,7 +97,7 @@ pub fn encode<'a>(snapshot: &'a Snapshot, content: Content, meta: &Meta) -> File
         Content::Head => Vec::new(),
         Content::Divided(segment) => {
             let range = Cut::new(layout.len()).range(segment);
-            let parameters = tensors_of(layout, None, range, &snapshot.divided[&segment]);
+            let parameters = tensors_of(layout, None, range, &snapshot.partitioned[&segment]);
             parameters.chain(state_of(snapshot, segment)).collect()
         }
     };
@@ -109,7 +115,8 @@ pub fn encode<'a>(snapshot: &'a Snapshot, content: Content, meta: &Meta) -> File
             Content::Optimizer | Content::Segment(_) | Content::Divided(_) => Facts::default(),
         },
     };
-    let header = serde_json::to_string(&header).expect("numbers and texts are always JSON");
+    let header =
+        serde_json::to_string(&header).expect("numbers and strings always serialize to JSON");
     let mut metadata = BTreeMap::from([(METADATA_KEY, header)]);
     if let (Some(card), Content::Params | Content::Head) = (&snapshot.card, content) {
         metadata.insert(Card::KEY, card.to_json());
@@ -117,7 +124,7 @@ pub fn encode<'a>(snapshot: &'a Snapshot, content: Content, meta: &Meta) -> File
     tensors::file(&metadata, tensors)
 }
 
-/// The tensors of the best parameters, which lie with the optimizer's state.
+/// Returns the tensors of the best parameters, which are stored with the optimizer state.
 fn best_of(snapshot: &Snapshot, content: Content) -> Vec<Named<'_>> {
     let (layout, Some((_, segments))) = (&snapshot.layout, &snapshot.best) else {
         return Vec::new();
@@ -149,7 +156,7 @@ fn entries_with_state(layout: &Layout) -> impl Iterator<Item = &Entry> {
     entries.filter(|entry| entry.group != Group::Buffer)
 }
 
-/// The tensors of a segment of the optimizer's state.
+/// Returns the tensors of one segment of the optimizer state.
 fn state_of(snapshot: &Snapshot, segment: u32) -> impl Iterator<Item = Named<'_>> {
     let (layout, state) = (&snapshot.layout, &snapshot.optimizer);
     let range = Cut::new(layout.len()).range(segment);
@@ -160,7 +167,7 @@ fn state_of(snapshot: &Snapshot, segment: u32) -> impl Iterator<Item = Named<'_>
     parts.flat_map(move |(vector, values)| tensors_of(layout, Some(vector), range.clone(), values))
 }
 
-/// The tensors of the elements `range` of a vector, which have these values.
+/// Splits `values`, the elements `range` of a vector, into named tensors.
 fn tensors_of<'a>(
     layout: &'a Layout,
     vector: Option<&'a str>,
@@ -174,16 +181,16 @@ fn tensors_of<'a>(
     })
 }
 
-/// The part of an entry that lies in a file: one tensor.
+/// The part of an entry that a file stores as one tensor.
 pub(super) struct Piece<'a> {
     entry: &'a Entry,
-    /// Of which vector of the optimizer's state; `None` of the parameters.
+    /// The name of the optimizer state vector; `None` for parameters.
     vector: Option<&'a str>,
-    /// The part's place in the arena, in elements.
+    /// The part's element range in the arena.
     pub(super) inside: Range<usize>,
 }
 
-/// The tensors of a file that has the elements `range` of a vector.
+/// Lists the tensors of a file that stores the elements `range` of a vector.
 pub(super) fn pieces<'a>(
     layout: &'a Layout,
     vector: Option<&'a str>,
@@ -231,7 +238,7 @@ impl Piece<'_> {
     }
 }
 
-/// An entry's values of one vector of the optimizer's state, joined from all segments.
+/// Gathers an entry's values in one optimizer state vector from all segments.
 fn joined(
     layout: &Layout,
     values: &BTreeMap<u32, Vec<f32>>,

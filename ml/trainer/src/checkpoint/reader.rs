@@ -1,5 +1,6 @@
-//! Reads any part of a state from the files of a checkpoint, whoever wrote them. Nothing in the files is trusted, and
-//! nothing is copied out of them but what is asked for.
+//! Reads any part of the training state from checkpoint files, regardless of how it was sharded
+//! when written. The files are treated as untrusted input, and only the requested values are
+//! copied.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -14,29 +15,30 @@ use crate::arena::Layout;
 use crate::segments::{self, Cut};
 use crate::snapshot::Head;
 
-/// No job makes as many steps. Larger numbers are refused, so that counting steps cannot overflow.
+/// An upper bound that no real job reaches. Larger steps are rejected so that the step counter
+/// cannot overflow.
 const MAX_STEP: u64 = 1 << 62;
 
-/// A checkpoint of a job. Its errors name the file that is missing, malformed, or of another state.
+/// A reader for one checkpoint. Errors name the file that is missing, malformed or mismatched.
 pub(crate) struct Reader<'a> {
     files: &'a Files,
     layout: &'a Layout,
-    /// `params`, or `head`.
+    /// The `params` or `head` file.
     first: ParsedFile<'a>,
     trace: [u8; 32],
 }
 
 impl<'a> Reader<'a> {
-    /// `identity` is the digest of the job to which the files must belong.
+    /// Opens a checkpoint, which must belong to the job with the digest `identity`.
     pub(crate) fn new(
         files: &'a Files,
         layout: &'a Layout,
         identity: &str,
     ) -> Result<Self, CheckpointError> {
-        let is_divided = files.contains_key(&Content::Head.to_string());
+        let is_partitioned = files.contains_key(&Content::Head.to_string());
         let first = ParsedFile::of(
             files,
-            if is_divided {
+            if is_partitioned {
                 Content::Head
             } else {
                 Content::Params
@@ -45,13 +47,11 @@ impl<'a> Reader<'a> {
         first.expect("the identity", identity, &first.header.identity)?;
         let Header { step, trace, .. } = &first.header;
         if *step > MAX_STEP {
-            return Err(first.malformed(format!(
-                "its step is {step}, at most {MAX_STEP} is possible"
-            )));
+            return Err(first.malformed(format!("step {step} exceeds the maximum of {MAX_STEP}")));
         }
         let trace = blake3::Hash::from_hex(trace)
             .map_err(|_| first.malformed(format!("the trace {trace:?} is not 64 hex digits")))?;
-        first.expect_count(if is_divided {
+        first.expect_count(if is_partitioned {
             0
         } else {
             layout.entries().len()
@@ -72,7 +72,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// These elements of the arena.
+    /// Reads the elements `wanted` of the arena.
     pub(crate) fn parameters(&self, wanted: Range<usize>) -> Result<Vec<f32>, CheckpointError> {
         let (layout, mut values) = (self.layout, vec![0.0; wanted.len()]);
         if self.first.file == Content::Params {
@@ -93,7 +93,7 @@ impl<'a> Reader<'a> {
         Ok(values)
     }
 
-    /// These segments of an optimizer's state, whose vectors have these names.
+    /// Reads the segments `kept` of an optimizer state whose vectors are named `vectors`.
     pub(crate) fn segments(
         &self,
         vectors: &[&str],
@@ -102,7 +102,8 @@ impl<'a> Reader<'a> {
         self.read_vectors(vectors, vectors, kept)
     }
 
-    /// The best parameters of these segments, which lie beside such a state.
+    /// Reads the best parameters of the segments `kept`, which are stored with the optimizer state
+    /// `vectors`.
     pub(crate) fn best(
         &self,
         vectors: &[&str],
@@ -188,7 +189,7 @@ fn common(one: &Range<usize>, other: &Range<usize>) -> Range<usize> {
     one.start.max(other.start)..one.end.min(other.end)
 }
 
-/// The bytes of one tensor in the file of the parameters.
+/// Returns the bytes of one tensor in the `params` file.
 pub(super) fn tensor(params: &[u8], name: &str) -> Result<Vec<u8>, CheckpointError> {
     let params = ParsedFile::new(Content::Params, params)?;
     let found = params.tensors.get(name);
@@ -196,7 +197,7 @@ pub(super) fn tensor(params: &[u8], name: &str) -> Result<Vec<u8>, CheckpointErr
     Ok(found.data().to_vec())
 }
 
-/// One file, its structure checked and its tensors not yet.
+/// A file whose structure has been validated. Its tensors are validated on read.
 struct ParsedFile<'a> {
     file: Content,
     header: Header,
@@ -225,12 +226,12 @@ impl<'a> ParsedFile<'a> {
             .and_then(|metadata| metadata.get(METADATA_KEY));
         let text =
             text.ok_or_else(|| malformed(format!("its metadata has no key {METADATA_KEY:?}")))?;
-        // The version first: another version may have other keys.
+        // Check the version first, since other versions may have different keys.
         #[derive(Deserialize)]
         struct Versioned {
             version: u32,
         }
-        let json = |error: serde_json::Error| malformed(format!("its metadata: {error}"));
+        let json = |error: serde_json::Error| malformed(format!("invalid metadata: {error}"));
         let Versioned { version } = serde_json::from_str(text).map_err(json)?;
         if version != VERSION {
             return Err(CheckpointError::Mismatch {
@@ -250,7 +251,7 @@ impl<'a> ParsedFile<'a> {
         })
     }
 
-    /// Checks that the file is of the same state as the one with the header `first`.
+    /// Checks that this file belongs to the same checkpoint as the header `first`.
     fn expect_same_state(&self, first: &Header) -> Result<(), CheckpointError> {
         let own = &self.header;
         let pairs = [
@@ -296,7 +297,7 @@ impl<'a> ParsedFile<'a> {
         )
     }
 
-    /// Copies what these tensors have of the elements `wanted` of the arena.
+    /// Copies the parts of `tensors` that overlap the arena range `wanted` into `out`.
     fn read<'b>(
         &self,
         tensors: impl Iterator<Item = Piece<'b>>,
@@ -335,7 +336,7 @@ impl<'a> ParsedFile<'a> {
             &format!("{shape:?}"),
             &format!("{:?}", tensor.shape()),
         )?;
-        // The file's tensors need not be aligned as f32 values must be.
+        // Tensor data in the file may not be aligned for f32.
         let (values, rest) = tensor.data().as_chunks();
         if values.len() != shape.iter().product::<usize>() || !rest.is_empty() {
             return Err(

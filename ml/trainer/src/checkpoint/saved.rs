@@ -1,5 +1,6 @@
-//! The parameters of a model without its job: out of a checkpoint, an exported file, or one that PyTorch wrote. Files
-//! are mapped and checked, and values are copied tensor by tensor.
+//! Loads and exports model parameters independently of a job. The source can be a checkpoint, an
+//! exported model or a safetensors file written by PyTorch. Files are memory-mapped and verified,
+//! and values are copied one tensor at a time.
 
 use std::collections::{BTreeMap, HashMap};
 use std::fs;
@@ -13,19 +14,19 @@ use safetensors::tensor::{Dtype, SafeTensors};
 use super::format::{BEST, METADATA_KEY};
 use super::{Bytes, Card, CheckpointError, Content, Named, description, files, tensors};
 
-/// The key in the metadata of an exported file that has BLAKE3 of its card and tensors.
+/// The metadata key in an exported file for the BLAKE3 hash of its card and tensors.
 const SEAL: &str = "muster.blake3";
 
-/// Which parameters of a checkpoint are meant.
+/// Selects the parameters to load from a checkpoint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Which {
-    /// Those of the best evaluation, where the job keeps them.
+    /// The parameters of the best evaluation, if the job keeps them.
     Best,
-    /// Those of its step.
+    /// The parameters at the checkpoint's step.
     Newest,
 }
 
-/// Why a file is of no use as a model.
+/// An error for a file that cannot be used as a model.
 #[derive(Debug, thiserror::Error)]
 #[error("{}: {fault}", path.display())]
 pub struct SavedError {
@@ -33,29 +34,29 @@ pub struct SavedError {
     fault: String,
 }
 
-/// A model in files.
+/// A model loaded from one or more files.
 #[derive(Debug)]
 pub struct SavedModel {
     path: PathBuf,
-    /// `None` in files of other programs, and of earlier builds.
+    /// The model card; `None` for files written by other programs or by older Muster versions.
     pub card: Option<Card>,
-    /// Whether names and shapes are PyTorch's.
+    /// Whether names and shapes follow PyTorch's conventions.
     pub is_pytorch: bool,
-    /// The tensors of floating-point numbers, by name.
+    /// The floating-point tensors, by name.
     pub tensors: BTreeMap<String, Stored>,
 }
 
-/// A tensor in files.
+/// A tensor whose data is stored in one or more files.
 #[derive(Clone, Debug)]
 pub struct Stored {
-    /// Its shape.
+    /// The tensor's shape.
     pub shape: Vec<usize>,
     kind: Dtype,
     parts: Vec<Bytes>,
 }
 
 impl Stored {
-    /// Its values, row by row.
+    /// Returns the values as f32, in row-major order.
     #[must_use]
     pub fn values(&self) -> Vec<f32> {
         fn read<const N: usize>(parts: &[Bytes], number: impl Fn([u8; N]) -> f32) -> Vec<f32> {
@@ -73,7 +74,7 @@ impl Stored {
         }
     }
 
-    fn is_whole(&self) -> bool {
+    fn is_complete(&self) -> bool {
         let expected = self
             .shape
             .iter()
@@ -85,10 +86,10 @@ impl Stored {
 }
 
 impl SavedModel {
-    /// Opens a file, or the newest checkpoint in a job's folder.
+    /// Opens a model file, or the newest checkpoint in a job's folder.
     ///
     /// # Errors
-    /// Where there is none, or it was cut or altered.
+    /// Returns an error if no model is found, or if it is truncated or modified.
     pub fn open(path: &Path, which: Which) -> Result<Self, SavedError> {
         let opened = if path.is_dir() {
             Self::of_folder(path, which)
@@ -101,7 +102,7 @@ impl SavedModel {
         })
     }
 
-    /// A refusal that names the file.
+    /// Creates an error that names the model's path.
     #[must_use]
     pub fn fault(&self, fault: impl std::fmt::Display) -> SavedError {
         SavedError {
@@ -110,7 +111,8 @@ impl SavedModel {
         }
     }
 
-    /// BLAKE3 of the tensors, in hex, whichever files they lie in.
+    /// Returns the BLAKE3 hash of the tensors, in hex. It does not depend on how they are split
+    /// across files.
     #[must_use]
     pub fn digest(&self) -> String {
         self.seal("")
@@ -125,10 +127,10 @@ impl SavedModel {
     }
 
     fn of_file(path: &Path) -> Result<Self, String> {
-        let unreadable = |error| format!("{error}; expected the file of a model");
+        let unreadable = |error| format!("{error}; expected a model file");
         let kind = fs::metadata(path).map_err(unreadable)?;
         if !kind.is_file() {
-            return Err("this is a pipe or a device; expected the file of a model".to_owned());
+            return Err("this is a pipe or a device; expected a model file".to_owned());
         }
         let bytes = fs::File::open(path)
             .and_then(|file| files::mapped(file, kind.len()))
@@ -152,15 +154,17 @@ impl SavedModel {
             }
             (None, Some(_)) => {
                 return Err(
-                    "this is a part of a checkpoint; name its folder, or its job".to_owned(),
+                    "this file is only part of a checkpoint; specify the checkpoint folder \
+                     or the job name"
+                        .to_owned(),
                 );
             }
             (None, None) => true,
         };
         if !is_unchanged {
             return Err(
-                "the file was altered: its hash is not the one that it was written with; \
-                 copy or export it anew"
+                "the file was modified: its hash differs from the recorded one; copy or \
+                 export it again"
                     .to_owned(),
             );
         }
@@ -180,10 +184,11 @@ impl SavedModel {
             all.max_by_key(|manifest| (manifest.history, manifest.step))
         };
         loop {
-            let none = "no checkpoint describes itself in this folder; expected one that `muster train` names at its end";
+            let none = "no checkpoint description found in this folder; use the folder that `muster \
+                 train` prints when it finishes";
             let manifest = newest().ok_or(none)?;
             let model = Self::of_checkpoint(folder, &manifest, which);
-            // A job that runs may have retired it meanwhile.
+            // A running job may have deleted this checkpoint in the meantime; if so, retry.
             if model.is_ok() || newest() == Some(manifest) {
                 return model;
             }
@@ -191,7 +196,7 @@ impl SavedModel {
     }
 
     fn of_checkpoint(folder: &Path, manifest: &Manifest, which: Which) -> Result<Self, String> {
-        // Files are in the order of their names, and so are the parts of a tensor.
+        // Files are sorted by name, so the parts of each tensor are read in order.
         let read = |is_wanted: &dyn Fn(Content) -> bool| -> Result<Vec<Parsed>, String> {
             let wanted = manifest
                 .files
@@ -229,25 +234,23 @@ impl SavedModel {
     }
 }
 
-/// The metadata of a file, and its tensors.
+/// The metadata and tensors of a file.
 type Parsed = (HashMap<String, String>, BTreeMap<String, Stored>);
 
 fn parse(bytes: &Bytes) -> Result<Parsed, String> {
     let unreadable = |error| match bytes[..] {
         [b'P', b'K', 3, 4, ..] => {
-            "this is a zip file, as torch.save writes them; expected safetensors: write \
-                                   safetensors.torch.save_model(model, \"model.safetensors\")"
+            "this is a zip file, as written by torch.save; expected safetensors: save the \
+             model with safetensors.torch.save_model(model, \"model.safetensors\")"
                 .to_owned()
         }
         [_, _, _, _, 0, 0, 0, 0, b'{', ..] => {
             format!(
-                "the file was cut or altered ({} bytes: {error}); copy or export it anew",
+                "the file is truncated or corrupt ({} bytes: {error}); copy or export it again",
                 bytes.len()
             )
         }
-        _ => {
-            "this is no safetensors file; expected a model, as `muster export` writes it".to_owned()
-        }
+        _ => "not a safetensors file; expected a model written by `muster export`".to_owned(),
     };
     let (_, metadata) = SafeTensors::read_metadata(bytes).map_err(unreadable)?;
     let all = SafeTensors::deserialize(bytes)
@@ -276,7 +279,8 @@ fn parse(bytes: &Bytes) -> Result<Parsed, String> {
     ))
 }
 
-/// The parameters whose parts lie in these files, behind a prefix.
+/// Reassembles the parameters whose parts are stored in `files` under names that start with
+/// `prefix`.
 fn join(files: Vec<Parsed>, prefix: &str, card: &Card) -> BTreeMap<String, Stored> {
     let mut whole = BTreeMap::new();
     for (name, part) in files.into_iter().flat_map(|(_, tensors)| tensors) {
@@ -297,11 +301,11 @@ fn join(files: Vec<Parsed>, prefix: &str, card: &Card) -> BTreeMap<String, Store
                 .extend(part.parts);
         }
     }
-    whole.retain(|_, tensor| tensor.is_whole());
+    whole.retain(|_, tensor| tensor.is_complete());
     whole
 }
 
-/// A hash of a card, and of tensors in the order of their names.
+/// An integrity hash over a model card and tensors sorted by name.
 struct Seal(blake3::Hasher);
 
 impl Seal {
@@ -324,10 +328,10 @@ impl Seal {
     }
 }
 
-/// Writes a model as one file, which names no path of this machine.
+/// Exports a model as a single file, omitting settings that contain local paths.
 ///
 /// # Errors
-/// When the file system refuses; a file that was there stays as it was.
+/// Returns an error if a file system operation fails. An existing file is left unchanged.
 pub fn export(
     path: &Path,
     mut card: Card,

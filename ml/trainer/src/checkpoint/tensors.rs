@@ -1,4 +1,5 @@
-//! Tensors as a safetensors file. The library writes metadata in any order, and equal states are to give equal bytes.
+//! A deterministic safetensors writer. The `safetensors` crate writes metadata in arbitrary order,
+//! but equal states must encode to identical bytes.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -7,7 +8,7 @@ use serde_json::json;
 
 use super::File;
 
-/// A tensor on its way into a file.
+/// A named tensor to be written to a file.
 #[derive(Debug)]
 pub struct Named<'a> {
     pub(super) name: String,
@@ -16,7 +17,7 @@ pub struct Named<'a> {
 }
 
 impl<'a> Named<'a> {
-    /// `values` are row by row.
+    /// Creates a tensor from `values` in row-major order.
     #[must_use]
     pub fn new(name: String, shape: Vec<usize>, values: Cow<'a, [f32]>) -> Self {
         Self {
@@ -27,7 +28,7 @@ impl<'a> Named<'a> {
     }
 }
 
-/// The file has the tensors in the order of their names.
+/// Encodes a safetensors file, with the tensors sorted by name.
 pub(super) fn file<'a>(metadata: &BTreeMap<&str, String>, mut tensors: Vec<Named<'a>>) -> File<'a> {
     tensors.sort_by(|one, other| one.name.cmp(&other.name));
     let (mut members, mut start) = (vec![format!(r#""__metadata__":{}"#, json!(metadata))], 0);

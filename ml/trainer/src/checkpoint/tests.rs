@@ -1,8 +1,8 @@
-//! The content of checkpoint files: states are read back as they were written, and altered files are
-//! refused by name.
+//! Tests of the checkpoint format: state round-trips, and invalid files are rejected with an error
+//! that names the file.
 
-mod divided;
 mod folder;
+mod partitioned;
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -37,7 +37,7 @@ fn snapshot() -> Snapshot {
             .collect::<Vec<_>>()
     };
     Snapshot {
-        divided: BTreeMap::new(),
+        partitioned: BTreeMap::new(),
         arena_hash: None,
         step: Step(7),
         trace: *blake3::hash(b"a trace").as_bytes(),
@@ -50,7 +50,7 @@ fn snapshot() -> Snapshot {
     }
 }
 
-/// A state whose vectors are these numbers, and zero over buffers.
+/// Builds optimizer state from `numbers`, with zeros for buffers.
 fn state_of(layout: &Layout, numbers: impl Fn(f32) -> Vec<f32>) -> State {
     let vectors = [0.125, 0.5].map(|scale| {
         let mut values = numbers(scale);
@@ -78,7 +78,7 @@ fn state_of(layout: &Layout, numbers: impl Fn(f32) -> Vec<f32>) -> State {
 
 fn meta() -> Meta {
     Meta {
-        job: JobName::new("digits").expect("a name"),
+        job: JobName::new("digits").expect("valid job name"),
         identity: IDENTITY.to_owned(),
         history: History(2),
     }
@@ -127,7 +127,7 @@ fn assert_is_the_snapshot(restored: &RestoredState) {
     assert_eq!(restored.segments, expected.optimizer.segments);
 }
 
-/// The files as a trainer reads them that keeps what `state` has.
+/// Decodes the files as a trainer that holds the segments of `state` would.
 fn decode_kept(
     files: &Files,
     layout: &Layout,
@@ -143,13 +143,14 @@ fn decode_kept(
 }
 
 #[test]
-fn equal_states_give_equal_bytes_which_read_back() {
+fn encoding_is_deterministic_and_round_trips() {
     let [params, optimizer] = files();
     assert_eq!([params.clone(), optimizer.clone()], files());
-    assert_is_the_snapshot(&decoded(&params, &optimizer).expect("a whole checkpoint"));
+    assert_is_the_snapshot(&decoded(&params, &optimizer).expect("a complete checkpoint"));
 }
 
-/// The recorded files hold the format: `UPDATE_EXPECT=1` writes them, with a new version only.
+/// The recorded files pin the format. Regenerate them with `UPDATE_EXPECT=1` only for a new format
+/// version.
 #[test]
 fn recorded_files_of_version_1_are_read_and_written() {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata/checkpoint-v1");
@@ -165,11 +166,11 @@ fn recorded_files_of_version_1_are_read_and_written() {
     assert_eq!(
         recorded,
         files(),
-        "equal states give equal bytes, also with yesterday's program"
+        "the encoding must match the recorded files"
     );
 }
 
-/// Entries larger than segments, so that some end in the middle of one.
+/// Returns a snapshot with entries larger than a segment, so that some end in the middle of one.
 fn large() -> Snapshot {
     let mut layout = Layout::default();
     layout.push("fc1.weight", [50, 1000], Group::Weight);
@@ -201,14 +202,14 @@ fn files_of(snapshot: &Snapshot, is_shared: bool) -> Files {
 }
 
 #[test]
-fn a_file_for_each_segment_holds_what_one_file_of_all_holds() {
+fn per_segment_files_hold_the_same_state_as_a_single_file() {
     let snapshot = large();
-    let (apart, together) = (files_of(&snapshot, true), files_of(&snapshot, false));
+    let (per_segment, together) = (files_of(&snapshot, true), files_of(&snapshot, false));
     for wanted in [segments::all().collect(), vec![3, 17, 31]] {
         let mut state = snapshot.optimizer.clone();
         state.segments.retain(|segment, _| wanted.contains(segment));
-        for files in [&apart, &together] {
-            let read = decode_kept(files, &snapshot.layout, &state).expect("whole files");
+        for files in [&per_segment, &together] {
+            let read = decode_kept(files, &snapshot.layout, &state).expect("complete files");
             assert_eq!(read.segments, state.segments);
             assert_eq!(Some(&read.arena), snapshot.arena.as_ref());
         }
@@ -216,13 +217,13 @@ fn a_file_for_each_segment_holds_what_one_file_of_all_holds() {
 }
 
 #[test]
-fn the_files_of_a_divided_model_hold_the_same_and_each_is_read_alone() {
+fn partitioned_checkpoint_round_trips_and_each_segment_is_readable_alone() {
     let mut snapshot = large();
     let (arena, cut) = (
-        snapshot.arena.take().expect("it is whole"),
+        snapshot.arena.take().expect("the snapshot has an arena"),
         segments::Cut::new(snapshot.layout.len()),
     );
-    snapshot.divided = segments::all()
+    snapshot.partitioned = segments::all()
         .map(|segment| (segment, arena[cut.range(segment)].to_vec()))
         .collect();
     let file = |content: Content| {
@@ -232,7 +233,7 @@ fn the_files_of_a_divided_model_hold_the_same_and_each_is_read_alone() {
         )
     };
     let mut files: Files = Content::all_divided().into_iter().map(file).collect();
-    let read = decode_kept(&files, &snapshot.layout, &snapshot.optimizer).expect("whole files");
+    let read = decode_kept(&files, &snapshot.layout, &snapshot.optimizer).expect("complete files");
     assert_eq!(
         (&read.arena, &read.segments),
         (&arena, &snapshot.optimizer.segments)
@@ -240,26 +241,28 @@ fn the_files_of_a_divided_model_hold_the_same_and_each_is_read_alone() {
 
     files.retain(|name, _| ["head", "segment.17"].contains(&name.as_str()));
     for files in [&files, &files_of(&large(), false)] {
-        let reader = Reader::new(files, &snapshot.layout, IDENTITY).expect("a first file");
+        let reader = Reader::new(files, &snapshot.layout, IDENTITY).expect("a params or head file");
         assert_eq!(
-            reader.parameters(cut.range(17)).expect("its file"),
-            snapshot.divided[&17]
+            reader
+                .parameters(cut.range(17))
+                .expect("segment 17 is readable"),
+            snapshot.partitioned[&17]
         );
     }
-    let missing =
-        decode_kept(&files, &snapshot.layout, &snapshot.optimizer).expect_err("not whole");
+    let missing = decode_kept(&files, &snapshot.layout, &snapshot.optimizer)
+        .expect_err("incomplete checkpoint");
     assert_eq!(missing.to_string(), "the checkpoint has no segment.00 file");
 }
 
 #[test]
-fn files_of_segments_that_are_missing_or_swapped_are_named() {
+fn missing_or_swapped_segment_files_are_named_in_the_error() {
     let snapshot = large();
     let mut files = files_of(&snapshot, true);
     let read = |files: &_| {
         let read = decode_kept(files, &snapshot.layout, &snapshot.optimizer);
-        read.expect_err("not whole").to_string()
+        read.expect_err("invalid checkpoint").to_string()
     };
-    let third = files.remove("optimizer.03").expect("it is there");
+    let third = files.remove("optimizer.03").expect("the file exists");
     assert_eq!(read(&files), "the checkpoint has no optimizer.03 file");
     files.insert("optimizer.03".to_owned(), files["optimizer.04"].clone());
     let text = read(&files);
@@ -279,7 +282,7 @@ fn files_of_segments_that_are_missing_or_swapped_are_named() {
 }
 
 #[test]
-fn logical_names_are_read_as_they_are_written() {
+fn logical_names_round_trip() {
     for content in Content::all(true)
         .into_iter()
         .chain(Content::all(false))
@@ -300,7 +303,7 @@ fn logical_names_are_read_as_they_are_written() {
 }
 
 #[test]
-fn hostile_files_are_refused_and_never_panic() {
+fn malformed_files_are_rejected_without_panicking() {
     let [params, optimizer] = files();
     for length in 0..params.len() {
         assert!(
@@ -308,7 +311,7 @@ fn hostile_files_are_refused_and_never_panic() {
             "{length} bytes"
         );
     }
-    // Any single byte of the header that is altered leads to an error, or to the same shapes and names.
+    // Corrupting any header byte either causes an error or leaves shapes and names unchanged.
     for at in 0..params.len().min(700) {
         for mask in [0x01, 0x20, 0x80] {
             let mut altered = params.clone();
@@ -324,14 +327,14 @@ fn hostile_files_are_refused_and_never_panic() {
     ));
 }
 
-fn refusal(params: &[u8], optimizer: &[u8]) -> String {
+fn rejection(params: &[u8], optimizer: &[u8]) -> String {
     decoded(params, optimizer)
-        .expect_err("files that do not belong here")
+        .expect_err("mismatched files")
         .to_string()
 }
 
 #[test]
-fn files_of_other_states_are_refused_by_name() {
+fn mismatched_files_are_named_in_the_error() {
     let [params, optimizer] = files();
     let other_identity = Meta {
         identity: "other".to_owned(),
@@ -342,7 +345,7 @@ fn files_of_other_states_are_refused_by_name() {
     let mut other_trace = snapshot();
     other_trace.trace[0] ^= 1;
 
-    let text = refusal(
+    let text = rejection(
         &encode(&snapshot(), Content::Params, &other_identity),
         &optimizer,
     );
@@ -350,15 +353,15 @@ fn files_of_other_states_are_refused_by_name() {
         text.contains("params file") && text.contains("the identity is other"),
         "{text}"
     );
-    let text = refusal(&params, &encode(&other_step, Content::Optimizer, &meta()));
+    let text = rejection(&params, &encode(&other_step, Content::Optimizer, &meta()));
     assert!(
         text.contains("optimizer file") && text.contains("the step is 8, expected 7"),
         "{text}"
     );
-    let text = refusal(&params, &encode(&other_trace, Content::Optimizer, &meta()));
+    let text = rejection(&params, &encode(&other_trace, Content::Optimizer, &meta()));
     assert!(text.contains("the trace is"), "{text}");
-    // The two files, swapped.
-    let text = refusal(&optimizer, &params);
+    // Swap the two files.
+    let text = rejection(&optimizer, &params);
     assert!(
         text.contains("params file") && text.contains("the number of tensors is 4"),
         "{text}"
@@ -366,14 +369,14 @@ fn files_of_other_states_are_refused_by_name() {
 }
 
 #[test]
-fn other_names_and_shapes_are_refused() {
+fn wrong_tensor_names_and_shapes_are_rejected() {
     let [params, optimizer] = files();
     let read = |layout: &Layout| decode_for(layout, &params, &optimizer);
     let mut transposed = Layout::default();
     transposed.push("fc1.weight", [3, 2], Group::Weight);
     transposed.push("fc1.bias", [3], Group::Bias);
     transposed.push("norm.mean", [2], Group::Buffer);
-    let text = read(&transposed).expect_err("another shape").to_string();
+    let text = read(&transposed).expect_err("wrong shape").to_string();
     assert!(
         text.contains("the shape of fc1.weight is [2, 3], expected [3, 2]"),
         "{text}"
@@ -382,19 +385,19 @@ fn other_names_and_shapes_are_refused() {
     renamed.push("fc2.weight", [2, 3], Group::Weight);
     renamed.push("fc1.bias", [3], Group::Bias);
     renamed.push("norm.mean", [2], Group::Buffer);
-    let text = read(&renamed).expect_err("another name").to_string();
+    let text = read(&renamed).expect_err("wrong name").to_string();
     assert!(text.contains("no tensor \"fc2.weight\""), "{text}");
 }
 
 #[test]
-fn classes_means_and_deviations_are_kept_beside_the_parameters() {
-    let mut of_table = snapshot();
-    of_table.facts = Facts {
+fn classes_means_and_deviations_are_stored_with_the_parameters() {
+    let mut tabular = snapshot();
+    tabular.facts = Facts {
         classes: vec!["setosa".to_owned(), "virginica".to_owned()],
         means: vec![5.5],
         deviations: vec![0.25],
     };
-    let encode = |content| encode(&of_table, content, &meta());
+    let encode = |content| encode(&tabular, content, &meta());
     let params = encode(Content::Params);
     assert_is_the_snapshot(&decoded(&params, &encode(Content::Optimizer)).expect("readable"));
     let kept = r#"\"data\":{\"classes\":[\"setosa\",\"virginica\"],\"means\":[5.5],\"deviations\":[0.25]}"#;

@@ -1,6 +1,6 @@
-//! BLAKE3 of device memory (the hash of <https://github.com/BLAKE3-team/BLAKE3-specs>, section 2):
-//! a unit for each chunk of 1 KiB, then a unit for each pair of nodes, level by level. The host computes
-//! the few levels at the top.
+//! BLAKE3 kernels for device memory (<https://github.com/BLAKE3-team/BLAKE3-specs>, section 2). One
+//! thread hashes each 1 KiB chunk, then one thread merges each pair of nodes, level by level. The
+//! host computes the top few levels.
 
 use cubecl::prelude::*;
 
@@ -51,14 +51,14 @@ fn mix(
     state[b] = rotated(state[b] ^ state[c], 7u32);
 }
 
-/// The number of the message's word that is used at place `at` of a round: the permutation is applied
-/// once for each round before it.
+/// Returns the index of the message word used at position `at` of a round. The permutation is
+/// applied once per preceding round.
 fn word_of(round: usize, at: usize) -> usize {
     const PERMUTATION: [usize; 16] = [2, 6, 3, 10, 7, 0, 4, 13, 1, 11, 12, 5, 9, 14, 15, 8];
     (0..round).fold(at, |at, _| PERMUTATION[at])
 }
 
-/// The compression of one block into the chaining value `cv`.
+/// Compresses one block into the chaining value `cv`.
 #[cube]
 fn compress(cv: &mut Array<u32>, message: &Array<u32>, counter: u32, num_bytes: u32, flags: u32) {
     let mut state = Array::<u32>::new(16usize);
@@ -107,7 +107,7 @@ fn compress(cv: &mut Array<u32>, message: &Array<u32>, counter: u32, num_bytes: 
     }
 }
 
-/// The chaining values of a vector's chunks, of which there are 2 to 2^32.
+/// Computes the chaining value of each chunk. The vector must have 2 to 2^32 chunks.
 #[cube(launch)]
 pub(crate) fn chunks(values: &[f32], cvs: &mut [u32]) {
     let chunk = ABSOLUTE_POS;
@@ -153,8 +153,7 @@ pub(crate) fn chunks(values: &[f32], cvs: &mut [u32]) {
     }
 }
 
-/// The next level of the tree: the chaining values of pairs of nodes. A last node without a partner is
-/// copied.
+/// Computes the next tree level by merging pairs of nodes. An unpaired last node is copied.
 #[cube(launch)]
 pub(crate) fn parents(nodes: &[u32], cvs: &mut [u32]) {
     let node = ABSOLUTE_POS;

@@ -1,5 +1,5 @@
-//! Compares each kernel with its twin on the host, bit for bit, on numbers from a fixed formula.
-//! `muster doctor --compute` runs it on a GPU.
+//! A self-test that checks on fixed inputs that each kernel is bitwise identical to its host
+//! implementation. `muster doctor --compute` runs it on a GPU.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -16,19 +16,20 @@ use crate::optimizers::{OptimizerSpec, Rule, adam::Moments, adamw::AdamW, sgd::S
 use crate::rng::ShardRng;
 use crate::vector::{DeviceError, to_device, to_host};
 
-/// The result of the comparison of one kernel.
+/// The check result for one kernel.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Kernel {
-    /// The kernel's task, in words.
+    /// The kernel's display name.
     pub name: &'static str,
-    /// Whether all bits are those of the host, or why they could not be compared.
+    /// Whether the result is bitwise identical to the host's, or the error that prevented the
+    /// comparison.
     pub is_same: Result<bool, String>,
-    /// The time of the second run over all elements, with the copy of the result to the host. The first
-    /// run is not measured, since it compiles the kernel.
+    /// The duration of the second run, including the copy of the result to the host. The first run
+    /// is not timed because it compiles the kernel.
     pub time: Duration,
 }
 
-/// Compares every kernel with its twin over `num_elements` values on `device`.
+/// Compares every kernel with its host implementation, using `num_elements` values on `device`.
 #[must_use]
 pub fn check(device: &Device, num_elements: usize) -> Vec<Kernel> {
     let len = num_elements.max(1);
@@ -39,8 +40,8 @@ pub fn check(device: &Device, num_elements: usize) -> Vec<Kernel> {
     let groups = Groups::new(&layout, device);
     let mut all = Vec::new();
     let rules: [(&str, Arc<dyn Rule>); 2] = [
-        ("update of sgd", Arc::new(Sgd { momentum: 0.9 })),
-        ("update of adamw", Arc::new(AdamW(Moments::default()))),
+        ("sgd update", Arc::new(Sgd { momentum: 0.9 })),
+        ("adamw update", Arc::new(AdamW(Moments::default()))),
     ];
     for (name, rule) in rules {
         let spec = OptimizerSpec {
@@ -66,7 +67,7 @@ pub fn check(device: &Device, num_elements: usize) -> Vec<Kernel> {
             Ok((is_same, time))
         }));
     }
-    all.push(timed("norm and faults", || {
+    all.push(timed("norm and NaN check", || {
         let begun = Instant::now();
         let found = facts(&device_sums, &groups, 3.0)?;
         let time = begun.elapsed();
@@ -74,7 +75,7 @@ pub fn check(device: &Device, num_elements: usize) -> Vec<Kernel> {
         let same = found.norm.to_bits() == norm.to_bits();
         Ok((same && found.not_finite == NotFinite::find(&sums), time))
     }));
-    all.push(timed("sum along the tree", || {
+    all.push(timed("tree reduction", || {
         let adds = [(0, 1), (2, 3), (0, 2)];
         let part = len.div_ceil(adds.len() + 1);
         let vectors = values(part * (adds.len() + 1), 3);
@@ -97,7 +98,7 @@ pub fn check(device: &Device, num_elements: usize) -> Vec<Kernel> {
         let found = to_host(&found)?;
         Ok((bits(&found) == bits(&expected), begun.elapsed()))
     }));
-    all.push(timed("mask of dropout", || {
+    all.push(timed("dropout mask", || {
         let site = ShardRng::new(1, 2, 3).site("check");
         let mut expected = vec![0.0; len];
         site.mask(0.9, &mut expected);
@@ -137,7 +138,7 @@ fn bits(values: &[f32]) -> &[u32] {
     bytemuck::cast_slice(values)
 }
 
-/// Values of many magnitudes and both signs, from a counter.
+/// Generates deterministic values with both signs and a wide range of magnitudes.
 pub(super) fn values(len: usize, seed: u64) -> Vec<f32> {
     (0..len as u64)
         .map(|i| {
@@ -150,7 +151,7 @@ pub(super) fn values(len: usize, seed: u64) -> Vec<f32> {
         .collect()
 }
 
-/// Entries of all groups, whose ends are no multiples of anything.
+/// Builds a layout with entries of every group and unaligned boundaries.
 pub(super) fn layout(len: usize) -> Layout {
     let mut layout = Layout::default();
     let groups = [Group::Weight, Group::Bias, Group::Buffer];

@@ -1,50 +1,49 @@
-//! The kernels that run over device memory: optimizer updates, sums along the canonical tree, norms,
-//! a search for values that are no numbers, and BLAKE3. Written once, in CubeCL, for every device of
-//! Burn. Their twins on the host define their results, bit for bit. Not here: how they are launched
-//! (`ops` and `memory`).
+//! CubeCL kernels for every Burn device: optimizer updates, sums along the canonical reduction
+//! tree, dropout masks, norms and detection of non-finite values. Each must be bitwise identical to
+//! its host implementation. `ops` and `memory` launch them.
 //!
-//! Every product is rounded before it is added ([`times`]): GPU compilers contract `a * b + c` into
-//! one rounding otherwise, and the host's bits would be others.
+//! Every product is rounded before it is added ([`times`]). Otherwise GPU compilers would contract
+//! `a * b + c` into a fused multiply-add, and the results would differ from the host's.
 
 use cubecl::prelude::*;
 
 use crate::rng;
 
-/// How many sums a block of a norm is cut into; its twin is [`crate::clip::LANES`].
+/// The number of partial sums per norm block; see [`crate::clip::LANES`].
 pub(crate) const LANES: usize = crate::clip::LANES;
 
-/// Elements in a block of a norm.
+/// The number of elements per norm block.
 pub(crate) const BLOCK: usize = crate::clip::BLOCK;
 
-/// The code of a weight among the groups of a layout, as [`super::Groups`] packs them.
+/// The group code of a weight, as packed by [`super::Groups`].
 pub(crate) const WEIGHT: u32 = 0;
-/// The code of a buffer; a bias has a third one.
+/// The group code of a buffer. Biases use a third code.
 pub(crate) const BUFFER: u32 = 2;
 
-/// `a * b`, rounded: a fused multiply-add of -0.0 changes no bit of the product, and its result may
-/// not be fused with the next operation.
+/// Returns the rounded product `a * b`. A fused multiply-add with -0.0 leaves the product
+/// unchanged, and the compiler may not fuse its result with the next operation.
 #[cube]
 fn times(a: f32, b: f32) -> f32 {
     fma(a, b, f32::new(-0.0))
 }
 
-/// As [`times`].
+/// Like [`times`], for f64.
 #[cube]
 fn times_f64(a: f64, b: f64) -> f64 {
     fma(a, b, f64::new(-0.0))
 }
 
-/// The place of a fault where there is none.
+/// The position that means "no non-finite value".
 const NONE: u32 = u32::MAX;
 
-/// The group of element `at`: two bits each, sixteen in a word.
+/// Unpacks the group of element `at`. Each word holds sixteen two-bit codes.
 #[cube]
 fn group_of(groups: &[u32], at: usize) -> u32 {
     (groups[at / 16] >> ((at % 16) as u32 * 2)) & 3
 }
 
-/// The gradient of an element from its sum over the shards: the mean, scaled by the factor of clipping
-/// unless the element belongs to a buffer.
+/// Converts an element's sum over the shards to its gradient: the mean, multiplied by the clipping
+/// factor unless the element belongs to a buffer.
 #[cube]
 fn gradient_of(sum: f32, group: u32, num_shards: f32, factor: f32) -> f32 {
     let mean = sum / num_shards;
@@ -55,7 +54,7 @@ fn gradient_of(sum: f32, group: u32, num_shards: f32, factor: f32) -> f32 {
     gradient
 }
 
-/// `torch.optim.SGD` without momentum; twin: `Sgd::plain`.
+/// `torch.optim.SGD` without momentum. Matches `Sgd::plain`.
 #[cube(launch)]
 pub(crate) fn sgd(
     sums: &[f32],
@@ -81,7 +80,7 @@ pub(crate) fn sgd(
     }
 }
 
-/// `torch.optim.SGD` with momentum; twin: `Sgd::with_momentum`.
+/// `torch.optim.SGD` with momentum. Matches `Sgd::with_momentum`.
 #[cube(launch)]
 pub(crate) fn sgd_momentum(
     sums: &[f32],
@@ -113,8 +112,9 @@ pub(crate) fn sgd_momentum(
     }
 }
 
-/// `torch.optim.Adam` and `AdamW`; twin: `Adam::update`. The parameters of weights are scaled by
-/// `keep` first (AdamW's decay), and `decay` of them is added to their gradient (Adam's).
+/// `torch.optim.Adam` and `AdamW`. Matches `Adam::update`. Weights are first multiplied by `keep`
+/// (AdamW's decoupled decay), then `decay` times the weight is added to the gradient (Adam's L2
+/// penalty).
 #[cube(launch)]
 pub(crate) fn adam(
     sums: &[f32],
@@ -160,8 +160,9 @@ pub(crate) fn adam(
     }
 }
 
-/// Sums parts that are as long as `sum`: `values[into] += values[from]` for each of `adds`, in order, so
-/// that the sum follows the canonical tree where the additions do. Twin: [`super::memory::sum_on_host`].
+/// Sums `parts`, each as long as `sum`, by running `values[into] += values[from]` for each of
+/// `adds` in order. The caller orders `adds` to follow the canonical tree. Matches
+/// [`super::memory::sum_on_host`].
 #[cube(launch)]
 pub(crate) fn sum(
     parts: &Sequence<Box<[f32]>>,
@@ -190,8 +191,8 @@ pub(crate) fn sum(
     }
 }
 
-/// A mask of inverted dropout: `kept` where the upper 24 bits of the stream's word are below `threshold`,
-/// else 0; a unit for each block of four. Twin: `Site::mask`.
+/// Generates an inverted dropout mask: `kept` if the upper 24 bits of the random word are below
+/// `threshold`, otherwise 0. Each thread handles four elements. Matches `Site::mask`.
 #[cube(launch)]
 pub(crate) fn mask(
     out: &mut [f32],
@@ -238,9 +239,9 @@ pub(crate) fn mask(
     }
 }
 
-/// For each lane of each block of a vector: the sum of the squares of its elements divided by `divisor`,
-/// in f64 and without buffers; and the place in the block of the first value that is no number, or
-/// `u32::MAX` where there is none.
+/// Computes two values for each lane of each block: the f64 sum of squares of `value / divisor`,
+/// excluding buffers, and the position in the block of the first non-finite value (`u32::MAX` if
+/// there is none).
 #[cube(launch)]
 pub(crate) fn lane_facts(
     values: &[f32],
@@ -275,8 +276,8 @@ pub(crate) fn lane_facts(
     }
 }
 
-/// Combines the lanes of each block, in order, into three words: the bits of the sum of squares, the
-/// lower word first, and the place of the first fault.
+/// Combines the lanes of each block, in order, into three words: the low and high words of the sum
+/// of squares, and the position of the first non-finite value.
 #[cube(launch)]
 pub(crate) fn block_facts(squares: &[f64], faults: &[u32], facts: &mut [u32]) {
     let block = ABSOLUTE_POS;

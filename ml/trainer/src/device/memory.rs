@@ -1,12 +1,12 @@
-//! The memory of a vector, for code outside the tensor library that moves vectors among devices: its
-//! address, and sums of parts of such memory.
+//! Raw access to a vector's device memory, for code outside the tensor library that transfers
+//! vectors between devices. Provides the address, and sums over memory ranges.
 //!
-//! The address is that of the vector's present values: all operations on the vector that the tensor
-//! library had put off are queued on the device before the address is given. Code that writes there must
-//! call [`flush`](Memory::flush) first, and must be done before the vector is used again.
+//! The address refers to the vector's current values: the tensor library's deferred operations on
+//! it are queued on the device before the address is returned. Code that writes to the address must
+//! call [`flush`](Memory::flush) first, and must finish before the vector is used again.
 #![allow(
     unsafe_code,
-    reason = "a kernel is told which part of an argument's memory is meant"
+    reason = "kernel arguments are built from raw ranges of device memory"
 )]
 
 use std::any::Any;
@@ -30,41 +30,42 @@ use super::ops::launch_size;
 use super::{of_burn, primitive};
 use crate::vector::DeviceError;
 
-/// More parts than a kernel takes as arguments are added two at a time.
+/// The maximum number of parts passed to one kernel. More parts are added pairwise.
 const MAX_PARTS: usize = 16;
 
-/// The memory of a flat tensor, which keeps its place as long as this lives.
+/// The device memory of a flat tensor. Its address is stable for the lifetime of this value.
 pub struct Memory {
     tensor: CubeTensor,
     address: u64,
-    /// Keeps the memory at its address.
+    /// A guard that keeps the memory at its address.
     _hold: Box<dyn Any + Send>,
 }
 
-/// A part of a vector's memory.
+/// A range of a vector's memory.
 #[derive(Clone, Debug)]
 pub struct Part<'a> {
     /// The memory of the whole vector.
     pub memory: &'a Memory,
-    /// The elements of the part, by their places in the vector.
+    /// The element range within the vector.
     pub range: Range<usize>,
 }
 
 impl Memory {
-    /// The memory of a tensor on a device of CubeCL's, without autodiff.
+    /// Returns the memory of a tensor on a CubeCL device without autodiff.
     ///
     /// # Errors
-    /// When a computation that the tensor depends on has failed, or the tensor is on no such device.
+    /// Returns an error if a computation that the tensor depends on failed, or if the tensor is not
+    /// on such a device.
     pub fn of(tensor: &Tensor<1>) -> Result<Self, DeviceError> {
         let DispatchTensorKind::Cube(BackendTensor::Float(lazy)) =
             primitive(tensor).into_dispatch().kind
         else {
-            return Err(DeviceError("a vector that is on no device".to_owned()));
+            return Err(DeviceError("the vector is not on a device".to_owned()));
         };
         let client = lazy.client.clone();
         let tensor = into_contiguous(client.resolve_tensor_float::<CubeBackend>(lazy));
         let (address, hold) = locate(&tensor.client, &tensor.handle)
-            .map_err(|error| DeviceError(format!("a vector's memory cannot be found: {error}")))?;
+            .map_err(|error| DeviceError(format!("cannot locate a vector's memory: {error}")))?;
         Ok(Self {
             tensor,
             address,
@@ -72,17 +73,17 @@ impl Memory {
         })
     }
 
-    /// A vector whose values are not initialised, and its memory.
+    /// Allocates an uninitialized vector and returns it with its memory.
     ///
     /// # Errors
-    /// As [`Self::of`], and when the device has not as much memory.
+    /// Returns the same errors as [`Self::of`], or an error if the device is out of memory.
     pub fn empty(num_elements: usize, device: &Device) -> Result<(Tensor<1>, Self), DeviceError> {
         let tensor = Primitive::empty([num_elements], of_burn(device)).into();
         let memory = Self::of(&tensor)?;
         Ok((tensor, memory))
     }
 
-    /// The address of the first element; on a GPU a `CUdeviceptr`.
+    /// Returns the address of the first element; a `CUdeviceptr` on a GPU.
     #[must_use]
     pub fn address(&self) -> u64 {
         self.address
@@ -94,20 +95,22 @@ impl Memory {
         self.tensor.meta.num_elements()
     }
 
-    /// Gives all operations that are queued on the vector's stream to the device's driver. Where the
-    /// device is a processor, they are done when this returns.
+    /// Submits all operations queued on the vector's stream to the device driver. On a CPU device,
+    /// they have completed when this returns.
     ///
     /// # Errors
-    /// When the device takes no operations. A kernel that fails is no error here.
+    /// Returns an error if the device rejects the operations. Kernel failures are not reported
+    /// here.
     pub fn flush(&self) -> Result<(), DeviceError> {
         let flushed = self.client().flush();
-        flushed.map_err(|error| DeviceError(format!("a device does not take its work: {error}")))
+        flushed.map_err(|error| DeviceError(format!("cannot submit work to the device: {error}")))
     }
 
-    /// A client whose operations run in order with the tensor library's own operations on this vector.
+    /// Returns a client whose operations are ordered with the tensor library's operations on this
+    /// vector.
     fn client(&self) -> Client {
         let mut client = self.tensor.client.clone();
-        // SAFETY: the stream is one of this client's device, in which the vector was made.
+        // SAFETY: the vector was created on this stream, which belongs to this client's device.
         unsafe { client.set_stream(self.tensor.handle.stream) };
         client
     }
@@ -120,7 +123,7 @@ impl fmt::Debug for Memory {
     }
 }
 
-/// The address of a buffer, and a guard that keeps the buffer there.
+/// Returns a buffer's address and a guard that keeps the buffer there.
 fn locate(client: &Client, handle: &Handle) -> Result<(u64, Box<dyn Any + Send>), ServerError> {
     #[cfg(feature = "cube-cpu")]
     {
@@ -149,7 +152,7 @@ fn locate(client: &Client, handle: &Handle) -> Result<(u64, Box<dyn Any + Send>)
     }
 }
 
-/// A part of a contiguous tensor.
+/// A range of a contiguous tensor.
 #[derive(Clone)]
 struct TensorSlice<'a> {
     tensor: &'a CubeTensor,
@@ -160,10 +163,13 @@ impl TensorSlice<'_> {
     fn argument(&self) -> BufferArg {
         let Range { start, end } = self.range;
         let bytes = |elements: usize| (elements * size_of::<f32>()) as u64;
-        let behind = self.tensor.meta.num_elements() - end;
+        let trailing = self.tensor.meta.num_elements() - end;
         let handle = self.tensor.handle.clone();
-        let handle = handle.offset_start(bytes(start)).offset_end(bytes(behind));
-        // SAFETY: the handle is of a contiguous vector, cut to these elements of it.
+        let handle = handle
+            .offset_start(bytes(start))
+            .offset_end(bytes(trailing));
+        // SAFETY: the handle refers to a contiguous vector and is trimmed to exactly these
+        // elements.
         unsafe { BufferArg::from_raw_parts(handle, end - start) }
     }
 }
@@ -177,13 +183,13 @@ impl<'a> Part<'a> {
     }
 }
 
-/// Writes the sum of `parts` to `output`: a copy where there is one part, zeros where there is none. All
-/// have the same length, and no part overlaps `output`. Each of `adds` is an addition `(into, from)`, as
-/// in the twin, [`sum_on_host`]. The sum is queued on the device, and not waited for.
+/// Queues the sum of `parts` into `output`, without waiting for the device. One part is copied, and
+/// no parts give zeros. All must have the same length, and no part may overlap `output`. Each of
+/// `adds` is an addition `(into, from)`, as in [`sum_on_host`].
 ///
 /// # Errors
-/// When the lengths differ, the additions do not lead to one sum, or a kernel could not be launched. The
-/// values of `output` are then not specified.
+/// Returns an error if the lengths differ, the additions do not reduce to a single sum, or a kernel
+/// fails to launch. The contents of `output` are then unspecified.
 pub fn sum(
     parts: &[Part<'_>],
     adds: &[(usize, usize)],
@@ -191,7 +197,7 @@ pub fn sum(
 ) -> Result<(), DeviceError> {
     let len = output.range.len();
     if parts.iter().any(|part| part.range.len() != len) {
-        return Err(DeviceError("parts of different lengths".to_owned()));
+        return Err(DeviceError("the parts have different lengths".to_owned()));
     }
     let is_used_once = adds.len() + 1 == parts.len().max(1);
     let are_known = adds
@@ -199,7 +205,7 @@ pub fn sum(
         .all(|(into, from)| into < from && *from < parts.len());
     if !is_used_once || !are_known {
         let (adds, parts) = (adds.len(), parts.len());
-        let what = format!("{adds} additions that make no sum of {parts} parts");
+        let what = format!("{adds} additions do not reduce {parts} parts to one sum");
         return Err(DeviceError(what));
     }
     if len == 0 {
@@ -210,7 +216,7 @@ pub fn sum(
     if parts.len() <= MAX_PARTS {
         return launch_sum(&client, &parts, adds, &output.slice());
     }
-    // Two at a time; each intermediate sum has a buffer of its own.
+    // Add pairwise, with a separate buffer for each intermediate sum.
     let mut buffers: Vec<Option<CubeTensor>> = parts.iter().map(|_| None).collect();
     for (number, &(into, from)) in (1..).zip(adds) {
         let buffer = (number < adds.len()).then(|| {
@@ -250,12 +256,13 @@ fn launch_sum(
         output.argument(),
         adds.to_vec(),
     );
-    // A launch returns no error; a failure is recorded with the memory that the kernel was to write.
+    // A launch returns no error. Failures are recorded on the kernel's output buffer.
     let checked = client.check([&output.tensor.handle]);
     checked.map_err(|error| DeviceError(format!("a sum could not be computed: {error}")))
 }
 
-/// The twin of [`sum`]: each of `adds` adds `values[from]` to `values[into]`; the sum is `values[0]`.
+/// The host implementation of [`sum`]. Each of `adds` adds `values[from]` to `values[into]`, and
+/// the result is `values[0]`.
 #[must_use]
 pub fn sum_on_host(parts: &[&[f32]], adds: &[(usize, usize)]) -> Vec<f32> {
     let mut values: Vec<Vec<f32>> = parts.iter().map(|part| part.to_vec()).collect();

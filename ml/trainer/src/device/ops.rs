@@ -1,8 +1,8 @@
-//! The kernels as operations on Burn's tensors, which run in order with all others of the device. All
-//! vectors are flat; tensors of integers hold 32-bit words of any kind.
+//! Exposes the kernels as Burn tensor operations, so they are ordered with the device's other
+//! operations. All vectors are flat, and integer tensors hold arbitrary 32-bit words.
 #![allow(
     unsafe_code,
-    reason = "a kernel is told the length of its arguments' memory, which nobody else checks"
+    reason = "kernel arguments are built from a raw buffer and an unchecked length"
 )]
 
 use burn::backend::fusion::custom::TensorSpec;
@@ -20,14 +20,14 @@ use cubecl::server::Handle;
 use super::blake3::{self, CHUNK_BYTES, CV_WORDS};
 use super::kernels::{self, BLOCK, LANES};
 
-/// The mean gradient that an update follows is `sum / num_shards * factor`.
+/// The scaling of a gradient sum. An update uses `sum / num_shards * factor`.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Scale {
     pub(crate) num_shards: f32,
     pub(crate) factor: f32,
 }
 
-/// The scalars of a step of SGD.
+/// The scalar arguments of an SGD step.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct SgdScalars {
     pub(crate) step_size: f32,
@@ -35,7 +35,7 @@ pub(crate) struct SgdScalars {
     pub(crate) momentum: f32,
 }
 
-/// The scalars of a step of Adam or AdamW.
+/// The scalar arguments of an Adam or AdamW step.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct AdamScalars {
     pub(crate) step_size: f32,
@@ -48,7 +48,7 @@ pub(crate) struct AdamScalars {
     pub(crate) epsilon: f32,
 }
 
-/// The operations; [`super`] says what each does.
+/// The custom backend operations. Their wrappers in [`super`] document each one.
 #[backend_extension(Cube, Fusion)]
 pub(crate) trait ArenaOps: Backend {
     #[fusion(dtype = parameters, shape = parameters)]
@@ -94,7 +94,7 @@ pub(crate) trait ArenaOps: Backend {
         divisor: f32,
     ) -> IntTensor<Self>;
 
-    /// The mask is made on the device of `device_tensor`, whose values are not read.
+    /// Creates the mask on the device of `device_tensor`, whose values are not read.
     #[fusion(meta = |_device_tensor, _stream, _threshold, _kept, len| {
         TensorSpec::new(Shape::from([*len]), DType::F32)
     })]
@@ -125,14 +125,15 @@ fn num_parent_words(shape: &Shape) -> usize {
     (shape.num_elements() / CV_WORDS).div_ceil(2) * CV_WORDS
 }
 
-/// A tensor's memory as an argument of a kernel.
+/// Converts a tensor's memory to a kernel argument.
 fn argument(tensor: &CubeTensor) -> BufferArg {
     let len = tensor.meta.num_elements();
     // SAFETY: a contiguous tensor's buffer holds all of its elements.
     unsafe { BufferArg::from_raw_parts(tensor.handle.clone(), len) }
 }
 
-/// A flat tensor on the device of `like`, not initialised: the caller's kernel must write every element.
+/// Allocates an uninitialized flat tensor on the device of `like`. The caller's kernel must write
+/// every element.
 fn empty_like(like: &CubeTensor, len: usize, dtype: DType) -> CubeTensor {
     empty_device_contiguous_dtype(
         like.client.clone(),
@@ -142,7 +143,7 @@ fn empty_like(like: &CubeTensor, len: usize, dtype: DType) -> CubeTensor {
     )
 }
 
-/// The number of cubes and their size, so that each of `len` elements has a unit of its own.
+/// Returns the cube count and size (the launch grid) for one thread per element.
 pub(super) fn launch_size(client: &cubecl::client::Client, len: usize) -> (CubeCount, CubeDim) {
     let dim = CubeDim::new(client, len);
     (calculate_cube_count_elemwise(client, len, dim), dim)
@@ -256,7 +257,7 @@ impl ArenaOps for CubeBackend {
         let faults = values.client.empty(num_lanes * size_of::<u32>());
         let facts = empty_like(&values, num_blocks * 3, DType::I32);
         let lanes = |memory: &Handle| {
-            // SAFETY: both were made this long above.
+            // SAFETY: both buffers were allocated above with `num_lanes` elements.
             unsafe { BufferArg::from_raw_parts(memory.clone(), num_lanes) }
         };
         let (count, dim) = launch_size(&values.client, num_lanes);

@@ -1,5 +1,5 @@
-//! Compiles the kernels to PTX, which needs no GPU: each compiles for every generation of NVIDIA's GPUs
-//! since Ampere, and no product is fused with a sum, which would give other bits.
+//! Compiles the kernels to PTX, which needs no GPU. Checks that each compiles for every NVIDIA
+//! architecture since Ampere and contains no fused multiply-add, which would change the results.
 
 use std::sync::Arc;
 
@@ -47,24 +47,24 @@ fn device_properties() -> Arc<DeviceProperties> {
     ))
 }
 
-/// The PTX of a kernel for `sm_{architecture}`.
+/// Compiles a kernel to PTX for `sm_{architecture}`.
 fn ptx(kernel: &dyn CubeKernel, architecture: u32) -> String {
     let options = CudaCompilationOptions {
         arch: Some(SmArch::new(architecture, true)),
         ..Default::default()
     };
     let compiled = CudaCompiler::default().compile(kernel.define(), &options);
-    match compiled.expect("it compiles") {
+    match compiled.expect("the kernel compiles") {
         CudaRepresentation::Llvm(module) => {
             let bytes = module.ptx.iter().map(|&byte| byte.cast_unsigned());
             let bytes = bytes.take_while(|byte| *byte != 0).collect();
             String::from_utf8(bytes).expect("PTX is text")
         }
-        other => panic!("not by LLVM: {other:?}"),
+        other => panic!("expected LLVM output: {other:?}"),
     }
 }
 
-/// The number of instructions that begin with `instruction`.
+/// Counts the instructions that start with `instruction`.
 fn count(ptx: &str, instruction: &str) -> usize {
     let lines = ptx.lines().map(str::trim_start);
     lines.filter(|line| line.starts_with(instruction)).count()
@@ -140,8 +140,8 @@ fn all_kernels_compile_for_gpus_and_round_each_product() {
                     "{name} for sm_{architecture}:\n{ptx}"
                 );
             }
-            // The driver's assembler may fuse a product that has no rounding mode with a sum that has
-            // none (PTX ISA, `add`): products must have one.
+            // The driver's assembler may fuse a multiply and an add if neither has an explicit
+            // rounding mode (PTX ISA, `add`), so every multiply must have one.
             for loose in ["mul.f", "div.approx", "div.full", "sqrt.approx"] {
                 assert_eq!(
                     count(&ptx, loose),

@@ -1,4 +1,5 @@
-//! Compares each operation on CubeCL's processor with its twin on the host, bit for bit.
+//! Checks that each operation on CubeCL's CPU runtime is bitwise identical to its host
+//! implementation.
 
 #![allow(unsafe_code, reason = "a test writes to the address of a vector")]
 
@@ -23,7 +24,7 @@ fn bits(values: &[f32]) -> Vec<u32> {
     values.iter().map(|value| value.to_bits()).collect()
 }
 
-/// A rule that has no kernel of its own.
+/// An update rule without a device kernel.
 #[derive(Debug)]
 struct WithoutKernel(adamw::AdamW);
 
@@ -44,7 +45,7 @@ impl Rule for WithoutKernel {
 }
 
 #[test]
-fn updates_are_those_of_the_host() {
+fn updates_match_the_host() {
     let moments = adam::Moments::default();
     let rules: [Arc<dyn Rule>; 5] = [
         Arc::new(sgd::Sgd { momentum: 0.0 }),
@@ -90,7 +91,7 @@ fn updates_are_those_of_the_host() {
 }
 
 #[test]
-fn norms_and_faults_are_those_of_the_host() {
+fn norms_and_non_finite_values_match_the_host() {
     for len in [1, 255, BLOCK, BLOCK + 1, 3 * BLOCK + 777] {
         let layout = layout(len);
         let groups = Groups::new(&layout, &device());
@@ -111,7 +112,7 @@ fn norms_and_faults_are_those_of_the_host() {
     }
 }
 
-/// The additions of a random tree over `num_parts` parts.
+/// Returns the additions of a random reduction tree over `num_parts` parts.
 fn random_tree(num_parts: usize, mut seed: u64) -> Vec<(usize, usize)> {
     let mut left: Vec<usize> = (0..num_parts).collect();
     let mut adds = Vec::new();
@@ -127,13 +128,13 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(12))]
 
     #[test]
-    fn sums_along_a_tree_are_those_of_the_host(
+    fn tree_sums_match_the_host(
         len in 1usize..3000,
         num_parts in 0usize..20,
         seed in any::<u64>(),
     ) {
         let adds = random_tree(num_parts, seed);
-        // All parts but the last lie one after the other in one vector; the last has its own.
+        // All parts but the last are consecutive in one vector. The last is in a separate vector.
         let vectors = values(len * num_parts, seed);
         let parts: Vec<&[f32]> = vectors.chunks(len).collect();
         let mut expected = sum_on_host(&parts, &adds);
@@ -157,7 +158,7 @@ proptest! {
 }
 
 #[test]
-fn masks_of_dropout_are_those_of_the_host() {
+fn dropout_masks_match_the_host() {
     let rng = crate::rng::ShardRng::new(7, 123, 5);
     for (keep, len) in [(0.5, 1), (0.9, 7), (1.0, 64), (1e-8, 1000), (0.1, 100_003)] {
         let site = rng.site("a place");
@@ -169,7 +170,7 @@ fn masks_of_dropout_are_those_of_the_host() {
 }
 
 #[test]
-fn impossible_sums_are_refused() {
+fn invalid_sums_are_rejected() {
     let memory = Memory::of(&to_device(values(100, 1), &device())).unwrap();
     let (_, output) = Memory::empty(10, &device()).unwrap();
     let part = |(start, end)| Part {
@@ -193,12 +194,13 @@ fn impossible_sums_are_refused() {
 }
 
 #[test]
-fn what_is_written_at_an_address_is_in_the_vector() {
+fn writes_to_the_address_are_visible_in_the_vector() {
     let (tensor, memory) = Memory::empty(1000, &device()).unwrap();
     memory.flush().unwrap();
     let expected = values(1000, 4);
     let address = memory.address() as *mut f32;
-    // SAFETY: this device's memory is the host's, as long as the vector, and nobody else uses it.
+    // SAFETY: on this device the address is host memory of the vector's length, and nothing else
+    // uses it.
     unsafe { std::ptr::copy_nonoverlapping(expected.as_ptr(), address, expected.len()) };
     assert_eq!(
         bits(&to_host(&tensor.mul_scalar(1.0)).unwrap()),
@@ -207,7 +209,7 @@ fn what_is_written_at_an_address_is_in_the_vector() {
 }
 
 #[test]
-fn hashes_are_those_of_the_host() {
+fn hashes_match_the_host() {
     let lens = [
         0,
         1,
@@ -233,9 +235,9 @@ fn hashes_are_those_of_the_host() {
 }
 
 #[test]
-fn bf16_is_rounded_to_the_nearest_and_even() {
+fn bf16_rounds_to_nearest_even() {
     let mut vector = values(5000, 11);
-    // Ties, and what lies beside them.
+    // Ties and their neighbors.
     vector.extend((0..64_u32).map(|i| f32::from_bits(0x3F80_7FFF + i * 0x8000)));
     vector.extend([0.0, -0.0, f32::MAX, f32::MIN_POSITIVE, f32::INFINITY]);
     let packed = to_device(vector.clone(), &device()).into_bf16().into_f32();
@@ -247,7 +249,7 @@ fn bf16_is_rounded_to_the_nearest_and_even() {
 }
 
 #[test]
-fn a_check_of_the_device_finds_the_hosts_bits() {
+fn self_test_matches_the_host() {
     for kernel in check::check(&device(), 3 * BLOCK + 5) {
         assert_eq!(kernel.is_same, Ok(true), "{kernel:?}");
     }

@@ -1,4 +1,4 @@
-//! One interface to the optimizer on the host and to the one on a device.
+//! A common interface to the host and device optimizers.
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -17,7 +17,7 @@ pub(crate) enum AnyOptimizer {
 }
 
 impl AnyOptimizer {
-    /// The optimizer on the host; `None` where it is on a device.
+    /// Returns the host optimizer, or `None` if the optimizer is on a device.
     #[cfg(test)]
     pub(crate) fn host(&self) -> Option<&Optimizer> {
         match self {
@@ -27,7 +27,7 @@ impl AnyOptimizer {
         }
     }
 
-    /// The names of the state's vectors.
+    /// Returns the names of the state vectors.
     pub(crate) fn vectors(&self) -> &'static [&'static str] {
         match self {
             AnyOptimizer::Host(optimizer) => optimizer.state().vectors,
@@ -36,7 +36,7 @@ impl AnyOptimizer {
         }
     }
 
-    /// The segments that are kept, in order.
+    /// Returns the indices of the segments held, in order.
     pub(crate) fn kept(&self) -> Vec<u32> {
         match self {
             AnyOptimizer::Host(optimizer) => optimizer.state().segments.keys().copied().collect(),
@@ -45,7 +45,8 @@ impl AnyOptimizer {
         }
     }
 
-    /// A segment's values, as [`State::segments`] has them; `None` where it is not kept.
+    /// Returns a segment's values in the format of [`State::segments`], or `None` if it is not
+    /// held.
     pub(crate) fn segment(&self, segment: u32) -> Result<Option<Cow<'_, [f32]>>, DeviceError> {
         match self {
             AnyOptimizer::Host(optimizer) => {
@@ -57,7 +58,7 @@ impl AnyOptimizer {
         }
     }
 
-    /// The state, as far as it is kept, on the host.
+    /// Returns the state of the segments held, in host memory.
     pub(crate) fn state(&self) -> Result<Cow<'_, State>, DeviceError> {
         match self {
             AnyOptimizer::Host(optimizer) => Ok(Cow::Borrowed(optimizer.state())),
@@ -66,7 +67,7 @@ impl AnyOptimizer {
         }
     }
 
-    /// Gives up the segments that are not `kept`.
+    /// Drops the segments that are not in `kept`.
     pub(crate) fn keep(&mut self, kept: &BTreeSet<u32>) {
         match self {
             AnyOptimizer::Host(optimizer) => optimizer.keep(kept),
@@ -75,8 +76,8 @@ impl AnyOptimizer {
         }
     }
 
-    /// Takes over the values of segments, by their numbers. Takes none, and returns `false`, where one of
-    /// them has the wrong length.
+    /// Stores the values of segments, by index. Stores nothing and returns `false` if any has the
+    /// wrong length.
     pub(crate) fn take(&mut self, values: Vec<(u32, Vec<f32>)>) -> bool {
         match self {
             AnyOptimizer::Host(optimizer) => optimizer.take_all(values),

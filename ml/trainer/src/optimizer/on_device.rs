@@ -1,6 +1,5 @@
-//! An optimizer whose state is on a device. An update launches one kernel for each run of neighbouring
-//! segments that are kept, and gives the same bits as its twin on the host,
-//! [`Optimizer`](super::Optimizer).
+//! An optimizer whose state is in device memory. An update launches one kernel per run of adjacent
+//! segments, and is bitwise identical to the host [`Optimizer`](super::Optimizer).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -18,7 +17,7 @@ use crate::optimizers::{OnDevice, OptimizerSpec, Rule, Update};
 use crate::segments::Cut;
 use crate::vector::{DeviceError, to_device, to_host};
 
-/// An optimizer on a device, with its state.
+/// An optimizer with its state in device memory.
 #[derive(Debug)]
 pub(crate) struct DeviceOptimizer {
     rule: Arc<dyn Rule>,
@@ -28,20 +27,20 @@ pub(crate) struct DeviceOptimizer {
     vectors: &'static [&'static str],
     groups: Groups,
     device: Device,
-    /// The segments that are kept, as runs of neighbours, in order.
+    /// The segments held, in order and grouped into runs of adjacent segments.
     runs: Vec<SegmentRun>,
 }
 
-/// Neighbouring segments, which share one tensor for each vector of the state.
+/// Adjacent segments that share one tensor per state vector.
 #[derive(Debug)]
 struct SegmentRun {
     segments: Range<u32>,
-    /// The elements of each vector of the state.
+    /// The run's part of each state vector.
     vectors: Vec<Tensor<1>>,
 }
 
 impl DeviceOptimizer {
-    /// An optimizer that has made no step and keeps all segments.
+    /// Creates an optimizer with zeroed state for all segments.
     pub(crate) fn new(spec: &OptimizerSpec, layout: &Layout, device: &Device) -> Self {
         let vectors = spec.rule.vectors();
         let zeros = || Tensor::zeros([layout.len()], device);
@@ -69,7 +68,7 @@ impl DeviceOptimizer {
         segments.collect()
     }
 
-    /// The norm of `values / divisor`, and the first value that is no number.
+    /// Computes the norm of `values / divisor` and finds the first non-finite value.
     pub(crate) fn facts(
         &self,
         values: &Tensor<1>,
@@ -78,12 +77,12 @@ impl DeviceOptimizer {
         device::facts(values, &self.groups, divisor)
     }
 
-    /// The place of neighbouring segments in the arena.
+    /// Returns the arena range of adjacent segments.
     fn elements(&self, segments: &Range<u32>) -> Range<usize> {
         self.cut.range(segments.start).start..self.cut.range(segments.end - 1).end
     }
 
-    /// A segment's part of each vector, one after the other; `None` where the segment is not kept.
+    /// Returns a segment's part of each vector, concatenated, or `None` if the segment is not held.
     pub(crate) fn segment(&self, segment: u32) -> Result<Option<Vec<f32>>, DeviceError> {
         let Some(run) = self.runs.iter().find(|run| run.segments.contains(&segment)) else {
             return Ok(None);
@@ -100,7 +99,7 @@ impl DeviceOptimizer {
         Ok(Some(values))
     }
 
-    /// The state, as far as it is kept, on the host.
+    /// Copies the state of the segments held to the host.
     pub(crate) fn state(&self) -> Result<State, DeviceError> {
         let mut segments = BTreeMap::new();
         for segment in self.kept() {
@@ -112,15 +111,15 @@ impl DeviceOptimizer {
         })
     }
 
-    /// Gives up the segments that are not `kept`.
+    /// Drops the segments that are not in `kept`.
     pub(crate) fn keep(&mut self, kept: &BTreeSet<u32>) {
         let mut segments = self.split_runs();
         segments.retain(|segment, _| kept.contains(segment));
         self.join_runs(segments);
     }
 
-    /// Takes over the values of segments, by their numbers. Takes none, and returns `false`, where one of
-    /// them has the wrong length.
+    /// Stores the values of segments, by index. Stores nothing and returns `false` if any has the
+    /// wrong length.
     pub(crate) fn take(&mut self, values: Vec<(u32, Vec<f32>)>) -> bool {
         let fits = values.iter().all(|(segment, values)| {
             let expected = self.vectors.len() * self.cut.range(*segment).len();
@@ -142,7 +141,7 @@ impl DeviceOptimizer {
         fits
     }
 
-    /// Cuts all runs into their segments, and returns the vectors of each.
+    /// Splits all runs into segments and returns each segment's vectors.
     fn split_runs(&mut self) -> BTreeMap<u32, Vec<Tensor<1>>> {
         let mut segments = BTreeMap::new();
         for run in std::mem::take(&mut self.runs) {
@@ -163,7 +162,7 @@ impl DeviceOptimizer {
         segments
     }
 
-    /// Joins neighbouring segments to runs: the reverse of [`Self::split_runs`].
+    /// Merges adjacent segments into runs; the inverse of [`Self::split_runs`].
     fn join_runs(&mut self, segments: BTreeMap<u32, Vec<Tensor<1>>>) {
         let mut runs: Vec<(Range<u32>, Vec<Vec<Tensor<1>>>)> = Vec::new();
         for (segment, vectors) in segments {
@@ -191,9 +190,9 @@ impl DeviceOptimizer {
         self.runs = runs.collect();
     }
 
-    /// Makes update number `t`, counted from 1, of the elements of all segments that are kept, and
-    /// returns the new parameters. `sums` are the sums of `num_shards` contributions, whose mean is
-    /// scaled by `factor`.
+    /// Applies update number `t` (starting at 1) to all segments held and returns the new
+    /// parameters. `sums` is the sum of `num_shards` contributions, and their mean is scaled by the
+    /// clipping `factor`.
     pub(crate) fn step(
         &mut self,
         parameters: &Tensor<1>,
@@ -245,7 +244,7 @@ impl DeviceOptimizer {
         })
     }
 
-    /// Updates the elements of a run, by a kernel of the rule or on the host.
+    /// Updates one run with the rule's kernel, or on the host if the rule has no kernel.
     fn update(
         &self,
         run: &mut SegmentRun,

@@ -1,4 +1,4 @@
-//! What becomes of the elements of an optimizer, whatever its rule is.
+//! Tests of optimizer segment handling that apply to every update rule.
 
 use super::*;
 use crate::optimizers::adam::Moments;
@@ -7,15 +7,15 @@ use crate::optimizers::sgd::Sgd;
 
 const LEARNING_RATE: f64 = 0.01;
 
-/// Puts another entry in front of the same entries, so that segments begin and end elsewhere in them.
+/// Prepends an entry of varying size, which shifts the segment boundaries within the other entries.
 #[test]
-fn where_segments_begin_and_end_changes_no_bit() {
+fn segment_boundaries_do_not_affect_results() {
     let spec = OptimizerSpec {
         rule: Arc::new(AdamW(Moments::default())),
         learning_rate: LEARNING_RATE,
         weight_decay: 0.1,
     };
-    let arena_behind = |num_before: usize| {
+    let arena_with_prefix = |num_before: usize| {
         let mut layout = Layout::default();
         layout.push("before", [num_before], Group::Bias);
         layout.push("w", [70, 1000], Group::Weight);
@@ -34,7 +34,7 @@ fn where_segments_begin_and_end_changes_no_bit() {
     fn value(i: usize) -> f32 {
         (i * 37 % 1009) as f32 * 0.001 - 0.5
     }
-    let (few, many) = (arena_behind(1), arena_behind(777));
+    let (few, many) = (arena_with_prefix(1), arena_with_prefix(777));
     assert!(
         few.iter()
             .zip(&many)
@@ -43,7 +43,7 @@ fn where_segments_begin_and_end_changes_no_bit() {
 }
 
 #[test]
-fn a_segment_that_is_given_on_goes_on_where_it_was() {
+fn transferred_segment_keeps_its_state() {
     let spec = OptimizerSpec {
         rule: Arc::new(Sgd { momentum: 0.9 }),
         learning_rate: LEARNING_RATE,
@@ -51,22 +51,25 @@ fn a_segment_that_is_given_on_goes_on_where_it_was() {
     };
     let mut layout = Layout::default();
     layout.push("w", [40, 1024], Group::Weight);
-    let mut giver = Optimizer::new(&spec, &layout);
-    let mut taker = giver.clone();
-    taker.keep(&BTreeSet::from([3]));
+    let mut sender = Optimizer::new(&spec, &layout);
+    let mut receiver = sender.clone();
+    receiver.keep(&BTreeSet::from([3]));
     let mut arena = vec![0.25; layout.len()];
-    giver.step(&mut arena, &vec![0.5; layout.len()], LEARNING_RATE, 1);
-    assert!(taker.take_all(vec![(7, giver.state().segments[&7].clone())]));
+    sender.step(&mut arena, &vec![0.5; layout.len()], LEARNING_RATE, 1);
+    assert!(receiver.take_all(vec![(7, sender.state().segments[&7].clone())]));
     assert!(
-        !taker.take_all(vec![(8, vec![0.0; 5])]),
+        !receiver.take_all(vec![(8, vec![0.0; 5])]),
         "no segment has five values"
     );
-    assert_eq!(taker.state().segments.keys().collect::<Vec<_>>(), [&3, &7]);
-    assert_eq!(taker.state().digest(7), giver.state().digest(7));
-    assert_ne!(taker.state().digest(3), giver.state().digest(3));
     assert_eq!(
-        (taker.state().digest(4), taker.state().hash()),
+        receiver.state().segments.keys().collect::<Vec<_>>(),
+        [&3, &7]
+    );
+    assert_eq!(receiver.state().digest(7), sender.state().digest(7));
+    assert_ne!(receiver.state().digest(3), sender.state().digest(3));
+    assert_eq!(
+        (receiver.state().digest(4), receiver.state().hash()),
         (None, None)
     );
-    assert!(giver.state().hash().is_some());
+    assert!(sender.state().hash().is_some());
 }

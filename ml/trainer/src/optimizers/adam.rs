@@ -1,4 +1,5 @@
-//! Adam (Kingma and Ba 2015) as `torch.optim.Adam`: decay is added to the gradient.
+//! Adam (Kingma and Ba 2015), matching `torch.optim.Adam`. Weight decay is added to the gradient.
+//!
 //! `m += (1-beta1)*(g-m); v = beta2*v + (1-beta2)*g*g;
 //! p -= lr/(1-beta1^t) * m / (sqrt(v)/sqrt(1-beta2^t) + epsilon)`
 
@@ -10,11 +11,11 @@ use muster_cluster::job::{Table, TableError};
 
 use super::{Listed, Rule, Update, weight_decay};
 
-/// Its entry in the list.
+/// The entry for Adam in [`ALL`](super::ALL).
 pub const LISTED: Listed = Listed {
     name: "adam",
     keys: &[
-        weight_decay("0.0", "Decay of the weights, added to their gradient."),
+        weight_decay("0.0", "Weight decay, added to the gradient (L2 penalty)."),
         BETA1,
         BETA2,
         EPSILON,
@@ -25,33 +26,33 @@ pub const LISTED: Listed = Listed {
 pub(super) const BETA1: Key = Key::fraction("beta1", "0.9")
     .or_example()
     .decides(Decides::Steps)
-    .about("Decay of the first moment.");
+    .about("Decay rate of the first moment estimate.");
 pub(super) const BETA2: Key = Key::fraction("beta2", "0.999")
     .or_example()
     .decides(Decides::Steps)
-    .about("Decay of the second moment.");
+    .about("Decay rate of the second moment estimate.");
 pub(super) const EPSILON: Key = Key::number("epsilon", Included(1e-30), Included(1.0), "1e-8")
     .or_example()
     .decides(Decides::Steps)
-    .about("Added to the root of the second moment.");
+    .about("Added to the square root of the second moment for numerical stability.");
 
-/// The rule.
+/// The Adam update rule.
 #[derive(Clone, Copy, Debug)]
 pub struct Adam(pub Moments);
 
-/// How the moments of a gradient decay.
+/// The hyperparameters of the moment estimates.
 #[derive(Clone, Copy, Debug)]
 pub struct Moments {
-    /// Decay of the first moment.
+    /// The decay rate of the first moment.
     pub beta1: f64,
-    /// Decay of the second moment.
+    /// The decay rate of the second moment.
     pub beta2: f64,
-    /// Added to the root of the second moment.
+    /// Added to the square root of the second moment for numerical stability.
     pub epsilon: f64,
 }
 
 impl Default for Moments {
-    /// The numbers of the paper.
+    /// Returns the defaults from the paper.
     fn default() -> Self {
         Self {
             beta1: 0.9,
@@ -97,7 +98,7 @@ impl Rule for Adam {
     }
 }
 
-/// The finished numbers of a step.
+/// Precomputed coefficients for one step.
 pub(super) struct Scalars {
     /// `1 - beta1`
     first_weight: f32,
@@ -112,7 +113,8 @@ pub(super) struct Scalars {
 }
 
 impl Scalars {
-    /// The corrections are computed in f64 with `libm`, whose bits are the same on every machine.
+    /// Computes the bias corrections in f64 with `libm`, which is bitwise identical on every
+    /// machine.
     pub(super) fn new(moments: Moments, update: Update) -> Self {
         let Moments {
             beta1,
@@ -130,7 +132,8 @@ impl Scalars {
         }
     }
 
-    /// Parameters are scaled by `keep` first, and `decay` of them is added to their gradient.
+    /// Applies the update. Parameters are first multiplied by `keep`, then `decay` times the
+    /// parameter is added to the gradient.
     pub(super) fn update(
         self,
         parameters: &mut [f32],
@@ -140,7 +143,7 @@ impl Scalars {
         decay: f32,
     ) {
         let [first, second] = state else {
-            unreachable!("both moments are kept");
+            unreachable!("Adam has two state vectors");
         };
         let elements = parameters.iter_mut().zip(gradient);
         let elements = elements.zip(first.iter_mut()).zip(second.iter_mut());
@@ -159,7 +162,7 @@ impl Scalars {
         );
     }
 
-    /// The parameters of weights are scaled by `keep` first, and `decay` of them is added to their gradient.
+    /// Like [`Self::update`], on a device. `keep` and `decay` apply only to weights.
     #[cfg(feature = "cube")]
     pub(super) fn update_on_device(
         &self,
@@ -197,7 +200,7 @@ pub(super) mod tests {
     use super::*;
     use crate::optimizers::testing::{Element, follows_its_formula};
 
-    /// Adam's own step, which decays nothing.
+    /// The reference Adam step, without weight decay.
     pub(crate) fn formula(moments: Moments, [m, v]: &mut [f64; 2], element: &Element) -> f64 {
         let Moments {
             beta1,
@@ -211,7 +214,7 @@ pub(super) mod tests {
         element.parameter - element.learning_rate * m_hat / (v_hat.sqrt() + epsilon)
     }
 
-    /// An epsilon that matters, so that its place in the formula is seen.
+    /// An epsilon large enough for the test to detect its position in the formula.
     pub(crate) const LARGE_EPSILON: Moments = Moments {
         beta1: 0.8,
         beta2: 0.99,

@@ -1,16 +1,19 @@
-//! AdamW (Loshchilov and Hutter 2019) as `torch.optim.AdamW`: weights decay apart from their gradient,
-//! `p *= 1 - lr*decay`, and then follow as with Adam.
+//! AdamW (Loshchilov and Hutter 2019), matching `torch.optim.AdamW`. Applies decoupled weight
+//! decay, `p *= 1 - lr*decay`, followed by an Adam step.
 
 use std::sync::Arc;
 
 use super::adam::{BETA1, BETA2, EPSILON, Moments, Scalars};
 use super::{Listed, Rule, Update, weight_decay};
 
-/// Its entry in the list.
+/// The entry for AdamW in [`ALL`](super::ALL).
 pub const LISTED: Listed = Listed {
     name: "adamw",
     keys: &[
-        weight_decay("0.01", "Decay of the weights, apart from their gradient."),
+        weight_decay(
+            "0.01",
+            "Decoupled weight decay, applied separately from the gradient.",
+        ),
         BETA1,
         BETA2,
         EPSILON,
@@ -18,7 +21,7 @@ pub const LISTED: Listed = Listed {
     rule: |table| Ok(Arc::new(AdamW(Moments::of(table)?))),
 };
 
-/// The rule.
+/// The AdamW update rule.
 #[derive(Clone, Copy, Debug)]
 pub struct AdamW(pub Moments);
 

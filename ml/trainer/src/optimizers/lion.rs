@@ -1,4 +1,6 @@
-//! Lion (Chen et al. 2023): every parameter moves by the learning rate, in the direction of a mean of gradients.
+//! Lion (Chen et al. 2023). Each parameter changes by the learning rate times the sign of a moving
+//! average of its gradients.
+//!
 //! `p *= 1 - lr*decay; p -= lr*sign(beta1*m + (1-beta1)*g); m = beta2*m + (1-beta2)*g`
 
 use std::sync::Arc;
@@ -7,19 +9,22 @@ use muster_cluster::job::key::{Decides, Key};
 
 use super::{Listed, Rule, Update, weight_decay};
 
-/// Its entry in the list.
+/// The entry for Lion in [`ALL`](super::ALL).
 pub const LISTED: Listed = Listed {
     name: "lion",
     keys: &[
-        weight_decay("0.0", "Decay of the weights, apart from their gradient."),
+        weight_decay(
+            "0.0",
+            "Decoupled weight decay, applied separately from the gradient.",
+        ),
         Key::fraction("beta1", "0.9")
             .or_example()
             .decides(Decides::Steps)
-            .about("The part of the mean in the direction of a step."),
+            .about("Weight of the gradient's moving average in the update direction."),
         Key::fraction("beta2", "0.99")
             .or_example()
             .decides(Decides::Steps)
-            .about("Decay of the mean of the gradients."),
+            .about("Decay rate of the gradient's moving average."),
     ],
     rule: |table| {
         Ok(Arc::new(Lion {
@@ -29,12 +34,12 @@ pub const LISTED: Listed = Listed {
     },
 };
 
-/// The rule.
+/// The Lion update rule.
 #[derive(Clone, Copy, Debug)]
 pub struct Lion {
-    /// The part of the mean in the direction of a step.
+    /// The weight of the moving average in the update direction.
     pub beta1: f64,
-    /// Decay of the mean.
+    /// The decay rate of the moving average.
     pub beta2: f64,
 }
 
@@ -59,11 +64,11 @@ impl Rule for Lion {
         let [beta1, beta2] = [self.beta1, self.beta2];
         let [new1, new2] = [1.0 - beta1, 1.0 - beta2].map(|number| number as f32);
         let [beta1, beta2] = [beta1, beta2].map(|number| number as f32);
-        let means = state.first_mut().expect("its vector is kept");
+        let means = state.first_mut().expect("Lion has one state vector");
         let elements = parameters.iter_mut().zip(gradient).zip(means.iter_mut());
         for ((parameter, &gradient), mean) in elements {
             let direction = beta1 * *mean + new1 * gradient;
-            // The sign of 0 is 0 here, and not that of `signum`.
+            // The sign of 0 must be 0, but `signum` would return 1 or -1.
             let sign = f32::from(i8::from(direction > 0.0) - i8::from(direction < 0.0));
             *parameter = keep * *parameter - step_size * sign;
             *mean = beta2 * *mean + new2 * gradient;

@@ -1,5 +1,7 @@
-//! RMSprop (Hinton 2012) as `torch.optim.RMSprop`, not centered: a gradient is divided by the root of the mean of
-//! its squares. `g += decay*p; s = alpha*s + (1-alpha)*g*g; v = momentum*v + g/(sqrt(s) + epsilon); p -= lr*v`
+//! RMSprop (Hinton 2012), matching `torch.optim.RMSprop` without centering. The gradient is divided
+//! by its running root mean square.
+//!
+//! `g += decay*p; s = alpha*s + (1-alpha)*g*g; v = momentum*v + g/(sqrt(s) + epsilon); p -= lr*v`
 
 use std::ops::Bound::Included;
 use std::sync::Arc;
@@ -8,25 +10,25 @@ use muster_cluster::job::key::{Decides, Key};
 
 use super::{Listed, Rule, Update, weight_decay};
 
-/// Its entry in the list.
+/// The entry for RMSprop in [`ALL`](super::ALL).
 pub const LISTED: Listed = Listed {
     name: "rmsprop",
     keys: &[
-        weight_decay("0.0", "Decay of the weights, added to their gradient."),
+        weight_decay("0.0", "Weight decay, added to the gradient (L2 penalty)."),
         Key::fraction("alpha", "0.99")
             .or_example()
             .decides(Decides::Steps)
-            .about("Decay of the mean of the squares."),
+            .about("Decay rate of the moving average of squared gradients."),
         Key::number("epsilon", Included(1e-30), Included(1.0), "1e-8")
             .or_example()
             .decides(Decides::Steps)
-            .about("Added to the root of the mean of the squares."),
-        // Without momentum there is no vector of it that could go on.
+            .about("Added to the root mean square of the gradient for numerical stability."),
+        // With momentum 0 there is no momentum buffer, so a job cannot resume across that change.
         Key::fraction("momentum", "0.0")
             .or_example()
             .decides(Decides::Steps)
             .apart_at("0.0")
-            .about("The part of the last update that is kept."),
+            .about("Momentum factor: the fraction of the previous update that is carried over."),
     ],
     rule: |table| {
         Ok(Arc::new(RmsProp {
@@ -37,14 +39,14 @@ pub const LISTED: Listed = Listed {
     },
 };
 
-/// The rule.
+/// The RMSprop update rule.
 #[derive(Clone, Copy, Debug)]
 pub struct RmsProp {
-    /// Decay of the mean of the squares.
+    /// The decay rate of the moving average of squared gradients.
     pub alpha: f64,
-    /// Added to the root of that mean.
+    /// Added to the square root of that average for numerical stability.
     pub epsilon: f64,
-    /// 0 for none.
+    /// The momentum factor; 0 disables momentum.
     pub momentum: f64,
 }
 
@@ -66,7 +68,9 @@ impl Rule for RmsProp {
         let [alpha, weight] = [self.alpha as f32, (1.0 - self.alpha) as f32];
         let [epsilon, momentum] = [self.epsilon, self.momentum].map(|number| number as f32);
         let [step_size, decay] = [-update.learning_rate, update.decay].map(|number| number as f32);
-        let (squares, rest) = state.split_first_mut().expect("its first vector is kept");
+        let (squares, rest) = state
+            .split_first_mut()
+            .expect("RMSprop has at least one state vector");
         let elements = parameters.iter_mut().zip(gradient).zip(squares.iter_mut());
         let scaled = |parameter: f32, gradient: f32, square: &mut f32| {
             let gradient = gradient + decay * parameter;

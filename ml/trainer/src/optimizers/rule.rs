@@ -9,46 +9,48 @@ use muster_cluster::job::{Table, TableError};
 #[cfg(feature = "cube")]
 use crate::device::{Groups, Scale};
 
-/// An optimizer as a job file knows it.
+/// An optimizer's name, job file keys and constructor.
 #[derive(Debug)]
 pub struct Listed {
-    /// Its name.
+    /// The value of `optimizer.kind` that selects this optimizer.
     pub name: &'static str,
-    /// Its keys in the section `[optimizer]`.
+    /// The optimizer's keys in the `[optimizer]` section.
     pub keys: &'static [Key],
-    /// The rule with the constants of a job.
+    /// Builds the update rule from a job's hyperparameters.
     pub rule: fn(&Table) -> Result<Arc<dyn Rule>, TableError>,
 }
 
-/// An optimizer with the constants of a job.
+/// An optimizer configured with a job's hyperparameters.
 #[derive(Clone, Debug)]
 pub struct OptimizerSpec {
-    /// How elements follow their gradient.
+    /// The update rule.
     pub rule: Arc<dyn Rule>,
-    /// The learning rate before the schedule.
+    /// The base learning rate, before the schedule is applied.
     pub learning_rate: f64,
-    /// Decay of the weights; biases and buffers do not decay.
+    /// The weight decay. It does not apply to biases and buffers.
     pub weight_decay: f64,
 }
 
-/// What is the same for all elements of one update.
+/// The values shared by all elements in one update.
 #[derive(Clone, Copy, Debug)]
 pub struct Update {
-    /// The learning rate of the step.
+    /// The learning rate for this step.
     pub learning_rate: f64,
-    /// The decay of these elements: that of weights, or 0.
+    /// The weight decay for these elements; 0 unless they are weights.
     pub decay: f64,
-    /// The number of the update, counted from 1.
+    /// The update number, starting at 1.
     pub t: u64,
 }
 
-/// How an optimizer moves parameters. Every loop is elementwise, so that the bits depend on nothing but the
-/// numbers, and follows the formulas and the order of operations of a published one, PyTorch's where it has it.
+/// An optimizer's update rule. Every loop must be elementwise, so that results depend only on the
+/// input values. Rules follow the formulas and operation order of a published implementation,
+/// PyTorch's if there is one.
 pub trait Rule: fmt::Debug + Send + Sync {
-    /// PyTorch's names of the vectors of its state; each has a number for every element, 0 at first.
+    /// Returns PyTorch's names for the state vectors. Each has one value per element, initially 0.
     fn vectors(&self) -> &'static [&'static str];
 
-    /// Makes one update of elements that decay alike. `state` has their part of each vector.
+    /// Applies one update to elements that share a weight decay. `state` holds their part of each
+    /// state vector.
     fn update(
         &self,
         update: Update,
@@ -57,33 +59,34 @@ pub trait Rule: fmt::Debug + Send + Sync {
         state: &mut [&mut [f32]],
     );
 
-    /// The same over the memory of a device, by a kernel of its own; `None` for a rule without one, whose
-    /// elements are moved on the host.
+    /// Applies one update in device memory with a dedicated kernel. Returns `None` if the rule has
+    /// no kernel, in which case the update runs on the host.
     #[cfg(feature = "cube")]
     fn update_on_device(&self, _update: Update, _elements: OnDevice<'_>) -> Option<Moved> {
         None
     }
 }
 
-/// Elements of all groups on a device.
+/// The inputs of a device update, covering elements of any parameter group.
 #[cfg(feature = "cube")]
 #[derive(Debug)]
 pub struct OnDevice<'a> {
-    /// The sums of the contributions, of which `scale` makes the gradient.
+    /// The summed contributions, which `scale` converts to the gradient.
     pub(crate) sums: muster_tensor::Tensor<1>,
     pub(crate) scale: Scale,
     pub(crate) parameters: muster_tensor::Tensor<1>,
-    /// The vectors of the state.
+    /// The optimizer state vectors.
     pub(crate) state: &'a [muster_tensor::Tensor<1>],
-    /// Which elements are weights, biases and buffers.
+    /// The parameter group of each element.
     pub(crate) groups: &'a Groups,
 }
 
-/// New parameters, and the new vectors of the state.
+/// The updated parameters and state vectors.
 #[cfg(feature = "cube")]
 pub type Moved = (muster_tensor::Tensor<1>, Vec<muster_tensor::Tensor<1>>);
 
-/// Decay of the weights, which each optimizer lists itself: their defaults differ.
+/// Builds the `weight_decay` key. Each optimizer declares it separately because the defaults
+/// differ.
 #[must_use]
 pub const fn weight_decay(default: &'static str, about: &'static str) -> Key {
     use std::ops::Bound::Included;

@@ -1,5 +1,7 @@
-//! Stochastic gradient descent with momentum, as `torch.optim.SGD` without dampening and Nesterov:
-//! `g += decay*p; v = momentum*v + g; p -= lr*v`.
+//! Stochastic gradient descent with momentum, matching `torch.optim.SGD` without dampening or
+//! Nesterov momentum.
+//!
+//! `g += decay*p; v = momentum*v + g; p -= lr*v`
 
 use std::sync::Arc;
 
@@ -7,17 +9,17 @@ use muster_cluster::job::key::{Decides, Key};
 
 use super::{Listed, Rule, Update, weight_decay};
 
-/// Its entry in the list.
+/// The entry for SGD in [`ALL`](super::ALL).
 pub const LISTED: Listed = Listed {
     name: "sgd",
     keys: &[
-        weight_decay("0.0", "Decay of the weights, added to their gradient."),
-        // Without momentum there is no vector of it that could go on.
+        weight_decay("0.0", "Weight decay, added to the gradient (L2 penalty)."),
+        // With momentum 0 there is no momentum buffer, so a job cannot resume across that change.
         Key::fraction("momentum", "0.0")
             .or_example()
             .decides(Decides::Steps)
             .apart_at("0.0")
-            .about("The part of the last update that is kept."),
+            .about("Momentum factor: the fraction of the previous update that is carried over."),
     ],
     rule: |table| {
         let momentum = table.value("optimizer.momentum")?;
@@ -25,10 +27,10 @@ pub const LISTED: Listed = Listed {
     },
 };
 
-/// The rule.
+/// The SGD update rule.
 #[derive(Clone, Copy, Debug)]
 pub struct Sgd {
-    /// 0 for none.
+    /// The momentum factor; 0 disables momentum.
     pub momentum: f64,
 }
 
@@ -37,7 +39,7 @@ impl Rule for Sgd {
         if self.momentum == 0.0 {
             &[]
         } else {
-            // PyTorch's `momentum_buffer`, under the name that it has in the files of checkpoints.
+            // PyTorch calls this `momentum_buffer`, but the checkpoint format uses this name.
             &["momentum"]
         }
     }
@@ -101,7 +103,7 @@ impl Rule for Sgd {
     }
 }
 
-/// The finished numbers of a step.
+/// Precomputed coefficients for one step.
 struct Scalars {
     step_size: f32,
     decay: f32,

@@ -1,4 +1,5 @@
-//! Compares a rule with its published formula, written once more in f64.
+//! A test helper that compares an update rule with an independent f64 implementation of its
+//! published formula.
 
 use std::sync::Arc;
 
@@ -10,14 +11,14 @@ const STEPS: u64 = 50;
 const LEARNING_RATE: f64 = 0.01;
 const WEIGHT_DECAY: f64 = 0.1;
 
-/// One element at one step.
+/// The inputs for one element at one step.
 pub(super) struct Element {
     pub(super) parameter: f64,
     pub(super) gradient: f64,
     pub(super) learning_rate: f64,
-    /// 0 for biases.
+    /// The weight decay; 0 for biases.
     pub(super) decay: f64,
-    /// The number of the step, from 1.
+    /// The step number, starting at 1.
     pub(super) t: f64,
 }
 
@@ -34,8 +35,8 @@ fn gradient(step: u64, element: usize) -> f64 {
     f64::from((wave * 2.0 + 0.1) as f32)
 }
 
-/// Makes fifty steps with a rule and with its formula, which gives an element's new parameter and may keep two
-/// numbers for each element, 0 at first.
+/// Runs fifty steps with `rule` and with `formula`, and compares the results. The formula returns
+/// an element's new parameter and has two state values per element, initially 0.
 pub(super) fn follows_its_formula(
     rule: impl Rule + 'static,
     formula: impl Fn(&mut [f64; 2], &Element) -> f64,
@@ -58,7 +59,7 @@ pub(super) fn follows_its_formula(
         for i in entry.range() {
             if entry.group == Group::Buffer {
                 let new = gradient(STEPS, i) as f32;
-                assert_eq!(arena[i], new, "a buffer takes its new value");
+                assert_eq!(arena[i], new, "a buffer is set to its new value");
                 continue;
             }
             let is_weight = entry.group == Group::Weight;
@@ -77,13 +78,14 @@ pub(super) fn follows_its_formula(
                 next
             });
             let error = (f64::from(arena[i]) - expected).abs();
-            // Fifty f32 updates of values up to 3, each rounded a few times by 2^-24 of itself.
+            // Fifty f32 updates of values up to 3, each with a few roundings of relative size
+            // 2^-24.
             let found = arena[i];
             assert!(
                 error < 5e-6,
                 "{rule:?}, element {i}: {found} instead of {expected}"
             );
-            assert!(furthest > 1e-4, "the formula moves element {i}");
+            assert!(furthest > 1e-4, "the formula must change element {i}");
         }
     }
 }

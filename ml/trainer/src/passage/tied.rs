@@ -1,10 +1,11 @@
-//! What the first stage contributes to a tied entry, on its way to the last one, which adds it to its own before any
-//! two shards are summed: as a whole model does. Of an embedding that is a few rows.
+//! Sends the first pipeline stage's gradient for a tied weight to the last stage. The last stage
+//! adds it to its own gradient before any shards are summed, which matches the order in an
+//! unpartitioned model. For an embedding, only a few rows are sent.
 //!
 //! ```text
-//! message = parts;  part = 0, all values | width, number of rows, their places, their values
+//! message = parts;  part = 0, all values | width, number of rows, row indices, row values
 //! ```
-//! All of it is words of four bytes, little-endian.
+//! All fields are little-endian 32-bit words.
 
 use muster_tensor::{Device, Places, Tensor, read_at_once};
 
@@ -13,10 +14,10 @@ use crate::chain::Contribution;
 use crate::learner::LearnerError;
 
 impl Passage<'_> {
-    /// Gives up the shard's contribution to a tied entry, as a message.
+    /// Removes the shard's contribution to a tied entry and encodes it as a message.
     ///
     /// # Errors
-    /// When the device cannot be read.
+    /// Returns an error if the device cannot be read.
     pub fn hand_on_tied(&mut self, number: usize) -> Result<Vec<u8>, LearnerError> {
         let mut bytes = Vec::new();
         for part in self.contributions.take_parts(number) {
@@ -25,17 +26,17 @@ impl Passage<'_> {
         Ok(bytes)
     }
 
-    /// Takes such a message.
+    /// Adds the contribution in a message from [`Self::hand_on_tied`].
     ///
     /// # Errors
-    /// When it is none for this entry.
+    /// Returns an error if the message is not valid for this entry.
     pub fn receive_tied(&mut self, number: usize, mut bytes: &[u8]) -> Result<(), LearnerError> {
         let entry = &self.chain.layout().entries()[number];
         while !bytes.is_empty() {
             let part = decode(&mut bytes, entry.len(), self.chain.device());
             let part = part.ok_or_else(|| {
                 LearnerError(format!(
-                    "the first stage sent what is no gradient of {}",
+                    "the first stage sent an invalid gradient for {}",
                     entry.name
                 ))
             })?;
@@ -62,7 +63,7 @@ fn encode(part: Contribution, bytes: &mut Vec<u8>) -> Result<(), LearnerError> {
     Ok(())
 }
 
-/// The first part of `bytes`, for an entry of `len` elements.
+/// Decodes the next part from `bytes`, for an entry of `len` elements.
 fn decode(bytes: &mut &[u8], len: usize, device: &Device) -> Option<Contribution> {
     fn words<T: bytemuck::Pod>(bytes: &mut &[u8], count: usize) -> Option<Vec<T>> {
         Some(bytemuck::pod_collect_to_vec(
@@ -95,7 +96,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rows_that_are_cut_off_or_beside_their_table_are_refused() {
+    fn truncated_or_out_of_range_rows_are_rejected() {
         let host = &Device::Host;
         let rows = Tensor::new(vec![1.0, 2.0, 3.0, 4.0], [2, 2], host);
         let (mut bytes, mut again) = (Vec::new(), Vec::new());

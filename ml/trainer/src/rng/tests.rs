@@ -1,13 +1,13 @@
-//! The generator against its authors' known answers, and its numbers against the closed forms of their
-//! distributions.
+//! Checks the generator against published test vectors, and its distributions against their
+//! closed-form moments.
 
 use std::collections::BTreeSet;
 
 use super::*;
 
-/// From `kat_vectors` of Random123, the authors' library.
+/// The vectors are from `kat_vectors` in Random123, the reference library.
 #[test]
-fn philox_gives_the_authors_known_answers() {
+fn philox_matches_the_known_answer_vectors() {
     assert_eq!(
         philox([0; 4], [0; 2]),
         [0x6627_e8d5, 0xe169_c58d, 0xbc57_ac4c, 0x9b00_dbd8]
@@ -39,9 +39,10 @@ fn mean(values: &[f32], of: impl Fn(f64) -> f64) -> f64 {
         / values.len() as f64
 }
 
-/// The streams are part of every job's bits: another derivation needs another name of the format.
+/// Every job's results depend on these streams. A different derivation requires a new purpose
+/// string.
 #[test]
-fn streams_are_the_recorded_ones() {
+fn streams_match_recorded_values() {
     let mut first = [0.0; 3];
     ShardRng::new(1, 2, 3).site("dropout1").uniform(&mut first);
     let shard = first.map(f32::to_bits);
@@ -69,7 +70,7 @@ fn an_element_does_not_depend_on_how_many_are_drawn() {
 }
 
 #[test]
-fn seed_step_shard_and_site_each_make_another_stream() {
+fn seed_step_shard_and_site_each_select_a_different_stream() {
     let seeds = [
         (0, 0, 0),
         (1, 0, 0),
@@ -106,7 +107,8 @@ fn seed_step_shard_and_site_each_make_another_stream() {
 fn uniform_numbers_have_the_moments_of_their_distribution() {
     let values = drawn(100_000, |out| ParamRng::new(3, "w").uniform(out));
     assert!(values.iter().all(|value| (0.0..1.0).contains(value)));
-    // Five standard deviations of the mean: 5 * sqrt(1/12 / 1e5); the square's is 5 * sqrt(4/45 / 1e5).
+    // The tolerances are five standard errors: 5 * sqrt(1/12 / 1e5) for x and 5 * sqrt(4/45 / 1e5)
+    // for x^2.
     assert!((mean(&values, |x| x) - 0.5).abs() < 4.6e-3);
     assert!((mean(&values, |x| x * x) - 1.0 / 3.0).abs() < 4.8e-3);
 }
@@ -115,11 +117,12 @@ fn uniform_numbers_have_the_moments_of_their_distribution() {
 fn normal_numbers_have_the_moments_of_their_distribution() {
     let values = drawn(100_000, |out| ParamRng::new(3, "w").normal(out));
     assert!(values.iter().all(|value| value.is_finite()));
-    // Five standard deviations: of x, x^2, x^4 they are 1, sqrt(2), sqrt(96), over sqrt(1e5).
+    // Five standard errors. The standard deviations of x, x^2 and x^4 are 1, sqrt(2) and sqrt(96),
+    // each divided by sqrt(1e5).
     assert!(mean(&values, |x| x).abs() < 1.6e-2);
     assert!((mean(&values, |x| x * x) - 1.0).abs() < 2.3e-2);
     assert!((mean(&values, |x| x.powi(4)) - 3.0).abs() < 0.16);
-    // Neighbours, which come of one pair of words, are independent.
+    // Adjacent values come from the same pair of words, but must be independent.
     let products: Vec<f32> = values
         .chunks_exact(2)
         .map(|pair| pair[0] * pair[1])
@@ -128,7 +131,7 @@ fn normal_numbers_have_the_moments_of_their_distribution() {
 }
 
 #[test]
-fn masks_keep_their_share_and_scale_what_they_keep() {
+fn masks_keep_the_expected_fraction_and_scale_it() {
     let site = ShardRng::new(1, 2, 3).site("dropout1");
     let mask = drawn(100_000, |out| site.mask(0.8, out));
     assert!(mask.iter().all(|&value| value == 0.0 || value == 1.0 / 0.8));

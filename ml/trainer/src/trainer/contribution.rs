@@ -1,34 +1,35 @@
-//! The contribution of one shard to the next step.
+//! Computes one shard's contribution (gradient and metrics) to the next step.
 
 use std::time::Instant;
 
 use muster_cluster::ShardId;
 
 use super::{Error, Trainer};
-use crate::chain::{self, Shard, TellPart};
+use crate::chain::{self, PartHook, Shard};
 use crate::rng::ShardRng;
 use crate::{Batch, ShardNote, Vector, trace};
 
 impl Trainer {
-    /// Computes the contribution of one logical shard to the next step, and writes it into `out`.
-    /// Where the arena is on a device, `out` is replaced by a vector on that device.
+    /// Computes one logical shard's contribution to the next step and writes it to `out`. If the
+    /// arena is on a device, `out` is replaced by a vector on that device.
     ///
     /// # Errors
-    /// When there is no such shard, `out` is not as long as the arena, or the learner refuses the
-    /// samples.
+    /// Returns an error if the shard does not exist, `out` has a different length than the arena,
+    /// or the learner rejects the samples.
     pub fn contribute(&mut self, shard: ShardId, out: &mut Vector) -> Result<ShardNote, Error> {
         self.contribute_telling(shard, out, &mut |_, _| {})
     }
 
-    /// [`Self::contribute`]; a chain on the host tells parts of the contribution as they become whole.
+    /// Like [`Self::contribute`], but a chain on the host passes parts of the contribution to a
+    /// hook as soon as they are complete.
     ///
     /// # Errors
-    /// As there.
+    /// Returns the same errors as [`Self::contribute`].
     pub fn contribute_telling(
         &mut self,
         shard: ShardId,
         out: &mut Vector,
-        tell: TellPart<'_>,
+        on_gradient: PartHook<'_>,
     ) -> Result<ShardNote, Error> {
         let (ids, batch, rng) = self.read(shard)?;
         if !self.is_on_device() {
@@ -39,7 +40,7 @@ impl Trainer {
             let (batch, rng) = (&batch, &rng);
             match self.learner.chain() {
                 Some(chain) => arena.as_tensor(|arena| {
-                    chain::contribute(chain, arena, Shard { batch, rng }, out, tell)
+                    chain::contribute(chain, arena, Shard { batch, rng }, out, on_gradient)
                 }),
                 None => self.learner.contribute(arena, batch, rng, out),
             }
@@ -65,7 +66,7 @@ impl Trainer {
         })
     }
 
-    /// Reads a shard of the next step: the numbers of its samples, these, and its random numbers.
+    /// Reads a shard of the next step. Returns its sample ids, batch and random number generator.
     pub(super) fn read(&mut self, shard: ShardId) -> Result<(Vec<u64>, Batch, ShardRng), Error> {
         if shard.0 >= self.num_shards {
             return Err(Error::NoSuchShard {
@@ -73,10 +74,10 @@ impl Trainer {
                 num_shards: self.num_shards,
             });
         }
-        let begun = Instant::now();
+        let started = Instant::now();
         let ids = self.order.ids(self.step.0, shard);
         let batch = self.dataset.batch(&ids);
-        self.reading += begun.elapsed();
+        self.reading += started.elapsed();
         let rng = ShardRng::new(self.seed, self.step.0, shard.0);
         Ok((ids, batch, rng))
     }

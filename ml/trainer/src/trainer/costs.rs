@@ -1,5 +1,6 @@
-//! What the sections of a model cost: their sizes, which the model says, and their times, which are measured on made-up
-//! values, one section of each kind. Neither needs the job's state, or more than one section in memory.
+//! Profiles a model's sections for partition planning. Sizes are reported by the model. Times are
+//! measured on synthetic values, for one section of each kind. Neither needs the job's state or
+//! more than one section in memory.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hint::black_box;
@@ -16,28 +17,29 @@ use crate::optimizer::Optimizer;
 use crate::passage::{self, CHUNKS_AT_ONCE, Passage, ShardSamples};
 use crate::sums;
 
-/// Of so many tries the fastest counts: the first one waits for its memory, and on a GPU for its kernels.
-const NUM_TRIES: usize = 3;
+/// The number of timed runs, of which the fastest is used. The first includes allocation and, on a
+/// GPU, kernel compilation.
+const NUM_RUNS: usize = 3;
 
-/// An update is timed with so many parameters at most.
-const UPDATED_ELEMENTS: usize = 1 << 20;
+/// The maximum number of parameters used to time an update.
+const MAX_TIMED_ELEMENTS: usize = 1 << 20;
 
-/// What came of trying a model's sections.
+/// The result of profiling a model's sections.
 #[derive(Clone, Debug)]
 pub struct Trial {
-    /// How long they took.
+    /// The measured times.
     pub timings: Timings,
-    /// BLAKE3 of what they computed.
+    /// The BLAKE3 hash of the computed gradients.
     pub hash: [u8; 32],
 }
 
 type Clock<'a> = &'a dyn Fn() -> Duration;
 
 impl Trainer {
-    /// The sizes of the model.
+    /// Returns the memory requirements of the model's sections.
     ///
     /// # Errors
-    /// Where it cannot be divided.
+    /// Returns an error if the model cannot be partitioned.
     pub fn sizes(&self) -> Result<Model, Error> {
         let chain = self.chain()?;
         let bytes = |num_values: usize| (num_values * size_of::<f32>()) as u64;
@@ -56,8 +58,8 @@ impl Trainer {
             .map(|section| section.entries.len())
             .sum();
         if num_uses != self.layout.entries().len() + tied.len() {
-            let what = "this model cannot be divided, since other sections than its first and its last share parameters: \
-                        write workers.partition = \"whole\"";
+            let what = "this model cannot be partitioned because sections other than the first and \
+                 last share parameters: set workers.partition = \"whole\"";
             return Err(Error::Unfit(what.to_owned()));
         }
         let heldout = |num_chunks: usize| {
@@ -94,10 +96,10 @@ impl Trainer {
         })
     }
 
-    /// Computes a shard in one section of each kind, by the clock `now`.
+    /// Times one shard in one section of each kind, using the clock `now`.
     ///
     /// # Errors
-    /// Where the model cannot be divided, or refuses the samples.
+    /// Returns an error if the model cannot be partitioned or rejects the samples.
     pub fn try_sections(&mut self, now: &dyn Fn() -> Duration) -> Result<Trial, Error> {
         let (step, shard) = (self.step, ShardId(0));
         let samples = self.samples(shard)?;
@@ -137,15 +139,15 @@ impl Trainer {
         })
     }
 
-    /// How long it takes to update all parameters, and to copy them.
+    /// Estimates the seconds needed to update all parameters and to copy them.
     fn try_update(&self, now: Clock<'_>) -> [f64; 2] {
-        let len = self.layout.len().clamp(1, UPDATED_ELEMENTS);
+        let len = self.layout.len().clamp(1, MAX_TIMED_ELEMENTS);
         let mut layout = Layout::default();
         layout.push("values", [len], Group::Weight);
         let mut optimizer = Optimizer::new(&self.optimizer_spec, &layout);
-        let (mut parameters, gradient) = (made_up(len), made_up(len));
+        let (mut parameters, gradient) = (synthetic(len), synthetic(len));
         let mut fastest = [f64::MAX; 2];
-        for _ in 0..NUM_TRIES {
+        for _ in 0..NUM_RUNS {
             timed(now, &mut fastest[0], || {
                 optimizer.step(&mut parameters, &gradient, 1e-3, 1);
             });
@@ -167,20 +169,20 @@ fn try_section(
     let values = || {
         entries
             .iter()
-            .map(|&entry| (entry, made_up(chain.layout().entries()[entry].len())))
+            .map(|&entry| (entry, synthetic(chain.layout().entries()[entry].len())))
     };
     let parameters = passage::parameters(chain, values());
     let mut sums = Vec::new();
     let [mut forward_s, mut backward_s] = [f64::MAX; 2];
-    for _ in 0..NUM_TRIES {
-        // The last try alone is hashed.
+    for _ in 0..NUM_RUNS {
+        // Only the last run is hashed.
         sums.clear();
         sums.extend(values());
         let mut passage = Passage::new(chain, samples);
         if section > 0 {
             passage
                 .rows
-                .receive(chain, made_up(passage.rows.len_at(chain, section)));
+                .receive(chain, synthetic(passage.rows.len_at(chain, section)));
         }
         let rows = timed(now, &mut forward_s, || {
             passage.forward(run.clone(), &parameters)?;
@@ -214,16 +216,16 @@ fn try_section(
     })
 }
 
-/// Does `work`, and keeps its time where that is the shortest so far; nothing takes no time.
+/// Runs `work` and records its duration if it is the fastest so far. Durations are at least 1 ns.
 fn timed<T>(now: Clock<'_>, fastest_s: &mut f64, work: impl FnOnce() -> T) -> T {
-    let begun = now();
+    let started = now();
     let result = work();
-    *fastest_s = fastest_s.min((now() - begun).as_secs_f64().max(1e-9));
+    *fastest_s = fastest_s.min((now() - started).as_secs_f64().max(1e-9));
     result
 }
 
-/// Values of the size of weights, with signs that no processor predicts.
-fn made_up(len: usize) -> Vec<f32> {
+/// Generates values of typical weight magnitude, with signs that defeat the CPU's branch predictor.
+fn synthetic(len: usize) -> Vec<f32> {
     let value = |at: usize| {
         ((at as u32).wrapping_mul(at as u32 ^ 0x9E37_79B9) >> 16) as f32 / 655_360.0 - 0.05
     };

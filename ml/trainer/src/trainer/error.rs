@@ -1,4 +1,4 @@
-//! The errors of a trainer.
+//! The trainer's error type.
 
 use muster_cluster::{ShardId, Step};
 
@@ -6,126 +6,130 @@ use crate::finite::Fault;
 use crate::learner::LearnerError;
 use crate::vector::DeviceError;
 
-/// Why a trainer refused a call; its state is as it was before.
+/// An error from a trainer call. The trainer's state is unchanged.
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
 pub enum Error {
-    /// The job and its data or model do not go together.
+    /// The job is incompatible with its data or model.
     #[error("{0}")]
     Unfit(String),
     /// A learner's layout and its initial values differ in length.
-    #[error("the model's layout has {expected} elements and its initial values have {found}")]
+    #[error("the model's layout has {expected} elements but its initial values have {found}")]
     WrongInit {
-        /// The number of elements of the layout.
+        /// The number of elements in the layout.
         expected: usize,
         /// The number of initial values.
         found: usize,
     },
-    /// The learner refused its samples.
-    #[error("step {step}, shard {shard}: the model refused the samples")]
+    /// The learner rejected a training batch.
+    #[error("step {step}, shard {shard}: the model rejected the samples")]
     Learner {
         /// The number of updates applied before the step.
         step: Step,
-        /// The shard whose contribution was asked for.
+        /// The shard being computed.
         shard: ShardId,
-        /// The learner's reason.
+        /// The learner's error.
         #[source]
         source: LearnerError,
     },
-    /// The learner refused held-out samples.
-    #[error("evaluation after step {step}, chunk {chunk}: the model refused the samples")]
+    /// The learner rejected a validation batch.
+    #[error("evaluation after step {step}, chunk {chunk}: the model rejected the samples")]
     Evaluation {
         /// The number of updates applied so far.
         step: Step,
-        /// The chunk of held-out samples, from 0.
+        /// The zero-based validation chunk.
         chunk: u32,
-        /// The learner's reason.
+        /// The learner's error.
         #[source]
         source: LearnerError,
     },
-    /// The device that holds the state could not be read; the rank cannot go on.
+    /// The device that holds the state could not be read. The rank cannot continue.
     #[error(transparent)]
     Device(#[from] DeviceError),
-    /// The process that computes is gone, or its machine cannot go on; another rank may.
+    /// The training process has exited or its machine cannot continue. Another rank may succeed.
     #[error("{0}")]
     Gone(String),
     /// The user's program exited with an error, or was terminated by a signal.
     #[error("{message}")]
     Program {
-        /// How the program ended, with the last error in its log.
+        /// A description of the program's exit, with the last error in its log.
         message: String,
         /// The exit code, or 128 plus the number of the signal.
         exit_code: u8,
         /// Whether a signal terminated the program, in which case another rank may succeed.
         was_killed: bool,
     },
-    /// No such logical shard.
+    /// The logical shard does not exist.
     #[error("there is no logical shard {shard}; the job has {num_shards}")]
     NoSuchShard {
-        /// The shard that was asked for.
+        /// The requested shard.
         shard: ShardId,
         /// The job's `train.logical_shards`.
         num_shards: u32,
     },
-    /// No such chunk of held-out samples.
+    /// The validation chunk does not exist.
     #[error("there is no evaluation chunk {chunk}; the job has {num_chunks}")]
     NoSuchChunk {
-        /// The chunk that was asked for.
+        /// The requested chunk.
         chunk: u32,
-        /// The number of chunks; they count from 0.
+        /// The number of chunks, which are numbered from 0.
         num_chunks: u32,
     },
-    /// A vector has not the length that it must have.
-    #[error("step {step}: a vector has {found} elements, and the arena {expected}")]
+    /// A vector has the wrong length.
+    #[error("step {step}: a vector has {found} elements, expected {expected}")]
     WrongLength {
-        /// The number of updates that led to the state.
+        /// The number of updates applied so far.
         step: Step,
-        /// The length that was expected.
+        /// The expected length.
         expected: usize,
-        /// The length of the vector that was given.
+        /// The actual length.
         found: usize,
     },
-    /// The notes are not those of every shard, once each, in order.
-    #[error("step {step}: expected a note of each shard 0 to {last} in order, found {found}")]
+    /// The notes do not cover every shard exactly once, in order.
+    #[error(
+        "step {step}: expected one note for each of shards 0 to {last} in order, found {found}"
+    )]
     WrongNotes {
         /// The number of updates applied before the step.
         step: Step,
-        /// The number of the job's last shard.
+        /// The id of the job's last shard.
         last: u32,
-        /// The shards that the notes are of, as text.
+        /// The shard ids in the notes, formatted as a list.
         found: String,
     },
-    /// The gradient holds NaN or an infinity, and the job is to stop then.
+    /// The gradient contains NaN or infinity, and the job's policy is to stop.
     #[error("step {} was not applied: {fault}. {}", step.next(), remedy(extreme))]
     NotFinite {
         /// The number of updates applied before the step; the message counts steps from 1.
         step: Step,
-        /// The shard and the parameter at fault.
+        /// The affected shard and parameter.
         fault: Fault,
-        /// The value of the data that no model can compute with, where it is the cause.
+        /// The extreme input value that caused the overflow, if any.
         extreme: Option<Extreme>,
     },
 }
 
-/// A value of the data that is so far from 0 that products with it overflow.
+/// An input value so large in magnitude that products with it overflow.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Extreme {
-    /// The row of the data, counted from 0.
+    /// The zero-based row of the data.
     pub row: u64,
-    /// The value, as the model is given it.
+    /// The value as the model receives it, after preprocessing.
     pub value: f32,
 }
 
-/// Advice to the user. A lower learning rate does not help where a value of the data is the cause.
+/// Returns advice for the user. A lower learning rate does not help if an input value is the cause.
 fn remedy(extreme: &Option<Extreme>) -> String {
     match extreme {
         Some(Extreme { row, value }) => format!(
-            "Row {row} holds the value {value:e}, with which no model computes: run the job again with \
-             train.not_finite = \"skip\" to leave such steps out, or mend the row and start over with \
-             --fresh"
+            "Row {row} contains the value {value:e}, which is too large to train on: rerun \
+             the job with train.not_finite = \"skip\" to skip such steps, or fix the row and \
+             start over with --fresh"
         ),
-        None => "Run the job again with a lower optimizer.learning_rate, with train.clip_norm, or with \
-                 train.not_finite = \"skip\" to leave such steps out: it goes on from its last checkpoint; \
-                 where that is spoilt already, start over with --fresh"
-            .to_owned(),
+        None => {
+            "Rerun the job with a lower optimizer.learning_rate, with train.clip_norm, or with \
+             train.not_finite = \"skip\" to skip such steps. It resumes from its last \
+             checkpoint; if that has already diverged, start over with --fresh"
+                .to_owned()
+        }
     }
 }

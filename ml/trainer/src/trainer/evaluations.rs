@@ -1,7 +1,8 @@
-//! What a state keeps of its evaluations: the best one, with the parameters that it was made of (ADR 26).
+//! Tracks the best evaluation and its parameters as part of the training state (ADR 26).
 //!
-//! Ranks at the same step have the same state, whether or not they have evaluated it yet: an evaluation enters the
-//! state with the next step. The best parameters lie by segment, and go wherever the optimizer's state goes.
+//! An evaluation becomes part of the state only with the next step, so ranks at the same step have
+//! the same state whether or not they have evaluated it yet. The best parameters are stored by
+//! segment and are transferred with the optimizer state.
 
 use std::collections::BTreeMap;
 
@@ -14,11 +15,11 @@ use crate::vector::DeviceError;
 pub(super) struct Evaluations {
     selection: Option<Selection>,
     every: Option<u64>,
-    /// The means of this step, once it is evaluated.
+    /// The mean validation metrics of the current step, once it has been evaluated.
     pub(super) present: Option<BTreeMap<String, f64>>,
-    /// The best one before this step.
+    /// The best evaluation before the current step.
     pub(super) best: Option<Score>,
-    /// Its parameters, of the segments that are kept; they mean nothing while there is none.
+    /// The best parameters for the segments held. Meaningless while `best` is `None`.
     pub(super) parameters: BTreeMap<u32, Vec<f32>>,
 }
 
@@ -38,7 +39,7 @@ impl Evaluations {
 }
 
 impl Trainer {
-    /// After every so many steps the job is evaluated, beside its end.
+    /// Returns the number of steps between evaluations, in addition to the final one.
     #[must_use]
     pub fn evaluate_every(&self) -> Option<u64> {
         self.evaluations.every
@@ -50,7 +51,8 @@ impl Trainer {
         self.evaluations.selection.is_some()
     }
 
-    /// Where the job stands, the evaluation of this step included.
+    /// Returns the best evaluation and early stopping status, including the current step's
+    /// evaluation.
     #[must_use]
     pub fn standing(&self) -> Standing {
         let Evaluations {
@@ -82,7 +84,7 @@ impl Trainer {
         Score::of(self.step.0, self.evaluations.present.as_ref()?)
     }
 
-    /// The parameters are about to move: copies them, if they are the best.
+    /// Copies the parameters if they are the best so far. Called just before they are updated.
     pub(super) fn close_evaluation(&mut self) -> Result<(), DeviceError> {
         let best = self.standing().best;
         if best != self.evaluations.best {
@@ -95,12 +97,13 @@ impl Trainer {
         Ok(())
     }
 
-    /// How many values the state has for each parameter, beside it.
+    /// The number of additional state values per parameter.
     pub(super) fn num_vectors(&self) -> usize {
         self.optimizer.vectors().len() + usize::from(self.keeps_evaluations())
     }
 
-    /// Keeps the best parameters at the end of a segment's values, and returns those of the optimizer.
+    /// Splits off and stores the best parameters at the end of a segment's values, and returns the
+    /// optimizer's part.
     pub(super) fn split_segment(&mut self, segment: u32, mut values: Vec<f32>) -> (u32, Vec<f32>) {
         if self.keeps_evaluations() {
             let best = values.split_off(values.len() - self.cut.range(segment).len());

@@ -1,26 +1,26 @@
-//! The segments of the optimizer's state that a trainer keeps, where it does not keep all of them: what
-//! it gives to other ranks of the job, and takes over from them.
+//! Access to individual segments of sharded optimizer state and their parameters, for transfer
+//! between ranks.
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
 
-use super::parameters::Kept;
+use super::parameters::Storage;
 use super::{Error, Head, Trainer};
 use crate::optimizer::digest;
 use crate::vector::DeviceError;
 
 impl Trainer {
-    /// The segments of the optimizer's state that are kept here, in order.
+    /// Returns the indices of the optimizer state segments that this rank holds, in order.
     #[must_use]
     pub fn kept(&self) -> Vec<u32> {
         self.optimizer.kept()
     }
 
-    /// The values of a segment of the optimizer's state, and behind them its best parameters where the job keeps those;
-    /// `None` where it is not kept here.
+    /// Returns a segment's optimizer state, followed by its best parameters if the job keeps them.
+    /// Returns `None` if this rank does not hold the segment.
     ///
     /// # Errors
-    /// When the device cannot be read.
+    /// Returns an error if the device cannot be read.
     pub fn segment(&self, segment: u32) -> Result<Option<Cow<'_, [f32]>>, DeviceError> {
         let mut values = self.optimizer.segment(segment)?;
         if let Some(values) = values.as_mut().filter(|_| self.keeps_evaluations()) {
@@ -38,38 +38,39 @@ impl Trainer {
         Ok(values)
     }
 
-    /// BLAKE3 of a segment, as [`State::digest`](crate::optimizer::State::digest) has it; `None` where
-    /// it is not kept here.
+    /// Returns a segment's [`State::digest`](crate::optimizer::State::digest), or `None` if this
+    /// rank does not hold the segment.
     ///
     /// # Errors
-    /// When the device cannot be read.
+    /// Returns an error if the device cannot be read.
     pub fn segment_digest(&self, segment: u32) -> Result<Option<[u8; 32]>, DeviceError> {
         let values = self.optimizer.segment(segment)?;
         Ok(values.map(|values| digest(self.optimizer.vectors(), &values)))
     }
 
-    /// Gives up the segments of the optimizer's state that are not `kept`.
+    /// Drops the segments that are not in `kept`.
     pub fn keep(&mut self, kept: &BTreeSet<u32>) {
         self.optimizer.keep(kept);
         self.evaluations
             .parameters
             .retain(|segment, _| kept.contains(segment));
-        if let Kept::Divided(segments) = &mut self.arena {
+        if let Storage::Partitioned(segments) = &mut self.arena {
             segments.retain(|segment, _| kept.contains(segment));
         }
     }
 
-    /// The number of values that a segment of the optimizer's state has.
+    /// The number of values in one segment of the optimizer state.
     #[must_use]
     pub fn num_segment_values(&self, segment: u32) -> usize {
         self.num_vectors() * self.cut.range(segment).len()
     }
 
-    /// Takes a segment of the optimizer's state over from another rank of the same job, which is at
-    /// the same step.
+    /// Stores an optimizer state segment received from another rank of the same job at the same
+    /// step.
     ///
     /// # Errors
-    /// [`Error::WrongLength`], where it is not as long as it has to be; nothing was changed then.
+    /// Returns [`Error::WrongLength`] if the segment has the wrong length. The state is then
+    /// unchanged.
     pub fn take_segment(&mut self, segment: u32, values: Vec<f32>) -> Result<(), Error> {
         let (expected, found) = (self.num_segment_values(segment), values.len());
         if found == expected {
@@ -85,43 +86,49 @@ impl Trainer {
         })
     }
 
-    /// The number of parameters that a segment has.
+    /// The number of parameters in a segment.
     #[must_use]
     pub fn num_parameters(&self, segment: u32) -> usize {
         self.cut.range(segment).len()
     }
 
-    /// The parameters of a segment.
+    /// Returns the parameters of a segment.
     ///
     /// # Errors
-    /// When the device cannot be read.
+    /// Returns an error if the device cannot be read or this rank does not hold the parameters.
     pub fn parameters(&self, segment: u32) -> Result<Cow<'_, [f32]>, DeviceError> {
         match &self.arena {
-            Kept::Whole(arena) => arena.part(self.cut.range(segment)),
-            Kept::Divided(segments) => match segments.get(&segment) {
+            Storage::Whole(arena) => arena.part(self.cut.range(segment)),
+            Storage::Partitioned(segments) => match segments.get(&segment) {
                 Some(parameters) => Ok(Cow::Borrowed(parameters)),
-                None => Err(DeviceError(format!("segment {segment} is not here"))),
+                None => Err(DeviceError(format!(
+                    "this rank does not hold segment {segment}"
+                ))),
             },
         }
     }
 
-    /// Takes over the parameters of a segment that another rank has updated.
+    /// Stores the parameters of a segment that another rank has updated.
     ///
     /// # Panics
-    /// When they are not as many as the segment has.
+    /// Panics if the length of `values` differs from the segment's.
     pub fn set_parameters(&mut self, segment: u32, values: &[f32]) {
         let range = self.cut.range(segment);
-        assert_eq!(values.len(), range.len(), "the parameters of a segment");
+        assert_eq!(
+            values.len(),
+            range.len(),
+            "the values must have the segment's length"
+        );
         match &mut self.arena {
-            Kept::Whole(arena) => arena.set_part(range.start, values),
-            Kept::Divided(segments) => {
+            Storage::Whole(arena) => arena.set_part(range.start, values),
+            Storage::Partitioned(segments) => {
                 segments.insert(segment, values.to_vec());
             }
         }
     }
 
-    /// Takes over the step and the trace of another rank of the same job. The caller must then take over
-    /// that rank's parameters and segments, too.
+    /// Adopts the step and trace of another rank of the same job. The caller must then also copy
+    /// that rank's parameters and segments.
     pub fn go_to(&mut self, head: Head) {
         self.step = head.step;
         self.trace = head.trace;

@@ -10,41 +10,41 @@ use crate::optimizer::{AnyOptimizer, Optimizer};
 use crate::optimizers::OptimizerSpec;
 use crate::vector::DeviceError;
 
-/// The parameters that a trainer keeps.
+/// The parameters that a trainer holds.
 #[derive(Debug)]
-pub(super) enum Kept {
-    /// All of them, where the model computes.
+pub(super) enum Storage {
+    /// All parameters, on the model's device.
     Whole(Arena),
-    /// Those of some segments, by their numbers.
-    Divided(BTreeMap<u32, Vec<f32>>),
+    /// The parameters of some segments, by segment index.
+    Partitioned(BTreeMap<u32, Vec<f32>>),
 }
 
-impl Kept {
-    /// All parameters.
+impl Storage {
+    /// Returns all parameters.
     ///
     /// # Errors
-    /// Where only some of them are here.
+    /// Returns an error if this rank holds only some of them.
     pub(super) fn whole(&self) -> Result<&Arena, DeviceError> {
         match self {
-            Kept::Whole(arena) => Ok(arena),
-            Kept::Divided(_) => Err(not_whole()),
+            Storage::Whole(arena) => Ok(arena),
+            Storage::Partitioned(_) => Err(not_whole()),
         }
     }
 
-    /// [`Self::whole`], to change them.
+    /// Like [`Self::whole`], but mutable.
     pub(super) fn whole_mut(&mut self) -> Result<&mut Arena, DeviceError> {
         match self {
-            Kept::Whole(arena) => Ok(arena),
-            Kept::Divided(_) => Err(not_whole()),
+            Storage::Whole(arena) => Ok(arena),
+            Storage::Partitioned(_) => Err(not_whole()),
         }
     }
 }
 
 fn not_whole() -> DeviceError {
-    DeviceError("only some of the parameters are here".to_owned())
+    DeviceError("this rank holds only some of the parameters".to_owned())
 }
 
-/// The arena and the optimizer of a job that has made no step, in the memory where its learner computes.
+/// Creates a job's initial arena and optimizer in the memory that its learner uses.
 pub(super) fn place_state(
     device: Option<muster_tensor::Device>,
     values: Vec<f32>,
@@ -63,7 +63,7 @@ pub(super) fn place_state(
     }
     #[cfg(not(feature = "cube"))]
     Err(Error::Unfit(format!(
-        "the model computes on {device:?}, and this program was built without kernels for devices; \
-         build it with the feature \"cuda\""
+        "the model runs on {device:?}, but this binary was built without device kernels; \
+         rebuild it with the \"cuda\" feature"
     )))
 }

@@ -1,12 +1,12 @@
-//! A copy of the state at one step boundary, to be written while the steps go on; and the way back, from the files of a
-//! checkpoint.
+//! Takes snapshots of a trainer for asynchronous checkpointing, and restores a trainer from
+//! checkpoint files.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use super::Trainer;
-use super::parameters::Kept;
+use super::parameters::Storage;
 use crate::checkpoint::{Card, CheckpointError, Files, Reader};
 use crate::optimizer::State;
 use crate::segments;
@@ -14,19 +14,19 @@ use crate::snapshot::Snapshot;
 use crate::vector::DeviceError;
 
 impl Trainer {
-    /// A copy of the state, which can be written to files while the steps go on.
+    /// Copies the state, so that it can be written to files while training continues.
     ///
     /// # Errors
-    /// When the device cannot be read.
+    /// Returns an error if the device cannot be read.
     pub fn snapshot(&self) -> Result<Snapshot, DeviceError> {
         self.snapshot_of(true, &segments::all().collect())
     }
 
-    /// A copy of the parameters, if they are wanted, and of these segments of the optimizer's state,
-    /// as far as they are kept here; those of a divided model come with their parameters.
+    /// Copies the optimizer state segments in `wanted` that this rank holds, and the arena if
+    /// `with_parameters` is set. Segments of a partitioned model include their parameters.
     ///
     /// # Errors
-    /// When the device cannot be read.
+    /// Returns an error if the device cannot be read.
     pub fn snapshot_of(
         &self,
         with_parameters: bool,
@@ -34,10 +34,10 @@ impl Trainer {
     ) -> Result<Snapshot, DeviceError> {
         let mut kept = self.optimizer.kept();
         kept.retain(|segment| wanted.contains(segment));
-        let (mut segments, mut divided) = (BTreeMap::new(), BTreeMap::new());
+        let (mut segments, mut partitioned) = (BTreeMap::new(), BTreeMap::new());
         for segment in kept {
-            if let Kept::Divided(_) = self.arena {
-                divided.insert(segment, self.parameters(segment)?.into_owned());
+            if let Storage::Partitioned(_) = self.arena {
+                partitioned.insert(segment, self.parameters(segment)?.into_owned());
             }
             if let Some(values) = self.optimizer.segment(segment)? {
                 segments.insert(segment, values.into_owned());
@@ -65,7 +65,7 @@ impl Trainer {
             trace: self.trace,
             layout: self.layout.clone(),
             arena: arena.map(Cow::into_owned),
-            divided,
+            partitioned,
             arena_hash: None,
             optimizer: State {
                 vectors: self.optimizer.vectors(),
@@ -75,13 +75,13 @@ impl Trainer {
         })
     }
 
-    /// Takes over the state that the files of a checkpoint hold; `files` has them by their logical
-    /// names. Of the optimizer's state only the segments that are kept here are read. `identity` is
-    /// the digest of the job to which the files must belong.
+    /// Restores the state from checkpoint `files`, keyed by logical name. Only the optimizer state
+    /// segments that this rank holds are read. The files must belong to the job with the digest
+    /// `identity`.
     ///
     /// # Errors
-    /// When a file is not one of ours, or not of this job, model, optimizer, or not of the same
-    /// step as the others, or when one is missing; nothing was changed then.
+    /// Returns an error if a file is missing or invalid, belongs to a different job, model or
+    /// optimizer, or is from a different step than the others. The state is then unchanged.
     pub fn restore(&mut self, files: &Files, identity: &str) -> Result<(), CheckpointError> {
         let (vectors, kept) = (self.optimizer.vectors(), self.optimizer.kept());
         let reader = Reader::new(files, &self.layout, identity)?;
@@ -90,13 +90,13 @@ impl Trainer {
             false => Vec::new(),
         };
         let state = match &mut self.arena {
-            Kept::Whole(arena) => {
+            Storage::Whole(arena) => {
                 let parameters = reader.parameters(0..self.layout.len())?;
                 let state = reader.segments(vectors, &kept)?;
                 arena.set(parameters);
                 state
             }
-            Kept::Divided(segments) => {
+            Storage::Partitioned(segments) => {
                 let state = reader.segments(vectors, &kept)?;
                 let read = |&segment| Ok((segment, reader.parameters(self.cut.range(segment))?));
                 *segments = kept
@@ -113,7 +113,7 @@ impl Trainer {
     }
 }
 
-/// The elements `range` of some vectors that lie one after the other.
+/// Returns the elements `range` of the concatenation of `parts`.
 pub(super) fn slice<'a>(parts: impl Iterator<Item = &'a [f32]>, range: Range<usize>) -> Vec<f32> {
     let mut values = Vec::with_capacity(range.len());
     let mut start = 0;

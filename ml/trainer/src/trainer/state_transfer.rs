@@ -1,5 +1,5 @@
-//! The transfer of a whole state: a rank gives the values in parts, from which another rank of the job
-//! puts the state together.
+//! Peer-to-peer transfer of the full training state. Ranks send ranges of its values, and the
+//! receiving rank reassembles them.
 
 use std::ops::Range;
 
@@ -8,7 +8,7 @@ use super::{Error, Head, Trainer};
 use crate::vector::DeviceError;
 
 impl Trainer {
-    /// The state's step and trace, without its values.
+    /// Returns the state's step and trace, without its values.
     #[must_use]
     pub fn head(&self) -> Head {
         Head {
@@ -18,11 +18,11 @@ impl Trainer {
         }
     }
 
-    /// A copy of the elements `range` of the state's values: the arena, followed by the segments of the
-    /// optimizer's state that are kept here.
+    /// Copies the elements `range` of the state, viewed as the arena followed by the optimizer
+    /// state segments that this rank holds.
     ///
     /// # Errors
-    /// When the device cannot be read.
+    /// Returns an error if the device cannot be read.
     pub fn values(&self, range: Range<usize>) -> Result<Vec<f32>, DeviceError> {
         if range.is_empty() {
             return Ok(Vec::new());
@@ -43,12 +43,12 @@ impl Trainer {
         Ok(values)
     }
 
-    /// Takes over the state of other ranks of the same job. `parts` are [`Self::values`] of those ranks,
-    /// which keep the same segments of the optimizer's state as this one; one after the other the parts
-    /// cover all values.
+    /// Replaces the state with that of other ranks of the same job. `parts` are results of
+    /// [`Self::values`] on ranks that hold the same optimizer state segments as this one.
+    /// Concatenated, they must cover all values.
     ///
     /// # Errors
-    /// [`Error::WrongLength`], where they are not as many as this job has; nothing was changed then.
+    /// Returns [`Error::WrongLength`] if the total length is wrong. The state is then unchanged.
     pub fn take_over(&mut self, head: Head, parts: &[Vec<f32>]) -> Result<(), Error> {
         let (expected, found) = (self.num_state_values(), parts.iter().map(Vec::len).sum());
         if found != expected {

@@ -1,7 +1,7 @@
-//! The trainer over a hand-written learner: linear regression on the digits of a number.
+//! Tests of the trainer, using a minimal linear regression learner.
 
+mod invalid_calls;
 mod not_finite;
-mod refusals;
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -18,7 +18,7 @@ use crate::learner::LearnerError;
 use crate::rng::ShardRng;
 use crate::vector::Vector;
 
-/// `label = features . weight + bias`, squared error; a buffer keeps the mean of the labels.
+/// Fits `label = features . weight + bias` with squared error. A buffer holds the mean label.
 struct Regression {
     num_features: usize,
 }
@@ -46,7 +46,7 @@ impl Learner for Regression {
         out: &mut [f32],
     ) -> Result<Metrics, LearnerError> {
         let Arena::Host(arena) = arena else {
-            return Err(LearnerError("expected a host's arena".to_owned()));
+            return Err(LearnerError("expected an arena on the host".to_owned()));
         };
         let (n, count) = (self.num_features, batch.labels.len() as f32);
         out.fill(0.0);
@@ -77,7 +77,8 @@ impl Learner for Regression {
 const NUM_SHARDS: u32 = 4;
 const NUM_ROWS: u64 = 50;
 
-/// Writes rows `a,b,label` into `folder`, and gives a job over them with that section `[optimizer]`.
+/// Writes rows `a,b,label` to `folder` and returns a job that trains on them with the given
+/// `[optimizer]` section.
 pub(crate) fn job(folder: &Path, optimizer: &str) -> Recipe {
     let source = folder.join("rows.csv");
     let rows =
@@ -99,7 +100,7 @@ pub(crate) fn job(folder: &Path, optimizer: &str) -> Recipe {
     let digest = Dataset::digest_file(&source).expect("a readable file");
     table.set("data.digest", digest, Decides::State);
     schedule::spell_out(&mut table);
-    Recipe::read(&table).expect("a whole table")
+    Recipe::read(&table).expect("a complete table")
 }
 
 pub(crate) const ADAMW: &str = "kind = \"adamw\"";
@@ -107,9 +108,9 @@ const SGD: &str = "kind = \"sgd\"\nweight_decay = 0.01";
 const MOMENTUM: &str = "kind = \"sgd\"\nweight_decay = 0.01\nmomentum = 0.9";
 
 pub(crate) fn trainer(recipe: &Recipe) -> Trainer {
-    let dataset = Dataset::load(&recipe.data).expect("good rows");
+    let dataset = Dataset::load(&recipe.data).expect("valid rows");
     let learner = Box::new(Regression { num_features: 2 });
-    Trainer::new(recipe, learner, dataset).expect("a fitting job")
+    Trainer::new(recipe, learner, dataset).expect("a valid job")
 }
 
 fn reduced(trainer: &mut Trainer) -> (Vec<f32>, Vec<ShardNote>) {
@@ -122,7 +123,7 @@ fn reduced(trainer: &mut Trainer) -> (Vec<f32>, Vec<ShardNote>) {
                 .contribute(ShardId(shard), &mut out)
                 .expect("a shard of the job"),
         );
-        let out = out.host().expect("it is here");
+        let out = out.host().expect("readable");
         sum.iter_mut()
             .zip(&out[..])
             .for_each(|(sum, value)| *sum += value);
@@ -133,7 +134,7 @@ fn reduced(trainer: &mut Trainer) -> (Vec<f32>, Vec<ShardNote>) {
 pub(crate) fn run(trainer: &mut Trainer, num_steps: u64) -> Vec<StepReport> {
     let steps = (0..num_steps).map(|_| {
         let (sum, notes) = reduced(trainer);
-        trainer.apply(&sum, &notes).expect("a whole step")
+        trainer.apply(&sum, &notes).expect("a complete step")
     });
     steps.collect()
 }
@@ -141,14 +142,14 @@ pub(crate) fn run(trainer: &mut Trainer, num_steps: u64) -> Vec<StepReport> {
 fn state(trainer: &Trainer) -> (Step, String, String, String) {
     (
         trainer.step(),
-        trainer.arena_hash().expect("it is here"),
-        optimizer_hash(trainer).expect("all of it is here"),
+        trainer.arena_hash().expect("readable"),
+        optimizer_hash(trainer).expect("all segments are held"),
         trainer.trace(),
     )
 }
 
 fn optimizer_hash(trainer: &Trainer) -> Option<String> {
-    trainer.optimizer_hash().expect("it is here")
+    trainer.optimizer_hash().expect("readable")
 }
 
 fn files(trainer: &Trainer, is_shared: bool) -> checkpoint::Files {
@@ -159,7 +160,7 @@ fn files(trainer: &Trainer, is_shared: bool) -> checkpoint::Files {
         history: History(1),
     };
     let encode = |content| {
-        let snapshot = trainer.snapshot().expect("it is here");
+        let snapshot = trainer.snapshot().expect("readable");
         checkpoint::encode(&snapshot, content, &meta).to_vec()
     };
     let files = Content::all(is_shared).into_iter();
@@ -168,8 +169,8 @@ fn files(trainer: &Trainer, is_shared: bool) -> checkpoint::Files {
         .collect()
 }
 
-/// Reduces a step as `num_ranks` ranks do: each sums the subtrees of its run, and the sums of all ranks are
-/// folded along the tree.
+/// Reduces a step as `num_ranks` ranks would: each sums the subtrees of its shards, and the partial
+/// sums are combined along the tree.
 fn reduced_over_ranks(trainer: &mut Trainer, num_ranks: u32) -> (Vec<f32>, Vec<ShardNote>) {
     let mut add = |mut left: Vec<f32>, right: Vec<f32>| {
         left.iter_mut()
@@ -186,12 +187,12 @@ fn reduced_over_ranks(trainer: &mut Trainer, num_ranks: u32) -> (Vec<f32>, Vec<S
                     let mut out = Vector::from(vec![f32::NAN; trainer.num_elements()]);
                     let note = trainer.contribute(ShardId(node.start), &mut out);
                     notes.push(note.expect("a shard of the job"));
-                    out.host().expect("it is here").into_owned()
+                    out.host().expect("readable").into_owned()
                 })
             };
             held.insert(
                 subtree,
-                tree::fold(subtree, &mut single, &mut add).expect("whole"),
+                tree::fold(subtree, &mut single, &mut add).expect("complete subtree"),
             );
         }
     }
@@ -201,9 +202,9 @@ fn reduced_over_ranks(trainer: &mut Trainer, num_ranks: u32) -> (Vec<f32>, Vec<S
 }
 
 #[test]
-fn any_split_of_the_shards_over_ranks_ends_in_the_same_bits() {
-    let folder = tempfile::tempdir().expect("a folder");
-    // Neither Adam's quotient nor clipping, which hide the last bits of a gradient.
+fn results_are_bitwise_identical_for_any_number_of_ranks() {
+    let folder = tempfile::tempdir().expect("a temporary folder");
+    // Avoid Adam and clipping, which would hide differences in the gradient's low bits.
     let mut spec = job(folder.path(), MOMENTUM);
     spec.train.clip_norm = None;
     let mut ends = Vec::new();
@@ -212,41 +213,41 @@ fn any_split_of_the_shards_over_ranks_ends_in_the_same_bits() {
         let mut reports = Vec::new();
         for _ in 0..20 {
             let (sum, notes) = reduced_over_ranks(&mut trainer, num_ranks);
-            reports.push(trainer.apply(&sum, &notes).expect("a whole step"));
+            reports.push(trainer.apply(&sum, &notes).expect("a complete step"));
         }
         ends.push((state(&trainer), reports));
     }
     assert!(ends.iter().all(|end| *end == ends[0]));
 
-    // The order of additions matters here: one after another gives other sums.
+    // Confirm that the order of additions matters: sequential summation gives different sums.
     let mut trainer = trainer(&spec);
     let mut num_other = 0;
     for _ in 0..20 {
         let (chain, notes) = reduced(&mut trainer);
         num_other += u32::from(chain != reduced_over_ranks(&mut trainer, 1).0);
-        trainer.apply(&chain, &notes).expect("a whole step");
+        trainer.apply(&chain, &notes).expect("a complete step");
     }
     assert!(num_other > 5, "{num_other} of 20");
 }
 
-/// A rank computes on a thread of its own.
+/// A rank trains on a dedicated thread.
 #[test]
-fn trainer_goes_to_another_thread() {
-    let folder = tempfile::tempdir().expect("a folder");
+fn trainer_can_move_to_another_thread() {
+    let folder = tempfile::tempdir().expect("a temporary folder");
     let mut trainer = trainer(&job(folder.path(), ADAMW));
     let moved = std::thread::spawn(move || run(&mut trainer, 1)[0].step);
     assert_eq!(moved.join().expect("no panic"), Step(1));
 }
 
 #[test]
-fn steps_lower_the_loss_and_move_everything() {
-    let folder = tempfile::tempdir().expect("a folder");
+fn training_lowers_the_loss_and_updates_all_state() {
+    let folder = tempfile::tempdir().expect("a temporary folder");
     let mut trainer = trainer(&job(folder.path(), ADAMW));
     let before = state(&trainer);
     assert_eq!(
         trainer.total_steps(),
         25,
-        "ten times 40 rows in batches of 16"
+        "ten epochs of 40 rows in batches of 16"
     );
     let reports = run(&mut trainer, 25);
     let after = state(&trainer);
@@ -257,7 +258,7 @@ fn steps_lower_the_loss_and_move_everything() {
         "{reports:?}"
     );
     assert_eq!(reports[0].step, Step(1));
-    // Warm-up over 3 steps rises from 1/4.
+    // A 3-step warmup starts at 1/4.
     assert_eq!(
         reports[0].learning_rate,
         0.05 * schedule::factor(&trainer.schedule, 25, 0)
@@ -266,8 +267,8 @@ fn steps_lower_the_loss_and_move_everything() {
 }
 
 #[test]
-fn restored_state_goes_on_with_the_bits_of_an_undisturbed_run() {
-    let folder = tempfile::tempdir().expect("a folder");
+fn restored_run_is_bitwise_identical_to_an_uninterrupted_one() {
+    let folder = tempfile::tempdir().expect("a temporary folder");
     for kind in [ADAMW, MOMENTUM, SGD] {
         let spec = job(folder.path(), kind);
         let mut undisturbed = trainer(&spec);
@@ -285,7 +286,7 @@ fn restored_state_goes_on_with_the_bits_of_an_undisturbed_run() {
             let identity = resumed.identity().to_owned();
             resumed
                 .restore(&files, &identity)
-                .expect("a whole checkpoint");
+                .expect("a complete checkpoint");
             assert_eq!(state(&resumed), at_8);
             run(&mut resumed, 12);
             assert_eq!(state(&resumed), state(&undisturbed), "{kind:?}");
@@ -294,33 +295,36 @@ fn restored_state_goes_on_with_the_bits_of_an_undisturbed_run() {
 }
 
 #[test]
-fn snapshot_has_the_hashes_of_the_state_it_was_taken_of() {
-    let folder = tempfile::tempdir().expect("a folder");
+fn snapshot_is_unaffected_by_later_steps() {
+    let folder = tempfile::tempdir().expect("a temporary folder");
     let mut trainer = trainer(&job(folder.path(), ADAMW));
     run(&mut trainer, 2);
-    let (snapshot, expected) = (trainer.snapshot().expect("it is here"), state(&trainer));
+    let (snapshot, expected) = (trainer.snapshot().expect("readable"), state(&trainer));
     run(&mut trainer, 1);
     let found = (
         snapshot.step(),
-        snapshot.arena_hash().expect("it was copied"),
-        snapshot.optimizer().hash().expect("all of it was copied"),
+        snapshot.arena_hash().expect("the arena was copied"),
+        snapshot
+            .optimizer()
+            .hash()
+            .expect("all segments were copied"),
         snapshot.trace(),
     );
     assert_eq!(found, expected);
 }
 
 #[test]
-fn parameters_move_where_their_segment_is_kept_and_are_taken_over_elsewhere() {
-    let folder = tempfile::tempdir().expect("a folder");
+fn only_the_segment_owner_updates_parameters_and_others_copy_them() {
+    let folder = tempfile::tempdir().expect("a temporary folder");
     let spec = job(folder.path(), ADAMW);
     let (mut keeper, mut other) = (trainer(&spec), trainer(&spec));
-    // An arena as small as this one lies in the last segment.
+    // Such a small arena fits entirely in the last segment.
     other.keep(&BTreeSet::from([0]));
     let before = other.arena_hash();
     for _ in 0..3 {
         let (sum, notes) = reduced(&mut keeper);
-        let report = keeper.apply(&sum, &notes).expect("a whole step");
-        let same = other.apply(&sum, &notes).expect("a whole step");
+        let report = keeper.apply(&sum, &notes).expect("a complete step");
+        let same = other.apply(&sum, &notes).expect("a complete step");
         assert_eq!(report, same);
         assert_eq!(
             (other.step(), other.trace()),
@@ -329,21 +333,24 @@ fn parameters_move_where_their_segment_is_kept_and_are_taken_over_elsewhere() {
         assert_eq!(optimizer_hash(&other), None);
     }
     assert_eq!(other.arena_hash(), before);
-    other.set_parameters(31, &keeper.parameters(31).expect("they are here"));
-    let segment = keeper.segment(31).expect("it is here").expect("it is kept");
+    other.set_parameters(31, &keeper.parameters(31).expect("readable"));
+    let segment = keeper
+        .segment(31)
+        .expect("readable")
+        .expect("the segment is held");
     let segment = segment.into_owned();
     other
         .take_segment(31, segment.clone())
-        .expect("a whole segment");
+        .expect("a complete segment");
     other
         .take_segment(30, segment)
-        .expect_err("that one is empty");
+        .expect_err("segment 30 is empty");
     assert_eq!(other.arena_hash(), keeper.arena_hash());
     run(&mut keeper, 2);
     let (sum, notes) = reduced(&mut trainer(&spec));
     assert!(other.apply(&sum, &notes).is_ok());
     let copied = other.snapshot_of(false, &BTreeSet::from([31]));
-    let copied = copied.expect("it is here");
+    let copied = copied.expect("readable");
     assert_eq!(
         (copied.arena_hash(), copied.optimizer().num_values()),
         (None, 8)
@@ -351,31 +358,41 @@ fn parameters_move_where_their_segment_is_kept_and_are_taken_over_elsewhere() {
 }
 
 #[test]
-fn a_state_transferred_in_any_parts_is_the_same_state() {
-    let folder = tempfile::tempdir().expect("a folder");
+fn state_transfer_works_for_any_split_into_parts() {
+    let folder = tempfile::tempdir().expect("a temporary folder");
     let spec = job(folder.path(), ADAMW);
-    let mut giver = trainer(&spec);
-    run(&mut giver, 2);
-    let len = giver.num_state_values();
+    let mut sender = trainer(&spec);
+    run(&mut sender, 2);
+    let len = sender.num_state_values();
     for first in 0..=len {
         for second in first..=len {
             let parts = [0..first, first..second, second..len];
-            let parts = parts.map(|range| giver.values(range).expect("it is here"));
-            let mut taker = trainer(&spec);
-            taker.take_over(giver.head(), &parts).expect("all of it");
-            assert_eq!(state(&taker), state(&giver), "cut at {first} and {second}");
+            let parts = parts.map(|range| sender.values(range).expect("readable"));
+            let mut receiver = trainer(&spec);
+            receiver
+                .take_over(sender.head(), &parts)
+                .expect("complete state");
+            assert_eq!(
+                state(&receiver),
+                state(&sender),
+                "split at {first} and {second}"
+            );
         }
     }
-    let mut taker = trainer(&spec);
-    let before = state(&taker);
-    let all = giver.values(0..len).expect("it is here");
-    assert!(taker.take_over(giver.head(), &[all[1..].to_vec()]).is_err());
-    assert_eq!(state(&taker), before);
+    let mut receiver = trainer(&spec);
+    let before = state(&receiver);
+    let all = sender.values(0..len).expect("readable");
+    assert!(
+        receiver
+            .take_over(sender.head(), &[all[1..].to_vec()])
+            .is_err()
+    );
+    assert_eq!(state(&receiver), before);
 }
 
 #[test]
-fn seed_decides_the_trace_and_the_arena() {
-    let folder = tempfile::tempdir().expect("a folder");
+fn seed_determines_the_trace_and_the_arena() {
+    let folder = tempfile::tempdir().expect("a temporary folder");
     let of_seed = |seed| {
         let mut spec = job(folder.path(), ADAMW);
         spec.train.seed = seed;
@@ -389,27 +406,27 @@ fn seed_decides_the_trace_and_the_arena() {
 }
 
 #[test]
-fn buffers_become_the_mean_over_the_shards_whatever_the_clipping() {
-    let folder = tempfile::tempdir().expect("a folder");
+fn buffers_become_the_mean_over_shards_regardless_of_clipping() {
+    let folder = tempfile::tempdir().expect("a temporary folder");
     let mut spec = job(folder.path(), ADAMW);
     spec.train.clip_norm = Some(1e-3);
     let mut trainer = trainer(&spec);
     let (sum, notes) = reduced(&mut trainer);
-    trainer.apply(&sum, &notes).expect("a whole step");
+    trainer.apply(&sum, &notes).expect("a complete step");
     assert_eq!(
         trainer
             .arena
             .whole()
-            .expect("whole")
+            .expect("not partitioned")
             .host()
-            .expect("it is here")[3],
+            .expect("readable")[3],
         sum[3] / 4.0
     );
 }
 
 #[test]
-fn notes_of_a_step_name_every_row_that_was_read() {
-    let folder = tempfile::tempdir().expect("a folder");
+fn shard_notes_hash_every_row_that_was_read() {
+    let folder = tempfile::tempdir().expect("a temporary folder");
     let mut trainer = trainer(&job(folder.path(), ADAMW));
     let (_, notes) = reduced(&mut trainer);
     for (shard, note) in (0..).zip(&notes) {

@@ -1,6 +1,7 @@
-//! The update of a step, where the state is: on the host or on a device.
+//! Applies a step's parameter update on the host or on a device, and diagnoses non-finite
+//! gradients.
 
-use super::parameters::Kept;
+use super::parameters::Storage;
 use super::{Error, Extreme, Trainer};
 use crate::clip;
 use crate::finite::{Fault, NotFinite, VectorFacts};
@@ -11,7 +12,7 @@ use crate::sums::SegmentSums;
 use crate::vector::{Vector, View};
 
 impl Trainer {
-    /// The norm of `vector / divisor`, and the first value of `vector` that is no number.
+    /// Computes the norm of `vector / divisor` and finds the first non-finite value in `vector`.
     pub(super) fn facts(&self, vector: View<'_>, divisor: f32) -> Result<VectorFacts, Error> {
         match (vector, &self.optimizer) {
             #[cfg(feature = "cube")]
@@ -28,7 +29,7 @@ impl Trainer {
         }
     }
 
-    /// The first value of a contribution that is no number.
+    /// Finds the first non-finite value in a contribution.
     pub(super) fn not_finite(&self, vector: &Vector) -> Result<Option<NotFinite>, Error> {
         match vector {
             Vector::Host(values) => Ok(NotFinite::find(values)),
@@ -36,8 +37,8 @@ impl Trainer {
         }
     }
 
-    /// Updates parameters and optimizer with the sum of a step, whose mean over the shards has the norm
-    /// `norm`.
+    /// Updates the parameters and optimizer state from a step's sum. `norm` is the norm of its mean
+    /// over the shards.
     pub(super) fn update(
         &mut self,
         reduced: View<'_>,
@@ -75,12 +76,12 @@ impl Trainer {
                 };
                 *arena = optimizer.step(arena, sums, num_shards, factor, learning_rate, t)?;
             }
-            _ => unreachable!("arena and optimizer are put into one place"),
+            _ => unreachable!("the arena and the optimizer are in the same memory"),
         }
         Ok(())
     }
 
-    /// [`Self::update`] where parameters are divided.
+    /// Like [`Self::update`], for a partitioned model.
     pub(super) fn update_segments(
         &mut self,
         sums: &SegmentSums,
@@ -90,10 +91,10 @@ impl Trainer {
         let num_shards = self.num_shards as f32;
         let factor = self.clip_norm.and_then(|max| clip::factor(norm, max));
         let t = self.step.next().0;
-        let (Kept::Divided(segments), AnyOptimizer::Host(optimizer)) =
+        let (Storage::Partitioned(segments), AnyOptimizer::Host(optimizer)) =
             (&mut self.arena, &mut self.optimizer)
         else {
-            unreachable!("sums by segment are for parameters that are divided")
+            unreachable!("per-segment sums are used only with a partitioned model")
         };
         for (segment, parameters) in segments {
             let sum = &sums.segments[segment];
@@ -111,8 +112,9 @@ impl Trainer {
         Ok(())
     }
 
-    /// Why no update can be made from the sum of a step, if that is so. The answer depends only on the
-    /// sum and the notes, which all ranks have, also one that is given them later: all decide alike.
+    /// Returns the reason why a step's sum cannot be applied, if any. The result depends only on
+    /// the sum and the notes, so all ranks reach the same decision, including one that receives
+    /// them later.
     pub(super) fn fault(
         &self,
         not_finite: Option<NotFinite>,
@@ -135,12 +137,12 @@ impl Trainer {
     }
 }
 
-/// The squares of a few hundred values above this one overflow, and so does a norm over them.
+/// Above this magnitude, the sum of a few hundred squares overflows f32, and so does a norm.
 const EXTREME: f32 = 1e18;
 
 impl Trainer {
-    /// The value of a shard's samples that is furthest from 0, where it is large enough to be the cause of
-    /// the fault.
+    /// Returns the largest-magnitude input value of the affected shard, if it is large enough to
+    /// explain the non-finite gradient.
     pub(super) fn extreme_of(&self, fault: &Fault) -> Option<Extreme> {
         let Fault::Contribution { shard, .. } = fault else {
             return None;

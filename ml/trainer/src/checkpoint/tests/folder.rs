@@ -1,10 +1,10 @@
-//! How files reach a folder, are read back, and leave it.
+//! Tests of publishing, reading and removing checkpoint files.
 
 use super::*;
 
 #[test]
-fn published_file_is_read_back_and_leaves_nothing_else() {
-    let folder = tempfile::tempdir().expect("a folder");
+fn published_file_round_trips_and_leaves_no_temporary_file() {
+    let folder = tempfile::tempdir().expect("a temporary folder");
     let inner = folder.path().join("job/checkpoints");
     let [params, _] = files();
     let file = publish(&inner, Step(7), Content::Params, &params[..].into()).expect("published");
@@ -17,9 +17,10 @@ fn published_file_is_read_back_and_leaves_nothing_else() {
         (file.bytes, file.hash.as_str()),
         (params.len() as u64, hash.as_str())
     );
-    assert_eq!(read_verified(&inner, &file).expect("whole"), params);
+    assert_eq!(read_verified(&inner, &file).expect("intact"), params);
     assert_eq!(
-        publish(&inner, Step(7), Content::Params, &params[..].into()).expect("the same content"),
+        publish(&inner, Step(7), Content::Params, &params[..].into())
+            .expect("publishing is idempotent"),
         file
     );
     assert_eq!(names(&inner), [file.name]);
@@ -36,19 +37,19 @@ fn names(folder: &Path) -> Vec<String> {
 }
 
 #[test]
-fn publishing_never_replaces_a_file_of_that_name() {
-    let folder = tempfile::tempdir().expect("a folder");
+fn publishing_never_replaces_an_existing_file() {
+    let folder = tempfile::tempdir().expect("a temporary folder");
     let [params, _] = files();
     let file =
         publish(folder.path(), Step(7), Content::Params, &params[..].into()).expect("published");
     let mut altered = params.clone();
     altered[100] ^= 1;
     fs::write(folder.path().join(&file.name), &altered).expect("writable");
-    let refusal = publish(folder.path(), Step(7), Content::Params, &params[..].into())
+    let rejection = publish(folder.path(), Step(7), Content::Params, &params[..].into())
         .expect_err("the name is taken");
     assert!(
-        matches!(refusal, CheckpointError::WrongHash { .. }),
-        "{refusal}"
+        matches!(rejection, CheckpointError::WrongHash { .. }),
+        "{rejection}"
     );
     assert_eq!(
         fs::read(folder.path().join(&file.name)).expect("readable"),
@@ -59,21 +60,21 @@ fn publishing_never_replaces_a_file_of_that_name() {
 
 /// File systems without hard links publish a file by renaming it.
 #[test]
-fn a_file_that_is_renamed_replaces_none() {
-    let folder = tempfile::tempdir().expect("a folder");
+fn rename_never_replaces_an_existing_file() {
+    let folder = tempfile::tempdir().expect("a temporary folder");
     let at = |name: &str| folder.path().join(name);
     fs::write(at("one"), "1").expect("writable");
     files::rename_new(&at("one"), &at("name")).expect("the name is free");
     fs::write(at("two"), "2").expect("writable");
-    let refusal = files::rename_new(&at("two"), &at("name")).expect_err("it is taken");
-    assert_eq!(refusal.kind(), std::io::ErrorKind::AlreadyExists);
+    let rejection = files::rename_new(&at("two"), &at("name")).expect_err("the name is taken");
+    assert_eq!(rejection.kind(), std::io::ErrorKind::AlreadyExists);
     assert_eq!(fs::read(at("name")).expect("readable"), b"1");
     assert_eq!(names(folder.path()), ["name", "two"]);
 }
 
 #[test]
-fn only_what_nobody_could_use_is_damage() {
-    let folder = tempfile::tempdir().expect("a folder");
+fn only_corrupt_or_deleted_files_count_as_damage() {
+    let folder = tempfile::tempdir().expect("a temporary folder");
     let inner = folder.path().join("checkpoints");
     let all = FILES.map(|content| {
         let bytes = encode(&snapshot(), content, &meta());
@@ -81,28 +82,28 @@ fn only_what_nobody_could_use_is_damage() {
     });
     let path = inner.join(&all[0].name);
     let is_damage = || {
-        let error = read_part(&inner, &all[0], &all).expect_err("not whole");
+        let error = read_part(&inner, &all[0], &all).expect_err("unreadable file");
         let text = muster_cluster::error_chain(&error);
         assert!(text.contains(&all[0].name), "{text}");
         error.is_damage()
     };
     fs::write(&path, "short").expect("writable");
-    assert!(is_damage(), "another size");
+    assert!(is_damage(), "wrong size");
     fs::write(
         &path,
         vec![7; usize::try_from(all[0].bytes).expect("small")],
     )
     .expect("writable");
-    assert!(is_damage(), "another hash");
+    assert!(is_damage(), "wrong hash");
     fs::remove_file(&path).expect("removable");
-    assert!(is_damage(), "gone, and the other file is there");
+    assert!(is_damage(), "deleted while the other file exists");
     std::os::unix::fs::symlink(&path, &path).expect("a link to itself");
-    assert!(!is_damage(), "nobody knows what is behind it");
+    assert!(!is_damage(), "an unresolvable link may be a local problem");
     fs::remove_file(&path).expect("removable");
     fs::remove_file(inner.join(&all[1].name)).expect("removable");
     assert!(
         !is_damage(),
-        "an empty folder may be one that is not mounted"
+        "an empty folder may be an unmounted file system"
     );
     fs::remove_dir(&inner).expect("removable");
     assert!(!is_damage(), "no folder");
@@ -111,8 +112,8 @@ fn only_what_nobody_could_use_is_damage() {
 }
 
 #[test]
-fn truncated_and_altered_files_are_named_with_what_was_expected() {
-    let folder = tempfile::tempdir().expect("a folder");
+fn errors_for_corrupt_files_give_the_name_and_expected_value() {
+    let folder = tempfile::tempdir().expect("a temporary folder");
     let [params, _] = files();
     let file =
         publish(folder.path(), Step(7), Content::Params, &params[..].into()).expect("published");
@@ -121,11 +122,7 @@ fn truncated_and_altered_files_are_named_with_what_was_expected() {
     let text = read_verified(folder.path(), &file)
         .expect_err("truncated")
         .to_string();
-    let sizes = format!(
-        "has {} bytes and was written with {}",
-        params.len() - 1,
-        params.len()
-    );
+    let sizes = format!("has {} bytes, expected {}", params.len() - 1, params.len());
     assert!(text.contains(&file.name) && text.contains(&sizes), "{text}");
     let mut altered = params.clone();
     *altered.last_mut().expect("not empty") ^= 0x10;
@@ -146,8 +143,8 @@ fn truncated_and_altered_files_are_named_with_what_was_expected() {
 }
 
 #[test]
-fn names_from_elsewhere_are_not_opened() {
-    let folder = tempfile::tempdir().expect("a folder");
+fn invalid_file_names_are_not_opened() {
+    let folder = tempfile::tempdir().expect("a temporary folder");
     let bad = [
         "../secret",
         "/etc/hostname",
@@ -162,17 +159,17 @@ fn names_from_elsewhere_are_not_opened() {
             bytes: 0,
             hash: String::new(),
         };
-        let refusal = read_verified(folder.path(), &file).expect_err("no name of ours");
+        let rejection = read_verified(folder.path(), &file).expect_err("invalid name");
         assert!(
-            matches!(refusal, CheckpointError::BadName { .. }),
-            "{name}: {refusal}"
+            matches!(rejection, CheckpointError::BadName { .. }),
+            "{name}: {rejection}"
         );
     }
 }
 
 #[test]
-fn retired_files_go_and_kept_newer_and_foreign_ones_stay() {
-    let folder = tempfile::tempdir().expect("a folder");
+fn cleanup_removes_retired_files_but_not_kept_newer_or_unrelated_ones() {
+    let folder = tempfile::tempdir().expect("a temporary folder");
     let write = |name: &str| fs::write(folder.path().join(name), name).expect("writable");
     let name =
         |step: u64, file: &str, hash: u64| format!("step-{step:08}-{file}-{hash:016x}.safetensors");
@@ -206,7 +203,7 @@ fn retired_files_go_and_kept_newer_and_foreign_ones_stay() {
 
     assert!(
         remove_retired(folder.path(), &[])
-            .expect("nothing is known to be kept")
+            .expect("an empty keep list is valid")
             .is_empty()
     );
     let mut expected: Vec<_> = retired.iter().cloned().chain([left_over]).collect();
@@ -226,10 +223,10 @@ fn retired_files_go_and_kept_newer_and_foreign_ones_stay() {
 }
 
 #[test]
-fn folder_that_cannot_be_written_is_found_before_anything_is() {
-    let folder = tempfile::tempdir().expect("a folder");
+fn unwritable_folder_is_detected_up_front() {
+    let folder = tempfile::tempdir().expect("a temporary folder");
     check_writable(folder.path()).expect("writable");
-    check_writable(&folder.path().join("not/there/yet")).expect("can be made");
+    check_writable(&folder.path().join("not/there/yet")).expect("can be created");
     assert!(names(folder.path()).is_empty(), "nothing was written");
     fs::write(folder.path().join("file"), "").expect("writable");
     let text = check_writable(&folder.path().join("file/inner"))

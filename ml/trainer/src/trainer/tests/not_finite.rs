@@ -1,11 +1,11 @@
-//! Steps whose gradient is not finite: they are refused or skipped, and skipping gives all ranks the
-//! same bits.
+//! Tests of steps with non-finite gradients. They are rejected or skipped, and skipping keeps all
+//! ranks bitwise identical.
 
 use super::*;
 use crate::clip;
-use crate::finite::NoNumber;
+use crate::finite::NonFiniteKind;
 
-/// A learner that returns `value` for the second weight where a shard has the sample `sample`.
+/// A learner that sets the second weight's gradient to `value` if a shard contains `sample`.
 struct Poisoned {
     inner: Regression,
     sample: Vec<f32>,
@@ -41,9 +41,9 @@ impl Learner for Poisoned {
     }
 }
 
-/// A trainer of a job in which the training sample `id` gives a value that is no number.
+/// Returns a trainer in which the training sample `id` produces the non-finite `value`.
 fn poisoned(spec: &Recipe, id: u64, value: f32) -> Trainer {
-    let dataset = Dataset::load(&spec.data).expect("good rows");
+    let dataset = Dataset::load(&spec.data).expect("valid rows");
     let sample = dataset.batch(&[id]).inputs.features().to_vec();
     let inner = Regression { num_features: 2 };
     let learner = Poisoned {
@@ -51,7 +51,7 @@ fn poisoned(spec: &Recipe, id: u64, value: f32) -> Trainer {
         sample,
         value,
     };
-    Trainer::new(spec, Box::new(learner), dataset).expect("a fitting job")
+    Trainer::new(spec, Box::new(learner), dataset).expect("a valid job")
 }
 
 fn skipping(folder: &Path) -> Recipe {
@@ -60,7 +60,7 @@ fn skipping(folder: &Path) -> Recipe {
     spec
 }
 
-/// The step and shard that read a training sample first.
+/// Returns the first step and shard that read a training sample.
 fn first_reader(trainer: &Trainer, id: u64) -> (u64, ShardId) {
     let places = (0..25).flat_map(|step| (0..NUM_SHARDS).map(move |shard| (step, ShardId(shard))));
     let mut places = places.filter(|(step, shard)| trainer.order.ids(*step, *shard).contains(&id));
@@ -68,8 +68,8 @@ fn first_reader(trainer: &Trainer, id: u64) -> (u64, ShardId) {
 }
 
 #[test]
-fn a_job_that_stops_names_step_shard_samples_and_value_and_applies_nothing() {
-    let folder = tempfile::tempdir().expect("a folder");
+fn stop_policy_reports_step_shard_samples_and_value_and_applies_nothing() {
+    let folder = tempfile::tempdir().expect("a temporary folder");
     let spec = job(folder.path(), ADAMW);
     for (value, word) in [(f32::NAN, "NaN"), (f32::NEG_INFINITY, "-inf")] {
         let mut trainer = poisoned(&spec, 7, value);
@@ -77,7 +77,7 @@ fn a_job_that_stops_names_step_shard_samples_and_value_and_applies_nothing() {
         run(&mut trainer, step);
         let before = state(&trainer);
         let (sum, notes) = reduced(&mut trainer);
-        let refusal = trainer.apply(&sum, &notes).expect_err("not finite");
+        let rejection = trainer.apply(&sum, &notes).expect_err("not finite");
         let rows = trainer.order.ids(step, shard);
         let rows: Vec<_> = rows.iter().map(|id| trainer.dataset.row(*id)).collect();
         assert!(rows.contains(&trainer.dataset.row(7)));
@@ -90,7 +90,7 @@ fn a_job_that_stops_names_step_shard_samples_and_value_and_applies_nothing() {
         let step = Step(step);
         let extreme = None;
         assert_eq!(
-            refusal,
+            rejection,
             Error::NotFinite {
                 step,
                 fault,
@@ -102,8 +102,8 @@ fn a_job_that_stops_names_step_shard_samples_and_value_and_applies_nothing() {
 }
 
 #[test]
-fn a_sum_that_overflows_is_told_from_a_contribution_that_does() {
-    let folder = tempfile::tempdir().expect("a folder");
+fn overflowing_sum_is_distinguished_from_a_non_finite_contribution() {
+    let folder = tempfile::tempdir().expect("a temporary folder");
     let mut trainer = trainer(&job(folder.path(), ADAMW));
     run(&mut trainer, 2);
     let before = state(&trainer);
@@ -112,13 +112,13 @@ fn a_sum_that_overflows_is_told_from_a_contribution_that_does() {
         let mut bad = sum.clone();
         // The sum of two contributions of this size is infinite.
         bad[at] = f32::MAX + f32::MAX;
-        let refusal = trainer.apply(&bad, &notes).expect_err("not finite");
+        let rejection = trainer.apply(&bad, &notes).expect_err("not finite");
         let what = format!("inf in {entry}");
         let fault = Fault::Sum { what };
         let step = Step(2);
         let extreme = None;
         assert_eq!(
-            refusal,
+            rejection,
             Error::NotFinite {
                 step,
                 fault,
@@ -129,19 +129,23 @@ fn a_sum_that_overflows_is_told_from_a_contribution_that_does() {
     }
     trainer
         .apply(&sum, &notes)
-        .expect("the good vector still fits");
+        .expect("the finite vector is still accepted");
 }
 
 #[test]
-fn a_skipped_step_moves_neither_parameters_nor_optimizer_and_counts() {
-    let folder = tempfile::tempdir().expect("a folder");
+fn skipped_step_counts_but_leaves_parameters_and_optimizer_unchanged() {
+    let folder = tempfile::tempdir().expect("a temporary folder");
     let spec = skipping(folder.path());
     let mut trainer = poisoned(&spec, 7, f32::NAN);
     let mut whole = super::trainer(&spec);
     let (bad, shard) = first_reader(&trainer, 7);
     run(&mut trainer, bad);
     run(&mut whole, bad);
-    assert_eq!(state(&trainer), state(&whole), "up to the bad step");
+    assert_eq!(
+        state(&trainer),
+        state(&whole),
+        "identical before the bad step"
+    );
     let before = state(&trainer);
     let report = run(&mut trainer, 1).remove(0);
     let healthy = run(&mut whole, 1).remove(0);
@@ -151,23 +155,27 @@ fn a_skipped_step_moves_neither_parameters_nor_optimizer_and_counts() {
         (report.step, trainer.step()),
         (Step(bad + 1), Step(bad + 1))
     );
-    assert_eq!(trainer.trace(), whole.trace(), "its samples were read");
+    assert_eq!(
+        trainer.trace(),
+        whole.trace(),
+        "the step's samples count as read"
+    );
     assert_eq!(report.learning_rate, healthy.learning_rate);
     assert_eq!(report.means, healthy.means);
     assert!(report.grad_norm.is_nan());
-    let skipped = report.skipped.expect("it is skipped");
+    let skipped = report.skipped.expect("the step is skipped");
     assert!(matches!(skipped, Fault::Contribution { shard: found, .. } if found == shard));
-    // The optimizer's count of updates goes on with the step.
+    // The optimizer's update number advances with the step.
     let (sum, notes) = reduced(&mut trainer);
     let mut arena = trainer
         .arena
         .whole()
-        .expect("whole")
+        .expect("not partitioned")
         .host()
-        .expect("it is here")
+        .expect("readable")
         .into_owned();
-    let mut optimizer = trainer.optimizer.host().expect("it is on the host").clone();
-    let report = trainer.apply(&sum, &notes).expect("a good step");
+    let mut optimizer = trainer.optimizer.host().expect("a host optimizer").clone();
+    let report = trainer.apply(&sum, &notes).expect("a finite step");
     assert_eq!(report.skipped, None);
     let mut gradient: Vec<f32> = sum.iter().map(|value| value / 4.0).collect();
     if let Some(factor) = clip::factor(report.grad_norm, 1.0) {
@@ -178,37 +186,38 @@ fn a_skipped_step_moves_neither_parameters_nor_optimizer_and_counts() {
         trainer
             .arena
             .whole()
-            .expect("whole")
+            .expect("not partitioned")
             .host()
-            .expect("it is here"),
+            .expect("readable"),
         arena
     );
 }
 
-/// Ranks of any number, and a rank that is given a step's sum and notes by another one, decide alike.
+/// The decision is the same for any number of ranks, and for a recovering rank that receives a
+/// step's sum and notes from a peer.
 #[test]
-fn a_job_that_skips_ends_in_the_same_bits_on_any_split_and_after_any_heal() {
-    let folder = tempfile::tempdir().expect("a folder");
+fn skipping_is_bitwise_identical_for_any_number_of_ranks_and_after_recovery() {
+    let folder = tempfile::tempdir().expect("a temporary folder");
     let spec = skipping(folder.path());
     let mut ends = Vec::new();
     for num_ranks in [1, 2, 3, 4] {
         let mut trainer = poisoned(&spec, 7, f32::INFINITY);
-        let mut healed = poisoned(&spec, 7, f32::INFINITY);
+        let mut recovered = poisoned(&spec, 7, f32::INFINITY);
         let mut skipped = Vec::new();
         for step in 0..25 {
             let (sum, notes) = reduced_over_ranks(&mut trainer, num_ranks);
-            let report = trainer.apply(&sum, &notes).expect("a whole step");
+            let report = trainer.apply(&sum, &notes).expect("a complete step");
             let mut bytes = Vec::new();
             notes.iter().for_each(|note| note.encode(&mut bytes));
             let mut bytes = &bytes[..];
             let given: Vec<_> = (0..NUM_SHARDS)
                 .map(|_| ShardNote::decode(&mut bytes).expect("a note"))
                 .collect();
-            let again = healed.apply(&sum, &given).expect("a whole step");
+            let again = recovered.apply(&sum, &given).expect("a complete step");
             assert_eq!(again.skipped, report.skipped);
             skipped.extend(report.skipped.map(|_| step));
         }
-        assert_eq!(state(&healed), state(&trainer));
+        assert_eq!(state(&recovered), state(&trainer));
         ends.push((state(&trainer), skipped));
     }
     assert_eq!(ends[0].1.len(), 10, "once in each of ten epochs");
@@ -216,17 +225,17 @@ fn a_job_that_skips_ends_in_the_same_bits_on_any_split_and_after_any_heal() {
 }
 
 #[test]
-fn all_shards_with_values_that_are_no_numbers_are_counted() {
-    let folder = tempfile::tempdir().expect("a folder");
+fn all_shards_with_non_finite_values_are_counted() {
+    let folder = tempfile::tempdir().expect("a temporary folder");
     let mut trainer = trainer(&skipping(folder.path()));
     let (sum, mut notes) = reduced(&mut trainer);
     for (shard, at) in [(1, 2), (3, 0)] {
         notes[shard].not_finite = Some(NotFinite {
             at,
-            value: NoNumber::Nan,
+            value: NonFiniteKind::Nan,
         });
     }
-    let report = trainer.apply(&sum, &notes).expect("it is skipped");
+    let report = trainer.apply(&sum, &notes).expect("the step is skipped");
     let skipped = report.skipped.map(|fault| fault.to_string());
     let skipped = skipped.expect("a reason");
     assert!(
@@ -234,7 +243,7 @@ fn all_shards_with_values_that_are_no_numbers_are_counted() {
         "{skipped}"
     );
     assert!(
-        skipped.ends_with("; nor is that of 1 other shard"),
+        skipped.ends_with("; 1 other shard is also affected"),
         "{skipped}"
     );
 }

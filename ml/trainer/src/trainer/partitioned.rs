@@ -1,7 +1,8 @@
-//! A state whose parameters are divided: a trainer keeps those of the segments whose optimizer's state it keeps, on the
-//! host. The model is computed section by section ([`crate::passage`]), with parameters that ranks give each other.
+//! Training with a partitioned model. A trainer holds, in host memory, only the parameters of the
+//! segments whose optimizer state it holds. The model is computed section by section
+//! ([`crate::passage`]), with parameters that the ranks exchange.
 
-use super::parameters::Kept;
+use super::parameters::Storage;
 use super::{Error, StepReport, Trainer};
 use crate::chain::Chain;
 use crate::finite::NotFinite;
@@ -13,26 +14,27 @@ use crate::vector::DeviceError;
 use muster_cluster::ShardId;
 
 impl Trainer {
-    /// The model as a chain of sections.
+    /// Returns the model as a chain of sections.
     ///
     /// # Errors
-    /// Where it cannot be cut.
+    /// Returns an error if the model cannot be partitioned.
     pub fn chain(&self) -> Result<&dyn Chain, Error> {
         chain_of(&*self.learner)
     }
 
-    /// Gives a job that has no checkpoint the values of the saved model that it starts from, and draws the others of the
-    /// segments that are kept, where parameters are divided.
+    /// Initializes a job that has no checkpoint. Loads the saved model that the job starts from, if
+    /// any. For a partitioned model, also initializes the remaining parameters of the segments
+    /// held.
     ///
     /// # Errors
-    /// [`Error::Unfit`], where a value is no number, or the saved model cannot be read.
+    /// Returns [`Error::Unfit`] if a value is not finite or the saved model cannot be read.
     pub fn begin(&mut self) -> Result<(), Error> {
         let saved = self.learner.chain().map_or(Ok(None), Chain::saved_values);
         let saved = saved.map_err(|error| Error::Unfit(error.0))?;
         let segments = match (&mut self.arena, &saved) {
-            (Kept::Divided(segments), _) => segments,
-            (Kept::Whole(_), None) => return Ok(()),
-            (Kept::Whole(arena), Some(saved)) => {
+            (Storage::Partitioned(segments), _) => segments,
+            (Storage::Whole(_), None) => return Ok(()),
+            (Storage::Whole(arena), Some(saved)) => {
                 let mut values = arena.host()?.into_owned();
                 for entry in self.layout.entries() {
                     saved(entry, &mut values[entry.range()]);
@@ -85,10 +87,10 @@ impl Trainer {
         Ok(())
     }
 
-    /// What the contribution of a logical shard to the next step begins with.
+    /// Reads the inputs for a logical shard's contribution to the next step.
     ///
     /// # Errors
-    /// When there is no such shard.
+    /// Returns an error if the shard does not exist.
     pub fn samples(&mut self, shard: ShardId) -> Result<ShardSamples, Error> {
         let (ids, batch, rng) = self.read(shard)?;
         Ok(ShardSamples {
@@ -99,36 +101,37 @@ impl Trainer {
         })
     }
 
-    /// The samples of a chunk of an evaluation.
+    /// Returns the samples of a validation chunk.
     ///
     /// # Errors
-    /// When there is no such chunk.
+    /// Returns an error if the chunk does not exist.
     pub fn heldout(&self, chunk: u32) -> Result<Batch, Error> {
         self.chunk(chunk)
     }
 
-    /// [`Self::apply`] where parameters are divided: updates the segments that are kept.
+    /// Like [`Self::apply`], for a partitioned model. Updates the segments that this rank holds.
     ///
     /// # Errors
-    /// As there, and where a segment is kept whose sum is not here.
+    /// Returns the same errors as [`Self::apply`], or an error if `sums` is missing one of those
+    /// segments.
     pub fn apply_sums(
         &mut self,
         sums: &SegmentSums,
         notes: &[ShardNote],
     ) -> Result<StepReport, Error> {
-        let is_there = |segment: &u32| sums.segments.contains_key(segment);
-        if !self.optimizer.kept().iter().all(is_there) {
-            let what = "a segment is kept whose sum is not here".to_owned();
+        let is_present = |segment: &u32| sums.segments.contains_key(segment);
+        if !self.optimizer.kept().iter().all(is_present) {
+            let what = "the gradient sum is missing for a segment that this rank holds".to_owned();
             return Err(Error::Device(DeviceError(what)));
         }
-        self.make_step(sums.facts, notes, |trainer, norm, learning_rate| {
+        self.run_step(sums.facts, notes, |trainer, norm, learning_rate| {
             trainer.update_segments(sums, norm, learning_rate)
         })
     }
 }
 
 fn chain_of(learner: &dyn Learner) -> Result<&dyn Chain, Error> {
-    let whole = "this model cannot be divided: write workers.partition = \"whole\"";
+    let whole = "this model cannot be partitioned: set workers.partition = \"whole\"";
     let unfit = || Error::Unfit(whole.to_owned());
     learner.chain().ok_or_else(unfit)
 }

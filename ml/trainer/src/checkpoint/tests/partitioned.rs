@@ -1,20 +1,21 @@
-//! The recorded files of a divided model that keeps its best parameters.
+//! Compatibility test against the recorded files of a partitioned model that keeps its best
+//! parameters.
 
 use super::*;
 use crate::best::Score;
 
-/// `UPDATE_EXPECT=1` writes them, with a new version only.
+/// Regenerate the files with `UPDATE_EXPECT=1` only for a new format version.
 #[test]
 fn recorded_segments_of_version_1_are_read_and_written() {
     let mut snapshot = large();
     let (arena, cut) = (
-        snapshot.arena.take().expect("it has one"),
+        snapshot.arena.take().expect("the snapshot has an arena"),
         Cut::new(snapshot.layout.len()),
     );
-    // The end of a weight, and the beginning of a buffer.
+    // This segment covers the end of a weight and the start of a buffer.
     let segment = segments::all()
         .find(|one| cut.range(*one).contains(&50_000))
-        .expect("it is inside");
+        .expect("the element is in the arena");
     let parameters = arena[cut.range(segment)].to_vec();
     let best = [(
         segment,
@@ -25,7 +26,7 @@ fn recorded_segments_of_version_1_are_read_and_written() {
         loss: 0.1 + 0.2,
         accuracy: 0.75,
     };
-    snapshot.divided.insert(segment, parameters.clone());
+    snapshot.partitioned.insert(segment, parameters.clone());
     snapshot.best = Some((score, best.clone().into()));
     let files = Files::from([Content::Head, Content::Divided(segment)].map(|content| {
         let path = format!(
@@ -42,15 +43,15 @@ fn recorded_segments_of_version_1_are_read_and_written() {
         );
         (content.to_string(), written.into())
     }));
-    let reader = Reader::new(&files, &snapshot.layout, IDENTITY).expect("a head");
+    let reader = Reader::new(&files, &snapshot.layout, IDENTITY).expect("a valid head file");
     assert_eq!(reader.head().best, Some(score));
     assert_eq!(
-        reader.parameters(cut.range(segment)).expect("whole"),
+        reader.parameters(cut.range(segment)).expect("readable"),
         parameters
     );
-    assert_eq!(reader.best(&VECTORS, &[segment]).expect("whole"), best);
+    assert_eq!(reader.best(&VECTORS, &[segment]).expect("readable"), best);
     assert_eq!(
-        reader.segments(&VECTORS, &[segment]).expect("whole")[0].1,
+        reader.segments(&VECTORS, &[segment]).expect("readable")[0].1,
         snapshot.optimizer.segments[&segment]
     );
 }

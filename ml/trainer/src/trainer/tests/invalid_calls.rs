@@ -1,10 +1,10 @@
-//! Calls that a trainer refuses, after which its state is as it was.
+//! Tests of invalid trainer calls, which must fail and leave the state unchanged.
 
 use super::*;
 
 #[test]
-fn notes_out_of_order_or_missing_are_refused() {
-    let folder = tempfile::tempdir().expect("a folder");
+fn missing_or_unordered_notes_are_rejected() {
+    let folder = tempfile::tempdir().expect("a temporary folder");
     let mut trainer = trainer(&job(folder.path(), ADAMW));
     let before = state(&trainer);
     let (sum, notes) = reduced(&mut trainer);
@@ -13,14 +13,14 @@ fn notes_out_of_order_or_missing_are_refused() {
         .map(|&i: &usize| notes[i].clone())
         .collect();
     for bad in [&notes[..3], &swapped[..], &[]] {
-        let refusal = trainer
+        let rejection = trainer
             .apply(&sum, bad)
-            .expect_err("not the shards in order");
-        assert!(matches!(refusal, Error::WrongNotes { .. }), "{refusal}");
+            .expect_err("missing or unordered notes");
+        assert!(matches!(rejection, Error::WrongNotes { .. }), "{rejection}");
     }
-    let refusal = trainer.apply(&sum[1..], &notes).expect_err("too short");
+    let rejection = trainer.apply(&sum[1..], &notes).expect_err("too short");
     assert_eq!(
-        refusal,
+        rejection,
         Error::WrongLength {
             step: Step(0),
             expected: 4,
@@ -31,15 +31,15 @@ fn notes_out_of_order_or_missing_are_refused() {
 }
 
 #[test]
-fn shards_and_chunks_beyond_the_last_are_refused() {
-    let folder = tempfile::tempdir().expect("a folder");
+fn out_of_range_shards_and_chunks_are_rejected() {
+    let folder = tempfile::tempdir().expect("a temporary folder");
     let mut trainer = trainer(&job(folder.path(), ADAMW));
     let mut out = vec![0.0; 4].into();
-    let refusal = trainer
+    let rejection = trainer
         .contribute(ShardId(4), &mut out)
         .expect_err("shards 0 to 3");
     assert_eq!(
-        refusal,
+        rejection,
         Error::NoSuchShard {
             shard: ShardId(4),
             num_shards: 4
@@ -47,9 +47,9 @@ fn shards_and_chunks_beyond_the_last_are_refused() {
     );
     assert_eq!(trainer.num_eval_chunks(), 1);
     assert_eq!(trainer.evaluate_chunk(0).expect("a chunk").num_samples, 10);
-    let refusal = trainer.evaluate_chunk(1).expect_err("one chunk");
+    let rejection = trainer.evaluate_chunk(1).expect_err("one chunk");
     assert_eq!(
-        refusal,
+        rejection,
         Error::NoSuchChunk {
             chunk: 1,
             num_chunks: 1
@@ -57,7 +57,7 @@ fn shards_and_chunks_beyond_the_last_are_refused() {
     );
 }
 
-/// A learner of that layout and those first values, which is never asked for more.
+/// A learner with a fixed layout and initial values, which rejects every batch.
 struct Fixed(Layout, Vec<f32>);
 
 impl Learner for Fixed {
@@ -76,64 +76,70 @@ impl Learner for Fixed {
         _rng: &ShardRng,
         _out: &mut [f32],
     ) -> Result<Metrics, LearnerError> {
-        Err(LearnerError("nothing is learnt here".to_owned()))
+        Err(LearnerError("this learner always fails".to_owned()))
     }
 
     fn evaluate(&mut self, _arena: &Arena, _batch: &Batch) -> Result<Metrics, LearnerError> {
-        Err(LearnerError("nothing is learnt here".to_owned()))
+        Err(LearnerError("this learner always fails".to_owned()))
     }
 }
 
 #[test]
-fn models_and_data_that_cannot_be_trained_are_refused_before_the_first_step() {
-    let folder = tempfile::tempdir().expect("a folder");
+fn untrainable_models_and_data_are_rejected_before_the_first_step() {
+    let folder = tempfile::tempdir().expect("a temporary folder");
     let spec = job(folder.path(), ADAMW);
-    let refusal = |spec: &Recipe, names: &[&str], values: &[f32]| {
+    let rejection = |spec: &Recipe, names: &[&str], values: &[f32]| {
         let mut layout = Layout::default();
         names.iter().for_each(|&name| {
             layout.push(name, [1], Group::Weight);
         });
-        let dataset = Dataset::load(&spec.data).expect("good rows");
+        let dataset = Dataset::load(&spec.data).expect("valid rows");
         let made = Trainer::new(spec, Box::new(Fixed(layout, values.to_vec())), dataset);
         made.map(|_| String::new())
             .unwrap_or_else(|error| error.to_string())
     };
-    assert_eq!(refusal(&spec, &["a", "b"], &[0.0, 1.0]), "");
+    assert_eq!(rejection(&spec, &["a", "b"], &[0.0, 1.0]), "");
     assert!(
-        refusal(&spec, &["a", "b"], &[0.0])
-            .contains("has 2 elements and its initial values have 1")
+        rejection(&spec, &["a", "b"], &[0.0])
+            .contains("has 2 elements but its initial values have 1")
     );
-    assert!(refusal(&spec, &["a", "a"], &[0.0, 1.0]).contains("second entry \"a\""));
-    assert!(refusal(&spec, &["a", "b"], &[0.0, f32::NAN]).contains("NaN in b, element 0"));
+    assert!(
+        rejection(&spec, &["a", "a"], &[0.0, 1.0])
+            .contains("duplicate or invalid entry name \"a\"")
+    );
+    assert!(rejection(&spec, &["a", "b"], &[0.0, f32::NAN]).contains("NaN in b, element 0"));
     let mut little = spec.clone();
     little.data.holdout = 0.001;
     assert!(
-        refusal(&little, &["a"], &[0.0]).contains("leaves 50 samples to train and 0 to evaluate")
+        rejection(&little, &["a"], &[0.0])
+            .contains("leaves 50 training samples and 0 validation samples")
     );
     let mut endless = spec;
     endless.train.stop = StopSpec::Epochs(u64::MAX);
-    assert!(refusal(&endless, &["a"], &[0.0]).contains("more steps than can be counted"));
+    assert!(rejection(&endless, &["a"], &[0.0]).contains("the step count overflows"));
 }
 
 #[test]
-fn error_of_the_learner_names_step_and_shard() {
-    let folder = tempfile::tempdir().expect("a folder");
+fn learner_error_names_step_and_shard() {
+    let folder = tempfile::tempdir().expect("a temporary folder");
     let spec = job(folder.path(), ADAMW);
     let mut layout = Layout::default();
     layout.push("a", [1], Group::Weight);
-    let dataset = Dataset::load(&spec.data).expect("good rows");
+    let dataset = Dataset::load(&spec.data).expect("valid rows");
     let mut trainer =
-        Trainer::new(&spec, Box::new(Fixed(layout, vec![0.0])), dataset).expect("it fits");
-    let refusal = trainer
+        Trainer::new(&spec, Box::new(Fixed(layout, vec![0.0])), dataset).expect("a valid job");
+    let rejection = trainer
         .contribute(ShardId(2), &mut vec![0.0].into())
-        .expect_err("it refuses all");
+        .expect_err("the learner always fails");
     assert_eq!(
-        refusal.to_string(),
-        "step 0, shard 2: the model refused the samples"
+        rejection.to_string(),
+        "step 0, shard 2: the model rejected the samples"
     );
-    let refusal = trainer.evaluate_chunk(0).expect_err("it refuses all");
+    let rejection = trainer
+        .evaluate_chunk(0)
+        .expect_err("the learner always fails");
     assert!(
-        refusal
+        rejection
             .to_string()
             .starts_with("evaluation after step 0, chunk 0")
     );
