@@ -1,11 +1,13 @@
 //! Converts the replicated types of `muster-cluster` to messages and back. Bytes that make no sense
 //! are an error with a name, never a panic.
 
+mod error;
 mod layout;
 mod older;
 mod peers;
 mod spec;
 mod state;
+mod values;
 mod worker;
 mod world;
 
@@ -13,15 +15,13 @@ use std::path::PathBuf;
 
 use muster_cluster::Device;
 use muster_cluster::command::{Command, Stamped, Submission};
-use muster_cluster::ids::{
-    Generation, History, Incarnation, JobName, ProcessId, RankId, Step, WorkerName,
-};
-use muster_cluster::state::ProgramFailure;
-use muster_cluster::state::{FileRef, Found, Manifest, Outcome, OutcomeKind, Seat, StopWhy};
+use muster_cluster::ids::{Generation, History, Incarnation, ProcessId, Step};
+use muster_cluster::state::{FileRef, Found, Manifest, Seat, StopWhy};
 use prost::Message;
 
 use crate::v1;
 
+pub use error::BadMessage;
 pub use layout::{layout, runs_of};
 pub use peers::{addresses, peers};
 pub use spec::{job_from, job_to, table_from, table_to};
@@ -29,47 +29,9 @@ pub use state::{
     answered, job_bytes, job_of, job_state, job_state_of, member, member_bytes, remembered,
     snapshot, snapshot_bytes,
 };
+pub use values::{finish, job_name, outcome, request_id, stop_why, worker_name};
 pub use worker::{node, register};
 pub use world::{placements, runs, shards};
-
-/// A message that is not one of ours, or lacks what it must have.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum BadMessage {
-    /// The bytes are no message.
-    #[error("the bytes are no message of this version: {0}")]
-    Undecodable(String),
-    /// A field is missing.
-    #[error("the message has no {0}")]
-    Missing(&'static str),
-    /// A field makes no sense.
-    #[error("the message's {what} makes no sense: {why}")]
-    Senseless {
-        /// The name of the field.
-        what: &'static str,
-        /// The reason, with the value that was found.
-        why: String,
-    },
-}
-
-fn nonsense(what: &'static str, why: String) -> BadMessage {
-    BadMessage::Senseless { what, why }
-}
-
-/// A job's name from the wire.
-///
-/// # Errors
-/// Where the text is no name.
-pub fn job_name(text: &str) -> Result<JobName, BadMessage> {
-    JobName::new(text).map_err(|error| nonsense("job", error.to_string()))
-}
-
-/// A worker's name from the wire.
-///
-/// # Errors
-/// Where the text is no name.
-pub fn worker_name(text: &str) -> Result<WorkerName, BadMessage> {
-    WorkerName::new(text).map_err(|error| nonsense("worker", error.to_string()))
-}
 
 /// An entry of the replicated log.
 #[derive(Clone, Debug, PartialEq)]
@@ -299,95 +261,6 @@ fn stamped(message: v1::StampedCommand) -> Result<Stamped, BadMessage> {
         stamp_ms: message.stamp_ms,
         request,
         command,
-    })
-}
-
-/// A client's request id: 16 bytes, or none at all.
-///
-/// # Errors
-/// Where it has another length.
-pub fn request_id(bytes: &[u8]) -> Result<Option<[u8; 16]>, BadMessage> {
-    if bytes.is_empty() {
-        return Ok(None);
-    }
-    let id = bytes.try_into().map_err(|_| BadMessage::Senseless {
-        what: "request id",
-        why: format!("expected 16 bytes, found {}", bytes.len()),
-    })?;
-    Ok(Some(id))
-}
-
-/// Why a job is told to stop, from the wire.
-///
-/// # Errors
-/// Where the number is none of ours.
-pub fn stop_why(number: i32) -> Result<StopWhy, BadMessage> {
-    match v1::StopWhy::try_from(number) {
-        Ok(v1::StopWhy::Interrupted) => Ok(StopWhy::Interrupted),
-        Ok(v1::StopWhy::Cancelled) => Ok(StopWhy::Cancelled),
-        _ => Err(BadMessage::Senseless {
-            what: "reason to stop",
-            why: format!("{number} is none"),
-        }),
-    }
-}
-
-/// A job's end for the wire.
-#[must_use]
-pub fn finish(job: &JobName, generation: Generation, outcome: &Outcome) -> v1::Finish {
-    let kind = match outcome.kind {
-        OutcomeKind::Completed => v1::OutcomeKind::Completed,
-        OutcomeKind::Interrupted => v1::OutcomeKind::Interrupted,
-        OutcomeKind::Cancelled => v1::OutcomeKind::Cancelled,
-        OutcomeKind::Failed => v1::OutcomeKind::Failed,
-    };
-    v1::Finish {
-        job: job.to_string(),
-        generation: generation.0,
-        kind: kind.into(),
-        reason: outcome.reason.clone(),
-        step: outcome.step.0,
-        arena_hash: outcome.arena_hash.clone(),
-        optimizer_hash: outcome.optimizer_hash.clone(),
-        trace: outcome.trace.clone(),
-        metrics: outcome.metrics.clone(),
-        peak_memory_bytes: outcome.peak_memory_bytes.clone(),
-        program_failure: outcome.program_failure.map(|failure| v1::ProgramFailure {
-            rank: failure.rank.0,
-            exit_code: failure.exit_code.into(),
-        }),
-    }
-}
-
-/// A job's end from the wire.
-///
-/// # Errors
-/// Where the kind is none of ours.
-pub fn outcome(message: v1::Finish) -> Result<Outcome, BadMessage> {
-    let kind = match v1::OutcomeKind::try_from(message.kind) {
-        Ok(v1::OutcomeKind::Completed) => OutcomeKind::Completed,
-        Ok(v1::OutcomeKind::Interrupted) => OutcomeKind::Interrupted,
-        Ok(v1::OutcomeKind::Cancelled) => OutcomeKind::Cancelled,
-        Ok(v1::OutcomeKind::Failed) => OutcomeKind::Failed,
-        _ => {
-            return Err(BadMessage::Senseless {
-                what: "outcome",
-                why: format!("{} is none", message.kind),
-            });
-        }
-    };
-    Ok(Outcome {
-        kind,
-        reason: message.reason,
-        step: Step(message.step),
-        arena_hash: message.arena_hash,
-        optimizer_hash: message.optimizer_hash,
-        trace: message.trace,
-        metrics: message.metrics,
-        peak_memory_bytes: message.peak_memory_bytes,
-        program_failure: message
-            .program_failure
-            .and_then(|failure| ProgramFailure::new(RankId(failure.rank), failure.exit_code)),
     })
 }
 

@@ -3,7 +3,7 @@
 
 use muster_cluster::tree::Run;
 
-use super::BadMessage;
+use super::error::BadMessage;
 use crate::v1;
 
 /// More ranks than any world has: a few bytes must not become a vector that fills the memory.

@@ -7,8 +7,9 @@ use muster_cluster::job::spec::StopSpec;
 use muster_cluster::job::{Decides, Error, JobSpec, Table, Work};
 use muster_cluster::state::LedgerEntry;
 
+use super::error::BadMessage;
 use super::spec::{check, checkpoint_from, workers_from};
-use super::{BadMessage, job_name};
+use super::values::job_name;
 use crate::v1;
 
 /// A job from its text and what changed since. A text that is not understood any more costs neither the job

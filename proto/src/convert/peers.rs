@@ -6,7 +6,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use prost::bytes::{Buf, BufMut, BytesMut};
 
-use super::BadMessage;
+use super::error::BadMessage;
 use crate::v1;
 
 const TEXT: u8 = 0;

@@ -8,7 +8,8 @@ use muster_cluster::job::table::Entry;
 use muster_cluster::job::{Decides, JobSpec, Table, Work};
 use v1::job::Stop;
 
-use super::{BadMessage, job_name, nonsense};
+use super::error::{BadMessage, nonsense};
+use super::values::job_name;
 use crate::v1;
 
 /// A job for the wire.

@@ -13,10 +13,11 @@ use muster_cluster::state::{Job, LedgerEntry, Phase, Seat, StopWhy};
 use prost::encoding::{DecodeContext, decode_key, skip_field};
 use prost::{DecodeError, Message as _};
 
-use super::{
-    BadMessage, finish, job_from, job_name, job_to, nonsense, older, outcome, placements,
-    request_id, table_from, table_to, worker_name,
-};
+use super::error::{BadMessage, nonsense};
+use super::older;
+use super::spec::{job_from, job_to, table_from, table_to};
+use super::values::{finish, job_name, outcome, request_id, worker_name};
+use super::world::placements;
 use crate::v1;
 
 /// The number of a snapshot's field `ended`.

@@ -4,7 +4,7 @@ use muster_cluster::device::{Gpu, NumericsClass};
 use muster_cluster::ids::{Incarnation, WorkerName};
 use muster_cluster::state::Node;
 
-use super::BadMessage;
+use super::error::BadMessage;
 use crate::v1;
 
 /// A registration for the wire.

@@ -7,7 +7,8 @@ use muster_cluster::state::{Finish, Heal, LedgerEntry, Part, Placement, Poison, 
 use muster_cluster::tree::Run;
 use prost::Message as _;
 
-use super::{BadMessage, worker_name};
+use super::error::BadMessage;
+use super::values::worker_name;
 use crate::v1;
 
 /// Sets of shards for the wire.
