@@ -1,12 +1,12 @@
-//! Checks NCCL on this machine, with a process for each rank, and prints what each has measured.
+//! Tests NCCL on this machine with one process per rank, and prints each rank's measurements.
 //!
 //! ```text
 //! cargo run --release -p muster-collective --features nccl --example nccl_check -- 2 0,1
 //! ```
 //!
-//! The first argument is the number of ranks; the second lists the devices, which the ranks take in
-//! turn. With fewer devices than ranks every rank is made a host of its own, and they talk over the
-//! loopback interface.
+//! The first argument is the number of ranks. The second lists the devices, which are assigned to
+//! ranks round-robin. If there are fewer devices than ranks, each rank appears to NCCL as a
+//! separate host and communicates over the loopback interface.
 
 use std::net::SocketAddr;
 use std::process::{Command, ExitCode};
@@ -16,7 +16,7 @@ use muster_cluster::RankId;
 use muster_collective::device::check::CheckOptions;
 use muster_collective::nccl::{Options, check};
 
-/// How long all phases of all ranks may take, even on the slowest network.
+/// Time limit for the entire check, sized for the slowest network.
 const DEADLINE: Duration = Duration::from_secs(300);
 
 const USAGE: &str = "usage: nccl_check RANKS DEVICE[,DEVICE...]  (for example: nccl_check 2 0,1)";
@@ -40,14 +40,14 @@ fn main() -> ExitCode {
 
 fn number(text: &str) -> Result<u32, String> {
     text.parse()
-        .map_err(|_| format!("\"{text}\" is no number; {USAGE}"))
+        .map_err(|_| format!("\"{text}\" is not a number; {USAGE}"))
 }
 
-/// The process of one rank.
+/// Runs one rank in this process.
 fn one(rank: &str, size: &str, address: &str, device: &str) -> Result<(), String> {
     let address: SocketAddr = address
         .parse()
-        .map_err(|_| format!("\"{address}\" is no address"))?;
+        .map_err(|_| format!("\"{address}\" is not a socket address"))?;
     let options = Options {
         ordinal: number(device)?,
         ..Options::default()
@@ -62,11 +62,12 @@ fn one(rank: &str, size: &str, address: &str, device: &str) -> Result<(), String
     Ok(())
 }
 
-/// Starts them all; the last one ends by a signal.
+/// Spawns all ranks. The last rank is expected to be killed by a signal.
 fn all(size: &str, devices: &str) -> Result<(), String> {
     let size = number(size)?;
     let devices: Vec<u32> = devices.split(',').map(number).collect::<Result<_, _>>()?;
-    let program = std::env::current_exe().map_err(|error| format!("find this program: {error}"))?;
+    let program = std::env::current_exe()
+        .map_err(|error| format!("could not locate this executable: {error}"))?;
     let is_shared = (devices.len() as u64) < u64::from(size);
     let command = |rank: RankId, address: SocketAddr| {
         let device = devices[rank.0 as usize % devices.len()];
@@ -77,13 +78,13 @@ fn all(size: &str, devices: &str) -> Result<(), String> {
         command
     };
     let ended = check::check(size, is_shared, DEADLINE, command);
-    let ended = ended.map_err(|error| format!("run the ranks: {error}"))?;
+    let ended = ended.map_err(|error| format!("could not run the ranks: {error}"))?;
     let mut failed = Vec::new();
     for rank in ended {
         print!("{}", rank.output);
         let is_victim = size > 1 && rank.rank.0 == size - 1 && rank.status.code().is_none();
         if !rank.status.success() && !is_victim {
-            failed.push(format!("rank {} ended with {}", rank.rank, rank.status));
+            failed.push(format!("rank {} exited with {}", rank.rank, rank.status));
         }
     }
     if failed.is_empty() {

@@ -1,6 +1,6 @@
-//! A rank's own sums: the shards that it computed, added up into aligned subtrees as they come.
+//! Local accumulation: sums the shards that a rank computes into aligned subtrees, one at a time.
 //!
-//! The caller decides which shards a rank computes, and which it computes again after a loss.
+//! The caller decides which shards a rank computes, and which it recomputes after a peer is lost.
 
 use std::sync::Arc;
 
@@ -11,49 +11,49 @@ use crate::values::{Pool, Subtree, Summand};
 
 /// Sums a rank's shards into the fewest subtrees of the canonical tree over `0..num_shards`.
 ///
-/// Shards may be pushed in any order and leave gaps. Two sums are added as soon as they are the two
-/// children of one node, the right one to the left one: the bits are those of the tree, not of the
-/// order of arrival. Pushed in ascending order, about `log2(num_shards)` vectors are alive at a
-/// time and not one per shard.
+/// Shards may be pushed in any order, with gaps. Two sums are added (right into left) as soon as
+/// they are the two children of one node, so the result depends only on the tree, not on the
+/// arrival order. If shards are pushed in ascending order, only about `log2(num_shards)` vectors
+/// are live at a time instead of one per shard.
 ///
-/// The sums of a step outlive the operations that reduce them, and so the world: when a rank dies,
-/// the others push the shards that are missing and reduce again in a new generation.
+/// A step's sums outlive the all-reduce and the world that use them. When a rank fails, the
+/// survivors push the missing shards and repeat the all-reduce in a new generation.
 ///
-/// The vectors are on the host, unless the caller has another [`Summand`].
+/// Vectors are in host memory unless the caller supplies a different [`Summand`].
 #[derive(Debug)]
 pub struct Accumulator<V = Vec<f32>> {
     num_shards: u32,
     num_elements: usize,
     pool: Pool,
-    /// In the order of their shards; no two are the children of one node.
+    /// The partial sums in shard order. No two are siblings.
     held: Vec<Subtree<V>>,
 }
 
-/// A contribution that the accumulator cannot take.
+/// The reason why the accumulator rejected a contribution.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PushError {
-    /// The step has no such shard.
-    #[error("there is no shard {shard}: expected one of 0..{num_shards}")]
+    /// The shard is out of range for this step.
+    #[error("shard {shard} is out of range: expected 0..{num_shards}")]
     OutOfRange {
         /// The shard that was pushed.
         shard: ShardId,
-        /// How many shards the step has.
+        /// The number of shards in the step.
         num_shards: u32,
     },
-    /// The shard was pushed before; adding it again would count it twice.
-    #[error("shard {shard} is already a part of the sum of {by}")]
+    /// The shard was already pushed, so adding it again would count it twice.
+    #[error("shard {shard} is already included in the sum of {by}")]
     Held {
         /// The shard that was pushed.
         shard: ShardId,
-        /// The subtree that holds it.
+        /// The subtree that includes the shard.
         by: Run,
     },
-    /// The contribution has another length than the arena.
+    /// The contribution's length differs from that of the arena (the flat parameter vector).
     #[error("the contribution of shard {shard} has {len} elements: expected {expected}")]
     Length {
         /// The shard that was pushed.
         shard: ShardId,
-        /// The length of its contribution.
+        /// The length of the contribution.
         len: usize,
         /// The length of the arena.
         expected: usize,
@@ -61,7 +61,8 @@ pub enum PushError {
 }
 
 impl Accumulator {
-    /// A vector for the next contribution; its content is whatever an earlier step left there.
+    /// Returns a buffer for the next contribution. It may contain stale values from an earlier
+    /// step.
     #[must_use]
     pub fn buffer(&self) -> Vec<f32> {
         self.pool.take(self.num_elements)
@@ -69,7 +70,7 @@ impl Accumulator {
 }
 
 impl<V: Summand> Accumulator<V> {
-    /// Starts the sums of one step; vectors come from `pool` and go back to it.
+    /// Creates an empty accumulator for one step. Vectors are taken from and returned to `pool`.
     #[must_use]
     pub fn new(num_shards: u32, num_elements: usize, pool: Pool) -> Self {
         Self {
@@ -80,7 +81,7 @@ impl<V: Summand> Accumulator<V> {
         }
     }
 
-    /// The length of a contribution.
+    /// Returns the length of a contribution.
     #[must_use]
     pub fn num_elements(&self) -> usize {
         self.num_elements
@@ -89,8 +90,8 @@ impl<V: Summand> Accumulator<V> {
     /// Adds the contribution of `shard`.
     ///
     /// # Errors
-    /// [`PushError`], where there is no such shard, where it is already held, or where the length
-    /// is not the arena's; nothing is added then.
+    /// Returns an error, and adds nothing, if the shard is out of range or was already pushed, or
+    /// if the length differs from the arena's.
     pub fn push(&mut self, shard: ShardId, values: V) -> Result<(), PushError> {
         let num_shards = self.num_shards;
         if shard.0 >= num_shards {
@@ -117,39 +118,38 @@ impl<V: Summand> Accumulator<V> {
         Ok(())
     }
 
-    /// Whether the contribution of `shard` is a part of the sums.
+    /// Returns whether the contribution of `shard` is included in the sums.
     #[must_use]
     pub fn holds(&self, shard: ShardId) -> bool {
         self.place(shard).is_err()
     }
 
-    /// The shards that are held, as the fewest runs, in order.
+    /// Returns the pushed shards as a minimal, sorted list of ranges.
     #[must_use]
     pub fn shards(&self) -> Vec<Run> {
         let runs: Vec<Run> = self.held.iter().map(|subtree| subtree.run).collect();
         tree::union(&runs)
     }
 
-    /// The sums, in the order of their shards: one per node of [`tree::cover`] of the shards that
-    /// are held.
+    /// Returns the sums in shard order, one per node in the [`tree::cover`] of the pushed shards.
     ///
-    /// They share the vectors of the accumulator, which goes on holding them; a later push leaves
-    /// them as they are and adds elsewhere.
+    /// The returned subtrees share their vectors with the accumulator, which keeps them too. A
+    /// later push does not modify a shared vector; it writes the sum to a new one.
     #[must_use]
     pub fn subtrees(&self) -> Vec<Subtree<V>> {
         self.held.clone()
     }
 
-    /// Forgets all shards, for the next step. A vector that nobody else holds goes back to the
-    /// pool.
+    /// Removes all shards in preparation for the next step. Vectors with no other reference are
+    /// returned to the pool.
     pub fn clear(&mut self) {
         for subtree in self.held.drain(..) {
             V::give_back(subtree.values, &self.pool);
         }
     }
 
-    /// Where the sum of `shard` alone would lie among the sums; `Err` with the place of the sum
-    /// that holds it already.
+    /// Returns the index at which `shard` would be inserted, or `Err` with the index of the sum
+    /// that already includes it.
     fn place(&self, shard: ShardId) -> Result<usize, usize> {
         let at = self.held.partition_point(|sum| sum.run.end <= shard.0);
         match self.held.get(at) {
@@ -158,9 +158,10 @@ impl<V: Summand> Accumulator<V> {
         }
     }
 
-    /// Adds the sum at `at` and its sibling, then that sum and its own, while the sibling is here.
+    /// Merges the sum at `at` with its sibling, and repeats up the tree while the sibling is
+    /// present.
     fn carry(&mut self, mut at: usize) {
-        // A sum may be the left child, whose sibling came before it, or the right one.
+        // The sum may be either child, so look for its sibling on both sides.
         while let Some(left_at) = [Some(at), at.checked_sub(1)]
             .into_iter()
             .flatten()
@@ -177,7 +178,7 @@ impl<V: Summand> Accumulator<V> {
         }
     }
 
-    /// Whether the sums at `at` and behind it are the two children of one node.
+    /// Returns whether the sums at `at` and `at + 1` are the two children of one node.
     fn are_siblings(&self, at: usize) -> bool {
         let Some([left, right]) = self.held.get(at..at + 2) else {
             return false;
@@ -198,13 +199,13 @@ mod tests {
         let mut values = accumulator.buffer();
         values.copy_from_slice(&shard_values(shard, accumulator.num_elements));
         let result = accumulator.push(ShardId(shard), values);
-        result.expect("a shard of the step, not held yet");
+        result.expect("the shard is in range and not yet pushed");
     }
 
-    /// The runs of the subtrees and the bits of their sums.
-    fn looks(subtrees: &[Subtree]) -> Vec<(Run, Vec<u32>)> {
-        let look = |subtree: &Subtree| (subtree.run, bits(&subtree.values));
-        subtrees.iter().map(look).collect()
+    /// Returns each subtree's shard range and the bit patterns of its sum.
+    fn snapshots(subtrees: &[Subtree]) -> Vec<(Run, Vec<u32>)> {
+        let snapshot = |subtree: &Subtree| (subtree.run, bits(&subtree.values));
+        subtrees.iter().map(snapshot).collect()
     }
 
     fn expected(num_shards: u32, shards: &[Run], num_elements: usize) -> Vec<(Run, Vec<u32>)> {
@@ -217,18 +218,18 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_shards_in_any_order_become_the_canonical_sums_and_older_ones_stay(
+        fn any_push_order_gives_canonical_sums_and_preserves_shared_subtrees(
             num_shards in 1u32..40,
             order in Just((0u32..40).collect::<Vec<_>>()).prop_shuffle(),
             num_pushes in 0usize..40,
             num_elements in 0usize..50,
-            lent_after in any::<u64>(),
+            shared_after in any::<u64>(),
             returned_after in any::<u64>(),
         ) {
             let shards = order.into_iter().filter(|shard| *shard < num_shards);
             let mut accumulator = Accumulator::new(num_shards, num_elements, Pool::default());
             let mut held = Vec::new();
-            let mut lent = Vec::new();
+            let mut shared = Vec::new();
             for shard in shards.take(num_pushes) {
                 pushed(&mut accumulator, shard);
                 held = tree::union(&[held, vec![Run::new(shard, shard + 1)]].concat());
@@ -238,26 +239,26 @@ mod tests {
                     prop_assert_eq!(accumulator.holds(ShardId(shard)), is_held);
                 }
                 if returned_after >> shard & 1 == 1 {
-                    lent.pop();
+                    shared.pop();
                 }
-                if lent_after >> shard & 1 == 1 {
-                    lent.push((accumulator.subtrees(), held.clone()));
+                if shared_after >> shard & 1 == 1 {
+                    shared.push((accumulator.subtrees(), held.clone()));
                 }
                 let now = accumulator.subtrees();
-                prop_assert_eq!(looks(&now), expected(num_shards, &held, num_elements));
+                prop_assert_eq!(snapshots(&now), expected(num_shards, &held, num_elements));
             }
-            for (subtrees, held) in &lent {
-                prop_assert_eq!(looks(subtrees), expected(num_shards, held, num_elements));
+            for (subtrees, held) in &shared {
+                prop_assert_eq!(snapshots(subtrees), expected(num_shards, held, num_elements));
             }
             accumulator.clear();
             prop_assert_eq!(accumulator.shards(), vec![]);
-            for (subtrees, held) in &lent {
-                prop_assert_eq!(looks(subtrees), expected(num_shards, held, num_elements));
+            for (subtrees, held) in &shared {
+                prop_assert_eq!(snapshots(subtrees), expected(num_shards, held, num_elements));
             }
         }
 
         #[test]
-        fn shards_in_ascending_order_leave_few_vectors_alive(
+        fn ascending_push_order_keeps_few_vectors_live(
             num_shards in 1u32..40, a in 0u32..40, b in 0u32..40,
         ) {
             let run = Run::new(a.min(b).min(num_shards), a.max(b).min(num_shards));
@@ -270,12 +271,12 @@ mod tests {
     }
 
     #[test]
-    fn a_shard_that_is_held_unknown_or_of_another_length_is_refused() {
+    fn duplicate_out_of_range_or_wrong_length_shard_is_rejected() {
         let mut accumulator = Accumulator::new(5, 2, Pool::default());
         for shard in [3, 2] {
             pushed(&mut accumulator, shard);
         }
-        let before = looks(&accumulator.subtrees());
+        let before = snapshots(&accumulator.subtrees());
         let mut refusal = |shard, len| accumulator.push(ShardId(shard), vec![1.0; len]);
         for shard in [2, 3].map(ShardId) {
             let by = Run::new(2, 4);
@@ -293,12 +294,12 @@ mod tests {
             expected,
         };
         assert_eq!(refusal(1, 3), Err(length));
-        assert_eq!(looks(&accumulator.subtrees()), before);
+        assert_eq!(snapshots(&accumulator.subtrees()), before);
         assert!(!accumulator.holds(ShardId(u32::MAX)));
     }
 
     #[test]
-    fn a_vector_goes_back_to_the_pool_only_when_nobody_else_holds_it() {
+    fn vector_returns_to_pool_only_when_unshared() {
         let mut accumulator = Accumulator::new(4, 8, Pool::default());
         pushed(&mut accumulator, 0);
         let kept = accumulator.subtrees();

@@ -1,7 +1,10 @@
-//! How an arena is cut: into stripes, and each stripe into one piece per owner, which travels alone. So every part of
-//! an arena keeps all links equally busy.
+//! Partitioning of the arena (the flat parameter vector) for an all-reduce.
 //!
-//! The cut decides nothing about the numbers: an element is summed in tree order wherever it lies.
+//! The arena is split into *stripes*, and each stripe into one *piece* per rank. That rank is the
+//! piece's *owner* and computes its sum. Pieces are sent individually, so every part of the arena
+//! loads all links equally.
+//!
+//! The partitioning does not affect the results: every element is summed in tree order.
 
 use std::ops::Range;
 
@@ -10,11 +13,12 @@ use muster_cluster::RankId;
 /// Chunks start at a multiple of this many elements (4 KiB), so that no two owners share a page.
 const BLOCK_ELEMENTS: usize = 1024;
 
-/// A piece is 256 KiB: small enough to stay in a core's cache while it is summed and to overlap
-/// with the next one's journey, large enough that its header and its checksum are free.
+/// The length of a full piece, 256 KiB. A piece is small enough to stay in a core's cache while it
+/// is summed and to overlap with the next transfer, and large enough to amortize its header and
+/// checksum.
 pub(crate) const PIECE_ELEMENTS: usize = 64 * 1024;
 
-/// Cuts an arena of `num_elements` over `num_owners` ranks.
+/// The partitioning of an arena of `num_elements` among `num_owners` ranks.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Chunks {
     pub(crate) num_elements: usize,
@@ -22,7 +26,7 @@ pub(crate) struct Chunks {
 }
 
 impl Chunks {
-    /// The length of all stripes but the last.
+    /// Returns the length of every stripe except the last.
     pub(crate) fn stripe_elements(&self) -> usize {
         PIECE_ELEMENTS * self.num_owners.max(1) as usize
     }
@@ -31,7 +35,7 @@ impl Chunks {
         self.num_elements.div_ceil(self.stripe_elements())
     }
 
-    /// The elements of a stripe; none where there is no such stripe.
+    /// Returns the element range of a stripe, which is empty if the stripe does not exist.
     pub(crate) fn stripe(&self, stripe: usize) -> Range<usize> {
         let bound = |stripe: usize| {
             stripe
@@ -41,24 +45,24 @@ impl Chunks {
         bound(stripe)..bound(stripe.saturating_add(1))
     }
 
-    /// The elements that `owner` gets where chunks start at a multiple of `block_elements`.
+    /// Returns the element range of `owner` when chunks are aligned to `block_elements`.
     pub(crate) fn chunk_of_blocks(&self, owner: RankId, block_elements: usize) -> Range<usize> {
         let num_blocks = self.num_elements.div_ceil(block_elements) as u128;
         let bound = |owner: u32| {
             let block = num_blocks * u128::from(owner) / u128::from(self.num_owners.max(1));
-            let block = usize::try_from(block).expect("a part of a usize is a usize");
+            let block = usize::try_from(block).expect("a fraction of a usize fits in a usize");
             block.saturating_mul(block_elements).min(self.num_elements)
         };
         bound(owner.0)..bound(owner.0 + 1)
     }
 
-    /// How many pieces `owner` has: a short last stripe has none for some.
+    /// Returns the number of pieces that `owner` has. Some owners get none of a short last stripe.
     pub(crate) fn num_pieces(&self, owner: RankId) -> usize {
         let num_full = self.num_elements / self.stripe_elements();
         num_full + usize::from(self.piece(owner, num_full).is_some())
     }
 
-    /// The elements of a stripe that `owner` sums, or `None` where there are none.
+    /// Returns the elements of a stripe that `owner` sums, or `None` if there are none.
     pub(crate) fn piece(&self, owner: RankId, stripe: usize) -> Option<Range<usize>> {
         let stripe = self.stripe(stripe);
         let within = Self {

@@ -1,7 +1,7 @@
-//! The conformance suite of the drivers, which runs over each of them.
+//! The conformance suite, which runs against every transport.
 //!
-//! Waits are for states, never for times: an operation that should succeed gets [`TIMEOUT`], one
-//! that should fail at once gets it too and must not use it up.
+//! Tests wait for states, never for fixed times. Operations that should succeed get [`TIMEOUT`].
+//! Operations that should fail immediately get it too, and must return well before it expires.
 
 mod ahead;
 mod device;
@@ -33,10 +33,10 @@ use crate::testing::{bits, shard_values, tree_sum};
 use crate::values::Pool;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
-/// The most that "at once" may take on a machine that is busy with other tests.
+/// The upper bound for "immediately" on a machine that is busy with other tests.
 const PROMPT: Duration = Duration::from_secs(10);
 
-/// Makes the groups of a world of this size and generation.
+/// A transport under test: creates the groups of a world with the given size and generation.
 type Driver = fn(u32, Generation) -> Vec<Group>;
 
 fn memory_world(size: u32, generation: Generation) -> Vec<Group> {
@@ -51,7 +51,7 @@ macro_rules! conformance {
         mod over_shared_memory {
             $(#[test] fn $behaviour() { super::$behaviour(super::shared::shared_world); })+
         }
-        mod over_both_with_spare_processors {
+        mod over_both_with_spare_cpus {
             $(#[test] fn $behaviour() { super::$behaviour(super::shared::mixed_world); })+
         }
         mod over_tcp {
@@ -61,99 +61,94 @@ macro_rules! conformance {
 }
 
 conformance!(
-    every_world_size_gives_the_bits_of_the_plain_tree_sum,
-    a_million_elements_give_the_same_bits,
-    notes_messages_and_broadcasts_arrive_whole,
-    vectors_of_any_length_arrive_bit_by_bit,
-    a_vector_of_another_length_is_a_broken_rule,
-    two_ranks_that_both_send_first_do_not_wait_for_each_other,
-    a_vector_that_stops_on_its_way_fails_and_one_that_does_not_begin_harms_nothing,
-    a_revocation_ends_a_send_that_waits_for_room,
-    a_barrier_opens_only_when_all_have_come,
-    operations_may_be_one_apart,
-    a_rank_that_leaves_after_its_last_operation_harms_nobody,
-    a_rank_that_left_is_named_by_all_survivors,
-    a_rank_that_retired_has_said_goodbye,
-    a_rank_that_died_before_the_operation_is_named_by_all_survivors,
-    a_rank_that_dies_in_the_operation_is_named_by_all_survivors,
-    a_loss_is_blamed_on_the_rank_that_was_lost_first,
-    a_revocation_ends_the_operation_of_every_rank,
-    a_deadline_names_the_missing_rank,
-    a_message_that_does_not_come_times_out_and_harms_nothing,
+    every_world_size_matches_the_tree_sum_bitwise,
+    million_elements_match_the_tree_sum_bitwise,
+    notes_messages_and_broadcasts_arrive_intact,
+    vectors_of_any_length_arrive_bitwise_identical,
+    wrong_vector_length_is_a_protocol_error,
+    simultaneous_sends_do_not_deadlock,
+    vector_timeout_fails_the_group_only_mid_transfer,
+    revocation_interrupts_a_blocked_send,
+    barrier_waits_for_all_ranks,
+    ranks_may_be_one_operation_apart,
+    leaving_after_the_last_operation_does_not_fail_peers,
+    departed_rank_is_reported_by_all_survivors,
+    retiring_rank_sends_a_goodbye,
+    crash_before_an_operation_is_reported_by_all_survivors,
+    crash_during_an_operation_is_reported_by_all_survivors,
+    first_lost_rank_is_blamed,
+    revocation_fails_the_operation_on_every_rank,
+    timeout_reports_the_missing_rank,
+    receive_timeout_leaves_the_group_usable,
     frames_of_other_generations_are_counted_and_not_applied,
-    a_frame_with_another_sender_ends_the_connection,
-    ranks_at_different_steps_notice,
-    an_impossible_operation_harms_nothing,
+    frame_with_wrong_sender_fails_the_connection,
+    step_mismatch_is_detected,
+    invalid_operation_leaves_the_group_usable,
     ranks_may_hold_no_shard,
-    what_any_ranks_bring_ahead_changes_no_bit,
-    what_goes_wrong_ahead_is_told_by_the_operation,
-    sums_outlive_a_loss_and_are_reduced_again_by_fewer_ranks,
-    sums_outlive_a_revocation_and_are_reduced_again_by_fewer_ranks,
-    devices_give_the_bits_of_the_tree_and_of_the_host,
+    sending_early_does_not_change_the_result,
+    early_send_errors_are_reported_by_the_operation,
+    survivors_reuse_their_sums_after_a_crash,
+    survivors_reuse_their_sums_after_a_revocation,
+    device_sums_match_the_tree_and_host_sums_bitwise,
     devices_may_hold_any_shards_or_none,
-    a_fast_sum_is_right_and_leaves_the_contributions,
+    fast_mode_is_accurate_and_preserves_contributions,
     buckets_may_be_started_one_by_one_and_ranks_may_be_slow,
-    ranks_that_mean_different_reductions_notice,
-    an_impossible_device_operation_harms_nothing,
-    a_device_rank_that_dies_in_any_phase_is_named_and_its_shards_are_salvaged,
-    a_revocation_ends_transfers_that_wait_for_a_device,
-    a_deadline_ends_transfers_that_wait_for_a_device,
-    a_library_that_fails_is_told_apart_from_a_lost_rank,
-    memory_that_is_not_let_go_ends_the_process,
-    a_reduction_that_is_given_up_fails_the_group,
-    kernels_that_fail_are_a_failure_of_the_device,
+    mismatched_device_reductions_are_detected,
+    invalid_device_operation_leaves_the_group_usable,
+    device_rank_crash_in_any_phase_is_reported_and_recovered,
+    revocation_interrupts_blocked_device_transfers,
+    timeout_interrupts_blocked_device_transfers,
+    library_failure_is_distinguished_from_a_lost_rank,
+    unreleased_memory_is_reported_as_stuck,
+    dropped_reduction_fails_the_group,
+    kernel_failure_is_a_device_error,
 );
 
 use ahead::{
-    what_any_ranks_bring_ahead_changes_no_bit, what_goes_wrong_ahead_is_told_by_the_operation,
+    early_send_errors_are_reported_by_the_operation, sending_early_does_not_change_the_result,
 };
 use device::{
-    a_deadline_ends_transfers_that_wait_for_a_device,
-    a_device_rank_that_dies_in_any_phase_is_named_and_its_shards_are_salvaged,
-    a_fast_sum_is_right_and_leaves_the_contributions,
-    a_library_that_fails_is_told_apart_from_a_lost_rank,
-    a_reduction_that_is_given_up_fails_the_group,
-    a_revocation_ends_transfers_that_wait_for_a_device,
-    an_impossible_device_operation_harms_nothing,
     buckets_may_be_started_one_by_one_and_ranks_may_be_slow,
-    devices_give_the_bits_of_the_tree_and_of_the_host, devices_may_hold_any_shards_or_none,
-    kernels_that_fail_are_a_failure_of_the_device, memory_that_is_not_let_go_ends_the_process,
-    ranks_that_mean_different_reductions_notice,
+    device_rank_crash_in_any_phase_is_reported_and_recovered,
+    device_sums_match_the_tree_and_host_sums_bitwise, devices_may_hold_any_shards_or_none,
+    dropped_reduction_fails_the_group, fast_mode_is_accurate_and_preserves_contributions,
+    invalid_device_operation_leaves_the_group_usable, kernel_failure_is_a_device_error,
+    library_failure_is_distinguished_from_a_lost_rank, mismatched_device_reductions_are_detected,
+    revocation_interrupts_blocked_device_transfers, timeout_interrupts_blocked_device_transfers,
+    unreleased_memory_is_reported_as_stuck,
 };
 use losses::{
-    a_loss_is_blamed_on_the_rank_that_was_lost_first,
-    a_rank_that_died_before_the_operation_is_named_by_all_survivors,
-    a_rank_that_dies_in_the_operation_is_named_by_all_survivors,
-    a_rank_that_left_is_named_by_all_survivors, a_rank_that_retired_has_said_goodbye,
-    assert_closed, die_within,
+    assert_closed, crash_before_an_operation_is_reported_by_all_survivors, crash_during,
+    crash_during_an_operation_is_reported_by_all_survivors,
+    departed_rank_is_reported_by_all_survivors, first_lost_rank_is_blamed,
+    retiring_rank_sends_a_goodbye,
 };
 use salvage::{
-    ranks_may_hold_no_shard, sums_outlive_a_loss_and_are_reduced_again_by_fewer_ranks,
-    sums_outlive_a_revocation_and_are_reduced_again_by_fewer_ranks,
+    ranks_may_hold_no_shard, survivors_reuse_their_sums_after_a_crash,
+    survivors_reuse_their_sums_after_a_revocation,
 };
 use vectors::{
-    a_revocation_ends_a_send_that_waits_for_room, a_vector_of_another_length_is_a_broken_rule,
-    a_vector_that_stops_on_its_way_fails_and_one_that_does_not_begin_harms_nothing,
-    two_ranks_that_both_send_first_do_not_wait_for_each_other,
-    vectors_of_any_length_arrive_bit_by_bit,
+    revocation_interrupts_a_blocked_send, simultaneous_sends_do_not_deadlock,
+    vector_timeout_fails_the_group_only_mid_transfer,
+    vectors_of_any_length_arrive_bitwise_identical, wrong_vector_length_is_a_protocol_error,
 };
 
-/// Checks a property that depends on a time, with longer and longer times: each is four times as
-/// long as the one before, up to ten seconds, and the property must hold for one of them. On a slow
-/// machine, a rank that stands still for longer than the given time looks like one that is gone.
-fn in_some_time(shortest: Duration, holds: impl Fn(Duration) -> Result<(), String>) {
+/// Checks a timing-dependent property with increasing timeouts. Each is four times the previous
+/// one, up to ten seconds, and the property must hold for at least one. On a slow machine, a rank
+/// that stalls for longer than the timeout is indistinguishable from a failed one.
+fn with_growing_timeout(shortest: Duration, holds: impl Fn(Duration) -> Result<(), String>) {
     let times = std::iter::successors(Some(shortest), |time| Some(*time * 4));
     let mut failures = Vec::new();
     for time in times.take_while(|time| *time <= Duration::from_secs(10)) {
         match holds(time) {
             Ok(()) => return,
-            Err(failure) => failures.push(format!("in {time:?}: {failure}")),
+            Err(failure) => failures.push(format!("with timeout {time:?}: {failure}")),
         }
     }
     panic!("{}", failures.join("\n"));
 }
 
-/// Runs `work` on every rank in a thread of its own; returns the results by rank.
+/// Runs `work` for each rank on a separate thread, and returns the results in rank order.
 fn on_ranks<T: Send>(groups: Vec<Group>, work: impl Fn(Group) -> T + Sync) -> Vec<T> {
     thread::scope(|scope| {
         let work = &work;
@@ -168,7 +163,7 @@ fn on_ranks<T: Send>(groups: Vec<Group>, work: impl Fn(Group) -> T + Sync) -> Ve
     })
 }
 
-/// The operation of `group`'s rank, with the contributions that [`shard_values`] defines.
+/// Builds the operation for `group`'s rank, with contributions from [`shard_values`].
 fn operation(group: &Group, step: u64, num_shards: u32, num_elements: usize) -> Operation {
     let world = group.world();
     let runs = tree::runs(num_shards, world.size).expect("no more ranks than shards");
@@ -187,14 +182,14 @@ fn operation(group: &Group, step: u64, num_shards: u32, num_elements: usize) -> 
     }
 }
 
-/// Pushes the contributions that [`shard_values`] defines.
+/// Pushes the contributions that [`shard_values`] generates for `shards`.
 fn push(accumulator: &mut Accumulator, shards: impl IntoIterator<Item = u32>) {
     for shard in shards {
         let mut values = accumulator.buffer();
         let contribution = shard_values(shard, values.len());
         values.copy_from_slice(&contribution);
         let result = accumulator.push(ShardId(shard), values);
-        result.expect("a shard of the step, not held yet");
+        result.expect("the shard is in range and not yet pushed");
     }
 }
 
@@ -206,7 +201,7 @@ fn assert_reduced(group: &Group, step: u64, reduced: &Reduced, expected: &[f32])
     let world = group.world();
     assert!(
         bits(&reduced.vector) == bits(expected),
-        "other bits at step {step} of {world:?}"
+        "the sum is not bitwise identical at step {step} of {world:?}"
     );
     let notes: Vec<Vec<u8>> = world.ranks().map(|rank| note(rank, step)).collect();
     assert_eq!(reduced.notes, notes);
@@ -222,7 +217,7 @@ fn reduce_everywhere(driver: Driver, size: u32, num_shards: u32, lengths: &[usiz
             let operation = operation(&group, step, num_shards, expected.len());
             let reduced = group
                 .all_reduce(operation, TIMEOUT)
-                .expect("all ranks are there");
+                .expect("all ranks take part");
             assert_reduced(&group, step, &reduced, expected);
             group.pool().give_shared(reduced.vector);
         }
@@ -230,7 +225,7 @@ fn reduce_everywhere(driver: Driver, size: u32, num_shards: u32, lengths: &[usiz
     });
 }
 
-fn every_world_size_gives_the_bits_of_the_plain_tree_sum(driver: Driver) {
+fn every_world_size_matches_the_tree_sum_bitwise(driver: Driver) {
     for size in 1..=4 {
         for num_shards in [size, 5, 8] {
             reduce_everywhere(driver, size, num_shards, &[0, 1, 1023, 1024, 100_000, 2049]);
@@ -238,14 +233,14 @@ fn every_world_size_gives_the_bits_of_the_plain_tree_sum(driver: Driver) {
     }
 }
 
-fn a_million_elements_give_the_same_bits(driver: Driver) {
+fn million_elements_match_the_tree_sum_bitwise(driver: Driver) {
     for size in [2, 3] {
         reduce_everywhere(driver, size, 6, &[1_000_000, 1_000_000]);
     }
 }
 
-fn notes_messages_and_broadcasts_arrive_whole(driver: Driver) {
-    // Empty, shorter and longer than a part, and of several whole parts.
+fn notes_messages_and_broadcasts_arrive_intact(driver: Driver) {
+    // Empty, shorter than a part, longer than a part, and an exact multiple of a part.
     let text = |rank: u32, len: usize| -> Vec<u8> {
         (0..len).map(|i| (i % 241) as u8 ^ rank as u8).collect()
     };
@@ -266,36 +261,36 @@ fn notes_messages_and_broadcasts_arrive_whole(driver: Driver) {
                 .broadcast(RankId(2), text(own, len), TIMEOUT)
                 .expect("broadcast");
             assert_eq!(from_2, text(2, len));
-            // Around the ring, two at a time, received after a collective.
+            // Send two messages around the ring, and receive them after a collective operation.
             let (next, previous) = ((own + 1) % 3, (own + 2) % 3);
             for message in [text(own, len), vec![own as u8]] {
                 group.send(RankId(next), message, TIMEOUT).expect("sent");
             }
-            group.barrier(TIMEOUT).expect("all ranks are there");
+            group.barrier(TIMEOUT).expect("all ranks take part");
             for message in [text(previous, len), vec![previous as u8]] {
                 assert_eq!(group.recv(RankId(previous), TIMEOUT), Ok(message));
             }
         }
-        for nobody in [RankId(own), RankId(3), RankId(u32::MAX)] {
-            let refused = group.send(nobody, Vec::new(), TIMEOUT);
+        for invalid_peer in [RankId(own), RankId(3), RankId(u32::MAX)] {
+            let refused = group.send(invalid_peer, Vec::new(), TIMEOUT);
             assert!(matches!(refused, Err(Error::Invalid { .. })), "{refused:?}");
         }
-        group.barrier(TIMEOUT).expect("the group can still be used");
+        group.barrier(TIMEOUT).expect("the group remains usable");
     });
 }
 
-fn a_barrier_opens_only_when_all_have_come(driver: Driver) {
-    let num_come = AtomicU32::new(0);
+fn barrier_waits_for_all_ranks(driver: Driver) {
+    let num_arrived = AtomicU32::new(0);
     on_ranks(driver(4, Generation(1)), |mut group| {
         for round in 1..=50 {
-            num_come.fetch_add(1, Ordering::SeqCst);
-            group.barrier(TIMEOUT).expect("all ranks come");
-            assert!(num_come.load(Ordering::SeqCst) >= 4 * round);
+            num_arrived.fetch_add(1, Ordering::SeqCst);
+            group.barrier(TIMEOUT).expect("all ranks take part");
+            assert!(num_arrived.load(Ordering::SeqCst) >= 4 * round);
         }
     });
 }
 
-fn operations_may_be_one_apart(driver: Driver) {
+fn ranks_may_be_one_operation_apart(driver: Driver) {
     let lengths = [3000, 0, 70_000, 1];
     let sums: Vec<Vec<f32>> = lengths
         .iter()
@@ -304,7 +299,7 @@ fn operations_may_be_one_apart(driver: Driver) {
     on_ranks(driver(3, Generation(1)), |mut group| {
         let rank = u64::from(group.world().rank.0);
         for step in 0..120u64 {
-            // Another rank dawdles at each step, so that others run ahead of it.
+            // A different rank is delayed at each step, so that the others run ahead of it.
             for _ in 0..(step * 7 + rank * 5) % 11 * 20 {
                 thread::yield_now();
             }
@@ -312,14 +307,14 @@ fn operations_may_be_one_apart(driver: Driver) {
             let operation = operation(&group, step, 5, expected.len());
             let reduced = group
                 .all_reduce(operation, TIMEOUT)
-                .expect("all ranks are there");
+                .expect("all ranks take part");
             assert_reduced(&group, step, &reduced, expected);
         }
         assert!(group.counters().refused.is_empty());
     });
 }
 
-fn a_rank_that_leaves_after_its_last_operation_harms_nobody(driver: Driver) {
+fn leaving_after_the_last_operation_does_not_fail_peers(driver: Driver) {
     let expected = tree_sum(Run::new(0, 3), 300_000);
     for _ in 0..10 {
         on_ranks(driver(3, Generation(1)), |mut group| {
@@ -330,23 +325,28 @@ fn a_rank_that_leaves_after_its_last_operation_harms_nobody(driver: Driver) {
     }
 }
 
-fn a_revocation_ends_the_operation_of_every_rank(driver: Driver) {
+fn revocation_fails_the_operation_on_every_rank(driver: Driver) {
     let (revokers, revoker) = mpsc::sync_channel::<Revoker>(1);
     let revoker = Mutex::new(revoker);
     on_ranks(driver(3, Generation(1)), |mut group| {
         let begun = Instant::now();
         match group.world().rank {
-            // Rank 0 never begins an operation; it stays until rank 1 has left.
+            // Rank 0 never starts an operation. It stays until rank 1 has left.
             RankId(0) => assert_eq!(group.recv(RankId(1), TIMEOUT), Err(Error::Revoked)),
             RankId(1) => {
-                revokers.send(group.revoker()).expect("the test listens");
+                revokers.send(group.revoker()).expect("rank 2 is receiving");
                 assert_eq!(group.barrier(TIMEOUT), Err(Error::Revoked));
-                assert_eq!(group.barrier(TIMEOUT), Err(Error::Revoked), "it stays so");
+                assert_eq!(
+                    group.barrier(TIMEOUT),
+                    Err(Error::Revoked),
+                    "the error persists"
+                );
             }
             _ => {
                 let revoker = revoker.lock().expect("no panic").recv_timeout(TIMEOUT);
-                revoker.expect("rank 1 tells its revoker").revoke();
-                // Nothing revokes rank 2 directly: it learns of the revocation as the others leave.
+                revoker.expect("rank 1 sends its revoker").revoke();
+                // Rank 2 is not revoked directly. It learns of the revocation when the others
+                // leave.
                 assert_eq!(group.barrier(TIMEOUT), Err(Error::Revoked));
             }
         }
@@ -354,19 +354,19 @@ fn a_revocation_ends_the_operation_of_every_rank(driver: Driver) {
     });
 }
 
-fn a_deadline_names_the_missing_rank(driver: Driver) {
-    in_some_time(Duration::from_millis(50), |deadline| {
+fn timeout_reports_the_missing_rank(driver: Driver) {
+    with_growing_timeout(Duration::from_millis(50), |deadline| {
         let mut groups = driver(3, Generation(1));
         let _idle = groups.remove(1);
         let errors = on_ranks(groups, |mut group| group.barrier(deadline));
         let waiting_for = vec![RankId(1)];
         let missing = Err(Error::TimedOut { waiting_for });
-        let is_so = errors.iter().all(|error| *error == missing);
-        is_so.then_some(()).ok_or_else(|| format!("{errors:?}"))
+        let all_match = errors.iter().all(|error| *error == missing);
+        all_match.then_some(()).ok_or_else(|| format!("{errors:?}"))
     });
 }
 
-fn a_message_that_does_not_come_times_out_and_harms_nothing(driver: Driver) {
+fn receive_timeout_leaves_the_group_usable(driver: Driver) {
     on_ranks(driver(2, Generation(1)), |mut group| {
         let peer = RankId(1 - group.world().rank.0);
         let error = group.recv(peer, Duration::from_millis(20));
@@ -376,7 +376,7 @@ fn a_message_that_does_not_come_times_out_and_harms_nothing(driver: Driver) {
                 waiting_for: vec![peer]
             })
         );
-        group.barrier(TIMEOUT).expect("the group can still be used");
+        group.barrier(TIMEOUT).expect("the group remains usable");
     });
 }
 
@@ -386,7 +386,7 @@ fn frames_of_other_generations_are_counted_and_not_applied(driver: Driver) {
         let operation = operation(&group, 0, 2, 2000);
         let world = group.world();
         if world.rank == RankId(0) {
-            // Frames that would end or spoil the operation if they were applied.
+            // These frames would abort or corrupt the operation if they were applied.
             let older = crate::Membership {
                 generation: Generation(4),
                 ..world
@@ -405,13 +405,13 @@ fn frames_of_other_generations_are_counted_and_not_applied(driver: Driver) {
                     group
                         .transport()
                         .send(RankId(1), frame, WhenFull::Fail)
-                        .expect("room");
+                        .expect("the queue has space");
                 }
             }
         }
         let reduced = group
             .all_reduce(operation, TIMEOUT)
-            .expect("all ranks are there");
+            .expect("all ranks take part");
         assert_reduced(&group, 0, &reduced, &expected);
         if world.rank == RankId(1) {
             let refused = [(Refusal::Older, 4), (Refusal::Unknown, 2)].into();
@@ -420,7 +420,7 @@ fn frames_of_other_generations_are_counted_and_not_applied(driver: Driver) {
     });
 }
 
-fn a_frame_with_another_sender_ends_the_connection(driver: Driver) {
+fn frame_with_wrong_sender_fails_the_connection(driver: Driver) {
     on_ranks(driver(3, Generation(1)), |mut group| {
         let world = group.world();
         if world.rank == RankId(0) {
@@ -432,7 +432,7 @@ fn a_frame_with_another_sender_ends_the_connection(driver: Driver) {
             group
                 .transport()
                 .send(RankId(1), frame, WhenFull::Fail)
-                .expect("room");
+                .expect("the queue has space");
         }
         let error = group.barrier(TIMEOUT);
         if world.rank == RankId(1) {
@@ -449,7 +449,7 @@ fn a_frame_with_another_sender_ends_the_connection(driver: Driver) {
     });
 }
 
-fn ranks_at_different_steps_notice(driver: Driver) {
+fn step_mismatch_is_detected(driver: Driver) {
     on_ranks(driver(2, Generation(1)), |mut group| {
         let step = u64::from(group.world().rank.0);
         let operation = operation(&group, step, 2, 10);
@@ -461,12 +461,12 @@ fn ranks_at_different_steps_notice(driver: Driver) {
     });
 }
 
-fn an_impossible_operation_harms_nothing(driver: Driver) {
+fn invalid_operation_leaves_the_group_usable(driver: Driver) {
     on_ranks(driver(2, Generation(1)), |mut group| {
         let mut impossible = operation(&group, 0, 2, 10);
         impossible.mine.clear();
         let refused = group.all_reduce(impossible, TIMEOUT);
         assert!(matches!(refused, Err(Error::Invalid { .. })), "{refused:?}");
-        group.barrier(TIMEOUT).expect("the group can still be used");
+        group.barrier(TIMEOUT).expect("the group remains usable");
     });
 }

@@ -1,20 +1,19 @@
-//! Reductions over device memory: the same sums, to the same bits, without a way through the host.
+//! Reductions directly over device memory, with results bitwise identical to those on the host.
 //!
-//! A device's memory is an address and a length here; the caller owns it, and brings the code that
-//! computes on it ([`Kernels`]). Nothing in this module knows a tensor library or a device's
-//! driver. Read in this order:
+//! Device memory is represented as an address and a length. The caller owns it and supplies the
+//! code that computes on it ([`Kernels`]). This module does not depend on any tensor library or
+//! device driver. Suggested reading order:
 //!
-//! 1. [`schedule`]: which rank owns which chunk, which sums it sends when, and the order of
-//!    additions. Pure, and the same on every rank.
-//! 2. [`bulk`]: the traits of the code that moves bytes between devices, and of the code that
-//!    computes on them.
-//! 3. [`group`]: the handle of a rank: notes and losses over TCP, vectors over a [`Bulk`].
-//! 4. [`check`]: a self-check, over any devices.
+//! 1. [`schedule`]: chunk ownership, the order of transfers and the order of additions. The
+//!    schedule is pure and identical on every rank.
+//! 2. [`bulk`]: the traits for moving data between devices and for computing on them.
+//! 3. [`group`]: a rank's handle. Notes and failure detection use TCP; vectors use a [`Bulk`].
+//! 4. [`check`]: a self-test that works with any kind of device.
 //!
-//! The real [`Bulk`] is NCCL's, in the module `nccl` behind the feature of that name. `host.rs`,
-//! behind the feature `host-devices`, stands in for it where devices are processors; the thread
-//! that owns either's communicator is in `communicator_thread.rs`. The tests of this crate have a double in
-//! `memory.rs`, whose devices are host buffers.
+//! The production [`Bulk`] uses NCCL (module and feature `nccl`). `host.rs` (feature
+//! `host-devices`) replaces it when CPUs act as devices. In both cases, the thread in
+//! `communicator_thread.rs` owns the communicator. This crate's tests use the fake in `memory.rs`,
+//! whose devices are host buffers.
 
 pub mod bulk;
 pub mod check;
@@ -46,12 +45,12 @@ pub struct Region {
 }
 
 impl Region {
-    /// The elements `range` of this region, which holds them.
+    /// Returns the subregion for `range`, which must be in bounds.
     #[must_use]
     pub fn slice(self, range: Range<usize>) -> Self {
         debug_assert!(
             range.start <= range.end && range.end <= self.num_elements,
-            "a slice lies inside its region"
+            "the slice is within the region"
         );
         Self {
             address: self.address + (range.start * size_of::<f32>()) as u64,
@@ -59,7 +58,7 @@ impl Region {
         }
     }
 
-    /// Whether the two have an element in common.
+    /// Returns whether the two regions share any element.
     #[must_use]
     pub fn overlaps(self, other: Region) -> bool {
         let end = |region: Region| region.address + (region.num_elements * size_of::<f32>()) as u64;
@@ -70,36 +69,37 @@ impl Region {
 /// The sum of one aligned subtree of shards, in device memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DeviceSubtree {
-    /// The shards that are summed; a node of the canonical tree.
+    /// The summed shards, which form a node of the canonical tree.
     pub run: Run,
-    /// The sum: one value per element of the arena. It is only read.
+    /// The sum, with one value per arena element. The operation does not modify it.
     pub values: Region,
 }
 
-/// The contribution of one rank to one all-reduce over device memory.
+/// One rank's input to an all-reduce over device memory.
 ///
-/// The regions belong to the caller, and stay untouched by it from [`DeviceGroup::begin`] until the
-/// operation has ended, with a result or an error. None of them overlaps another.
+/// The caller owns the regions and must not access them from [`DeviceGroup::begin`] until the
+/// operation has succeeded or failed. The regions must not overlap.
 #[derive(Clone, Debug)]
 pub struct DeviceOperation {
-    /// The step that is reduced; all ranks say the same.
+    /// The step being reduced. Must be the same on all ranks.
     pub step: Step,
-    /// The order of the additions; all ranks say the same.
+    /// The summation order. Must be the same on all ranks.
     pub mode: Mode,
-    /// How many logical shards the step has.
+    /// The number of logical shards in the step.
     pub num_shards: u32,
     /// The length of the arena in elements.
     pub num_elements: usize,
-    /// How many elements are reduced at a time, so that one bucket's journey overlaps with the next
-    /// one's; rounded up to whole blocks of [`schedule::BLOCK_ELEMENTS`]. All ranks say the same.
+    /// The number of elements reduced at a time, so that the transfers of consecutive buckets
+    /// overlap. Rounded up to a multiple of [`schedule::BLOCK_ELEMENTS`]. Must be the same on all
+    /// ranks.
     pub bucket_elements: usize,
-    /// Per rank: the subtrees that it holds. Disjoint nodes of the canonical tree that together
-    /// hold `0..num_shards`; all ranks say the same.
+    /// The subtrees that each rank holds: disjoint nodes of the canonical tree that together cover
+    /// `0..num_shards`. Must be the same on all ranks.
     pub holdings: Vec<Vec<Run>>,
-    /// This rank's subtree sums: one per run of its holdings, in any order.
+    /// This rank's subtree sums, one per entry of its holdings, in any order.
     pub mine: Vec<DeviceSubtree>,
-    /// The memory for the sum over all shards: `num_elements` long.
+    /// The output buffer for the sum over all shards, of length `num_elements`.
     pub output: Region,
-    /// Memory for parts that are under way: at least [`Schedule::scratch_elements`] long.
+    /// Scratch space for in-flight data, of at least [`Schedule::scratch_elements`] elements.
     pub scratch: Region,
 }

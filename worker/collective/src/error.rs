@@ -1,72 +1,72 @@
-//! How an operation between ranks ends when it does not succeed.
+//! Error types for collective operations, lost peers, and rejected frames and handshakes.
 
 use std::io;
 
 use muster_cluster::RankId;
 
-/// Why an operation did not complete.
+/// The reason why an operation did not complete.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
-    /// A rank that the operation still needed is gone.
+    /// A rank that the operation still needed was lost.
     #[error("lost rank {rank}: {reason}")]
     PeerLost {
-        /// The rank that is gone.
+        /// The lost rank.
         rank: RankId,
-        /// How the loss was seen, which tells how strong a proof of death it is.
+        /// The way the loss was detected, which indicates how likely it is that the rank crashed.
         reason: LossReason,
     },
-    /// The world was closed from outside; a newer generation will follow.
+    /// The generation was revoked externally. A newer generation will follow.
     #[error("this generation was revoked")]
     Revoked,
     /// The operation's deadline passed.
-    #[error("the deadline passed while waiting for {}", list(waiting_for))]
+    #[error("timed out waiting for {}", list(waiting_for))]
     TimedOut {
-        /// The ranks whose frames are still missing, in order; of a send, the rank that has no
-        /// room for more. None where vectors travel between devices, whose libraries do not say
-        /// for whom they wait.
+        /// The ranks whose frames are still missing, in order. For a send, this is the receiver
+        /// whose queue is full. Empty for device transfers, because their libraries do not report
+        /// which rank they are waiting for.
         waiting_for: Vec<RankId>,
     },
-    /// A rank broke the rules of the exchange, or sent a vector of another length than expected.
-    #[error("rank {rank} broke the protocol: {what}")]
+    /// A rank violated the protocol, or sent a vector of unexpected length.
+    #[error("rank {rank} violated the protocol: {what}")]
     Protocol {
-        /// The rank that did it.
+        /// The offending rank.
         rank: RankId,
-        /// What it sent, and what was expected.
+        /// A description of what was received and what was expected.
         what: String,
     },
-    /// The caller asked for something impossible; nothing was sent.
-    #[error("impossible operation: {what}")]
+    /// The caller requested an invalid operation. Nothing was sent.
+    #[error("invalid operation: {what}")]
     Invalid {
-        /// What is wrong with it, and what was expected.
+        /// A description of the problem and of what was expected.
         what: String,
     },
-    /// This rank's device, or the library that moves its vectors, has failed while no rank is known
-    /// to be lost.
+    /// This rank's device or communication library failed, and no rank is known to be lost.
     #[error("the device failed: {what}")]
     Device {
-        /// What failed, and what to do about it.
+        /// A description of the failure and, if possible, how to fix it.
         what: String,
     },
-    /// As [`Self::Device`], and the library that moves the vectors may still read and write their
-    /// memory: the process must end, and must not use that memory before.
-    #[error("the device failed, and does not let go of its memory: {what}")]
+    /// Like [`Self::Device`], but the communication library may still access the vectors. The
+    /// process must exit without reusing their memory.
+    #[error("the device failed and did not release its memory: {what}")]
     Stuck {
-        /// What failed first.
+        /// A description of the original failure.
         what: String,
     },
-    /// The operating system refused a resource (a thread, a socket).
+    /// The operating system could not provide a resource, such as a thread or a socket.
     #[error("could not {doing}: {kind}")]
     System {
-        /// What could not be done, in words.
+        /// The action that failed.
         doing: &'static str,
-        /// The system's answer.
+        /// The kind of OS error.
         kind: io::ErrorKind,
     },
 }
 
 impl Error {
-    /// The ranks that may be dead, by this error: the peer whose connection ended without a goodbye
-    /// or is silent, or the ranks that an operation still waited for at its deadline.
+    /// Returns the ranks that this error suggests may have failed: a peer that went silent or
+    /// disconnected without a goodbye, or the ranks that an operation was waiting for when it timed
+    /// out.
     #[must_use]
     pub fn missed(&self) -> &[RankId] {
         match self {
@@ -90,81 +90,81 @@ impl Error {
 fn list(ranks: &[RankId]) -> String {
     let ranks: Vec<String> = ranks.iter().map(|rank| format!("rank {rank}")).collect();
     if ranks.is_empty() {
-        "no rank in particular".to_owned()
+        "an unknown rank".to_owned()
     } else {
         ranks.join(", ")
     }
 }
 
-/// How the loss of a rank was seen.
+/// The way in which the loss of a rank was detected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum LossReason {
-    /// The rank's connection ended without a goodbye: the process or the link died.
-    #[error("its connection ended without a goodbye ({0})")]
+    /// The connection closed without a goodbye frame: the process or the link failed.
+    #[error("its connection closed unexpectedly ({0})")]
     Closed(io::ErrorKind),
-    /// The connection stands, and nothing came over it for the time that
-    /// [`tcp::connect`](crate::tcp::connect) was given: the rank's machine has stopped, or the
-    /// network drops everything. The rank may be alive.
-    #[error("nothing came from it for too long")]
+    /// The connection is open, but nothing arrived within the timeout passed to
+    /// [`tcp::connect`](crate::tcp::connect). Either the rank's machine has stalled or the network
+    /// is dropping all packets. The rank may be alive.
+    #[error("its heartbeat timed out")]
     Silent,
-    /// The rank said goodbye in good order, and may well be alive.
+    /// The rank left cleanly, and is probably alive.
     #[error("it left the world")]
     Left,
-    /// The rank said goodbye after a failure of its own (a deadline, a broken rule), and may be alive.
-    #[error("it gave up")]
+    /// The rank left after a local failure, such as a timeout or protocol violation. It may be
+    /// alive.
+    #[error("it left after an error")]
     GaveUp,
-    /// The rank said goodbye because its generation was revoked; operations answer
-    /// [`Error::Revoked`].
+    /// The rank left because its generation was revoked. Operations return [`Error::Revoked`].
     #[error("its generation was revoked")]
     Revoked,
-    /// Another rank lost it first and said so while leaving.
+    /// Another rank detected the loss first, and reported it in its goodbye.
     #[error("reported by rank {by}")]
     Reported {
-        /// The rank that saw the loss.
+        /// The rank that detected the loss.
         by: RankId,
     },
-    /// The rank sent bytes that are no frame of this protocol; the stream cannot be trusted any further.
-    #[error("it sent garbage ({0})")]
+    /// The rank sent bytes that are not a valid frame, so the rest of the stream cannot be trusted.
+    #[error("it sent a malformed frame ({0})")]
     Garbage(Refusal),
 }
 
-/// Why a frame or a handshake that arrived was not used.
+/// The reason why a received frame or handshake was rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
 pub enum Refusal {
     /// The bytes do not start with the magic number.
     #[error("wrong magic number")]
     Magic,
-    /// The format version is another one.
+    /// The format version is not supported.
     #[error("unknown format version")]
     Version,
-    /// The kind or one of the fields has no meaning.
-    #[error("meaningless field")]
+    /// The kind or another field has an invalid value.
+    #[error("invalid field")]
     Field,
-    /// The header announces a length that is not allowed.
-    #[error("absurd length")]
+    /// The length in the header is not allowed.
+    #[error("invalid length")]
     Length,
     /// The checksum does not match.
     #[error("wrong checksum")]
     Checksum,
-    /// The history or the generation is older, or the operation is over.
+    /// The history or generation is stale, or the operation has already finished.
     #[error("older generation or operation")]
     Older,
-    /// This rank knows nothing of the generation.
+    /// The history or generation is newer than this rank's.
     #[error("unknown generation")]
     Unknown,
-    /// The named sender is not the rank at the other end of the connection.
+    /// The claimed sender is not the rank at the other end of the connection.
     #[error("wrong sender")]
     Sender,
-    /// A handshake was signed with another token.
+    /// The handshake was signed with a different token.
     #[error("wrong token")]
     Token,
-    /// A handshake is meant for another rank, or for a world of another size.
+    /// The handshake is addressed to a different rank, or to a world of a different size.
     #[error("wrong receiver or world size")]
     Receiver,
-    /// A connection sent no whole handshake before its deadline or its end.
-    #[error("no whole handshake in time")]
+    /// The connection timed out or closed before it sent a complete handshake.
+    #[error("incomplete handshake")]
     Silent,
-    /// Too many connections waited for their handshake; this was the oldest.
-    #[error("too many strangers")]
+    /// Too many connections had pending handshakes, and this was the oldest.
+    #[error("too many pending handshakes")]
     Crowded,
 }

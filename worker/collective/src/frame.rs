@@ -1,20 +1,20 @@
-//! The frames between ranks: their content, and their bytes.
+//! The frames that ranks exchange, and their wire format.
 //!
-//! A frame is a header of 64 bytes, all numbers little-endian, and a payload:
+//! A frame is a 64-byte header followed by a payload. All integers are little-endian.
 //!
-//! | bytes | what |
+//! | bytes | content |
 //! |---|---|
-//! | 0..4 | the letters `MSTR` |
+//! | 0..4 | the magic number `MSTR` |
 //! | 4..6 | format version |
-//! | 6 | kind: 1 note, 2 sum, 3 total, 4 message, 5 goodbye, 6 alive |
-//! | 7 | goodbye's cause, otherwise 0 |
+//! | 6 | kind: 1 note, 2 sum, 3 total, 4 message, 5 goodbye, 6 alive (heartbeat) |
+//! | 7 | the cause of a goodbye, otherwise 0 |
 //! | 8..16, 16..24 | history, generation |
 //! | 24..32 | step |
-//! | 32..40 | sequence: the number of the operation in this generation |
-//! | 40..44 | the rank that sends |
-//! | 44..48 | piece, part, or the rank that a goodbye blames |
-//! | 48..52, 52..56 | first and last-plus-one shard of a sum; number of parts, 0 |
-//! | 56..60 | length of the payload in bytes; 0 for a goodbye and for alive |
+//! | 32..40 | sequence number of the operation within this generation |
+//! | 40..44 | sender rank |
+//! | 44..48 | piece index, part index, or the rank that a goodbye blames |
+//! | 48..52, 52..56 | sum: start and exclusive end of its shards; note or message: part count, 0 |
+//! | 56..60 | payload length in bytes; 0 for goodbye and alive |
 //! | 60..64 | CRC-32 (IEEE) of bytes 0..60 and the payload; 0 in shared memory |
 //!
 //! [`crate::reduction`] and [`crate::group`] decide which rank may send which frame when.
@@ -35,12 +35,12 @@ use crate::values::{Values, le_bytes};
 pub use crate::error::Refusal;
 pub(crate) use parts::{Assembly, parts};
 pub use parts::{PART_BYTES, Part};
-pub(crate) use reading::Reading;
+pub(crate) use reading::FrameDecoder;
 
-/// The length of a frame's header.
+/// The length of a frame header.
 pub const HEADER_BYTES: usize = 64;
-/// The longest payload that a decoder accepts; a header that announces more is refused before
-/// any memory is set aside.
+/// The maximum payload length. A header with a larger length is rejected before any memory is
+/// allocated.
 pub const MAX_PAYLOAD_BYTES: usize = 4 << 20;
 
 const MAGIC: [u8; 4] = *b"MSTR";
@@ -55,7 +55,7 @@ pub struct Frame {
     pub generation: Generation,
     /// The sender.
     pub from: RankId,
-    /// The number of the operation, from 0 in each generation.
+    /// The sequence number of the operation, starting at 0 in each generation.
     pub sequence: u64,
     /// The step that the operation belongs to.
     pub step: Step,
@@ -66,56 +66,56 @@ pub struct Frame {
 /// The content of a frame.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Body {
-    /// A part of the sender's note to everyone.
+    /// A part of the sender's note, the metadata that it sends to every rank.
     Note(Part),
-    /// A piece of one of the sender's subtree sums, to the owner of the piece.
+    /// A piece of one of the sender's subtree sums, sent to the piece's owner.
     Sum {
-        /// The stripe of which it is the receiver's piece.
+        /// The index of the stripe that contains the receiver's piece.
         piece: u32,
-        /// The shards that are summed.
+        /// The summed shards.
         subtree: Run,
-        /// The sum, of the piece's elements.
+        /// The subtree sum for the piece's elements.
         values: Values,
     },
     /// A piece that the sender owns, summed over all shards.
     Total {
-        /// The stripe of which it is the sender's piece.
+        /// The index of the stripe that contains the sender's piece.
         piece: u32,
-        /// The sum, of the piece's elements.
+        /// The total for the piece's elements.
         values: Values,
     },
-    /// A part of a message to this rank alone.
+    /// A part of a point-to-point message.
     Message(Part),
-    /// The sender leaves; nothing follows.
+    /// The sender is leaving. No frame follows.
     Goodbye(Cause),
-    /// The sender is alive and has nothing else to send. The frame belongs to the connection: a
-    /// driver does not pass it on.
+    /// A heartbeat from a sender with nothing else to send. The transport consumes this frame and
+    /// does not pass it on.
     Alive,
 }
 
-/// Why a rank leaves.
+/// The reason why a rank leaves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Cause {
-    /// The rank is done.
+    /// The rank has finished.
     Done,
     /// The rank's generation was revoked.
     Revoked,
-    /// The rank lost another one.
+    /// The rank lost a peer.
     Lost(RankId),
-    /// The rank failed in another way.
+    /// The rank failed for another reason.
     Failed,
 }
 
 impl Cause {
-    /// When `from` leaves for this cause: which rank is lost to the rank of `membership`, and how
-    /// that was seen.
+    /// Returns the rank that `membership`'s rank should consider lost when `from` leaves for this
+    /// cause, and the reason.
     #[must_use]
     pub fn loss(self, from: RankId, membership: &Membership) -> (RankId, LossReason) {
         match self {
             Cause::Done => (from, LossReason::Left),
             Cause::Failed => (from, LossReason::GaveUp),
             Cause::Revoked => (from, LossReason::Revoked),
-            // A rank that lost us is lost to us.
+            // If the peer considers this rank lost, consider the peer lost too.
             Cause::Lost(rank)
                 if [from, membership.rank].contains(&rank) || rank.0 >= membership.size =>
             {
@@ -126,7 +126,7 @@ impl Cause {
     }
 }
 
-/// Why no frame could be read.
+/// The reason why a frame could not be read.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ReadError {
     #[error("the stream ended")]
@@ -136,7 +136,7 @@ pub(crate) enum ReadError {
 }
 
 impl Frame {
-    /// A frame of operation `sequence` of `membership`.
+    /// Creates a frame from `membership`'s rank for operation `sequence`.
     pub(crate) fn new(membership: &Membership, sequence: u64, step: Step, body: Body) -> Self {
         let Membership {
             history,
@@ -154,11 +154,11 @@ impl Frame {
         }
     }
 
-    /// Whether a frame that came on the connection of `from` may be used in `membership`.
+    /// Checks that a frame received on the connection from `from` is valid for `membership`.
     ///
     /// # Errors
-    /// [`Refusal::Older`], [`Refusal::Unknown`] or [`Refusal::Sender`]; every driver asks before a
-    /// machine sees the frame.
+    /// Returns [`Refusal::Older`], [`Refusal::Unknown`] or [`Refusal::Sender`] if it is not. Every
+    /// frame must pass this check before it reaches the state machine.
     pub fn admit(&self, membership: &Membership, from: RankId) -> Result<(), Refusal> {
         let theirs = (self.history, self.generation);
         match theirs.cmp(&(membership.history, membership.generation)) {
@@ -169,7 +169,7 @@ impl Frame {
         }
     }
 
-    /// The frame's length on a wire, in bytes.
+    /// Returns the encoded length of the frame, in bytes.
     #[must_use]
     pub fn num_bytes(&self) -> usize {
         let payload = match &self.body {
@@ -182,7 +182,7 @@ impl Frame {
         HEADER_BYTES + payload
     }
 
-    /// The payload's bytes, not copied where the processor is little-endian.
+    /// Returns the payload bytes, without copying on little-endian CPUs.
     pub(crate) fn payload(&self) -> Cow<'_, [u8]> {
         match &self.body {
             Body::Note(part) | Body::Message(part) => Cow::Borrowed(&part.bytes),
@@ -191,7 +191,7 @@ impl Frame {
         }
     }
 
-    /// The header, with the checksum over it and `payload`.
+    /// Encodes the header, including the checksum of the header and `payload`.
     pub(crate) fn header(&self, payload: &[u8]) -> [u8; HEADER_BYTES] {
         let mut header = self.bare_header();
         let checksum = checksum(&header, payload);
@@ -199,7 +199,7 @@ impl Frame {
         header
     }
 
-    /// The header without a checksum.
+    /// Encodes the header without a checksum.
     pub(crate) fn bare_header(&self) -> [u8; HEADER_BYTES] {
         let (kind, cause, fields) = match &self.body {
             Body::Note(part) => (1, 0, [part.part, part.num_parts, 0]),

@@ -1,8 +1,8 @@
-//! The handle that a rank holds on its world: collective operations with deadlines.
+//! [`Group`], the handle through which a rank runs collective operations with deadlines.
 //!
-//! A group runs the machine of [`crate::reduction`] over a transport. It matches frames to
-//! operations, keeps those of ranks that are one operation ahead, and turns whatever goes wrong
-//! into one typed error within milliseconds. It never decides what to do about a loss.
+//! A group drives the state machine in [`crate::reduction`] over a transport. It matches frames to
+//! operations, buffers frames from ranks that are one operation ahead, and turns any failure into a
+//! typed error within milliseconds. The caller decides how to recover from a lost rank.
 
 mod ahead;
 mod alone;
@@ -36,13 +36,15 @@ pub use revoker::Revoker;
 use straggler::StragglerTracker;
 pub(crate) use transport::{Event, Inbox, Transport};
 
-/// One rank's part in one world.
+/// One rank's handle to a world, comparable to a process group in PyTorch.
 ///
-/// All ranks call the same operations in the same order. A group that has failed once gives the
-/// same error to every later operation: the ranks no longer agree on what comes next, and only a
-/// new generation can go on. Dropping a group says goodbye, closes its connections and joins its
-/// threads, which waits for slow peers: seconds after a success, less than one after a failure.
-/// [`Group::retire`] has that done elsewhere.
+/// All ranks must call the same operations in the same order. After a failure, every later
+/// operation returns the same error, because the ranks may disagree on what comes next. Continuing
+/// requires a new generation.
+///
+/// Dropping a group sends a goodbye, closes its connections and joins its threads. This waits for
+/// slow peers: up to several seconds after a success, and less than a second after a failure.
+/// [`Group::retire`] does the same in the background.
 #[derive(Debug)]
 pub struct Group {
     membership: Membership,
@@ -50,17 +52,17 @@ pub struct Group {
     revoker: Revoker,
     inbox: Arc<Inbox>,
     pool: Pool,
-    /// The operation that runs, or the next one.
+    /// The sequence number of the running operation, or of the next one.
     sequence: u64,
     is_running: bool,
-    /// The next operation, where it was begun ahead.
+    /// The next operation, if it was started early.
     ahead: Option<Box<ahead::Ahead>>,
-    /// Of the operation that runs or was begun.
+    /// The number of frames sent for the running or early-started operation.
     num_sent: u64,
-    /// Taken from the inbox and not looked at yet.
+    /// Events that were taken from the inbox but not processed yet.
     arrived: VecDeque<Event>,
-    /// Frames of the next operation, from ranks that are ahead. No more than one operation's: a
-    /// rank cannot end an operation before every other has begun it.
+    /// Frames for the next operation, from ranks that are ahead. A rank cannot finish an operation
+    /// before all others have started it, so these belong to at most one operation.
     early: VecDeque<(RankId, Frame)>,
     messages: Vec<Mailbox>,
     lost: Vec<(RankId, LossReason)>,
@@ -71,21 +73,21 @@ pub struct Group {
     has_left: bool,
 }
 
-/// Messages from one rank that nobody has asked for yet.
+/// Messages from one rank that the caller has not received yet.
 #[derive(Debug, Default)]
 struct Mailbox {
     assembly: Assembly,
-    whole: VecDeque<Vec<u8>>,
+    complete: VecDeque<Vec<u8>>,
 }
 
-/// A rank that has sent more whole messages than this without any being received is broken.
+/// The maximum number of complete, unreceived messages per peer. Exceeding it is a protocol error.
 const MAX_MESSAGES: usize = 4096;
 
-/// How long a send that waits for room may miss a revocation: it waits for the receiver's queue,
-/// and a revocation interrupts only this rank's own.
+/// The interval at which a blocked send checks for revocation. The send waits on the receiver's
+/// queue, but a revocation interrupts only this rank's queue.
 const REVOCATION_TICK: Duration = Duration::from_millis(20);
 
-/// The result of a wait for the next event.
+/// The result of waiting for the next event.
 enum Next {
     Event(Event),
     Revoked,
@@ -121,51 +123,54 @@ impl Group {
         }
     }
 
-    /// The world that this group belongs to.
+    /// Returns this rank's membership in the world.
     #[must_use]
     pub fn world(&self) -> Membership {
         self.membership
     }
 
-    /// How much the group has moved and refused so far.
+    /// Returns the counts of sent, received and rejected traffic.
     #[must_use]
     pub fn counters(&self) -> &Counters {
         &self.counters
     }
 
-    /// The rank whose frame completed the last operation, and how long after all ranks had begun
-    /// it: the rank that sends or sums slowest is awaited longest. `None` in a world of one.
+    /// Returns the rank whose frame completed the last operation, and the time from when all ranks
+    /// had started until then. This identifies the rank that sends or sums slowest. Returns `None`
+    /// in a single-rank world.
     #[must_use]
     pub fn awaited(&self) -> Option<(RankId, Duration)> {
         self.awaited
     }
 
-    /// A handle that closes this group's generation from another thread.
+    /// Returns a handle that revokes this group's generation from another thread.
     #[must_use]
     pub fn revoker(&self) -> Revoker {
         self.revoker.clone()
     }
 
-    /// The pool that the vectors of results come from; give them back with [`Pool::give_shared`].
+    /// Returns the pool from which result vectors are taken. Return them with
+    /// [`Pool::give_shared`].
     #[must_use]
     pub fn pool(&self) -> Pool {
         self.pool.clone()
     }
 
-    /// Takes result vectors from `pool` from now on, so that those of an older generation are used again.
+    /// Sets the pool for result vectors, so that buffers from an earlier generation are reused.
     pub fn set_pool(&mut self, pool: Pool) {
         self.pool = pool;
     }
 
-    /// Calls `on_sent` behind every frame of an operation that was handed to the transport.
+    /// Sets a callback that runs after each frame of an operation is passed to the transport.
     pub fn set_on_sent(&mut self, on_sent: OnSent) {
         self.on_sent = Some(on_sent);
     }
 
-    /// Sums vectors over all logical shards, in canonical order, and exchanges the notes of all ranks.
+    /// Sums vectors over all logical shards, in canonical order, and exchanges the notes of all
+    /// ranks.
     ///
     /// # Errors
-    /// Every kind of [`Error`]; after [`Error::Invalid`] the group can still be used.
+    /// Returns any kind of [`Error`]. After [`Error::Invalid`], the group remains usable.
     pub fn all_reduce(
         &mut self,
         operation: Operation,
@@ -174,10 +179,10 @@ impl Group {
         self.run(operation, deadline)
     }
 
-    /// Sends `bytes` to all ranks; returns the bytes of all ranks, by rank.
+    /// Sends `bytes` to all ranks, and returns every rank's bytes in rank order.
     ///
     /// # Errors
-    /// As [`Self::all_reduce`].
+    /// Returns the same errors as [`Self::all_reduce`].
     pub fn all_gather(
         &mut self,
         bytes: Vec<u8>,
@@ -186,11 +191,11 @@ impl Group {
         Ok(self.run(Operation::exchange(bytes), deadline)?.notes)
     }
 
-    /// Sends the bytes of `root` to all ranks; the `bytes` of the others are not used. Like every
-    /// operation here it ends only after all ranks have begun it.
+    /// Sends the `bytes` of `root` to all ranks; other ranks' `bytes` are ignored. Like every
+    /// collective operation, it returns only after all ranks have started it.
     ///
     /// # Errors
-    /// As [`Self::all_reduce`].
+    /// Returns the same errors as [`Self::all_reduce`].
     pub fn broadcast(
         &mut self,
         root: RankId,
@@ -209,30 +214,30 @@ impl Group {
         Ok(notes.swap_remove(Membership::index(root)))
     }
 
-    /// Returns after every rank has called it.
+    /// Blocks until every rank has called this method.
     ///
     /// # Errors
-    /// As [`Self::all_reduce`].
+    /// Returns the same errors as [`Self::all_reduce`].
     pub fn barrier(&mut self, deadline: Duration) -> Result<(), Error> {
         self.run(Operation::exchange(Vec::new()), deadline)
             .map(|_| ())
     }
 
-    /// Says goodbye and returns at once; a thread of its own (`retire`) does the waiting that
-    /// dropping a group needs.
+    /// Sends a goodbye and returns immediately. A background thread (`retire`) drops the group and
+    /// does the waiting.
     ///
-    /// The thread ends by itself, after seconds at most. A process that exits earlier may cut off
-    /// frames that peers have not read yet, as a process that does not drop its group would. Where
-    /// the system gives no thread, this is a plain drop.
+    /// The thread exits within seconds. If the process exits first, peers may miss frames that they
+    /// have not read yet, just as if the group had never been dropped. If no thread can be spawned,
+    /// this is a plain drop.
     pub fn retire(mut self) {
         self.leave(Some(self.goodbye()));
-        // A thread that cannot be started drops its work, and so the group, here.
+        // If spawning fails, the closure and therefore the group are dropped here.
         let _ = thread::Builder::new()
             .name("retire".to_owned())
             .spawn(move || drop(self));
     }
 
-    /// Tells the peers that this rank leaves because of an error, and gives it back.
+    /// Notifies the peers that this rank is leaving because of an error, and returns the error.
     pub(crate) fn give_up(mut self, error: Error) -> Error {
         let error = self.fail(error);
         self.retire();
@@ -250,9 +255,9 @@ impl Group {
         };
         let until = Instant::now().checked_add(deadline);
         self.is_running = true;
-        self.transport.attend();
+        self.transport.begin_polling();
         let result = self.drive(machine, until);
-        self.transport.go_away();
+        self.transport.end_polling();
         self.is_running = false;
         self.sequence += 1;
         self.num_sent = 0;
@@ -266,7 +271,7 @@ impl Group {
         for (from, frame) in self.early.drain(..) {
             inputs.push_back(Input::Frame { from, frame });
         }
-        // After the frames: those that a rank sent before it left may be all that is needed of it.
+        // Apply losses after the frames: a rank may have sent everything needed before it left.
         for (rank, reason) in &self.lost {
             inputs.push_back(Input::Lost {
                 rank: *rank,
@@ -289,17 +294,16 @@ impl Group {
                 tracker.received(*from, &frame.body);
             }
             machine.handle(input, &mut outputs);
-            if self.carry_out(&mut outputs)? {
+            if self.execute(&mut outputs)? {
                 self.awaited = tracker.slowest();
-                return Ok(machine
-                    .finish()
-                    .expect("a machine that is done has its result"));
+                return Ok(machine.finish().expect("a finished reduction has a result"));
             }
         }
     }
 
-    /// Does what a machine asks for, while the transport is attended; whether the machine is done.
-    fn carry_out(&mut self, outputs: &mut Vec<Output>) -> Result<bool, Error> {
+    /// Executes the state machine's outputs while the rank is polling. Returns whether the
+    /// operation is done.
+    fn execute(&mut self, outputs: &mut Vec<Output>) -> Result<bool, Error> {
         for output in outputs.drain(..) {
             let (to, frame) = match output {
                 Output::Send { to, frame } => (to, frame),
@@ -307,20 +311,21 @@ impl Group {
                 Output::Failed(error) => return Err(error),
             };
             if self.transmit(to, frame, WhenFull::Fail) == Err(PushError::Full) {
-                let what = "it takes no more frames".to_owned();
+                let what = "it is not accepting any more frames".to_owned();
                 return Err(Error::Protocol { rank: to, what });
             }
             self.num_sent += 1;
             if let Some(on_sent) = &mut self.on_sent {
-                self.transport.go_away();
-                on_sent.tell(self.num_sent, to);
-                self.transport.attend();
+                self.transport.end_polling();
+                on_sent.notify(self.num_sent, to);
+                self.transport.begin_polling();
             }
         }
         Ok(false)
     }
 
-    /// Decides what an event is to the operation that runs: an input, or nothing yet.
+    /// Routes an event. Returns an input for the running operation, or `None` if the event is not
+    /// one.
     fn route(&mut self, event: Event) -> Result<Option<Input>, Error> {
         let (from, frame) = match event {
             Event::Frame { from, frame } => (from, frame),
@@ -350,18 +355,19 @@ impl Group {
                 let (rank, reason) = cause.loss(from, &self.membership);
                 let input = self.lose(rank, reason);
                 if rank != from {
-                    // After the rank that it blames, so that operations blame that one, too.
+                    // Record the sender after the rank that it blames, so that operations blame
+                    // that rank too.
                     self.lose(from, LossReason::GaveUp);
                 }
                 Ok(Some(input))
             }
-            // This frame is for the connection alone: no driver passes one on.
+            // Heartbeats are consumed by the link, so no transport delivers one.
             Body::Alive => Ok(None),
             Body::Note(_) | Body::Sum { .. } | Body::Total { .. } => self.match_frame(from, frame),
         }
     }
 
-    /// Gives a frame to its operation: the one that runs, or the next.
+    /// Assigns a frame to the running operation, or buffers it for the next one.
     fn match_frame(&mut self, from: RankId, frame: Frame) -> Result<Option<Input>, Error> {
         let next = self.sequence + u64::from(self.is_running);
         if frame.sequence < self.sequence {
@@ -374,13 +380,16 @@ impl Group {
             Ok(None)
         } else {
             let sequence = frame.sequence;
-            let what = format!("operation {sequence} before this rank has begun {next}");
+            let what = format!(
+                "received a frame for operation {sequence} before this rank started operation \
+                 {next}"
+            );
             Err(Error::Protocol { rank: from, what })
         }
     }
 
     fn lose(&mut self, rank: RankId, reason: LossReason) -> Input {
-        // In the order of arrival: the first report of a loss is the one nearest to its cause.
+        // Keep arrival order: the first report of a loss is closest to the root cause.
         if !self.lost.contains(&(rank, reason)) {
             self.lost.push((rank, reason));
         }
@@ -400,7 +409,7 @@ impl Group {
         match self.transport.take(&self.inbox, &mut self.arrived, until) {
             Taken::Items => self.arrived.pop_front().map_or(Next::TimedOut, Next::Event),
             Taken::Interrupted => Next::Revoked,
-            // An inbox is closed by dropping the group, or with its last deadline.
+            // The inbox is closed only when the group leaves, so treat that as a timeout.
             Taken::Closed | Taken::TimedOut => Next::TimedOut,
         }
     }
@@ -440,7 +449,7 @@ impl Group {
         let Membership {
             rank: own, size, ..
         } = self.membership;
-        let what = format!("rank {rank} is no peer of rank {own} in a world of {size} ranks");
+        let what = format!("rank {rank} is not a peer of rank {own} in a world of {size} ranks");
         Error::Invalid { what }
     }
 
@@ -448,28 +457,29 @@ impl Group {
         self.failure.get_or_insert(error).clone()
     }
 
-    /// Ends all connections without a goodbye, as a death would.
+    /// Simulates a crash by closing all connections without a goodbye.
     #[cfg(test)]
     pub(crate) fn sever(mut self) {
         self.cut();
     }
 
-    /// As [`Self::sever`], for a group that is part of another value.
+    /// Like [`Self::sever`], for a group that is owned by another value.
     #[cfg(test)]
     pub(crate) fn cut(&mut self) {
         self.leave(None);
     }
 
-    /// Sends `goodbye` as the last frame, and takes no event any more.
+    /// Sends `goodbye` as the last frame, and stops accepting events.
     fn leave(&mut self, goodbye: Option<Frame>) {
         if !std::mem::replace(&mut self.has_left, true) {
-            // Readers that wait for room must see the goodbyes of others.
+            // Unblock readers that are waiting for inbox space, so that they see the peers'
+            // goodbyes.
             self.inbox.clear();
             self.transport.leave(goodbye);
         }
     }
 
-    /// The frame by which this rank says goodbye to its peers.
+    /// Builds this rank's goodbye frame, with the cause that matches its state.
     fn goodbye(&self) -> Frame {
         let cause = match &self.failure {
             Some(Error::PeerLost { rank, .. }) => Cause::Lost(*rank),

@@ -1,17 +1,19 @@
-//! Moves and sums flat vectors of `f32` between the ranks of one world, always to the same bits.
+//! Deterministic collective communication: transfers and sums flat `f32` vectors among the ranks of
+//! one world, with bitwise-identical results.
 //!
-//! This crate knows nothing about jobs, tensors, models or the coordinator: a rank is a number, a
-//! contribution is a vector, and the caller decides which rank holds which contributions. Read in
-//! this order:
+//! This crate is independent of jobs, tensors, models and the coordinator. A rank is a number, a
+//! contribution is a vector, and the caller decides which rank holds which contributions. Suggested
+//! reading order:
 //!
-//! 1. [`membership`]: which ranks talk to each other, and the number that fences everything older.
-//! 2. [`accumulator`]: a rank sums the shards it computed into aligned subtrees.
-//! 3. [`reduction`]: the sans-IO machine of one all-reduce: who sends which piece when.
-//! 4. [`frame`]: the messages between ranks, and their bytes.
-//! 5. [`group`]: the handle that a rank holds, the same over every driver.
-//! 6. The drivers: [`memory`] (threads of one process) and [`tcp`] (processes, which share memory on one host).
-//! 7. [`device`]: the same sums over the memory of devices, beside a group that keeps watch; behind
-//!    the feature `nccl`, the module of that name moves them among NVIDIA's.
+//! 1. [`membership`]: the ranks of a world, and the generation that fences off older traffic.
+//! 2. [`accumulator`]: sums the shards that a rank computed into aligned subtrees.
+//! 3. [`reduction`]: the sans-IO state machine of one all-reduce.
+//! 4. [`frame`]: the messages between ranks, and their wire format.
+//! 5. [`group`]: a rank's handle, which is the same for every transport.
+//! 6. The transports: [`memory`] (threads in one process) and [`tcp`] (processes; those on the same
+//!    host use shared memory).
+//! 7. [`device`]: the same reductions over device memory, with a group for failure detection. The
+//!    `nccl` module (feature `nccl`) transfers data between NVIDIA GPUs.
 //!
 //! ```
 //! use std::time::Duration;
@@ -50,13 +52,13 @@
 //! }
 //! ```
 //!
-//! Promises:
+//! Guarantees:
 //!
-//! - The same bits for any number of ranks.
-//! - An operation ends with a result or a typed error, in bounded time.
-//! - Strangers and old generations are refused and counted.
-//! - After an operation over device memory has ended, whatever way, nothing touches its vectors, or the error
-//!   says that the process must end.
+//! - Results are bitwise identical for any number of ranks.
+//! - Every operation returns a result or a typed error in bounded time.
+//! - Unknown peers and stale generations are rejected and counted.
+//! - Once an operation over device memory returns, nothing accesses its vectors, unless the error
+//!   states that the process must exit.
 
 pub mod accumulator;
 mod chunks;

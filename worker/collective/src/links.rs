@@ -1,16 +1,17 @@
-//! The established connections of a rank, over sockets (`stream`) or through shared memory (`shared`).
+//! A rank's established connections, over sockets (`stream`) or shared memory (`shared`).
 //!
-//! - A rank that waits for frames moves them itself: it spins, then yields, then sleeps. While it sleeps or computes,
-//!   a thread of each link does that (`deputy`). Waking a thread takes longer than a small reduction.
-//! - The *outbox* of a link takes frames of a collective without waiting: they share the memory of vectors that are
-//!   alive anyway, and the protocol bounds their number.
-//! - A link is not read while its rank is busy and the peer's lane of the *inbox* is full, so that the peer comes to
-//!   wait. A rank in an operation always empties its inbox, so nobody waits in a circle.
+//! - A rank that is waiting for frames performs the IO itself, because waking a thread takes longer
+//!   than a small reduction. It spins, then yields, then sleeps. While it sleeps or computes, a
+//!   background thread per link (`pump`) takes over.
+//! - A link's *outbox* accepts the frames of a collective without blocking. They share memory with
+//!   vectors that are live anyway, and the protocol bounds their number.
+//! - For backpressure, a link is not read while its rank is busy and the peer's lane of the *inbox*
+//!   is full. A rank that is in an operation always drains its inbox, so ranks cannot deadlock.
 
 mod common;
-mod deputy;
 mod link;
 mod outbox;
+mod pump;
 mod shared;
 pub(crate) mod silence;
 mod stream;
@@ -32,7 +33,7 @@ use crate::group::{Event, Inbox, Transport};
 use crate::membership::Membership;
 use crate::queue::{PushError, Taken, WhenFull};
 use crate::values::Pool;
-use common::{Common, Presence};
+use common::{Common, RankActivity};
 use link::Link;
 use wire::Flow;
 
@@ -40,32 +41,32 @@ pub(crate) use common::Host;
 pub(crate) use link::Connection;
 pub(crate) use wire::NO_SIGNAL;
 
-/// How long a group that ends well waits for its peers to read what it still sends them.
+/// The time that a group waits on clean shutdown for its peers to read the remaining frames.
 const LINGER: Duration = Duration::from_secs(10);
-/// The same for a group that has failed: long enough for the goodbye. Tests ask for the goodbye
-/// itself, on machines that may stand still for longer.
+/// The linger time after a failure, just long enough to deliver the goodbye. It is longer in tests,
+/// which assert on the goodbye and may run on machines that stall.
 const LINGER_AFTER_FAILURE: Duration = Duration::from_millis(if cfg!(test) { 6_000 } else { 300 });
 
-/// When nothing has moved for so long, a rank lets others have its processor between two looks.
+/// The idle time after which a rank yields its CPU between polls instead of spinning.
 const SPIN: Duration = Duration::from_micros(5);
-/// When nothing has moved for so long, it sleeps.
+/// The idle time after which a rank goes to sleep.
 const YIELD: Duration = Duration::from_micros(500);
 
 /// The connections of one rank.
 #[derive(Debug)]
 pub(crate) struct Links {
     common: Arc<Common>,
-    /// In the order of their peers.
+    /// The links, sorted by peer.
     links: Vec<Arc<Link>>,
     threads: Vec<JoinHandle<()>>,
-    /// Disconnected when the last thread has ended; nothing is ever sent on it.
+    /// Disconnects when the last thread exits. Nothing is ever sent on this channel.
     running: Receiver<()>,
-    /// How long `join` waits for them.
+    /// The time that `join` waits for the threads.
     linger: Duration,
 }
 
 impl Links {
-    /// Starts the threads of all `connections`, which are by rank; what comes goes to `inbox`.
+    /// Starts a thread for each of `connections`, which are indexed by rank. Events go to `inbox`.
     pub(crate) fn start(
         membership: Membership,
         connections: Vec<Option<Connection>>,
@@ -80,7 +81,7 @@ impl Links {
             detect,
             inbox,
             pool: Pool::default(),
-            presence: AtomicU8::new(Presence::Away as u8),
+            activity: AtomicU8::new(RankActivity::Busy as u8),
         };
         let mut links = Self {
             common: Arc::new(common),
@@ -106,7 +107,7 @@ impl Links {
         self.links.push(Arc::clone(&link));
         let name = format!("link {} to {peer}", self.common.membership.rank);
         let thread = thread::Builder::new().name(name).spawn(move || {
-            deputy::serve(&link);
+            pump::serve(&link);
             drop(end);
         });
         self.threads
@@ -114,7 +115,8 @@ impl Links {
         Ok(())
     }
 
-    /// Moves a frame each way on every link, so that a piece is used while it is in a cache; whether any moved.
+    /// Moves one frame in each direction on every link, so that pieces are consumed while they are
+    /// still cached. Returns whether any frame moved.
     fn sweep(&self) -> bool {
         let mut has_moved = false;
         for link in &self.links {
@@ -127,16 +129,16 @@ impl Links {
     }
 
     fn sleep(&self, into: &mut VecDeque<Event>, until: Option<Instant>) -> Taken {
-        let before = self.common.presence();
-        self.common.set_presence(Presence::Asleep);
+        let before = self.common.activity();
+        self.common.set_activity(RankActivity::Asleep);
         for link in &self.links {
             link.flush();
-            if link.is_resting.load(SeqCst) {
+            if link.needs_wakeup.load(SeqCst) {
                 link.wake();
             }
         }
         let taken = self.common.inbox.take(into, until);
-        self.common.set_presence(before);
+        self.common.set_activity(before);
         taken
     }
 }
@@ -147,20 +149,20 @@ impl Transport for Links {
         let link = &self.links[at.map_err(|_| PushError::Closed)?];
         let is_large = frame.num_bytes() >= PART_BYTES;
         link.outbox.push(frame, when_full)?;
-        if is_large && link.works_beside {
+        if is_large && link.has_own_core {
             link.wake();
-        } else if self.common.presence() == Presence::Away {
+        } else if self.common.activity() == RankActivity::Busy {
             link.flush();
         }
         Ok(())
     }
 
-    fn attend(&self) {
-        self.common.set_presence(Presence::Attending);
+    fn begin_polling(&self) {
+        self.common.set_activity(RankActivity::Polling);
     }
 
-    fn go_away(&self) {
-        self.common.set_presence(Presence::Away);
+    fn end_polling(&self) {
+        self.common.set_activity(RankActivity::Busy);
         for link in &self.links {
             link.flush();
         }
@@ -182,9 +184,9 @@ impl Transport for Links {
                 continue;
             }
             let idle = now - *idle_since.get_or_insert(now);
-            if idle >= YIELD || self.common.presence() == Presence::Away {
+            if idle >= YIELD || self.common.activity() == RankActivity::Busy {
                 return self.sleep(into, until);
-            } else if idle >= SPIN || self.common.host.is_crowded() {
+            } else if idle >= SPIN || self.common.host.is_oversubscribed() {
                 thread::yield_now();
             } else {
                 std::hint::spin_loop();
@@ -200,7 +202,7 @@ impl Transport for Links {
         };
         for link in &self.links {
             if let Some(frame) = &goodbye {
-                // An outbox that is full or closed belongs to a connection that is over.
+                // A full or closed outbox means that the connection has already ended.
                 let _ = link.outbox.push(frame.clone(), WhenFull::Fail);
                 link.outbox.close();
                 link.wake();
@@ -211,13 +213,13 @@ impl Transport for Links {
     }
 
     fn join(&mut self) {
-        // Waits until all threads have ended, but not for ever.
+        // Wait a bounded time for all threads to exit.
         let _ = self.running.recv_timeout(self.linger);
         for link in self.links.drain(..) {
             link.cut();
         }
         for thread in self.threads.drain(..) {
-            // A thread that panicked has written so to stderr; the connection is closed anyway.
+            // A panic was already printed to stderr, and the connection is closed either way.
             let _ = thread.join();
         }
     }

@@ -1,5 +1,5 @@
-//! A rank's membership in a world: which ranks talk to each other, and the numbers that fence
-//! everything older.
+//! A rank's membership in a world: its peers, and the history and generation that fence off stale
+//! traffic.
 
 use muster_cluster::{Generation, History, RankId};
 
@@ -8,44 +8,45 @@ use muster_cluster::{Generation, History, RankId};
 pub struct Membership {
     /// The job's line of committed steps.
     pub history: History,
-    /// The number of this world; frames of any other are refused.
+    /// The generation of this world. Frames from any other generation are rejected.
     pub generation: Generation,
     /// This rank.
     pub rank: RankId,
-    /// How many ranks the world has; at least one.
+    /// The number of ranks in the world, at least one.
     pub size: u32,
 }
 
 impl Membership {
-    /// The place of `rank` in a list by rank.
+    /// Returns the index of `rank` in a per-rank list.
     pub(crate) fn index(rank: RankId) -> usize {
         rank.0 as usize
     }
 
-    /// How many ranks the world has, as a length.
+    /// Returns the world size as a `usize`.
     pub(crate) fn len(&self) -> usize {
         self.size as usize
     }
 
-    /// Every rank, from 0.
+    /// Returns all ranks in ascending order.
     pub(crate) fn ranks(&self) -> impl Iterator<Item = RankId> + use<> {
         (0..self.size).map(RankId)
     }
 
-    /// Every other rank, starting after this one, so that not all send to rank 0 first.
+    /// Returns all other ranks, starting after this one so that they do not all send to rank 0
+    /// first.
     pub(crate) fn peers(&self) -> impl Iterator<Item = RankId> + use<> {
         let (rank, size) = (u64::from(self.rank.0), u64::from(self.size));
         (1..size).map(move |step| {
             let peer = (rank + step) % size;
-            RankId(u32::try_from(peer).expect("a remainder of a u32 is a u32"))
+            RankId(u32::try_from(peer).expect("a remainder modulo a u32 fits in a u32"))
         })
     }
 
-    /// Why this is no membership in any world; `None` where it is one.
+    /// Returns the reason why this membership is invalid, or `None` if it is valid.
     pub(crate) fn problem(&self) -> Option<String> {
         (self.rank.0 >= self.size).then(|| {
             format!(
-                "rank {} is not one of a world of {} ranks",
+                "rank {} is out of range for a world of {} ranks",
                 self.rank, self.size
             )
         })

@@ -1,4 +1,4 @@
-//! The driver for ranks that are threads of one process: frames are handed over, not copied.
+//! The in-process transport for ranks that are threads. Frames are passed without copying.
 
 use std::sync::Arc;
 
@@ -10,7 +10,7 @@ use crate::group::{self, Counters, Event, Group, Inbox, Revoker, Transport};
 use crate::membership::Membership;
 use crate::queue::{PushError, WhenFull};
 
-/// The groups of a whole world, by rank, each to be moved to its thread.
+/// Creates the groups of an entire world in rank order. Move each one to its rank's thread.
 #[must_use]
 pub fn groups(history: History, generation: Generation, size: u32) -> Vec<Group> {
     let revokers: Vec<Revoker> = (0..size).map(|_| Revoker::default()).collect();
@@ -82,8 +82,8 @@ impl Transport for Memory {
                     Event::Lost { rank, reason }
                 }
             };
-            // A peer that is gone needs no goodbye; one whose lane is full at the limit of the
-            // protocol has failed already.
+            // Ignore errors: a peer that has left needs no goodbye, and a peer whose lane has
+            // reached the protocol limit has already failed.
             let _ = self.push(peer, event, WhenFull::Fail);
         }
     }

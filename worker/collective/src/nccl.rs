@@ -1,20 +1,21 @@
-//! Transfers among NVIDIA's devices, by NCCL.
+//! Transfers between NVIDIA GPUs, using NCCL.
 //!
-//! Nothing here knows a job or a tensor library. The libraries are opened when they are used, so that a
-//! build with this module runs on machines without them, and says what it looked for. Read in this order:
+//! This module is independent of jobs and tensor libraries. NCCL and CUDA are loaded on first use,
+//! so the binary also runs on machines without them and reports where it searched. Suggested
+//! reading order:
 //!
-//! 1. [`connect`]: a communicator for the ranks of a connected [`Group`].
-//! 2. `library.rs`: where NCCL is found; `communicator.rs`: its calls; `driver.rs`: CUDA's.
-//! 3. `ordering.rs`: orders transfers behind the work of the tensor library.
-//! 4. `engine.rs`: a communicator on a stream, for the thread that owns it.
-//! 5. [`mod@check`]: whether all of it works on this machine, and how fast it is.
+//! 1. [`connect`]: creates a communicator for the ranks of a connected [`Group`].
+//! 2. `library.rs` locates NCCL, `communicator.rs` wraps its calls, and `driver.rs` wraps CUDA.
+//! 3. `ordering.rs`: orders transfers after the tensor library's work.
+//! 4. `engine.rs`: a communicator and its stream, as driven by the communicator thread.
+//! 5. [`mod@check`]: tests that NCCL works on this machine, and measures its speed.
 //!
 //! # Several ranks on one device
 //!
-//! NCCL refuses two ranks of one host on one device. For tests each rank can be made a host of its
-//! own, by the environment of its process: a different `NCCL_HOSTID` each, `NCCL_NET=Socket` and
-//! `NCCL_SOCKET_IFNAME=lo`, so that they talk over the loopback interface. The program that starts
-//! the ranks has to set them, since the library reads its environment only once.
+//! NCCL rejects two ranks that share a host and a device. For tests, environment variables can make
+//! each rank appear as a separate host that communicates over the loopback interface: a distinct
+//! `NCCL_HOSTID` per process, `NCCL_NET=Socket` and `NCCL_SOCKET_IFNAME=lo`. The launcher must set
+//! them, because NCCL reads its environment only once.
 
 pub mod check;
 mod communicator;
@@ -42,34 +43,35 @@ pub use memory::{Adder, Memory};
 use engine::NcclEngine;
 use library::UniqueId;
 
-/// How one rank uses NCCL.
+/// One rank's NCCL options.
 #[derive(Clone, Debug, Default)]
 pub struct Options {
-    /// The index of its device among those that CUDA sees.
+    /// The index of the rank's device among those visible to CUDA.
     pub ordinal: u32,
-    /// NCCL's file, or its folder; `None`: `MUSTER_NCCL_LIB` or the search decides.
+    /// The NCCL library file or its directory. If `None`, `MUSTER_NCCL_LIB` or the default search
+    /// is used.
     pub library: Option<PathBuf>,
-    /// Why this rank takes no part, so that no rank does; `None` where it takes part.
+    /// If set, the reason why this rank opts out, which makes the connection fail on all ranks.
     pub refusal: Option<String>,
 }
 
-/// One rank's communicator of NCCL.
+/// One rank's NCCL communicator.
 #[derive(Debug)]
 pub struct Nccl {
     communicator: CommunicatorThread,
 }
 
-/// Connects the devices of all ranks of `group`, which all call this; `None` in a world of one,
-/// which needs no connection.
+/// Connects the devices of all ranks in `group`. All ranks must call this function. Returns `None`
+/// for a single-rank world, which needs no connection.
 ///
-/// Each rank first tells the others whether it can connect at all, so that all ranks name one
-/// without the library or without a device, and none waits for it; in the end, each tells whether
-/// it has connected.
+/// The ranks first exchange whether they can connect at all, so a rank without the library or a
+/// device is reported everywhere and no rank waits for it. Finally, they exchange whether they
+/// connected.
 ///
 /// # Errors
-/// [`Error::Device`] where this or another rank has no library or device, or NCCL fails: the group
-/// can still be used then, over the host. And the group's own: a rank that is lost, a revocation or
-/// the deadline ends it in milliseconds.
+/// Returns [`Error::Device`] if any rank has no library or device, or if NCCL fails. The group then
+/// remains usable for host communication. Also returns the group's errors: a lost rank, a
+/// revocation or the deadline interrupts the call within milliseconds.
 pub fn connect(
     group: &mut Group,
     options: &Options,
@@ -85,9 +87,9 @@ pub fn connect(
         .as_ref()
         .map(|(_, ready)| *ready)
         .map_err(Clone::clone);
-    let told = group.all_gather(Ready::to_bytes(&own), deadline)?;
-    let id = agree(&world, &told)?;
-    // An error of this rank's own was told to all, and so was found among theirs.
+    let replies = group.all_gather(Ready::to_bytes(&own), deadline)?;
+    let id = agree(&world, &replies)?;
+    // A local error was sent to all ranks, so `agree` has already returned it.
     let (library, _) = ready.map_err(|error| Error::Device { what: error.what })?;
 
     let (rank, size, ordinal) = (world.rank, world.size, options.ordinal);
@@ -98,11 +100,11 @@ pub fn connect(
     Ok(Some(Nccl { communicator }))
 }
 
-/// The message of a rank that can take part.
+/// The message from a rank that is able to use NCCL.
 #[derive(Clone, Copy)]
 struct Ready {
     version: u32,
-    /// The id by which the ranks find each other; only rank 0 makes one.
+    /// The NCCL unique id for the rendezvous. Only rank 0 creates one.
     id: Option<UniqueId>,
 }
 
@@ -121,7 +123,7 @@ impl Ready {
         Ok((library, Self { version, id }))
     }
 
-    /// 1, the version and the id, if there is one; or 0 and what is missing.
+    /// Encodes either 1, the version and the optional id, or 0 and the error message.
     fn to_bytes(this: &Result<Self, BulkError>) -> Vec<u8> {
         match this {
             Ok(ready) => {
@@ -133,9 +135,10 @@ impl Ready {
         }
     }
 
-    /// `Err` with what is missing there, or why the bytes say nothing.
+    /// Decodes a message. Returns the peer's error, or a description of a malformed message, as
+    /// `Err`.
     fn from_bytes(bytes: &[u8]) -> Result<Self, String> {
-        let garbled = || format!("{} bytes that say nothing about NCCL", bytes.len());
+        let garbled = || format!("malformed NCCL readiness message of {} bytes", bytes.len());
         let (is_ready, rest) = bytes.split_first().ok_or_else(garbled)?;
         if *is_ready == 0 {
             return Err(String::from_utf8_lossy(rest).into_owned());
@@ -150,12 +153,12 @@ impl Ready {
     }
 }
 
-/// Draws the conclusion from the messages of all ranks, by rank: the id by which they find each
-/// other, or why they cannot connect.
-fn agree(world: &Membership, told: &[Vec<u8>]) -> Result<UniqueId, Error> {
+/// Evaluates the messages of all ranks, given in rank order. Returns the unique id, or the reason
+/// why the ranks cannot connect.
+fn agree(world: &Membership, replies: &[Vec<u8>]) -> Result<UniqueId, Error> {
     let device = |what| Error::Device { what };
     let mut first: Option<Ready> = None;
-    for (rank, bytes) in world.ranks().zip(told) {
+    for (rank, bytes) in world.ranks().zip(replies) {
         let ready = Ready::from_bytes(bytes).map_err(|what| {
             if rank == world.rank {
                 device(what)
@@ -167,13 +170,14 @@ fn agree(world: &Membership, told: &[Vec<u8>]) -> Result<UniqueId, Error> {
         if ready.version != version {
             let theirs = ready.version;
             return Err(device(format!(
-                "rank 0 has NCCL {version} and rank {rank} has NCCL {theirs}: expected one version"
+                "rank 0 has NCCL {version} but rank {rank} has NCCL {theirs}: all ranks \
+                 need the same version"
             )));
         }
         first.get_or_insert(ready);
     }
     let id = first.and_then(|first| first.id);
-    id.ok_or_else(|| device("rank 0 did not say how the ranks find each other".to_owned()))
+    id.ok_or_else(|| device("rank 0 did not send an NCCL unique id".to_owned()))
 }
 
 impl Bulk for Nccl {

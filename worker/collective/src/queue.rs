@@ -1,36 +1,37 @@
-//! A bounded queue with lanes: the inbox of a rank, with one lane per peer.
+//! A bounded multi-producer queue with a separate limit per lane. A rank's inbox has one lane per
+//! peer.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-/// What a push does when its lane is full.
+/// The behavior of a push when its lane is full.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum WhenFull {
-    /// Fails, at [`MAX_QUEUED`] items. For frames of a collective: they share memory with vectors
-    /// that are alive anyway, their number is bounded by the protocol, and a rank that waited here
-    /// would not read, so that two ranks could wait for each other.
+    /// Fails at [`MAX_QUEUED`] items. Used for the frames of a collective: they share memory with
+    /// vectors that are live anyway, and the protocol bounds their number. A rank that blocked here
+    /// would stop reading, so two ranks could deadlock.
     Fail,
-    /// Waits while the lane holds [`MAX_WAITING`] items or more, until there is room, the queue is
-    /// closed or the given time has come (`None`: without a limit). For messages.
+    /// Blocks while the lane holds at least [`MAX_WAITING`] items, until there is space, the queue
+    /// is closed, or the deadline passes (`None`: no deadline). Used for messages.
     Wait(Option<Instant>),
 }
 
-/// A lane never holds more than this. An arena of 64 Gi elements over two ranks comes to half.
+/// The hard limit of items per lane. An arena of 64 Gi elements on two ranks needs half of it.
 pub(crate) const MAX_QUEUED: usize = 1 << 20;
 
-/// 64 MiB of full pieces: what a rank that is busy computing holds for each peer.
+/// The backpressure limit: a rank that is busy computing buffers 64 MiB of full pieces per peer.
 pub(crate) const MAX_WAITING: usize = 256;
 
-/// Why a push failed.
+/// The reason why a push failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum PushError {
     Full,
     Closed,
 }
 
-/// How a wait for items ended.
+/// The outcome of waiting for items.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Taken {
     Items,
@@ -43,17 +44,17 @@ pub(crate) enum Taken {
 pub(crate) struct Queue<T> {
     state: Mutex<State<T>>,
     arrived: Condvar,
-    room: Condvar,
+    space: Condvar,
     interrupted: AtomicBool,
 }
 
 #[derive(Debug)]
 struct State<T> {
     items: VecDeque<T>,
-    /// How many of `items` came by each lane.
+    /// The number of queued items per lane.
     queued: Vec<usize>,
     is_closed: bool,
-    /// Threads in a wait. Waking nobody would still be a call to the system.
+    /// The number of waiting threads. Notifying costs a system call even if there are none.
     num_asleep: usize,
 }
 
@@ -68,12 +69,12 @@ impl<T> Queue<T> {
         Self {
             state: Mutex::new(state),
             arrived: Condvar::new(),
-            room: Condvar::new(),
+            space: Condvar::new(),
             interrupted: AtomicBool::new(false),
         }
     }
 
-    /// Adds an item after all that came by the same lane.
+    /// Appends an item, preserving the order within its lane.
     pub(crate) fn push(&self, lane: usize, item: T, when_full: WhenFull) -> Result<(), PushError> {
         let mut state = self.lock();
         if state.queued.len() <= lane {
@@ -90,12 +91,12 @@ impl<T> Queue<T> {
                     return Ok(());
                 }
             };
-            state = wait(&self.room, state, until).ok_or(PushError::Full)?;
+            state = wait(&self.space, state, until).ok_or(PushError::Full)?;
         }
         Err(PushError::Closed)
     }
 
-    /// Moves all items to the end of `into`, waiting for the first one.
+    /// Appends all queued items to `into`, waiting until there is at least one.
     pub(crate) fn take(&self, into: &mut VecDeque<T>, until: Option<Instant>) -> Taken {
         let mut state = self.lock();
         loop {
@@ -110,7 +111,7 @@ impl<T> Queue<T> {
         }
     }
 
-    /// As [`Self::take`], or `None` where that would wait.
+    /// Like [`Self::take`], but returns `None` instead of blocking.
     pub(crate) fn try_take(&self, into: &mut VecDeque<T>) -> Option<Taken> {
         self.take_from(self.lock(), into).ok()
     }
@@ -125,7 +126,7 @@ impl<T> Queue<T> {
         } else if !state.items.is_empty() {
             into.append(&mut state.items);
             state.queued.fill(0);
-            notify(&self.room, state);
+            notify(&self.space, state);
             Ok(Taken::Items)
         } else if state.is_closed {
             Ok(Taken::Closed)
@@ -134,15 +135,15 @@ impl<T> Queue<T> {
         }
     }
 
-    /// Whether a push by this lane would not wait.
-    pub(crate) fn has_room(&self, lane: usize) -> bool {
+    /// Returns whether a push to this lane would succeed without blocking.
+    pub(crate) fn has_space(&self, lane: usize) -> bool {
         self.lock()
             .queued
             .get(lane)
             .is_none_or(|queued| *queued < MAX_WAITING)
     }
 
-    /// Refuses further items and forgets what is queued.
+    /// Rejects further items and discards the queued ones.
     pub(crate) fn clear(&self) {
         let forgotten = {
             let mut state = self.lock();
@@ -151,13 +152,13 @@ impl<T> Queue<T> {
             std::mem::take(&mut state.items)
         };
         self.arrived.notify_all();
-        self.room.notify_all();
+        self.space.notify_all();
         drop(forgotten);
     }
 
-    /// Makes every [`Self::take`], also a waiting one, answer [`Taken::Interrupted`].
+    /// Makes every current and future [`Self::take`] return [`Taken::Interrupted`].
     pub(crate) fn interrupt(&self) {
-        // Under the lock, so that no waiter is between its check and its sleep.
+        // Hold the lock so that no waiter can miss the flag between checking it and sleeping.
         let state = self.lock();
         self.interrupted.store(true, Ordering::SeqCst);
         drop(state);
@@ -169,7 +170,7 @@ impl<T> Queue<T> {
     }
 
     fn lock(&self) -> MutexGuard<'_, State<T>> {
-        // No code of ours panics while it holds the lock in a state that is half changed.
+        // Ignore poisoning: this crate never panics with the protected state partially updated.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -181,7 +182,7 @@ fn notify<T>(condition: &Condvar, state: MutexGuard<'_, State<T>>) {
     }
 }
 
-/// Waits for `condition`; `None` when the time has come.
+/// Waits for `condition`. Returns `None` if the deadline has already passed.
 fn wait<'a, T>(
     condition: &Condvar,
     mut state: MutexGuard<'a, State<T>>,
@@ -196,7 +197,7 @@ fn wait<'a, T>(
     Some(state)
 }
 
-/// `None` when the time has come.
+/// Returns the time until the deadline, or `None` if it has passed.
 pub(crate) fn time_left(until: Option<Instant>) -> Option<Duration> {
     let left = until.map_or(Duration::MAX, |until| {
         until.saturating_duration_since(Instant::now())
@@ -211,16 +212,18 @@ mod tests {
     use std::thread;
 
     #[test]
-    fn a_patient_push_goes_on_when_its_lane_has_room() {
+    fn blocking_push_resumes_when_its_lane_has_space() {
         let queue = Arc::new(Queue::new());
         for item in 0..MAX_WAITING {
-            queue.push(0, item, WhenFull::Wait(None)).expect("room");
+            queue
+                .push(0, item, WhenFull::Wait(None))
+                .expect("the queue has space");
         }
         let now = Some(Instant::now());
         assert_eq!(queue.push(0, 0, WhenFull::Wait(now)), Err(PushError::Full));
         queue
             .push(1, MAX_WAITING, WhenFull::Wait(now))
-            .expect("the other lane has room");
+            .expect("the other lane has space");
         let pusher = thread::spawn({
             let queue = Arc::clone(&queue);
             move || queue.push(0, MAX_WAITING + 1, WhenFull::Wait(None))
@@ -244,7 +247,9 @@ mod tests {
         assert_eq!(waiter.join().expect("no panic"), Taken::Interrupted);
 
         let queue = Queue::new();
-        queue.push(0, 7, WhenFull::Fail).expect("room");
+        queue
+            .push(0, 7, WhenFull::Fail)
+            .expect("the queue has space");
         queue.clear();
         assert_eq!(queue.push(0, 8, WhenFull::Fail), Err(PushError::Closed));
         assert_eq!(queue.take(&mut VecDeque::new(), None), Taken::Closed);

@@ -1,23 +1,24 @@
-//! The sans-IO machine of one canonical all-reduce: who sends which piece when.
+//! The sans-IO state machine of one canonical (fixed-order) all-reduce.
 //!
-//! The arena is cut into stripes, and each stripe into one piece per rank, its owner.
+//! The arena (the flat parameter vector) is split into stripes, and each stripe into one piece per
+//! rank, the piece's owner. Each rank also sends a *note*, opaque metadata for all other ranks.
 //!
 //! ```text
-//! New --Start--> Running --all pieces and notes are here--> Ended (Done)
-//!                   \-----Deadline, Revoke, Lost, a broken rule--> Ended (Failed)
+//! New --Start--> Running --all pieces and notes received--> Ended (Done)
+//!                   \-----Deadline, Revoke, Lost, protocol error--> Ended (Failed)
 //! ```
 //!
 //! 1. *Reduce-scatter:* every rank sends the pieces of its subtree sums to their owners, and its
-//!    note to everyone. An owner adds up a piece, in the order of the canonical tree, as soon as
-//!    it has that piece of every subtree.
-//! 2. *All-gather:* the owner sends the sum of the piece to everyone.
+//!    note to all ranks. An owner sums a piece in canonical tree order as soon as it has that piece
+//!    of every subtree.
+//! 2. *All-gather:* the owner sends the piece's total to all ranks.
 //!
-//! Each element is summed along the one tree over the logical shards wherever it is summed, so the
-//! bits do not depend on the number of ranks or on who holds what. A rank is done when it has
-//! every piece and every note; every other rank has then started the operation. That is why ranks
-//! are never more than one operation apart.
+//! Every element is summed along the same tree over the logical shards, so the result does not
+//! depend on the number of ranks or on the shard assignment. A rank finishes when it has every
+//! piece and every note, which implies that all other ranks have started the operation. Ranks are
+//! therefore never more than one operation apart.
 //!
-//! The machine knows no clock and no socket, and does not fence generations: its driver admits
+//! The state machine has no clock or socket, and does not fence generations. Its caller validates
 //! frames ([`crate::frame`]) and matches them to operations ([`crate::group`]).
 
 mod operation;
@@ -39,42 +40,42 @@ use crate::values::{Subtree, Values};
 pub(crate) use operation::holders;
 pub use operation::{MAX_NOTE_BYTES, Operation};
 
-/// The result of an all-reduce, the same at every rank.
+/// The result of an all-reduce, identical on every rank.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Reduced {
     /// The sum over all logical shards: one value per element of the arena.
     pub vector: Arc<Vec<f32>>,
-    /// Every rank's note, by rank.
+    /// Every rank's note, in rank order.
     pub notes: Vec<Vec<u8>>,
 }
 
-/// An event that the machine reacts to.
+/// An input event for the state machine.
 #[derive(Clone, Debug)]
 pub enum Input {
-    /// Begin; once.
+    /// Starts the operation. Sent once.
     Start,
-    /// An admitted frame of this operation. The parts of a note come in their order;
-    /// frames may come before `Start`.
+    /// A validated frame of this operation. The parts of a note arrive in order. Frames may arrive
+    /// before `Start`.
     Frame {
-        /// The rank whose connection it came on.
+        /// The rank on whose connection the frame arrived.
         from: RankId,
-        /// The frame itself.
+        /// The received frame.
         frame: Frame,
     },
-    /// The operation's time is over.
+    /// The operation's deadline has passed.
     Deadline,
-    /// The generation is closed.
+    /// The generation was revoked.
     Revoke,
-    /// A rank is gone; every frame that it had sent was handed over before.
+    /// A rank was lost. All frames that it sent have already been delivered.
     Lost {
-        /// The rank that is gone.
+        /// The lost rank.
         rank: RankId,
-        /// How the loss was seen.
+        /// The way the loss was detected.
         reason: LossReason,
     },
 }
 
-/// An action that the machine asks for.
+/// An action that the state machine requests.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Output {
     /// Send this frame.
@@ -84,9 +85,9 @@ pub enum Output {
         /// The frame to send.
         frame: Frame,
     },
-    /// The result is whole: call [`Reduction::finish`]. Nothing follows.
+    /// The result is complete: call [`Reduction::finish`]. No output follows.
     Done,
-    /// The operation has failed. Nothing follows.
+    /// The operation has failed. No output follows.
     Failed(Error),
 }
 
@@ -97,7 +98,7 @@ enum Phase {
     Ended,
 }
 
-/// One canonical all-reduce, as one rank sees it.
+/// One rank's state in a canonical all-reduce.
 #[derive(Debug)]
 pub struct Reduction {
     membership: Membership,
@@ -109,22 +110,22 @@ pub struct Reduction {
     leaves: Vec<(Run, RankId)>,
     mine: Vec<Subtree>,
     note: Bytes,
-    /// By stripe: whether this rank's sums of it are on their way.
-    is_brought: Vec<bool>,
-    /// This rank's pieces, as far as they are not summed yet.
+    /// For each stripe, whether this rank's sums have been sent.
+    is_sent: Vec<bool>,
+    /// The inputs collected so far for each piece that this rank owns.
     sums: Vec<PieceSum>,
-    /// Per owner, which totals have arrived.
+    /// For each owner, the totals that have arrived.
     totals: Vec<Vec<bool>>,
     notes: Vec<NoteState>,
-    /// Per rank, how many sums, totals and whole notes are still to come from it.
+    /// For each rank, the number of outstanding sums, totals and complete notes.
     owed: Vec<usize>,
     vector: Vec<f32>,
-    /// The result of a world of one rank that already holds it.
+    /// The result, if this is a single-rank world that already holds the complete sum.
     whole: Option<Arc<Vec<f32>>>,
     phase: Phase,
 }
 
-/// A piece that is being summed: its parts, by leaf, as far as they have arrived.
+/// A piece that is being summed, with the parts received so far, indexed by leaf.
 #[derive(Debug)]
 struct PieceSum {
     parts: Vec<Option<Values>>,
@@ -133,12 +134,12 @@ struct PieceSum {
 
 #[derive(Debug)]
 enum NoteState {
-    Coming(Assembly),
-    Whole(Vec<u8>),
+    Partial(Assembly),
+    Complete(Vec<u8>),
 }
 
 impl Reduction {
-    /// The one surface of the machine: takes an input, and appends the actions that follow.
+    /// Processes an input, and appends the resulting actions to `outputs`.
     ///
     /// After `Done` or `Failed` every input is ignored.
     pub fn handle(&mut self, input: Input, outputs: &mut Vec<Output>) {
@@ -170,7 +171,7 @@ impl Reduction {
         }
     }
 
-    /// The ranks from which something is still to come, in order.
+    /// Returns the ranks with outstanding frames, in ascending order.
     #[must_use]
     pub fn waiting_for(&self) -> Vec<RankId> {
         self.membership
@@ -179,15 +180,15 @@ impl Reduction {
             .collect()
     }
 
-    /// The result, or `None` before [`Output::Done`].
+    /// Returns the result, or `None` before [`Output::Done`].
     #[must_use]
     pub fn finish(self) -> Option<Reduced> {
         if self.phase != Phase::Ended || self.owed.iter().any(|owed| *owed > 0) {
             return None;
         }
         let note = |note| match note {
-            NoteState::Whole(note) => Some(note),
-            NoteState::Coming(_) => None,
+            NoteState::Complete(note) => Some(note),
+            NoteState::Partial(_) => None,
         };
         let notes = self.notes.into_iter().map(note).collect::<Option<_>>()?;
         let vector = self.whole.unwrap_or_else(|| Arc::new(self.vector));
@@ -202,12 +203,12 @@ impl Reduction {
     ) -> Result<(), Error> {
         let broken = |what: String| Error::Protocol { rank: from, what };
         if from == self.membership.rank || from.0 >= self.membership.size {
-            return Err(broken("it is no peer of this world".to_owned()));
+            return Err(broken("it is not a peer in this world".to_owned()));
         }
         if frame.step != self.step {
             let (theirs, ours) = (frame.step, self.step);
             return Err(broken(format!(
-                "it is at step {theirs} where this rank is at step {ours}"
+                "it is at step {theirs}, but this rank is at step {ours}"
             )));
         }
         match frame.body {
@@ -230,30 +231,30 @@ impl Reduction {
                 .receive_total(from, piece as usize, &values)
                 .map_err(broken),
             Body::Message(_) | Body::Goodbye(_) | Body::Alive => Err(broken(
-                "a frame that is no part of an all-reduce".to_owned(),
+                "received a frame that is not part of an all-reduce".to_owned(),
             )),
         }
     }
 
     fn receive_note(&mut self, from: RankId, part: &Part) -> Result<(), String> {
         let index = Membership::index(from);
-        let NoteState::Coming(assembly) = &mut self.notes[index] else {
-            return Err("a second note".to_owned());
+        let NoteState::Partial(assembly) = &mut self.notes[index] else {
+            return Err("received a second note".to_owned());
         };
         let text = assembly.add(part).map_err(|()| {
             format!(
-                "part {} of {} of its note out of order",
+                "received note part {} of {} out of order",
                 part.part, part.num_parts
             )
         })?;
         if let Some(text) = text {
-            self.notes[index] = NoteState::Whole(text);
+            self.notes[index] = NoteState::Complete(text);
             self.owed[index] -= 1;
         }
         Ok(())
     }
 
-    /// Keeps one part of a piece; returns whether that was the piece's last part.
+    /// Stores one part of a piece, and returns whether it was the last missing part.
     fn receive_sum(
         &mut self,
         from: RankId,
@@ -262,23 +263,25 @@ impl Reduction {
         values: Values,
     ) -> Result<bool, String> {
         let range = self.piece(self.membership.rank, piece);
-        let range = range.ok_or_else(|| format!("a sum of piece {piece}, which does not exist"))?;
+        let range = range
+            .ok_or_else(|| format!("received a sum for piece {piece}, which does not exist"))?;
         if values.len() != range.len() {
             let (expected, len) = (range.len(), values.len());
             return Err(format!(
-                "{len} values for piece {piece}, which has {expected}"
+                "received {len} values for piece {piece}, which has {expected}"
             ));
         }
         let leaf = self.leaves.binary_search(&(subtree, from));
-        let leaf =
-            leaf.map_err(|_| format!("a sum of shards {subtree}, which it does not hold"))?;
-        // A piece that is already summed has no parts any more.
+        let leaf = leaf.map_err(|_| {
+            format!("received a sum of shards {subtree}, which the sender does not hold")
+        })?;
+        // A piece that was already summed has no part slots left.
         let sum = &mut self.sums[piece];
         match sum.parts.get_mut(leaf) {
             Some(part @ None) => *part = Some(values),
             _ => {
                 return Err(format!(
-                    "a second sum of shards {subtree} for piece {piece}"
+                    "received a second sum of shards {subtree} for piece {piece}"
                 ));
             }
         }
@@ -289,23 +292,23 @@ impl Reduction {
 
     fn receive_total(&mut self, from: RankId, piece: usize, values: &Values) -> Result<(), String> {
         let range = self.piece(from, piece);
-        let range = range.ok_or_else(|| format!("total {piece}, which does not exist"))?;
+        let range = range.ok_or_else(|| format!("received total {piece}, which does not exist"))?;
         if values.len() != range.len() {
             let (expected, len) = (range.len(), values.len());
             return Err(format!(
-                "{len} values for total {piece}, which has {expected}"
+                "received {len} values for total {piece}, which has {expected}"
             ));
         }
         let index = Membership::index(from);
         if std::mem::replace(&mut self.totals[index][piece], true) {
-            return Err(format!("total {piece} a second time"));
+            return Err(format!("received total {piece} a second time"));
         }
         self.vector[range].copy_from_slice(values);
         self.owed[index] -= 1;
         Ok(())
     }
 
-    /// Adds up a piece of which every part is here, and sends the sum to everyone.
+    /// Sums a piece whose parts have all arrived, and sends the total to all peers.
     fn sum(&mut self, piece: usize, outputs: &mut Vec<Output>) {
         let mut parts = std::mem::take(&mut self.sums[piece].parts);
         let leaves = &self.leaves;
@@ -330,7 +333,7 @@ impl Reduction {
     }
 
     fn lose(&self, rank: RankId, reason: LossReason) -> Result<(), Error> {
-        // A rank that has left after it sent all that this operation needs is no loss to it.
+        // A rank that left after sending everything this operation needs does not fail it.
         let is_needed = match reason {
             LossReason::Reported { by } => self.needs(rank) || self.needs(by),
             _ => self.needs(rank),
@@ -348,7 +351,7 @@ impl Reduction {
             .is_some_and(|owed| *owed > 0)
     }
 
-    /// The elements of a piece that is reduced and not just kept.
+    /// Returns the element range of a piece, or `None` if it does not exist or needs no reduction.
     fn piece(&self, owner: RankId, piece: usize) -> Option<Range<usize>> {
         if self.whole.is_some() {
             None

@@ -1,10 +1,13 @@
-//! Memory that two ranks of one host share: for each direction, slots that hold one frame each.
+//! Shared memory between two ranks on one host, with single-frame slots for each direction.
 //!
-//! A slot belongs to the sender while its *ticket* is 0. The sender fills it and sets the ticket to the number of the
-//! frame, from 1; then it belongs to the receiver, which reads it in place and sets the ticket to 0 again. There is no
-//! lock, so a rank may die anywhere: a frame is there whole, or not at all. The memory has no name, and goes with the
-//! last process that has it. Pages that were never written take no room, and the first free slot is the one used.
-#![expect(unsafe_code, reason = "memory that another process maps, too")]
+//! The sender owns a slot while its *ticket* is 0. It fills the slot and sets the ticket to the
+//! frame's one-based sequence number. The receiver then owns the slot, reads it in place, and
+//! resets the ticket to 0. There is no lock, so a rank may crash at any point: a frame is either
+//! complete or absent.
+//!
+//! The memory is anonymous and is freed when the last process releases it. Pages that were never
+//! written use no memory, so the sender always picks the first free slot.
+#![expect(unsafe_code, reason = "accesses memory that another process also maps")]
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -19,36 +22,38 @@ use rustix::process::{Resource, getrlimit};
 use crate::frame::{HEADER_BYTES, PART_BYTES};
 
 const MIN_SLOTS: usize = 2;
-/// The tickets of one direction fill a cache line.
+/// The maximum number of slots per direction, whose tickets fill one cache line.
 const MAX_SLOTS: usize = 8;
-/// The slots that a rank sends from, to all its neighbours together, unless that leaves too few for each.
-const SLOTS_OF_A_RANK: usize = 32;
+/// A rank's total number of send slots across all local peers, unless that leaves too few per peer.
+const SLOTS_PER_RANK: usize = 32;
 const SLOT_BYTES: usize = HEADER_BYTES + PART_BYTES;
 
-/// Each side has so many words before the slots: the tickets of what it sends, in another cache line its wish, and
-/// in the last one a goodbye that found no slot.
+/// The number of control words per side, stored before the slots. They hold the tickets of outgoing
+/// slots, the wakeup request in a separate cache line, and, in the last cache line, a goodbye that
+/// found no free slot.
 const SIDE_WORDS: usize = 32;
-const WISH_WORD: usize = 16;
+const WAKEUP_WORD: usize = 16;
 const GOODBYE_WORD: usize = SIDE_WORDS - HEADER_BYTES / size_of::<u64>();
 const HEAD_BYTES: usize = 2 * SIDE_WORDS * size_of::<u64>();
 
-/// The shared memory, as one of its two ranks has it.
+/// One rank's mapping of the shared memory.
 #[derive(Debug)]
 pub(crate) struct Slots {
     map: MmapRaw,
-    /// Of each direction.
+    /// The number of slots per direction.
     num_slots: usize,
-    /// 0 for the rank that made the memory, 1 for the other.
+    /// 0 for the rank that created the memory, 1 for the other.
     side: usize,
-    num_lent: AtomicUsize,
+    num_borrowed: AtomicUsize,
 }
 
 impl Slots {
-    /// New memory for a rank with `num_neighbours` peers on its host, and the file by which one of them opens it.
+    /// Creates memory for a rank with `num_neighbours` local peers. Also returns the file to pass
+    /// to one peer.
     pub(crate) fn create(num_neighbours: usize) -> io::Result<(Self, OwnedFd)> {
-        let num_slots = (SLOTS_OF_A_RANK / num_neighbours.max(1)).clamp(MIN_SLOTS, MAX_SLOTS);
+        let num_slots = (SLOTS_PER_RANK / num_neighbours.max(1)).clamp(MIN_SLOTS, MAX_SLOTS);
         let len = num_bytes(num_slots) as u64;
-        // The limit holds for this file, too, and beyond it the system sends a signal that kills.
+        // The file size limit applies to memfds too, and exceeding it raises a fatal `SIGXFSZ`.
         if getrlimit(Resource::Fsize)
             .current
             .is_some_and(|most| most < len)
@@ -64,13 +69,13 @@ impl Slots {
         Ok((Self::map(&file, 0)?, file))
     }
 
-    /// The memory that the other rank has made.
+    /// Maps memory that the other rank created.
     pub(crate) fn open(file: &OwnedFd) -> io::Result<Self> {
         Self::map(file, 1)
     }
 
     fn map(file: &OwnedFd, side: usize) -> io::Result<Self> {
-        // A file that became shorter would kill whoever reads its end.
+        // If the file shrank, reading past its new end would kill the process with `SIGBUS`.
         if !fs::fcntl_get_seals(file)?.contains(SealFlags::SHRINK) {
             return Err(io::ErrorKind::InvalidData.into());
         }
@@ -79,13 +84,13 @@ impl Slots {
             (MIN_SLOTS..=MAX_SLOTS).find(|num_slots| num_bytes(*num_slots) == map.len());
         Ok(Self {
             num_slots: num_slots.ok_or(io::ErrorKind::InvalidData)?,
-            num_lent: AtomicUsize::new(0),
+            num_borrowed: AtomicUsize::new(0),
             map,
             side,
         })
     }
 
-    /// The one writer and the one reader of this side.
+    /// Splits this side into its only writer and its only reader.
     pub(crate) fn split(self) -> (Writer, Reader) {
         let slots = Arc::new(self);
         let writer = Writer {
@@ -95,27 +100,27 @@ impl Slots {
         (writer, Reader { slots, next: 1 })
     }
 
-    /// Says whether this side wishes to be woken when the other one has written or read a frame.
-    pub(crate) fn wish(&self, to_be_woken: bool) {
-        self.words(self.side)[WISH_WORD].store(to_be_woken.into(), SeqCst);
+    /// Sets whether this side wants to be woken when the other side writes or reads a frame.
+    pub(crate) fn request_wakeup(&self, wants_wakeup: bool) {
+        self.words(self.side)[WAKEUP_WORD].store(wants_wakeup.into(), SeqCst);
     }
 
-    /// Whether the other side is to be woken now; true once for each of its wishes.
-    pub(crate) fn take_wish(&self) -> bool {
-        let wish = &self.words(1 - self.side)[WISH_WORD];
-        wish.load(SeqCst) != 0 && wish.swap(0, SeqCst) != 0
+    /// Consumes the other side's wakeup request, and returns whether there was one.
+    pub(crate) fn take_wakeup_request(&self) -> bool {
+        let request = &self.words(1 - self.side)[WAKEUP_WORD];
+        request.load(SeqCst) != 0 && request.swap(0, SeqCst) != 0
     }
 
-    /// Leaves a header for the other side to find when this one has gone.
+    /// Stores a goodbye header for the other side to read after this side has disconnected.
     pub(crate) fn leave_goodbye(&self, header: &[u8; HEADER_BYTES]) {
         let words = &self.words(self.side)[GOODBYE_WORD..];
-        // The first word, which is never 0, says that the others are there.
+        // Write the first word last: it is never 0, and signals that the others are valid.
         for (word, bytes) in words.iter().zip(header.as_chunks().0).rev() {
             word.store(u64::from_ne_bytes(*bytes), SeqCst);
         }
     }
 
-    /// What the other side, which has gone, has left; once.
+    /// Takes the goodbye header that the other side stored before it disconnected, if any.
     pub(crate) fn take_goodbye(&self) -> Option<[u8; HEADER_BYTES]> {
         let words = &self.words(1 - self.side)[GOODBYE_WORD..];
         let taken: [u64; SIDE_WORDS - GOODBYE_WORD] =
@@ -124,12 +129,13 @@ impl Slots {
     }
 
     fn words(&self, side: usize) -> &[AtomicU64; SIDE_WORDS] {
-        // SAFETY: the mapping begins at a page and is longer than the head, which both processes use as atomics alone.
+        // SAFETY: the mapping is page-aligned and longer than the control words, which both
+        // processes access only atomically.
         let head = unsafe { &*self.map.as_ptr().cast::<[[AtomicU64; SIDE_WORDS]; 2]>() };
         &head[side]
     }
 
-    /// The first slot of `sender` that has this ticket.
+    /// Returns the first of `sender`'s slots that has this ticket.
     fn find(&self, sender: usize, ticket: u64) -> Option<usize> {
         let tickets = &self.words(sender)[..self.num_slots];
         tickets
@@ -147,7 +153,7 @@ fn num_bytes(num_slots: usize) -> usize {
     HEAD_BYTES + 2 * num_slots * SLOT_BYTES
 }
 
-/// Fills slots.
+/// The sending side, which fills slots.
 #[derive(Debug)]
 pub(crate) struct Writer {
     slots: Arc<Slots>,
@@ -159,11 +165,11 @@ impl Writer {
         &self.slots
     }
 
-    pub(crate) fn has_room(&self) -> bool {
+    pub(crate) fn has_space(&self) -> bool {
         self.slots.find(self.slots.side, 0).is_some()
     }
 
-    /// Hands a frame over; an error where it fits no free slot.
+    /// Publishes a frame. Returns an error if no slot is free or the frame does not fit.
     pub(crate) fn write(&mut self, header: &[u8; HEADER_BYTES], payload: &[u8]) -> io::Result<()> {
         let side = self.slots.side;
         let at = self
@@ -171,7 +177,8 @@ impl Writer {
             .find(side, 0)
             .filter(|_| payload.len() <= PART_BYTES);
         let at = at.ok_or(io::ErrorKind::StorageFull)?;
-        // SAFETY: the slot lies in the mapping. Its ticket is 0, so nobody reads it, and this is its only writer.
+        // SAFETY: the slot is within the mapping. Its ticket is 0, so it has no reader, and this is
+        // its only writer.
         let slot = unsafe { &mut *self.slots.slot(side, at) };
         slot[..HEADER_BYTES].copy_from_slice(header);
         slot[HEADER_BYTES..][..payload.len()].copy_from_slice(payload);
@@ -181,7 +188,7 @@ impl Writer {
     }
 }
 
-/// Takes slots in the order in which they were filled.
+/// The receiving side, which reads slots in the order they were filled.
 #[derive(Debug)]
 pub(crate) struct Reader {
     slots: Arc<Slots>,
@@ -193,28 +200,29 @@ impl Reader {
         &self.slots
     }
 
-    pub(crate) fn read(&mut self) -> Option<Lent> {
+    pub(crate) fn read(&mut self) -> Option<SlotGuard> {
         let at = self.slots.find(1 - self.slots.side, self.next)?;
         self.next += 1;
-        self.slots.num_lent.fetch_add(1, Relaxed);
-        Some(Lent {
+        self.slots.num_borrowed.fetch_add(1, Relaxed);
+        Some(SlotGuard {
             slots: Arc::clone(&self.slots),
             at,
         })
     }
 }
 
-/// A filled slot, which goes back to its sender when this is dropped.
+/// A filled slot, which is returned to its sender on drop.
 #[derive(Debug)]
-pub(crate) struct Lent {
+pub(crate) struct SlotGuard {
     slots: Arc<Slots>,
     at: usize,
 }
 
-impl Lent {
-    /// Whether it may be kept for any time. Half of the slots may not: the frame that its holder waits for needs one.
+impl SlotGuard {
+    /// Returns whether the slot may be held indefinitely. At most half of the slots may be, because
+    /// the frame that the holder is waiting for needs a free one.
     pub(crate) fn may_be_kept(&self) -> bool {
-        self.slots.num_lent.load(Relaxed) <= self.slots.num_slots / 2
+        self.slots.num_borrowed.load(Relaxed) <= self.slots.num_slots / 2
     }
 
     pub(crate) fn header(&self) -> [u8; HEADER_BYTES] {
@@ -224,22 +232,22 @@ impl Lent {
             .expect("a slot is longer than a header")
     }
 
-    /// All the room behind the header, which begins at a cache line.
+    /// Returns all the space after the header, which is aligned to a cache line.
     pub(crate) fn payload(&self) -> &[u8] {
         &self.bytes()[HEADER_BYTES..]
     }
 
     fn bytes(&self) -> &[u8; SLOT_BYTES] {
-        // SAFETY: the slot lies in the mapping, which `slots` keeps. Its sender, a rank that has shown the job's token,
-        // does not write it until the drop has cleared its ticket.
+        // SAFETY: the slot is within the mapping, which `slots` keeps alive. The sender, a rank
+        // authenticated by the job's token, does not write to it until `drop` clears its ticket.
         unsafe { &*self.slots.slot(1 - self.slots.side, self.at) }
     }
 }
 
-impl Drop for Lent {
+impl Drop for SlotGuard {
     fn drop(&mut self) {
         self.slots.words(1 - self.slots.side)[self.at].store(0, SeqCst);
-        self.slots.num_lent.fetch_sub(1, Relaxed);
+        self.slots.num_borrowed.fetch_sub(1, Relaxed);
     }
 }
 
@@ -248,20 +256,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn frames_keep_their_order_and_their_bytes_whichever_slots_are_kept() {
+    fn frames_keep_order_and_content_while_slots_are_retained() {
         for (num_neighbours, num_slots) in [(1, 8), (7, 4), (100, 2)] {
             let (made, file) = Slots::create(num_neighbours).expect("memory");
             let (mut writer, _) = made.split();
             let (_, mut reader) = Slots::open(&file).expect("the same memory").split();
             let (mut written, mut kept) = (0, Vec::new());
             for number in 0..100 {
-                while writer.has_room() {
+                while writer.has_space() {
                     writer
                         .write(&[written; HEADER_BYTES], &vec![written; PART_BYTES])
-                        .expect("room");
+                        .expect("the queue has space");
                     written += 1;
                 }
-                let slot = reader.read().expect("kept slots leave room for others");
+                let slot = reader
+                    .read()
+                    .expect("retained slots leave space for other frames");
                 assert_eq!(slot.header(), [number; HEADER_BYTES]);
                 if number % 3 == 1 && slot.may_be_kept() {
                     kept.push((number, slot));
@@ -276,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_may_shrink_or_has_another_length_is_refused() {
+    fn shrinkable_or_wrongly_sized_file_is_rejected() {
         for (len, seals) in [
             (num_bytes(2), SealFlags::GROW),
             (num_bytes(2) - 1, SealFlags::SHRINK),
@@ -284,7 +294,7 @@ mod tests {
             let file = fs::memfd_create("test", MemfdFlags::ALLOW_SEALING).expect("a file");
             fs::ftruncate(&file, len as u64).expect("a length");
             fs::fcntl_add_seals(&file, seals).expect("seals");
-            let refused = Slots::open(&file).expect_err("it is no memory of a link");
+            let refused = Slots::open(&file).expect_err("the file is not valid link memory");
             assert_eq!(refused.kind(), io::ErrorKind::InvalidData);
         }
     }

@@ -1,10 +1,10 @@
-//! The driver for ranks on hosts that reach each other by TCP.
+//! The TCP transport, for ranks in separate processes or on separate hosts.
 //!
-//! Every two ranks share one connection, of one stream or several. The lower rank dials; the higher one has bound its
-//! [`Listener`] before it told anyone the address. Streams belong to one generation: a new
-//! generation connects and shakes hands anew, on the same port ([`handshake`]). Two ranks of one host
-//! share memory instead (`tcp/local.rs`). What an established connection does is in `links.rs`;
-//! bytes are described in [`crate::frame`].
+//! Each pair of ranks shares one connection of one or more streams. The lower rank dials; the
+//! higher rank binds its [`Listener`] before publishing the address. Streams belong to one
+//! generation, so a new generation reconnects to the same port and repeats the [`handshake`]. Ranks
+//! on the same host use shared memory instead (`tcp/local.rs`). See `links.rs` for established
+//! connections and [`crate::frame`] for the wire format.
 
 pub mod handshake;
 pub(crate) mod local;
@@ -25,25 +25,25 @@ use crate::membership::Membership;
 
 pub use seal::Token;
 
-/// Connections that wait to be accepted; a whole world may dial at once.
+/// The accept backlog, sized so that an entire world can connect at once.
 const BACKLOG: i32 = 1024;
 
-/// A bound port on which the lower ranks will dial.
+/// A bound port that accepts connections from lower ranks.
 #[derive(Debug)]
 pub struct Listener {
     socket: Socket,
-    /// For ranks of the same host.
+    /// The Unix socket for ranks on the same host.
     local: Option<Socket>,
     addr: SocketAddr,
     num_streams: Option<NonZero<u8>>,
-    pub(crate) num_processors: usize,
+    pub(crate) num_cpus: usize,
 }
 
 impl Listener {
-    /// Binds a free port of `ip`.
+    /// Binds a free port on `ip`.
     ///
     /// # Errors
-    /// The system's, for example when `ip` is no address of this host.
+    /// Returns an error if the socket cannot be bound, for example if `ip` is not a local address.
     pub fn bind(ip: IpAddr) -> io::Result<Self> {
         let socket = listen(&SocketAddr::new(ip, 0).into(), Type::STREAM)?;
         let addr = socket
@@ -54,14 +54,14 @@ impl Listener {
             local: local::name(addr)
                 .and_then(|name| listen(&name, local::KIND))
                 .ok(),
-            num_processors: std::thread::available_parallelism().map_or(1, usize::from),
+            num_cpus: std::thread::available_parallelism().map_or(1, usize::from),
             num_streams: None,
             socket,
             addr,
         })
     }
 
-    /// A listener whose rank uses TCP with the ranks of its own host, too.
+    /// Disables shared memory, so that this rank also uses TCP for peers on the same host.
     #[must_use]
     pub fn without_shared_memory(self) -> Self {
         Self {
@@ -70,7 +70,7 @@ impl Listener {
         }
     }
 
-    /// A listener whose rank opens so many TCP streams to each rank that it dials.
+    /// Sets the number of TCP streams that this rank opens to each rank it dials.
     #[must_use]
     pub fn with_streams(self, num_streams: NonZero<u8>) -> Self {
         Self {
@@ -79,7 +79,7 @@ impl Listener {
         }
     }
 
-    /// The address of this listener, port included.
+    /// Returns the listener's address, including the port.
     #[must_use]
     pub fn addr(&self) -> SocketAddr {
         self.addr
@@ -94,25 +94,26 @@ fn listen(addr: &SockAddr, kind: Type) -> io::Result<Socket> {
     Ok(socket)
 }
 
-/// Connects this rank with every other of its world; `peers` are their listeners' addresses, by rank
-/// (this rank's own is not used). Returns when all connections stand. The port stays bound for later
-/// worlds: a connection that is dialled in the meantime waits, and is refused or welcomed then.
+/// Connects this rank to all other ranks of its world, and returns once all connections are
+/// established. `peers` holds the listener addresses in rank order; this rank's entry is not
+/// dialed. The port stays bound for later worlds. Connections that arrive in between wait, and are
+/// accepted or rejected by the next call.
 ///
-/// Strangers, other generations and silent connections are refused and counted ([`Group::counters`]);
-/// they disturb no rank. A peer that does not welcome this rank yet is dialled again until the
-/// deadline; one at whose address nothing answers at all, for twice `detect`.
+/// Unknown peers, other generations and idle connections are rejected and counted
+/// ([`Group::counters`]) without affecting any rank. A peer that does not accept this rank yet is
+/// retried until the deadline. An address that does not respond at all is retried for twice
+/// `detect`.
 ///
-/// A peer from which nothing at all comes for `detect` is lost, as
-/// [`LossReason::Silent`](crate::LossReason::Silent), although its connection stands; ranks that
-/// have nothing to say tell each other so four times as often. All ranks of a world say the same
-/// `detect`, which is a time in which no thread is held up and no packet is under way: below some
-/// tens of milliseconds it finds busy machines rather than dead ones.
+/// `detect` is the failure detection timeout. A connected peer that sends nothing for this long is
+/// lost with [`LossReason::Silent`](crate::LossReason::Silent). Idle ranks send four heartbeats per
+/// `detect`. All ranks must use the same value, and it must exceed normal scheduling and network
+/// delays: below a few tens of milliseconds, it detects busy machines instead of failed ones.
 ///
 /// # Errors
-/// [`Error::TimedOut`] with the ranks that are missing or cannot be reached, [`Error::Revoked`]
-/// when `revoker` (which becomes the group's) is used meanwhile, [`Error::Invalid`] for arguments
-/// that fit no world or a revoker of another group, [`Error::System`] when the system gives no
-/// socket or thread.
+/// Returns [`Error::TimedOut`] with the missing or unreachable ranks, [`Error::Revoked`] if
+/// `revoker` (which the group takes over) is triggered during the call, [`Error::Invalid`] for
+/// inconsistent arguments or another group's revoker, and [`Error::System`] if a socket or thread
+/// cannot be created.
 pub fn connect(
     listener: &Listener,
     membership: Membership,
@@ -129,11 +130,13 @@ pub fn connect(
     if peers.len() != membership.len() {
         let (len, size) = (peers.len(), membership.size);
         return Err(invalid(format!(
-            "{len} addresses for a world of {size} ranks"
+            "got {len} addresses for a world of {size} ranks"
         )));
     }
     if detect.is_zero() {
-        return Err(invalid("every peer is silent for no time".to_owned()));
+        return Err(invalid(
+            "the failure detection timeout must not be zero".to_owned(),
+        ));
     }
     if !revoker.claim() {
         return Err(invalid("the revoker belongs to another group".to_owned()));
@@ -145,7 +148,7 @@ pub fn connect(
     let is_here = |peer: &&SocketAddr| peer.ip() == listener.addr.ip();
     let host = Host {
         num_ranks: peers.iter().filter(is_here).count().max(1),
-        num_processors: listener.num_processors,
+        num_cpus: listener.num_cpus,
     };
     let connector = mesh::Connector {
         listener,
@@ -166,7 +169,7 @@ pub fn connect(
     let group = Group::new(membership, Box::new(links), revoker.clone(), counters);
     match connected {
         Ok(()) => Ok(group),
-        // To peers that are connected already, an end without a goodbye would look like a death.
+        // Send a goodbye: peers that are already connected would mistake a plain close for a crash.
         Err(error) => Err(group.give_up(error)),
     }
 }

@@ -1,9 +1,9 @@
-//! Values whose sum depends on the order, and the plain sums that results are compared with.
+//! Test helpers: values whose sum depends on the order of additions, and reference sums.
 
 use muster_cluster::tree::{self, Run};
 
-/// The contribution of a shard: magnitudes from 1e-6 to 1e6 with both signs, and zeros of both
-/// signs, so that another order of additions gives other bits almost everywhere.
+/// Generates a shard's contribution, with magnitudes from 1e-6 to 1e6 and zeros, of both signs. A
+/// different summation order changes the result in almost every element.
 pub(crate) fn shard_values(shard: u32, num_elements: usize) -> Vec<f32> {
     let magnitudes: [f32; 13] = std::array::from_fn(|at| 10f32.powi(at as i32 - 6));
     let mut state = u64::from(shard).wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ 0x1234_5678;
@@ -25,7 +25,7 @@ pub(crate) fn shard_values(shard: u32, num_elements: usize) -> Vec<f32> {
     (0..num_elements).map(|_| value(next())).collect()
 }
 
-/// The sum of the shards of `node` along the canonical tree, on one thread, one vector at a time.
+/// Computes the reference sum of the shards in `node` along the canonical tree, on one thread.
 pub(crate) fn tree_sum(node: Run, num_elements: usize) -> Vec<f32> {
     match tree::split(node) {
         None => shard_values(node.start, num_elements),
@@ -39,13 +39,13 @@ pub(crate) fn tree_sum(node: Run, num_elements: usize) -> Vec<f32> {
     }
 }
 
-/// The bits of the values, for comparisons that tell -0.0 from 0.0.
+/// Returns the bit patterns of `values`, for comparisons that distinguish -0.0 from 0.0.
 pub(crate) fn bits(values: &[f32]) -> Vec<u32> {
     values.iter().map(|value| value.to_bits()).collect()
 }
 
 #[test]
-fn the_order_of_the_sum_matters_for_these_values() {
+fn summation_order_affects_the_test_values() {
     let forwards = (0..8).map(|shard| shard_values(shard, 1000));
     let forwards = forwards.reduce(|a, b| a.iter().zip(&b).map(|(a, b)| a + b).collect());
     let differing = forwards

@@ -1,4 +1,5 @@
-//! Vectors that are shared instead of copied, and the pool that their memory goes back to.
+//! Reference-counted vectors that are shared without copying, and the pool that recycles their
+//! memory.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -8,12 +9,12 @@ use std::sync::{Arc, Mutex, PoisonError};
 use muster_cluster::tree::Run;
 use pulp::Arch;
 
-use crate::slots::Lent;
+use crate::slots::SlotGuard;
 
-/// The sum of one aligned subtree of shards, as a rank holds it.
+/// A rank's sum of one aligned subtree of shards.
 #[derive(Debug, PartialEq)]
 pub struct Subtree<V = Vec<f32>> {
-    /// The shards that are summed; a node of the canonical tree.
+    /// The summed shards, which form a node of the canonical tree.
     pub run: Run,
     /// The sum: one value per element of the arena.
     pub values: Arc<V>,
@@ -28,16 +29,16 @@ impl<V> Clone for Subtree<V> {
     }
 }
 
-/// A vector that an accumulator adds up, wherever it is.
+/// A vector that an accumulator can sum, in host or device memory.
 pub trait Summand: Sized {
-    /// The number of elements.
+    /// Returns the number of elements.
     fn num_elements(&self) -> usize;
 
-    /// `left + right`, each element rounded once, in the memory of `left` unless somebody else sees
-    /// it: an operation, even one that has failed, may still be sending it.
+    /// Returns `left + right`, with each element rounded once. Reuses the memory of `left` unless
+    /// it is shared: an operation, even a failed one, may still be sending it.
     fn sum(left: Arc<Self>, right: Arc<Self>, pool: &Pool) -> Arc<Self>;
 
-    /// Gives the vector's memory back to the pool, if nobody else holds the vector.
+    /// Returns the vector's memory to the pool if this is the last reference.
     fn give_back(vector: Arc<Self>, pool: &Pool);
 }
 
@@ -67,75 +68,75 @@ impl Summand for Vec<f32> {
 /// A range of a shared vector.
 #[derive(Clone)]
 pub struct Values {
-    whole: Whole,
+    storage: Storage,
     range: Range<usize>,
-    /// Where the vector goes when nobody needs it any more, and where one for a sum comes from.
+    /// The pool that receives the vector after its last use, and that supplies buffers for sums.
     home: Option<Pool>,
 }
 
 #[derive(Clone)]
-enum Whole {
+enum Storage {
     Vector(Arc<Vec<f32>>),
-    /// Where a rank of the same host has written them.
-    Slot(Arc<Lent>),
+    /// A shared memory slot that a rank on the same host has filled.
+    Slot(Arc<SlotGuard>),
 }
 
 impl Drop for Values {
     fn drop(&mut self) {
-        if let (Some(home), Whole::Vector(whole)) = (&self.home, &mut self.whole)
-            && let Some(whole) = Arc::get_mut(whole)
+        if let (Some(home), Storage::Vector(storage)) = (&self.home, &mut self.storage)
+            && let Some(storage) = Arc::get_mut(storage)
         {
-            home.give(std::mem::take(whole));
+            home.give(std::mem::take(storage));
         }
     }
 }
 
 impl Values {
-    /// All of `values`.
+    /// Wraps an entire vector.
     #[must_use]
     pub fn new(values: Vec<f32>) -> Self {
         let range = 0..values.len();
         Self {
-            whole: Whole::Vector(Arc::new(values)),
+            storage: Storage::Vector(Arc::new(values)),
             range,
             home: None,
         }
     }
 
-    /// All of `values`, which were taken from `home`.
+    /// Wraps an entire vector that was taken from the pool `home`.
     pub(crate) fn of_pool(values: Vec<f32>, home: Pool) -> Self {
         let mut values = Self::new(values);
         values.home = Some(home);
         values
     }
 
-    /// The first `len` values in `slot`, which holds them.
-    pub(crate) fn of_slot(slot: Lent, len: usize, home: Pool) -> Self {
+    /// Wraps the first `len` values of `slot`, which must hold at least that many.
+    pub(crate) fn of_slot(slot: SlotGuard, len: usize, home: Pool) -> Self {
         Self {
-            whole: Whole::Slot(Arc::new(slot)),
+            storage: Storage::Slot(Arc::new(slot)),
             range: 0..len,
             home: Some(home),
         }
     }
 
-    /// The elements `range` of `whole`, which holds them.
-    pub(crate) fn slice(whole: &Arc<Vec<f32>>, range: Range<usize>) -> Self {
-        debug_assert!(range.end <= whole.len(), "a slice lies inside its vector");
+    /// Wraps `range` of a shared vector. The range must be in bounds.
+    pub(crate) fn slice(storage: &Arc<Vec<f32>>, range: Range<usize>) -> Self {
+        debug_assert!(range.end <= storage.len(), "the slice is within the vector");
         Self {
-            whole: Whole::Vector(Arc::clone(whole)),
+            storage: Storage::Vector(Arc::clone(storage)),
             range,
             home: None,
         }
     }
 
-    /// The elements `range` of these, which hold them.
+    /// Returns a subrange of these values. The range must be in bounds.
     pub(crate) fn part(&self, range: Range<usize>) -> Self {
         let mut part = self.clone();
         part.range = self.range.start + range.start..self.range.start + range.end;
         part
     }
 
-    /// `left + right`, in the memory of one of them that nobody else holds, if there is one.
+    /// Returns `left + right`, reusing the memory of an unshared operand if there is one.
     pub(crate) fn add(mut left: Values, mut right: Values) -> Values {
         if let Some(sum) = left.exclusive() {
             add_to(sum, &right);
@@ -152,11 +153,11 @@ impl Values {
         }
     }
 
-    /// The values for writing, if nobody else can see them.
+    /// Returns the values as a mutable slice if they are not shared.
     fn exclusive(&mut self) -> Option<&mut [f32]> {
-        match &mut self.whole {
-            Whole::Vector(whole) => Some(&mut Arc::get_mut(whole)?[self.range.clone()]),
-            Whole::Slot(_) => None,
+        match &mut self.storage {
+            Storage::Vector(storage) => Some(&mut Arc::get_mut(storage)?[self.range.clone()]),
+            Storage::Slot(_) => None,
         }
     }
 }
@@ -165,15 +166,15 @@ impl Deref for Values {
     type Target = [f32];
 
     fn deref(&self) -> &[f32] {
-        let whole: &[f32] = match &self.whole {
-            Whole::Vector(whole) => whole,
-            Whole::Slot(slot) => bytemuck::cast_slice(slot.payload()),
+        let storage: &[f32] = match &self.storage {
+            Storage::Vector(storage) => storage,
+            Storage::Slot(slot) => bytemuck::cast_slice(slot.payload()),
         };
-        &whole[self.range.clone()]
+        &storage[self.range.clone()]
     }
 }
 
-/// `sum += other`, with the widest vectors that the processor has; they round as scalars do.
+/// Computes `sum += other` with the CPU's widest SIMD instructions, which round like scalar ones.
 fn add_to(sum: &mut [f32], other: &[f32]) {
     Arch::new().dispatch(
         #[inline(always)]
@@ -185,7 +186,7 @@ fn add_to(sum: &mut [f32], other: &[f32]) {
     );
 }
 
-/// `sum = left + right`, as [`add_to`].
+/// Computes `sum = left + right`, like [`add_to`].
 fn add_into(sum: &mut [f32], left: &[f32], right: &[f32]) {
     Arch::new().dispatch(
         #[inline(always)]
@@ -197,8 +198,7 @@ fn add_into(sum: &mut [f32], left: &[f32], right: &[f32]) {
     );
 }
 
-/// The values as little-endian bytes, as they cross a wire; not copied where the processor is
-/// little-endian.
+/// Returns the values in wire format (little-endian), without copying on little-endian CPUs.
 pub(crate) fn le_bytes(values: &[f32]) -> Cow<'_, [u8]> {
     if cfg!(target_endian = "little") {
         Cow::Borrowed(bytemuck::cast_slice(values))
@@ -215,7 +215,7 @@ impl fmt::Debug for Values {
 }
 
 impl PartialEq for Values {
-    /// Compares bits, so that a NaN equals itself.
+    /// Compares bit patterns, so that a NaN equals itself.
     fn eq(&self, other: &Self) -> bool {
         self.iter()
             .map(|v| v.to_bits())
@@ -223,7 +223,7 @@ impl PartialEq for Values {
     }
 }
 
-/// Vectors of a step that the next step uses again: a fresh vector of megabytes is mapped and
+/// A pool of vectors that are reused across steps. A fresh multi-megabyte vector must be mapped and
 /// faulted in page by page, which costs as much as summing it.
 ///
 /// Clones share one pool.
@@ -233,12 +233,12 @@ pub struct Pool {
     keeps_none: bool,
 }
 
-/// More spare vectors than this are given back to the allocator: a step needs one per level of
-/// the tree and one for the result.
+/// The maximum number of spare vectors; any excess is freed. A step needs one per tree level and
+/// one for the result.
 const MAX_SPARE: usize = 16;
 
 impl Pool {
-    /// A pool that keeps nothing, for vectors that are given to it and never taken.
+    /// Creates a pool that retains nothing, for callers that return vectors but never take any.
     #[must_use]
     pub fn without_spares() -> Self {
         Self {
@@ -247,11 +247,11 @@ impl Pool {
         }
     }
 
-    /// A vector of `num_elements` values, whose content is undefined.
+    /// Returns a vector of `num_elements` values with unspecified contents.
     #[must_use]
     pub fn take(&self, num_elements: usize) -> Vec<f32> {
         let mut spare = self.spare.lock().unwrap_or_else(PoisonError::into_inner);
-        // The newest is the likeliest to be in a cache.
+        // The newest vector is the most likely to be cached.
         let found = spare
             .iter()
             .rposition(|values| values.len() == num_elements);
@@ -260,20 +260,20 @@ impl Pool {
             .unwrap_or_else(|| vec![0.0; num_elements])
     }
 
-    /// Puts a vector back.
+    /// Returns a vector to the pool.
     pub fn give(&self, values: Vec<f32>) {
         if values.is_empty() || self.keeps_none {
             return;
         }
         let mut spare = self.spare.lock().unwrap_or_else(PoisonError::into_inner);
         if spare.len() >= MAX_SPARE {
-            // The oldest may be of a length that is no longer asked for.
+            // Evict the oldest vector, whose length may be obsolete.
             spare.remove(0);
         }
         spare.push(values);
     }
 
-    /// Puts a shared vector back, if the caller was the last to hold it.
+    /// Returns a shared vector to the pool if this is the last reference.
     pub fn give_shared(&self, values: Arc<Vec<f32>>) {
         if let Ok(values) = Arc::try_unwrap(values) {
             self.give(values);

@@ -1,12 +1,12 @@
-//! Reductions that begin before the last shard is whole.
+//! Tests of reductions that start before the last shard is fully computed.
 
 use super::*;
 
-/// Three stripes of three ranks, and a little.
+/// Slightly more than three stripes for three ranks.
 const LEN: usize = 590_001;
 const NUM_SHARDS: u32 = 10;
 
-/// Brings so many parts of the last shard ahead, from its end; returns the operation.
+/// Supplies `num_parts` parts of the last shard early, back to front, and returns the operation.
 fn ahead(group: &mut Group, step: u64, num_parts: usize) -> Operation {
     const PART: usize = 70_001;
     let operation = operation(group, step, NUM_SHARDS, LEN);
@@ -30,7 +30,7 @@ fn ahead(group: &mut Group, step: u64, num_parts: usize) -> Operation {
     operation
 }
 
-pub(super) fn what_any_ranks_bring_ahead_changes_no_bit(driver: Driver) {
+pub(super) fn sending_early_does_not_change_the_result(driver: Driver) {
     let expected = tree_sum(Run::new(0, NUM_SHARDS), LEN);
     on_ranks(driver(3, Generation(1)), |mut group| {
         for (step, parts) in (0..).zip([[9, 9, 9], [0, 5, 9], [4, 0, 0], [8, 8, 1]]) {
@@ -41,19 +41,19 @@ pub(super) fn what_any_ranks_bring_ahead_changes_no_bit(driver: Driver) {
             let operation = ahead(&mut group, step, num_parts);
             assert!(
                 num_parts < 4 || group.counters().frames_sent > before,
-                "whole stripes leave at once"
+                "complete stripes are sent immediately"
             );
             let reduced = group
                 .all_reduce(operation, TIMEOUT)
-                .expect("all ranks are there");
+                .expect("all ranks take part");
             assert_reduced(&group, step, &reduced, &expected);
         }
     });
 }
 
-pub(super) fn what_goes_wrong_ahead_is_told_by_the_operation(driver: Driver) {
+pub(super) fn early_send_errors_are_reported_by_the_operation(driver: Driver) {
     on_ranks(driver(3, Generation(1)), |mut group| {
-        // All of its sums have left, and its note has not.
+        // The rank has sent all of its sums, but not its note.
         let operation = ahead(&mut group, 0, 9);
         if group.world().rank == RankId(1) {
             return group.sever();

@@ -1,7 +1,7 @@
-//! Reductions over device memory, with the double of devices: the bits of the tree and of the host,
-//! and contributions that stay whole.
+//! Tests of reductions over device memory, using fake devices. Results must be bitwise identical to
+//! the tree sum and to the host all-reduce, and contributions must remain unmodified.
 
-mod ends;
+mod failures;
 
 use super::*;
 use crate::device::memory::{self, Device, Fabric, MemoryBulk};
@@ -11,12 +11,12 @@ use crate::device::{
     Ticket, Transfer,
 };
 
-pub(super) use ends::*;
+pub(super) use failures::*;
 
-/// Several buckets, of which the last is short and no multiple of anything.
+/// A length that spans several buckets, the last of which is short and unaligned.
 const LONG: usize = 5 * BLOCK_ELEMENTS + 4321;
 
-/// A rank with a device, before its communicator is joined to its group.
+/// A rank with a device, before its communicator is combined with its group.
 struct Rig {
     group: Group,
     bulk: MemoryBulk,
@@ -34,14 +34,14 @@ impl Rig {
             1 => None,
             _ => Some(Box::new(self.bulk)),
         };
-        let group = DeviceGroup::new(self.group, bulk).expect("it has what it needs");
+        let group = DeviceGroup::new(self.group, bulk).expect("the group has a communicator");
         (group, self.device, self.fabric)
     }
 }
 
-/// The ranks of a world, on these devices or new ones.
+/// Creates the ranks of a world, one per device.
 fn rigs(driver: Driver, generation: Generation, devices: &[Device]) -> Vec<Rig> {
-    let size = u32::try_from(devices.len()).expect("a few ranks");
+    let size = u32::try_from(devices.len()).expect("the world size fits in a u32");
     let (fabric, bulks) = memory::bulks(devices);
     let parts = driver(size, generation).into_iter().zip(bulks).zip(devices);
     parts
@@ -58,7 +58,7 @@ fn devices(size: u32) -> Vec<Device> {
     (0..size).map(|_| Device::new()).collect()
 }
 
-/// Runs `work` on every rank in a thread of its own.
+/// Runs `work` for each rank on a separate thread.
 fn on_rigs<T: Send>(rigs: Vec<Rig>, work: impl Fn(Rig) -> T + Sync) -> Vec<T> {
     thread::scope(|scope| {
         let work = &work;
@@ -71,13 +71,13 @@ fn on_rigs<T: Send>(rigs: Vec<Rig>, work: impl Fn(Rig) -> T + Sync) -> Vec<T> {
     })
 }
 
-/// The shards of each rank: contiguous runs.
+/// Assigns a contiguous range of shards to each rank.
 fn runs(num_shards: u32, size: u32) -> Vec<Vec<Run>> {
     let runs = tree::runs(num_shards, size).expect("no more ranks than shards");
     runs.into_iter().map(|run| vec![run]).collect()
 }
 
-/// The operation of a rank that has these shards, with the sums in its device's memory.
+/// Builds the operation for `rank`, with the sums of its shards in device memory.
 fn device_operation(
     device: &Device,
     rank: RankId,
@@ -86,7 +86,7 @@ fn device_operation(
     shards: &[Vec<Run>],
     num_elements: usize,
 ) -> DeviceOperation {
-    let size = u32::try_from(shards.len()).expect("a few ranks");
+    let size = u32::try_from(shards.len()).expect("the world size fits in a u32");
     let holdings: Vec<Vec<Run>> = shards
         .iter()
         .map(|shards| tree::cover(num_shards, shards))
@@ -94,13 +94,13 @@ fn device_operation(
     let sum = |run: &Run| {
         let values = device.alloc(num_elements);
         let written = device.write(values, &tree_sum(*run, num_elements));
-        written.expect("its own memory");
+        written.expect("the region belongs to this device");
         DeviceSubtree { run: *run, values }
     };
     let mine = holdings[Membership::index(rank)].iter().map(sum).collect();
     let bucket_elements = 2 * BLOCK_ELEMENTS;
     let schedule = Schedule::new(size, num_shards, num_elements, bucket_elements, &holdings);
-    let schedule = schedule.expect("a possible operation");
+    let schedule = schedule.expect("the operation is valid");
     DeviceOperation {
         step: Step(4),
         mode,
@@ -115,31 +115,38 @@ fn device_operation(
 }
 
 /// Checks that no contribution has changed.
-fn assert_whole(device: &Device, operation: &DeviceOperation) {
+fn assert_unmodified(device: &Device, operation: &DeviceOperation) {
     for DeviceSubtree { run, values } in &operation.mine {
-        let now = device.read(*values).expect("its own memory");
+        let now = device
+            .read(*values)
+            .expect("the region belongs to this device");
         let expected = tree_sum(*run, operation.num_elements);
         assert!(
             bits(&now) == bits(&expected),
-            "the sum of {run} has changed"
+            "the sum of {run} was modified"
         );
     }
 }
 
 fn assert_output(device: &Device, operation: &DeviceOperation) {
-    let sum = device.read(operation.output).expect("its own memory");
+    let sum = device
+        .read(operation.output)
+        .expect("the region belongs to this device");
     let whole = Run::new(0, operation.num_shards);
     let expected = tree_sum(whole, operation.num_elements);
-    assert!(bits(&sum) == bits(&expected), "other bits");
+    assert!(
+        bits(&sum) == bits(&expected),
+        "the sum is not bitwise identical"
+    );
 }
 
 fn notes(size: u32) -> Vec<Vec<u8>> {
     (0..size).map(|rank| note(RankId(rank), 4)).collect()
 }
 
-/// Reduces what these ranks hold, on all of them, and compares with the plain sum and the host's.
+/// Runs an all-reduce on all ranks, and compares it with the reference sum and the host all-reduce.
 fn device_reduces(driver: Driver, num_shards: u32, shards: &[Vec<Run>], num_elements: usize) {
-    let size = u32::try_from(shards.len()).expect("a few ranks");
+    let size = u32::try_from(shards.len()).expect("the world size fits in a u32");
     let rigs = rigs(driver, Generation(1), &devices(size));
     on_rigs(rigs, |rig| {
         let rank = rig.world().rank;
@@ -149,11 +156,14 @@ fn device_reduces(driver: Driver, num_shards: u32, shards: &[Vec<Run>], num_elem
         let reduced = group.all_reduce(operation.clone(), note(rank, 4), &mut device, TIMEOUT);
         assert_eq!(reduced, Ok(notes(size)));
         assert_output(&device, &operation);
-        assert_whole(&device, &operation);
+        assert_unmodified(&device, &operation);
 
         let mine = operation.mine.iter().map(|subtree| crate::Subtree {
             run: subtree.run,
-            values: device.read(subtree.values).expect("its own memory").into(),
+            values: device
+                .read(subtree.values)
+                .expect("the region belongs to this device")
+                .into(),
         });
         let on_host = Operation {
             step: operation.step,
@@ -164,16 +174,18 @@ fn device_reduces(driver: Driver, num_shards: u32, shards: &[Vec<Run>], num_elem
             note: Vec::new(),
         };
         let on_host = group.group().all_reduce(on_host, TIMEOUT);
-        let on_host = on_host.expect("all ranks are there").vector;
-        let on_device = device.read(operation.output).expect("its own memory");
+        let on_host = on_host.expect("all ranks take part").vector;
+        let on_device = device
+            .read(operation.output)
+            .expect("the region belongs to this device");
         assert!(
             bits(&on_host) == bits(&on_device),
-            "other bits than the host's"
+            "the device and host sums are not bitwise identical"
         );
     });
 }
 
-pub(super) fn devices_give_the_bits_of_the_tree_and_of_the_host(driver: Driver) {
+pub(super) fn device_sums_match_the_tree_and_host_sums_bitwise(driver: Driver) {
     for size in [1, 2, 3, 5, 8] {
         for num_elements in [0, 1, 5000, BLOCK_ELEMENTS + 1, LONG] {
             device_reduces(driver, 11, &runs(11, size), num_elements);
@@ -190,7 +202,7 @@ pub(super) fn devices_may_hold_any_shards_or_none(driver: Driver) {
     device_reduces(driver, 8, &[vec![run(0, 8)], vec![], vec![]], LONG);
 }
 
-pub(super) fn a_fast_sum_is_right_and_leaves_the_contributions(driver: Driver) {
+pub(super) fn fast_mode_is_accurate_and_preserves_contributions(driver: Driver) {
     let run = |start, end| Run::new(start, end);
     let worlds = [
         runs(8, 1),
@@ -200,16 +212,18 @@ pub(super) fn a_fast_sum_is_right_and_leaves_the_contributions(driver: Driver) {
     ];
     for shards in worlds {
         let num_shards = shards.iter().flatten().map(|run| run.end).max();
-        let num_shards = num_shards.expect("somebody holds something");
-        let size = u32::try_from(shards.len()).expect("a few ranks");
+        let num_shards = num_shards.expect("at least one rank holds a shard");
+        let size = u32::try_from(shards.len()).expect("the world size fits in a u32");
         let sums = on_rigs(rigs(driver, Generation(1), &devices(size)), |rig| {
             let rank = rig.world().rank;
             let (mut group, mut device, _) = rig.join();
             let operation = device_operation(&device, rank, Mode::Fast, num_shards, &shards, LONG);
             let reduced = group.all_reduce(operation.clone(), note(rank, 4), &mut device, TIMEOUT);
             assert_eq!(reduced, Ok(notes(size)));
-            assert_whole(&device, &operation);
-            device.read(operation.output).expect("its own memory")
+            assert_unmodified(&device, &operation);
+            device
+                .read(operation.output)
+                .expect("the region belongs to this device")
         });
         let values: Vec<Vec<f32>> = (0..num_shards)
             .map(|shard| shard_values(shard, LONG))
@@ -219,8 +233,8 @@ pub(super) fn a_fast_sum_is_right_and_leaves_the_contributions(driver: Driver) {
             for (at, sum) in sum.iter().enumerate() {
                 let terms = || values.iter().map(|values| f64::from(values[at]));
                 let (exact, size): (f64, f64) = (terms().sum(), terms().map(f64::abs).sum());
-                // Eight terms are seven additions, in whatever order; each rounds a value no larger
-                // than the sum of magnitudes by half a unit in the last place.
+                // Eight terms take seven additions in any order. Each has a rounding error of at
+                // most half an ULP of a value that is bounded by the sum of magnitudes.
                 let tolerance = 8.0 * f64::from(f32::EPSILON) * size;
                 let off = (f64::from(*sum) - exact).abs();
                 assert!(off <= tolerance, "element {at}: {sum} is not {exact}");
@@ -240,9 +254,9 @@ pub(super) fn buckets_may_be_started_one_by_one_and_ranks_may_be_slow(driver: Dr
         for mode in [Mode::Canonical, Mode::Fast] {
             let operation = device_operation(&device, rank, mode, 8, &shards, LONG);
             let running = group.begin(operation.clone(), TIMEOUT);
-            let mut running = running.expect("all ranks are there");
+            let mut running = running.expect("all ranks take part");
             assert_eq!(running.schedule().num_buckets(), 3);
-            // Each rank divides its buckets in another way.
+            // Each rank starts a different number of buckets before `finish`.
             for started in 0..rank.0 as usize {
                 assert_eq!(running.num_started(), started);
                 assert_eq!(running.start_next(&mut device), Ok(true));
@@ -252,7 +266,7 @@ pub(super) fn buckets_may_be_started_one_by_one_and_ranks_may_be_slow(driver: Dr
             }
             let reduced = running.finish(note(rank, 4), &mut device);
             assert_eq!(reduced, Ok(notes(3)));
-            assert_whole(&device, &operation);
+            assert_unmodified(&device, &operation);
             if mode == Mode::Canonical {
                 assert_output(&device, &operation);
             }
@@ -260,28 +274,28 @@ pub(super) fn buckets_may_be_started_one_by_one_and_ranks_may_be_slow(driver: Dr
     });
 }
 
-pub(super) fn ranks_that_mean_different_reductions_notice(driver: Driver) {
+pub(super) fn mismatched_device_reductions_are_detected(driver: Driver) {
     type Change = fn(&mut DeviceOperation);
     let changes: [(Change, &str); 4] = [
         (
             |operation| operation.step = Step(5),
-            "it is at step 5 where this rank is at step 4",
+            "it is at step 5, but this rank is at step 4",
         ),
         (
             |operation| operation.mode = Mode::Fast,
-            "it reduces in another way",
+            "its reduction settings differ",
         ),
         (
             |operation| operation.bucket_elements = BLOCK_ELEMENTS,
-            "it reduces in another way",
+            "its reduction settings differ",
         ),
         (
             |operation| operation.holdings.reverse(),
-            "it reduces in another way",
+            "its reduction settings differ",
         ),
     ];
     for (change, expected) in changes {
-        // Two ranks that hold alike, so that reversed holdings are possible too.
+        // Both ranks hold equally sized subtrees, so the reversed holdings are valid too.
         let run = |start, end| vec![Run::new(start, end)];
         let shards = [run(0, 2), run(2, 4)];
         on_rigs(rigs(driver, Generation(1), &devices(2)), |rig| {
@@ -309,14 +323,14 @@ pub(super) fn ranks_that_mean_different_reductions_notice(driver: Driver) {
     }
 }
 
-pub(super) fn an_impossible_device_operation_harms_nothing(driver: Driver) {
+pub(super) fn invalid_device_operation_leaves_the_group_usable(driver: Driver) {
     type Change = fn(&mut DeviceOperation);
     let changes: [(Change, &str); 8] = [
-        (|operation| operation.mine.clear(), "does not bring the sum"),
+        (|operation| operation.mine.clear(), "did not supply the sum"),
         (|operation| operation.mine.push(operation.mine[0]), "twice"),
         (
             |operation| operation.mine[0].run = Run::new(0, 3),
-            "none of its holdings",
+            "not in its holdings",
         ),
         (
             |operation| operation.mine[0].values.num_elements -= 1,
@@ -336,7 +350,7 @@ pub(super) fn an_impossible_device_operation_harms_nothing(driver: Driver) {
         ),
         (
             |operation| operation.output.address += 1,
-            "no place for f32",
+            "is not a valid f32 region",
         ),
     ];
     let shards = runs(4, 2);

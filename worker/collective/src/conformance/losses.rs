@@ -1,14 +1,14 @@
-//! How a rank that leaves or dies looks to the others.
+//! Tests of how ranks observe a peer that leaves or crashes.
 
 use super::*;
 
-/// The end of a connection without a goodbye, as the system may tell it.
+/// Asserts that a connection closed without a goodbye, as seen directly or reported by a peer.
 pub(super) fn assert_closed(seen: LossReason) {
     let is_closed = matches!(seen, LossReason::Closed(_) | LossReason::Reported { .. });
     assert!(is_closed, "{seen:?}");
 }
 
-/// How rank 1 was lost, which is why an operation failed.
+/// Asserts that the operation failed because rank 1 was lost, and returns the reason.
 #[track_caller]
 fn loss_of_rank_1(error: &Error) -> LossReason {
     match error {
@@ -20,32 +20,32 @@ fn loss_of_rank_1(error: &Error) -> LossReason {
     }
 }
 
-pub(super) fn a_rank_that_left_is_named_by_all_survivors(driver: Driver) {
+pub(super) fn departed_rank_is_reported_by_all_survivors(driver: Driver) {
     on_ranks(driver(3, Generation(1)), |mut group| {
         if group.world().rank == RankId(1) {
             return;
         }
         let begun = Instant::now();
         let error = group.barrier(TIMEOUT).expect_err("a rank is missing");
-        assert!(begun.elapsed() < PROMPT, "it took {:?}", begun.elapsed());
+        assert!(begun.elapsed() < PROMPT, "took {:?}", begun.elapsed());
         let reason = loss_of_rank_1(&error);
         let is_known = matches!(reason, LossReason::Left | LossReason::Reported { .. });
         assert!(is_known, "{reason:?}");
-        assert_eq!(group.barrier(TIMEOUT), Err(error), "it stays so");
+        assert_eq!(group.barrier(TIMEOUT), Err(error), "the error persists");
     });
 }
 
-pub(super) fn a_rank_that_retired_has_said_goodbye(driver: Driver) {
+pub(super) fn retiring_rank_sends_a_goodbye(driver: Driver) {
     on_ranks(driver(3, Generation(1)), |mut group| {
         let expected = match group.world().rank {
             RankId(1) => return group.retire(),
             RankId(0) => {
-                let error = group.recv(RankId(1), TIMEOUT).expect_err("it has left");
+                let error = group.recv(RankId(1), TIMEOUT).expect_err("rank 1 has left");
                 group.retire();
                 (error, LossReason::Left)
             }
             _ => {
-                let error = group.recv(RankId(0), TIMEOUT).expect_err("it has left");
+                let error = group.recv(RankId(0), TIMEOUT).expect_err("rank 0 has left");
                 (error, LossReason::Reported { by: RankId(0) })
             }
         };
@@ -55,63 +55,63 @@ pub(super) fn a_rank_that_retired_has_said_goodbye(driver: Driver) {
     });
 }
 
-pub(super) fn a_rank_that_died_before_the_operation_is_named_by_all_survivors(driver: Driver) {
-    dies_after(driver, Some(0));
+pub(super) fn crash_before_an_operation_is_reported_by_all_survivors(driver: Driver) {
+    crashes_after(driver, Some(0));
 }
 
-pub(super) fn a_rank_that_dies_in_the_operation_is_named_by_all_survivors(driver: Driver) {
+pub(super) fn crash_during_an_operation_is_reported_by_all_survivors(driver: Driver) {
     for num_frames in 1..6 {
-        dies_after(driver, Some(num_frames));
+        crashes_after(driver, Some(num_frames));
     }
-    dies_after(driver, None);
+    crashes_after(driver, None);
 }
 
-/// Rank 1 of three sends some of its first frames, or all of them, and dies.
-pub(super) fn dies_after(driver: Driver, num_frames: Option<usize>) {
+/// Crashes rank 1 of three after it has sent `num_frames` of its initial frames (`None`: all).
+pub(super) fn crashes_after(driver: Driver, num_frames: Option<usize>) {
     on_ranks(driver(3, Generation(1)), |mut group| {
         let operation = operation(&group, 9, 4, 300_000);
         if group.world().rank == RankId(1) {
-            return die_within(group, operation, num_frames);
+            return crash_during(group, operation, num_frames);
         }
         let begun = Instant::now();
         let error = group
             .all_reduce(operation, TIMEOUT)
             .expect_err("a rank is missing");
-        assert!(begun.elapsed() < PROMPT, "it took {:?}", begun.elapsed());
+        assert!(begun.elapsed() < PROMPT, "took {:?}", begun.elapsed());
         let reason = loss_of_rank_1(&error);
         assert_closed(reason);
     });
 }
 
-/// Sends some of the first frames of an operation, or all of them, and dies.
-pub(super) fn die_within(group: Group, operation: Operation, num_frames: Option<usize>) {
+/// Sends `num_frames` of an operation's initial frames (`None`: all), then simulates a crash.
+pub(super) fn crash_during(group: Group, operation: Operation, num_frames: Option<usize>) {
     let machine = Reduction::new(group.world(), 0, operation, &Pool::default());
     let mut outputs = Vec::new();
     machine
-        .expect("possible")
+        .expect("the operation is valid")
         .handle(Input::Start, &mut outputs);
     for output in outputs.into_iter().take(num_frames.unwrap_or(usize::MAX)) {
         let Output::Send { to, frame } = output else {
             panic!("{output:?}")
         };
         let sent = group.transport().send(to, frame, WhenFull::Fail);
-        sent.expect("room");
+        sent.expect("the queue has space");
     }
     group.sever();
 }
 
-pub(super) fn a_loss_is_blamed_on_the_rank_that_was_lost_first(driver: Driver) {
+pub(super) fn first_lost_rank_is_blamed(driver: Driver) {
     on_ranks(driver(3, Generation(1)), |mut group| {
         if group.world().rank == RankId(1) {
             return group.sever();
         }
-        // Rank 0 fails and leaves; rank 2 begins only after that, and names rank 1 all the same.
+        // Rank 0 fails and leaves. Rank 2 starts only afterwards, but must still blame rank 1.
         if group.world().rank == RankId(2) {
             let error = group.recv(RankId(0), TIMEOUT).expect_err("rank 0 leaves");
             let reason = loss_of_rank_1(&error);
             return assert_closed(reason);
         }
-        let error = group.barrier(TIMEOUT).expect_err("rank 1 is gone");
+        let error = group.barrier(TIMEOUT).expect_err("rank 1 is lost");
         assert!(
             matches!(
                 error,

@@ -1,23 +1,24 @@
-//! Sums that outlive an operation that failed: survivors keep what they computed, compute what is
-//! missing, and reduce again in a new generation, to the bits of an undisturbed step.
+//! Tests that partial sums survive a failed operation. Survivors keep their sums, compute the
+//! missing shards, and reduce again in a new generation. The result must be bitwise identical to
+//! that of an uninterrupted step.
 
 use super::*;
 use crate::values::Subtree;
 
 const NUM_SHARDS: u32 = 8;
-/// Several pieces for every owner, so that an operation that fails leaves frames in its outboxes.
+/// Several pieces per owner, so that a failed operation leaves frames in the outboxes.
 const NUM_ELEMENTS: usize = 400_000;
 
-/// How the first generation ends.
+/// The cause of the first generation's failure.
 #[derive(Clone, Copy, PartialEq)]
 enum End {
-    /// Rank 1 dies within the operation.
-    Death,
+    /// Rank 1 crashes during the operation.
+    Crash,
     /// Rank 1 revokes the generation while the others wait for it.
     Revocation,
 }
 
-/// An all-reduce of `step` over what `accumulator` holds.
+/// Builds an all-reduce for step 3 from the sums in `accumulator`.
 fn salvaging(accumulator: &Accumulator, world: Membership, holdings: Vec<Vec<Run>>) -> Operation {
     Operation {
         step: Step(3),
@@ -29,7 +30,7 @@ fn salvaging(accumulator: &Accumulator, world: Membership, holdings: Vec<Vec<Run
     }
 }
 
-/// The subtrees that ranks hold after they have pushed these shards.
+/// Returns the subtrees that each rank holds after pushing its shards.
 fn covers(shards: &[Vec<Run>]) -> Vec<Vec<Run>> {
     let cover = |shards: &Vec<Run>| tree::cover(NUM_SHARDS, shards);
     shards.iter().map(cover).collect()
@@ -40,21 +41,22 @@ fn assert_sums(subtrees: &[Subtree]) {
         let expected = tree_sum(subtree.run, NUM_ELEMENTS);
         assert!(
             bits(&subtree.values) == bits(&expected),
-            "other bits in the sum of {}",
+            "the sum of {} is not bitwise identical",
             subtree.run
         );
     }
 }
 
-pub(super) fn sums_outlive_a_loss_and_are_reduced_again_by_fewer_ranks(driver: Driver) {
-    reduces_again_after(driver, End::Death);
+pub(super) fn survivors_reuse_their_sums_after_a_crash(driver: Driver) {
+    reduces_again_after(driver, End::Crash);
 }
 
-pub(super) fn sums_outlive_a_revocation_and_are_reduced_again_by_fewer_ranks(driver: Driver) {
+pub(super) fn survivors_reuse_their_sums_after_a_revocation(driver: Driver) {
     reduces_again_after(driver, End::Revocation);
 }
 
-/// Four ranks hold two shards each and fail; the ranks 0, 2 and 3 go on with the shards of rank 1.
+/// Fails a world of four ranks with two shards each. Ranks 0, 2 and 3 then take over rank 1's
+/// shards.
 fn reduces_again_after(driver: Driver, end: End) {
     let run = |start, end| vec![Run::new(start, end)];
     let shards = [run(0, 2), run(2, 4), run(4, 6), run(6, 8)];
@@ -66,39 +68,41 @@ fn reduces_again_after(driver: Driver, end: End) {
         let own = shards[Membership::index(world.rank)].iter();
         push(&mut accumulator, own.flat_map(|run| run.shards()));
         let operation = salvaging(&accumulator, world, covers(&shards));
-        if world.rank == RankId(1) && end == End::Death {
-            die_within(group, operation, Some(5));
+        if world.rank == RankId(1) && end == End::Crash {
+            crash_during(group, operation, Some(5));
             return None;
         }
         if world.rank == RankId(1) {
             let revokers = to_revoke.lock().expect("no panic");
             for rank in [0, 2, 3].map(RankId) {
                 let begins = group.recv(rank, TIMEOUT);
-                begins.expect("every rank says that it begins");
+                begins.expect("every rank announces its start");
                 let revoker = revokers.recv_timeout(TIMEOUT);
-                revoker.expect("every rank tells its revoker").revoke();
+                revoker.expect("every rank sends its revoker").revoke();
             }
             return None;
         }
-        // Rank 1 may take any revoker once it has heard of one rank.
+        // After any rank's announcement, rank 1 may use any revoker, so announce first.
         let begins = group.send(RankId(1), Vec::new(), TIMEOUT);
-        begins.expect("rank 1 takes it");
-        revokers.send(group.revoker()).expect("rank 1 listens");
+        begins.expect("rank 1 accepts the message");
+        revokers.send(group.revoker()).expect("rank 1 is receiving");
         let kept = accumulator.subtrees();
-        let error = group.all_reduce(operation, TIMEOUT).expect_err("it fails");
+        let error = group
+            .all_reduce(operation, TIMEOUT)
+            .expect_err("the operation fails");
         match end {
-            End::Death => assert!(matches!(error, Error::PeerLost { .. }), "{error:?}"),
+            End::Crash => assert!(matches!(error, Error::PeerLost { .. }), "{error:?}"),
             End::Revocation => assert_eq!(error, Error::Revoked),
         }
         assert_eq!(accumulator.shards(), shards[Membership::index(world.rank)]);
         assert_sums(&accumulator.subtrees());
-        // The failed group stays, with whatever its outboxes still share with the sums.
+        // Keep the failed group alive: its outboxes may still share memory with the sums.
         Some((group, accumulator, kept))
     });
     let survivors: Vec<_> = failed.into_iter().flatten().collect();
     assert_eq!(survivors.len(), 3);
 
-    // Rank 0 makes one sum of its own shards and those that are missing, the others add nothing.
+    // Rank 0 merges the missing shards with its own into one sum. The others add nothing.
     let shards = [run(0, 4), run(4, 6), run(6, 8)];
     let survivors = Mutex::new(survivors.into_iter().map(Some).collect::<Vec<_>>());
     let expected = tree_sum(Run::new(0, NUM_SHARDS), NUM_ELEMENTS);
@@ -111,7 +115,7 @@ fn reduces_again_after(driver: Driver, end: End) {
         }
         let operation = salvaging(&accumulator, world, covers(&shards));
         let reduced = group.all_reduce(operation, TIMEOUT);
-        assert_reduced(&group, 3, &reduced.expect("all are there"), &expected);
+        assert_reduced(&group, 3, &reduced.expect("all ranks take part"), &expected);
         assert_sums(&kept);
         drop(failed);
     });
@@ -130,7 +134,7 @@ pub(super) fn ranks_may_hold_no_shard(driver: Driver) {
             for _ in 0..2 {
                 let operation = salvaging(&accumulator, world, covers(&shards));
                 let reduced = group.all_reduce(operation, TIMEOUT);
-                assert_reduced(&group, 3, &reduced.expect("all are there"), &expected);
+                assert_reduced(&group, 3, &reduced.expect("all ranks take part"), &expected);
             }
         });
     }

@@ -1,10 +1,10 @@
-//! Tests of shared memory alone, and the worlds that have it.
+//! Tests specific to shared memory, and constructors for worlds that use it.
 
 use std::num::NonZero;
 
 use socket2::Socket;
 
-use super::tcp::{DETECT, hello_of, listen, listen_on_host, meet, world, world_of};
+use super::tcp::{DETECT, connect_rank, hello_of, listen, listen_on_host, world, world_of};
 use super::*;
 use crate::frame::{Cause, PART_BYTES, Part};
 use crate::slots::Writer;
@@ -22,8 +22,8 @@ pub(super) fn shared_world(size: u32, generation: Generation) -> Vec<Group> {
     groups
 }
 
-/// The even ranks share memory, others have several streams, and all believe
-/// that their links' threads have processors of their own.
+/// Creates a world in which the even ranks share memory and the others use several TCP streams.
+/// Every rank assumes that its link threads have dedicated cores.
 pub(super) fn mixed_world(size: u32, generation: Generation) -> Vec<Group> {
     let listeners = (0..size).map(|rank| {
         let mut listener = if rank % 2 == 0 {
@@ -31,7 +31,7 @@ pub(super) fn mixed_world(size: u32, generation: Generation) -> Vec<Group> {
         } else {
             listen()
         };
-        listener.num_processors = 1000;
+        listener.num_cpus = 1000;
         listener.with_streams(NonZero::new(3 - rank as u8 % 2).expect("two or three"))
     });
     let groups = world_of(listeners.collect(), generation, DETECT);
@@ -42,12 +42,12 @@ pub(super) fn mixed_world(size: u32, generation: Generation) -> Vec<Group> {
     groups
 }
 
-/// Rank 1 of two, and what a scripted rank 0 has.
+/// Returns rank 1 of two, plus the socket and slot writer of a scripted rank 0.
 fn with_raw_peer(detect: Duration) -> (Group, Socket, Writer) {
     let listener = listen_on_host();
     let (socket, slots) =
-        local::dial(listener.addr(), &hello_of(0, 1, 2), 1).expect("it is on this host");
-    let group = meet(
+        local::dial(listener.addr(), &hello_of(0, 1, 2), 1).expect("the listener is on this host");
+    let group = connect_rank(
         &listener,
         world(1, 2, Generation(1)),
         &[listener.addr(); 2],
@@ -76,12 +76,12 @@ fn loss(group: &mut Group) -> LossReason {
 }
 
 #[test]
-fn what_a_rank_wrote_before_it_died_comes_before_its_loss() {
+fn frames_written_before_a_crash_arrive_before_the_loss() {
     let (mut group, socket, mut writer) = with_raw_peer(DETECT);
     for byte in 0..8 {
         writer
             .write(&message(byte).bare_header(), &[byte])
-            .expect("room");
+            .expect("the queue has space");
     }
     drop((socket, writer));
     for byte in 0..8 {
@@ -91,7 +91,7 @@ fn what_a_rank_wrote_before_it_died_comes_before_its_loss() {
 }
 
 #[test]
-fn garbage_in_a_slot_names_the_rank() {
+fn malformed_slot_is_blamed_on_its_sender() {
     let too_long = (PART_BYTES as u32 + 1).to_le_bytes();
     for (at, bytes, refusal) in [
         (0, [0; 4], Refusal::Magic),
@@ -101,22 +101,22 @@ fn garbage_in_a_slot_names_the_rank() {
         let (mut group, _socket, mut writer) = with_raw_peer(DETECT);
         let mut header = message(0).bare_header();
         header[at..at + 4].copy_from_slice(&bytes);
-        writer.write(&header, &[0]).expect("room");
+        writer.write(&header, &[0]).expect("the queue has space");
         assert_eq!(loss(&mut group), LossReason::Garbage(refusal));
     }
 }
 
 #[test]
-fn a_sender_that_waits_for_a_rank_that_stands_still_goes_on() {
+fn send_to_a_stalled_rank_does_not_block_forever() {
     let (mut group, _socket, _writer) = with_raw_peer(Duration::from_millis(100));
     group
         .send(RankId(0), vec![0; 80 << 20], TIMEOUT)
-        .expect("what is sent to a rank that is lost is forgotten");
+        .expect("messages to a lost rank are dropped");
     assert_eq!(loss(&mut group), LossReason::Silent);
 }
 
 #[test]
-fn a_goodbye_that_finds_no_slot_is_left_beside_them() {
+fn goodbye_uses_reserved_space_when_slots_are_full() {
     let (mut group, _socket, writer) = with_raw_peer(Duration::from_millis(100));
     group
         .send(RankId(0), vec![0; 9 * PART_BYTES], TIMEOUT)
@@ -129,21 +129,23 @@ fn a_goodbye_that_finds_no_slot_is_left_beside_them() {
 }
 
 #[test]
-fn a_goodbye_beside_the_slots_comes_behind_them_and_before_the_end() {
+fn reserved_goodbye_arrives_after_the_slots_and_before_the_close() {
     let (mut group, socket, mut writer) = with_raw_peer(DETECT);
     let goodbye = Frame {
         body: Body::Goodbye(Cause::Done),
         ..message(0)
     };
     writer.slots().leave_goodbye(&goodbye.bare_header());
-    writer.write(&message(7).bare_header(), &[7]).expect("room");
+    writer
+        .write(&message(7).bare_header(), &[7])
+        .expect("the queue has space");
     drop((socket, writer));
     assert_eq!(group.recv(RankId(0), TIMEOUT), Ok(vec![7]));
     assert_eq!(loss(&mut group), LossReason::Left);
 }
 
 #[test]
-fn a_rank_that_computes_gets_all_that_one_sends_which_leaves_meanwhile() {
+fn busy_rank_receives_everything_from_a_peer_that_left() {
     let mut groups = shared_world(2, Generation(1));
     let sent = vec![7; 100 * PART_BYTES];
     groups[0]
@@ -154,9 +156,10 @@ fn a_rank_that_computes_gets_all_that_one_sends_which_leaves_meanwhile() {
     assert_eq!(loss(&mut groups[0]), LossReason::Left);
 }
 
-/// Ranks come late by about the time after which the others fall asleep. No sign of life comes to their rescue.
+/// Delays ranks by about the time after which the others go to sleep. Heartbeats are too rare to
+/// mask a lost wakeup.
 #[test]
-fn no_rank_sleeps_through_a_frame() {
+fn no_wakeup_is_lost() {
     let listeners = vec![listen_on_host(), listen_on_host(), listen()];
     on_ranks(
         world_of(listeners, Generation(1), TIMEOUT * 100),
@@ -171,7 +174,7 @@ fn no_rank_sleeps_through_a_frame() {
                 };
                 let notes = group
                     .all_gather(vec![round as u8; len], TIMEOUT)
-                    .expect("all are woken");
+                    .expect("all ranks are woken");
                 assert!(notes.iter().all(|note| note.last() == Some(&(round as u8))));
             }
         },

@@ -1,5 +1,5 @@
-//! Which peers count as silent over TCP. These tests need time to pass, and pass it in waits for
-//! messages that do not come.
+//! Tests of heartbeat-based failure detection over TCP. They need real time to pass, and spend it
+//! waiting for messages that never arrive.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -7,7 +7,8 @@ use std::net::{SocketAddr, TcpStream};
 use socket2::{Domain, Socket, Type};
 
 use super::tcp::{
-    DETECT, TOKEN, hello_of, listen, listen_on_host, say, with_raw_peer, world, world_of,
+    DETECT, TOKEN, connect_and_send, hello_of, listen, listen_on_host, with_raw_peer, world,
+    world_of,
 };
 use super::*;
 use crate::frame::Part;
@@ -15,10 +16,10 @@ use crate::tcp::connect;
 use crate::tcp::seal::HANDSHAKE_BYTES;
 use crate::values::Pool;
 
-/// The cause of the goodbye that a scripted peer gets, behind notes and signs of life.
+/// Returns the cause in the goodbye that a scripted peer receives, skipping notes and heartbeats.
 fn goodbye(raw: &mut impl Read) -> Cause {
     loop {
-        let frame = Frame::read(raw, &Pool::default()).expect("a goodbye comes before the end");
+        let frame = Frame::read(raw, &Pool::default()).expect("a goodbye precedes EOF");
         match frame.body {
             Body::Goodbye(cause) => return cause,
             other => assert!(matches!(other, Body::Note(_) | Body::Alive), "{other:?}"),
@@ -27,7 +28,7 @@ fn goodbye(raw: &mut impl Read) -> Cause {
 }
 
 #[test]
-fn a_peer_that_stays_and_says_nothing_is_lost_and_is_told_so() {
+fn silent_peer_is_declared_lost_and_notified() {
     let detect = Duration::from_millis(100);
     let (mut group, mut raw) = with_raw_peer(detect);
     let begun = Instant::now();
@@ -36,17 +37,17 @@ fn a_peer_that_stays_and_says_nothing_is_lost_and_is_told_so() {
         reason: LossReason::Silent,
     };
     assert_eq!(group.barrier(TIMEOUT), Err(silent));
-    assert!(begun.elapsed() < PROMPT, "it took {:?}", begun.elapsed());
-    // The group is still there: the connection itself says goodbye, and ends.
+    assert!(begun.elapsed() < PROMPT, "took {:?}", begun.elapsed());
+    // The group has not been dropped yet: the link itself sends the goodbye and closes.
     assert_eq!(goodbye(&mut raw), Cause::Lost(RankId(0)));
-    assert_eq!(raw.read(&mut [0]).expect("the end"), 0);
+    assert_eq!(raw.read(&mut [0]).expect("EOF"), 0);
     let begun = Instant::now();
     drop(group);
-    assert!(begun.elapsed() < PROMPT, "it took {:?}", begun.elapsed());
+    assert!(begun.elapsed() < PROMPT, "took {:?}", begun.elapsed());
 }
 
 #[test]
-fn a_watch_beside_transfers_sees_a_peer_that_says_nothing() {
+fn watch_detects_a_silent_peer() {
     let detect = Duration::from_millis(100);
     let begun = Instant::now();
     let (mut group, raw) = with_raw_peer(detect);
@@ -58,22 +59,28 @@ fn a_watch_beside_transfers_sees_a_peer_that_says_nothing() {
         reason: LossReason::Silent,
     };
     assert_eq!(group.watch(TIMEOUT), Err(silent.clone()));
-    assert!(begun.elapsed() < PROMPT, "it took {:?}", begun.elapsed());
-    assert_eq!(group.watch(Duration::ZERO), Err(silent), "it stays so");
+    assert!(begun.elapsed() < PROMPT, "took {:?}", begun.elapsed());
+    assert_eq!(
+        group.watch(Duration::ZERO),
+        Err(silent),
+        "the error persists"
+    );
     drop(raw);
 }
 
 #[test]
-fn a_sender_that_waits_for_a_silent_peer_goes_on() {
+fn send_to_a_silent_peer_does_not_block_forever() {
     let (mut group, raw) = with_raw_peer(Duration::from_millis(100));
     let begun = Instant::now();
-    // More than the kernel and the outbox take.
+    // More than the kernel buffers and the outbox can hold.
     for _ in 0..8 {
         let sent = group.send(RankId(0), vec![0; 32 << 20], TIMEOUT);
-        sent.expect("what is sent to a rank that is lost is forgotten");
+        sent.expect("messages to a lost rank are dropped");
     }
-    assert!(begun.elapsed() < PROMPT, "it took {:?}", begun.elapsed());
-    let error = group.recv(RankId(0), TIMEOUT).expect_err("it is lost");
+    assert!(begun.elapsed() < PROMPT, "took {:?}", begun.elapsed());
+    let error = group
+        .recv(RankId(0), TIMEOUT)
+        .expect_err("the peer is lost");
     let reason = LossReason::Silent;
     let rank = RankId(0);
     assert_eq!(error, Error::PeerLost { rank, reason });
@@ -81,8 +88,8 @@ fn a_sender_that_waits_for_a_silent_peer_goes_on() {
 }
 
 #[test]
-fn ranks_that_have_nothing_to_say_are_not_lost() {
-    in_some_time(Duration::from_millis(400), |detect| {
+fn idle_ranks_are_not_declared_lost() {
+    with_growing_timeout(Duration::from_millis(400), |detect| {
         let listeners = vec![listen(), listen_on_host(), listen_on_host()];
         let groups = world_of(listeners, Generation(1), detect);
         let ranks = on_ranks(groups, |mut group| {
@@ -90,9 +97,9 @@ fn ranks_that_have_nothing_to_say_are_not_lost() {
             let waiting_for = vec![next];
             let nothing = Err(Error::TimedOut { waiting_for });
             for _ in 0..4 {
-                let heard = (group.recv(next, detect), group.barrier(TIMEOUT));
-                if heard != (nothing.clone(), Ok(())) {
-                    return Err(format!("{heard:?}"));
+                let result = (group.recv(next, detect), group.barrier(TIMEOUT));
+                if result != (nothing.clone(), Ok(())) {
+                    return Err(format!("{result:?}"));
                 }
             }
             assert!(group.counters().refused.is_empty());
@@ -103,7 +110,7 @@ fn ranks_that_have_nothing_to_say_are_not_lost() {
 }
 
 #[test]
-fn a_frame_that_trickles_is_no_silence() {
+fn slowly_arriving_frame_counts_as_activity() {
     let part = Part {
         part: 0,
         num_parts: 1,
@@ -114,28 +121,28 @@ fn a_frame_that_trickles_is_no_silence() {
     let bytes = [&frame.header(&payload)[..], &payload].concat();
     let waiting_for = vec![RankId(0)];
     let nothing = Err(Error::TimedOut { waiting_for });
-    in_some_time(Duration::from_millis(500), |detect| {
+    with_growing_timeout(Duration::from_millis(500), |detect| {
         let (mut group, mut raw) = with_raw_peer(detect);
         for some in bytes.chunks(bytes.len().div_ceil(12)) {
-            let heard = group.recv(RankId(0), detect / 5);
-            if heard != nothing {
-                return Err(format!("before all of it has come: {heard:?}"));
+            let result = group.recv(RankId(0), detect / 5);
+            if result != nothing {
+                return Err(format!("before the frame was complete: {result:?}"));
             }
             raw.write_all(some).map_err(|error| error.to_string())?;
         }
-        let heard = group.recv(RankId(0), TIMEOUT);
-        (heard == Ok(b"slow".to_vec()))
+        let result = group.recv(RankId(0), TIMEOUT);
+        (result == Ok(b"slow".to_vec()))
             .then_some(())
-            .ok_or_else(|| format!("{heard:?}"))
+            .ok_or_else(|| format!("{result:?}"))
     });
 }
 
 #[test]
-fn a_rank_that_waits_for_others_tells_those_it_has_met_that_it_is_there() {
-    // The system answers for the third, whose rank does not come.
+fn connecting_rank_sends_heartbeats_to_connected_peers() {
+    // The kernel accepts connections for the third listener, but its rank never joins.
     let (listener, third) = (listen(), listen());
     let addrs = [listen().addr(), listener.addr(), third.addr()];
-    let mut raw = say(addrs[1], &hello_of(0, 1, 3));
+    let mut raw = connect_and_send(addrs[1], &hello_of(0, 1, 3));
     let (own, revoker) = (world(1, 3, Generation(1)), Revoker::default());
     let detect = Duration::from_millis(40);
     thread::scope(|scope| {
@@ -144,8 +151,7 @@ fn a_rank_that_waits_for_others_tells_those_it_has_met_that_it_is_there() {
         let mut welcome = [0; HANDSHAKE_BYTES];
         raw.read_exact(&mut welcome).expect("a welcome");
         for _ in 0..5 {
-            let frame =
-                Frame::read(&mut raw, &Pool::default()).expect("a frame of an open connection");
+            let frame = Frame::read(&mut raw, &Pool::default()).expect("the connection is open");
             assert_eq!((frame.from, frame.body), (RankId(1), Body::Alive));
         }
         revoker.revoke();
@@ -165,7 +171,7 @@ fn a_rank_that_waits_for_others_tells_those_it_has_met_that_it_is_there() {
 }
 
 #[test]
-fn a_peer_at_whose_address_nobody_answers_is_named_long_before_the_deadline() {
+fn unreachable_peer_is_reported_well_before_the_deadline() {
     let detect = Duration::from_millis(200);
     let own = world(0, 2, Generation(1));
     let connect_to = |addr| {
@@ -175,31 +181,31 @@ fn a_peer_at_whose_address_nobody_answers_is_named_long_before_the_deadline() {
         let waiting_for = vec![RankId(1)];
         assert_eq!(error.map(|_| ()), Err(Error::TimedOut { waiting_for }));
         let took = begun.elapsed();
-        assert!(took > detect && took < PROMPT, "it took {took:?}");
+        assert!(took > detect && took < PROMPT, "took {took:?}");
     };
-    // Where a queue of connections is full, the system drops the first packet of any other.
+    // When the accept queue is full, the kernel drops the SYN of any further connection.
     let socket = Socket::new(Domain::IPV4, Type::STREAM, None).expect("a socket");
     let any = SocketAddr::from(([127, 0, 0, 1], 0));
     socket.bind(&any.into()).expect("a free port");
-    socket.listen(0).expect("it is bound");
+    socket.listen(0).expect("the socket is bound");
     let addr = socket.local_addr().ok().and_then(|addr| addr.as_socket());
-    let addr = addr.expect("an address of IPv4");
+    let addr = addr.expect("an IPv4 address");
     let mut queued = Vec::new();
     while let Ok(stream) = TcpStream::connect_timeout(&addr, detect) {
         queued.push(stream);
     }
     connect_to(addr);
-    // And where there is no such port any more, it refuses.
+    // Once the port is closed, the kernel refuses connections instead.
     drop(socket);
     connect_to(addr);
 }
 
-/// Three ranks: the second is connected with the first, and cannot reach the last.
+/// Uses three ranks. The second is connected to the first but cannot reach the third.
 #[test]
-fn a_rank_that_cannot_reach_another_one_says_goodbye_to_those_that_it_has_met() {
+fn failed_connect_sends_goodbye_to_connected_peers() {
     let (listener, gone) = (listen(), listen().addr());
     let addrs = [gone, listener.addr(), gone];
-    let mut raw = say(addrs[1], &hello_of(0, 1, 3));
+    let mut raw = connect_and_send(addrs[1], &hello_of(0, 1, 3));
     let (own, revoker) = (world(1, 3, Generation(1)), Revoker::default());
     let detect = Duration::from_millis(100);
     let error = connect(&listener, own, &addrs, TOKEN, detect, &revoker, TIMEOUT);
@@ -208,5 +214,5 @@ fn a_rank_that_cannot_reach_another_one_says_goodbye_to_those_that_it_has_met() 
     let mut welcome = [0; HANDSHAKE_BYTES];
     raw.read_exact(&mut welcome).expect("a welcome");
     assert_eq!(goodbye(&mut raw), Cause::Failed);
-    assert_eq!(raw.read(&mut [0]).expect("the end"), 0);
+    assert_eq!(raw.read(&mut [0]).expect("EOF"), 0);
 }

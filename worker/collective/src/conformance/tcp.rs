@@ -1,4 +1,4 @@
-//! Tests of the TCP driver alone: strangers that connect, and garbage on open connections.
+//! Tests specific to the TCP transport: unknown peers, and malformed data on open connections.
 
 use std::io::{Read, Write};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream};
@@ -14,7 +14,7 @@ use crate::values::{Pool, Values};
 
 pub(super) const TOKEN: Token = Token(*b"sixteen letters.");
 
-/// Longer than any wait of a test that is not about silence.
+/// A failure detection timeout that outlasts every wait in tests that are not about silent peers.
 pub(super) const DETECT: Duration = TIMEOUT;
 
 pub(super) fn listen() -> Listener {
@@ -23,8 +23,8 @@ pub(super) fn listen() -> Listener {
 
 pub(super) fn listen_on_host() -> Listener {
     let mut listener = Listener::bind(IpAddr::V4(Ipv4Addr::LOCALHOST)).expect("a free port");
-    // The same ways are taken on every machine.
-    listener.num_processors = 2;
+    // Fix the CPU count so that every machine takes the same code paths.
+    listener.num_cpus = 2;
     listener
 }
 
@@ -37,7 +37,7 @@ pub(super) fn world(rank: u32, size: u32, generation: Generation) -> Membership 
     }
 }
 
-pub(super) fn meet(
+pub(super) fn connect_rank(
     listener: &Listener,
     world: Membership,
     addrs: &[SocketAddr],
@@ -45,14 +45,14 @@ pub(super) fn meet(
 ) -> Group {
     let revoker = Revoker::default();
     let group = connect(listener, world, addrs, TOKEN, detect, &revoker, TIMEOUT);
-    group.expect("all ranks come")
+    group.expect("all ranks take part")
 }
 
 pub(super) fn tcp_world(size: u32, generation: Generation) -> Vec<Group> {
     world_of((0..size).map(|_| listen()).collect(), generation, DETECT)
 }
 
-/// A world whose ranks take each other for lost after a silence of `detect`.
+/// Creates a world whose ranks declare a peer lost after `detect` without traffic.
 pub(super) fn world_of(
     listeners: Vec<Listener>,
     generation: Generation,
@@ -65,7 +65,9 @@ pub(super) fn world_of(
         let threads: Vec<_> = (0..size)
             .zip(listeners)
             .map(|(rank, listener)| {
-                scope.spawn(move || meet(&listener, world(rank, size, generation), addrs, detect))
+                scope.spawn(move || {
+                    connect_rank(&listener, world(rank, size, generation), addrs, detect)
+                })
             })
             .collect();
         threads
@@ -75,10 +77,12 @@ pub(super) fn world_of(
     })
 }
 
-/// A connection that has said `bytes` and goes on being open.
-pub(super) fn say(addr: SocketAddr, bytes: &[u8]) -> TcpStream {
+/// Connects to `addr`, sends `bytes`, and returns the open connection.
+pub(super) fn connect_and_send(addr: SocketAddr, bytes: &[u8]) -> TcpStream {
     let mut stream = TcpStream::connect(addr).expect("the port is open");
-    stream.write_all(bytes).expect("the backlog takes it");
+    stream
+        .write_all(bytes)
+        .expect("a pending connection buffers the bytes");
     stream
 }
 
@@ -87,14 +91,14 @@ fn hello(generation: u64, from: u32, to: u32, token: Token) -> [u8; HANDSHAKE_BY
     Handshake::new(Kind::Hello, &world, RankId(to)).encode(token)
 }
 
-/// The hello of `from` for `to` in the first generation of a world of `size`.
+/// Encodes the hello from `from` to `to` in the first generation of a world of `size` ranks.
 pub(super) fn hello_of(from: u32, to: u32, size: u32) -> [u8; HANDSHAKE_BYTES] {
     let world = world(from, size, Generation(1));
     Handshake::new(Kind::Hello, &world, RankId(to)).encode(TOKEN)
 }
 
 #[test]
-fn strangers_are_refused_by_reason_and_disturb_nobody() {
+fn unknown_peers_are_rejected_and_counted_without_affecting_ranks() {
     let listeners = [listen(), listen()];
     let addrs = [listeners[0].addr(), listeners[1].addr()];
     let address = addrs[1];
@@ -102,7 +106,7 @@ fn strangers_are_refused_by_reason_and_disturb_nobody() {
     absurd[12..16].copy_from_slice(&u32::MAX.to_le_bytes());
     let mut version = hello(7, 0, 1, TOKEN);
     version[8] = 9;
-    let says: Vec<&[u8]> = vec![b"GET / HTTP/1.1\r\n\r\n", &absurd, &version, b"", b"MSTRHA"];
+    let payloads: Vec<&[u8]> = vec![b"GET / HTTP/1.1\r\n\r\n", &absurd, &version, b"", b"MSTRHA"];
     let wrong = [
         hello(7, 0, 1, Token([0; 16])),
         hello(6, 0, 1, TOKEN),
@@ -110,19 +114,22 @@ fn strangers_are_refused_by_reason_and_disturb_nobody() {
         hello(7, 0, 0, TOKEN),
         hello(7, 1, 1, TOKEN),
     ];
-    let mut strangers: Vec<TcpStream> = says.iter().map(|bytes| say(address, bytes)).collect();
-    strangers.extend(wrong.iter().map(|bytes| say(address, bytes)));
-    // One sends a part of a hello, and closes the connection.
-    drop(say(address, b"MSTR"));
+    let mut unknown_peers: Vec<TcpStream> = payloads
+        .iter()
+        .map(|bytes| connect_and_send(address, bytes))
+        .collect();
+    unknown_peers.extend(wrong.iter().map(|bytes| connect_and_send(address, bytes)));
+    // This client sends a partial hello and closes the connection.
+    drop(connect_and_send(address, b"MSTR"));
 
     let begun = Instant::now();
     let groups = thread::scope(|scope| {
-        let meet_as = |rank: u32, listener| {
+        let connect_as = |rank: u32, listener| {
             let world = world(rank, 2, Generation(7));
-            scope.spawn(move || meet(&listener, world, &addrs, DETECT))
+            scope.spawn(move || connect_rank(&listener, world, &addrs, DETECT))
         };
         let [first, second] = listeners;
-        [meet_as(0, first), meet_as(1, second)].map(|thread| thread.join().expect("no panic"))
+        [connect_as(0, first), connect_as(1, second)].map(|thread| thread.join().expect("no panic"))
     });
     let refused = [
         (Refusal::Magic, 1),
@@ -135,8 +142,8 @@ fn strangers_are_refused_by_reason_and_disturb_nobody() {
         (Refusal::Sender, 1),
     ];
     let mut counted = groups[1].counters().refused.clone();
-    // One has closed its connection; the other two count if the ranks took so long that their time
-    // was over.
+    // One client closed its connection. The other two silent clients are counted only if connecting
+    // took long enough for their handshakes to time out.
     let most = if begun.elapsed() < HELLO_TIMEOUT {
         1
     } else {
@@ -149,34 +156,38 @@ fn strangers_are_refused_by_reason_and_disturb_nobody() {
     );
     assert_eq!(counted, refused.into());
     on_ranks(groups.into(), |mut group| {
-        group.barrier(TIMEOUT).expect("undisturbed");
+        group.barrier(TIMEOUT).expect("the ranks are unaffected");
     });
 
-    // A rank of the job is told that it is refused; a stranger is told nothing.
+    // A rank of the same job receives a refusal. An unknown peer receives nothing.
     let mut answer = Vec::new();
-    strangers[6].read_to_end(&mut answer).expect("an answer");
+    unknown_peers[6]
+        .read_to_end(&mut answer)
+        .expect("an answer");
     let answer = Handshake::decode(&answer, TOKEN)
-        .expect("ours")
-        .expect("whole");
+        .expect("a valid signature")
+        .expect("a complete handshake");
     assert_eq!(
         (answer.kind, answer.generation),
         (Kind::Refused, Generation(7))
     );
     let mut silence = Vec::new();
-    // The end of the stream or a reset, but not a byte.
-    let _ = strangers[0].read_to_end(&mut silence);
+    // Expect EOF or a reset, but no data.
+    let _ = unknown_peers[0].read_to_end(&mut silence);
     assert_eq!(silence, b"");
 }
 
 #[test]
-fn a_crowd_of_silent_connections_keeps_no_rank_out() {
+fn many_idle_connections_do_not_block_ranks() {
     let listeners = [listen(), listen()];
     let addrs = [listeners[0].addr(), listeners[1].addr()];
-    let crowd: Vec<TcpStream> = (0..200).map(|_| say(addrs[1], b"")).collect();
+    let crowd: Vec<TcpStream> = (0..200).map(|_| connect_and_send(addrs[1], b"")).collect();
     let begun = Instant::now();
     let groups = thread::scope(|scope| {
         let threads = [0, 1].into_iter().zip(listeners).map(|(rank, listener)| {
-            scope.spawn(move || meet(&listener, world(rank, 2, Generation(1)), &addrs, DETECT))
+            scope.spawn(move || {
+                connect_rank(&listener, world(rank, 2, Generation(1)), &addrs, DETECT)
+            })
         });
         let threads: Vec<_> = threads.collect();
         threads
@@ -184,15 +195,15 @@ fn a_crowd_of_silent_connections_keeps_no_rank_out() {
             .map(|thread| thread.join().expect("no panic"))
             .collect::<Vec<_>>()
     });
-    assert!(begun.elapsed() < PROMPT, "it took {:?}", begun.elapsed());
+    assert!(begun.elapsed() < PROMPT, "took {:?}", begun.elapsed());
     assert!(groups[1].counters().refused[&Refusal::Crowded] >= 134);
     drop(crowd);
 }
 
 #[test]
-fn ranks_that_do_not_come_are_named_at_the_deadline() {
+fn missing_ranks_are_reported_at_the_deadline() {
     let listener = listen();
-    // Rank 0 would dial; at the address of rank 2 nobody listens any more.
+    // Rank 0 never dials, and nothing listens at rank 2's address.
     let gone = listen().addr();
     let addrs = [gone, listener.addr(), gone];
     let world = world(1, 3, Generation(1));
@@ -211,7 +222,7 @@ fn ranks_that_do_not_come_are_named_at_the_deadline() {
 }
 
 #[test]
-fn a_revocation_ends_the_wait_for_ranks() {
+fn revocation_interrupts_connect() {
     let listener = listen();
     let addrs = [listener.addr(), listen().addr()];
     let revoker = Revoker::default();
@@ -240,17 +251,17 @@ fn a_revocation_ends_the_wait_for_ranks() {
     );
 }
 
-/// Rank 1 of two, connected with a rank 0 that is only a stream.
+/// Returns rank 1 of two, connected to a raw stream that acts as rank 0.
 pub(super) fn with_raw_peer(detect: Duration) -> (Group, TcpStream) {
     let listener = listen();
     let addrs = [listen().addr(), listener.addr()];
-    let mut raw = say(addrs[1], &hello(1, 0, 1, TOKEN));
-    let group = meet(&listener, world(1, 2, Generation(1)), &addrs, detect);
+    let mut raw = connect_and_send(addrs[1], &hello(1, 0, 1, TOKEN));
+    let group = connect_rank(&listener, world(1, 2, Generation(1)), &addrs, detect);
     let mut welcome = [0; HANDSHAKE_BYTES];
     raw.read_exact(&mut welcome).expect("a welcome");
     let welcome = Handshake::decode(&welcome, TOKEN)
-        .expect("ours")
-        .expect("whole");
+        .expect("a valid signature")
+        .expect("a complete handshake");
     assert_eq!((welcome.kind, welcome.from), (Kind::Welcome, RankId(1)));
     (group, raw)
 }
@@ -266,7 +277,7 @@ fn good_frame() -> Vec<u8> {
 }
 
 #[test]
-fn garbage_on_an_open_connection_is_refused_and_names_the_rank() {
+fn malformed_frame_is_rejected_and_blamed_on_its_sender() {
     let with = |at: usize, bytes: &[u8]| {
         let mut frame = good_frame();
         frame[at..at + bytes.len()].copy_from_slice(bytes);
@@ -304,12 +315,12 @@ fn garbage_on_an_open_connection_is_refused_and_names_the_rank() {
         assert!(begun.elapsed() < PROMPT);
         assert_eq!(group.counters().refused, [(refusal, 1)].into());
 
-        // The rank that sent garbage is told that it is lost, so that it does not take the end of
-        // the connection for a death.
+        // The sender of the malformed frame is notified that it is considered lost, so that it does
+        // not mistake the closed connection for a crash.
         let leaving = thread::spawn(move || drop(group));
         let goodbye = loop {
             match Frame::read(&mut raw, &Pool::default())
-                .expect("a goodbye comes before the end")
+                .expect("a goodbye precedes EOF")
                 .body
             {
                 Body::Goodbye(cause) => break cause,
@@ -323,14 +334,14 @@ fn garbage_on_an_open_connection_is_refused_and_names_the_rank() {
 }
 
 #[test]
-fn a_connection_cut_within_a_frame_names_the_rank() {
+fn connection_closed_mid_frame_is_blamed_on_the_peer() {
     for len in [1, 63, 64, 65, 300] {
         let (mut group, mut raw) = with_raw_peer(DETECT);
         raw.write_all(&good_frame()[..len])
             .expect("the connection is open");
         drop(raw);
         let begun = Instant::now();
-        let error = group.barrier(TIMEOUT).expect_err("rank 0 is gone");
+        let error = group.barrier(TIMEOUT).expect_err("rank 0 is lost");
         let Error::PeerLost {
             rank: RankId(0),
             reason,
@@ -344,7 +355,7 @@ fn a_connection_cut_within_a_frame_names_the_rank() {
 }
 
 #[test]
-fn a_peer_that_neither_reads_nor_writes_cannot_hold_up_an_end() {
+fn unresponsive_peer_cannot_block_shutdown() {
     let (mut group, raw) = with_raw_peer(DETECT);
     let operation = operation(&group, 0, 2, 20_000_000);
     let begun = Instant::now();
@@ -356,7 +367,7 @@ fn a_peer_that_neither_reads_nor_writes_cannot_hold_up_an_end() {
         })
     );
     drop(group);
-    assert!(begun.elapsed() < PROMPT, "it took {:?}", begun.elapsed());
+    assert!(begun.elapsed() < PROMPT, "took {:?}", begun.elapsed());
     drop(raw);
 }
 
@@ -367,7 +378,7 @@ fn leaving_does_not_wait_for_a_peer_that_stays() {
     drop(groups.pop());
     assert!(
         begun.elapsed() < Duration::from_secs(5),
-        "it took {:?}",
+        "took {:?}",
         begun.elapsed()
     );
     let error = groups[0].barrier(TIMEOUT);
@@ -383,24 +394,25 @@ fn leaving_does_not_wait_for_a_peer_that_stays() {
 
 #[test]
 fn retiring_does_not_wait_for_a_peer_that_neither_reads_nor_leaves() {
-    // A machine that does other things may stand still for longer, but not each time.
+    // A busy machine may stall for longer, but not on every attempt.
     let took = [(); 3].map(|()| {
         let took = time_to_retire();
         (took >= Duration::from_secs(1)).then_some(took)
     });
-    assert!(took.contains(&None), "it took {took:?}");
+    assert!(took.contains(&None), "took {took:?}");
 }
 
-/// Retires from a peer that reads only then, which it shows to get all that was sent.
+/// Times `retire` against a peer that reads only afterwards, and checks that all data arrives.
 fn time_to_retire() -> Duration {
     let (mut group, mut raw) = with_raw_peer(DETECT);
-    // More than the kernel takes: a drop would wait for the peer to read it, for seconds.
+    // More than the kernel buffers hold: dropping the group would wait seconds for the peer to
+    // read.
     let vector = vec![0; 32 << 20];
     group.send(RankId(0), vector, TIMEOUT).expect("queued");
     let begun = Instant::now();
     group.retire();
     let took = begun.elapsed();
-    // The whole vector is sent nevertheless, with the goodbye behind it.
+    // The entire message is still sent, followed by the goodbye.
     let mut num_parts = 0;
     let cause = loop {
         match Frame::read(&mut raw, &Pool::default())

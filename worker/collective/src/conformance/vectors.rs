@@ -1,15 +1,15 @@
-//! Vectors from one rank to another.
+//! Tests of point-to-point vector transfers.
 
 use super::*;
 
-/// Bits of every kind, NaNs with payloads too.
+/// Returns values with varied bit patterns, including NaNs with payloads.
 fn vector(num_elements: usize) -> Vec<f32> {
     let bits = (0..num_elements as u32).map(|at| at.wrapping_mul(0x9e37_79b9) ^ 0x7fc0_0001);
     bits.map(f32::from_bits).collect()
 }
 
-pub(super) fn vectors_of_any_length_arrive_bit_by_bit(driver: Driver) {
-    // The last is longer than one message of 64 MiB.
+pub(super) fn vectors_of_any_length_arrive_bitwise_identical(driver: Driver) {
+    // The fourth length exceeds one 64 MiB message.
     let lengths = [0, 1, 100_001, (16 << 20) + 3, 2];
     on_ranks(driver(3, Generation(1)), |mut group| {
         match group.world().rank {
@@ -22,44 +22,47 @@ pub(super) fn vectors_of_any_length_arrive_bit_by_bit(driver: Driver) {
                         .send(RankId(2), b"between".to_vec(), TIMEOUT)
                         .expect("sent");
                 }
-                group.barrier(TIMEOUT).expect("all ranks are there");
+                group.barrier(TIMEOUT).expect("all ranks take part");
             }
-            RankId(1) => group.barrier(TIMEOUT).expect("all ranks are there"),
+            RankId(1) => group.barrier(TIMEOUT).expect("all ranks take part"),
             _ => {
                 for len in lengths {
                     let received = group.recv_vector(RankId(0), len, TIMEOUT);
-                    let received = received.expect("it is on its way");
-                    assert!(bits(&received) == bits(&vector(len)), "other bits of {len}");
+                    let received = received.expect("the vector was sent");
+                    assert!(
+                        bits(&received) == bits(&vector(len)),
+                        "the vector of {len} elements is not bitwise identical"
+                    );
                     let message = group.recv(RankId(0), TIMEOUT);
                     assert_eq!(message, Ok(b"between".to_vec()));
                 }
-                group.barrier(TIMEOUT).expect("all ranks are there");
+                group.barrier(TIMEOUT).expect("all ranks take part");
             }
         }
     });
 }
 
-pub(super) fn a_vector_of_another_length_is_a_broken_rule(driver: Driver) {
+pub(super) fn wrong_vector_length_is_a_protocol_error(driver: Driver) {
     type Send = fn(&mut Group) -> Result<(), Error>;
     let cases: [(Send, &str); 4] = [
         (
             |group| group.send_vector(RankId(1), &[1.0; 11], TIMEOUT),
-            "a vector of 11 elements: expected a vector of 10 elements",
+            "received a vector of 11 elements: expected a vector of 10 elements",
         ),
         (
             |group| group.send_vector(RankId(1), &[], TIMEOUT),
-            "a vector of 0 elements: expected a vector of 10 elements",
+            "received a vector of 0 elements: expected a vector of 10 elements",
         ),
         (
             |group| group.send(RankId(1), vec![0; 40], TIMEOUT),
-            "a message of 40 bytes: expected a vector of 10 elements",
+            "received a message of 40 bytes: expected a vector of 10 elements",
         ),
         (
             |group| {
                 group.send(RankId(1), vec![10, 0, 0, 0, 0, 0, 0, 0], TIMEOUT)?;
                 group.send(RankId(1), vec![0; 41], TIMEOUT)
             },
-            "41 bytes of a vector: expected 40",
+            "received 41 bytes of vector data: expected 40",
         ),
     ];
     for (send, expected) in cases {
@@ -73,14 +76,12 @@ pub(super) fn a_vector_of_another_length_is_a_broken_rule(driver: Driver) {
             };
             let result = group.recv_vector(RankId(0), 10, TIMEOUT);
             assert_eq!(result, Err(broken.clone()));
-            assert_eq!(group.barrier(TIMEOUT), Err(broken), "it stays so");
+            assert_eq!(group.barrier(TIMEOUT), Err(broken), "the error persists");
         });
     }
 }
 
-pub(super) fn a_vector_that_stops_on_its_way_fails_and_one_that_does_not_begin_harms_nothing(
-    driver: Driver,
-) {
+pub(super) fn vector_timeout_fails_the_group_only_mid_transfer(driver: Driver) {
     let (stopped, to_stop) = mpsc::channel::<()>();
     let to_stop = Mutex::new(to_stop);
     on_ranks(driver(2, Generation(1)), |mut group| {
@@ -88,27 +89,29 @@ pub(super) fn a_vector_that_stops_on_its_way_fails_and_one_that_does_not_begin_h
             waiting_for: vec![RankId(0)],
         };
         if group.world().rank == RankId(0) {
-            group.barrier(TIMEOUT).expect("the group can still be used");
-            // A vector of one element is said to come, and does not.
-            let opening = vec![1, 0, 0, 0, 0, 0, 0, 0];
-            group.send(RankId(1), opening, TIMEOUT).expect("sent");
-            group.barrier(TIMEOUT).expect("all ranks are there");
+            group.barrier(TIMEOUT).expect("the group remains usable");
+            // Announce a vector of one element, but never send it.
+            let length_prefix = vec![1, 0, 0, 0, 0, 0, 0, 0];
+            group.send(RankId(1), length_prefix, TIMEOUT).expect("sent");
+            group.barrier(TIMEOUT).expect("all ranks take part");
             let stopped = to_stop.lock().expect("no panic").recv_timeout(TIMEOUT);
-            return stopped.expect("rank 1 has given up");
+            return stopped.expect("rank 1 has timed out");
         }
         let soon = Duration::from_millis(20);
         let result = group.recv_vector(RankId(0), 1, soon);
         assert_eq!(result, Err(timed_out.clone()));
-        group.barrier(TIMEOUT).expect("the group can still be used");
-        group.barrier(TIMEOUT).expect("the opening comes before it");
+        group.barrier(TIMEOUT).expect("the group remains usable");
+        group
+            .barrier(TIMEOUT)
+            .expect("the length prefix arrives before this barrier");
         let result = group.recv_vector(RankId(0), 1, soon);
         assert_eq!(result, Err(timed_out.clone()));
-        assert_eq!(group.barrier(TIMEOUT), Err(timed_out), "it stays so");
-        stopped.send(()).expect("rank 0 listens");
+        assert_eq!(group.barrier(TIMEOUT), Err(timed_out), "the error persists");
+        stopped.send(()).expect("rank 0 is receiving");
     });
 }
 
-pub(super) fn a_revocation_ends_a_send_that_waits_for_room(driver: Driver) {
+pub(super) fn revocation_interrupts_a_blocked_send(driver: Driver) {
     let mut groups = driver(2, Generation(1));
     let mut receiver = groups.pop().expect("two ranks");
     let mut sender = groups.pop().expect("two ranks");
@@ -119,24 +122,24 @@ pub(super) fn a_revocation_ends_a_send_that_waits_for_room(driver: Driver) {
             let begin = b"begin".to_vec();
             sender
                 .send(RankId(1), begin, TIMEOUT)
-                .expect("there is room");
-            // More than all queues and the kernel hold.
+                .expect("the queue has space");
+            // More than all queues and kernel buffers can hold.
             sender.send(RankId(1), vec![0; 512 << 20], TIMEOUT)
         });
         let begin = receiver.recv(RankId(0), TIMEOUT);
         assert_eq!(begin, Ok(b"begin".to_vec()));
-        // The receiver takes some of the rest, and then nothing more, but does not leave.
+        // The receiver reads part of the large message, then stops reading without leaving.
         let waiting_for = vec![RankId(0)];
         let unfinished = receiver.recv(RankId(0), Duration::from_millis(5));
         assert_eq!(unfinished, Err(Error::TimedOut { waiting_for }));
         revoker.revoke();
         assert_eq!(sending.join().expect("no panic"), Err(Error::Revoked));
     });
-    assert!(begun.elapsed() < PROMPT, "it took {:?}", begun.elapsed());
+    assert!(begun.elapsed() < PROMPT, "took {:?}", begun.elapsed());
 }
 
-pub(super) fn two_ranks_that_both_send_first_do_not_wait_for_each_other(driver: Driver) {
-    // More than the queues at both ends and the system's buffers hold.
+pub(super) fn simultaneous_sends_do_not_deadlock(driver: Driver) {
+    // More than the queues at both ends and the kernel buffers can hold.
     const NUM_MESSAGES: usize = 2000;
     on_ranks(driver(2, Generation(1)), |mut group| {
         let (other, message) = (RankId(1 - group.world().rank.0), vec![7; 32 << 10]);

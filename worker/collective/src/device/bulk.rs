@@ -1,5 +1,5 @@
-//! Two traits, without an implementation: [`Bulk`] moves vectors between devices, [`Kernels`]
-//! computes on them.
+//! The interfaces to a device: [`Bulk`] moves vectors between devices, and [`Kernels`] computes on
+//! them.
 
 use std::fmt;
 use std::time::Duration;
@@ -9,72 +9,72 @@ use muster_cluster::RankId;
 use super::Region;
 use super::schedule::Add;
 
-/// One send or one receive of an exchange. Two ranks that exchange several legs match them by their
+/// One send or receive within an exchange. Several legs between the same two ranks are matched in
 /// order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Leg {
     /// Sends a region.
     Send {
-        /// The receiver, another rank.
+        /// The receiver, which must be another rank.
         to: RankId,
-        /// The values to send, which are only read.
+        /// The values to send. The transfer does not modify them.
         values: Region,
     },
-    /// Receives into a region of the length that is sent.
+    /// Receives into a region of the same length as the sender's.
     Receive {
-        /// The sender, another rank.
+        /// The sender, which must be another rank.
         from: RankId,
         /// The memory that the received values are written to.
         into: Region,
     },
 }
 
-/// One transfer that all ranks of a world do together, each with its own regions. Inputs are only
-/// read, and no output overlaps an input.
+/// A transfer that all ranks of a world perform together, each with its own regions. Inputs are
+/// read-only, and outputs must not overlap inputs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Transfer {
-    /// Everything that this rank sends and receives at a time; complete when all of it is.
+    /// A batch of point-to-point sends and receives, which completes when all of them have.
     Exchange(Vec<Leg>),
-    /// The sum of all ranks' inputs, in an order of the library's, at every rank.
+    /// Sums the inputs of all ranks in a library-defined order. Every rank receives the result.
     AllReduce {
-        /// This rank's summand.
+        /// This rank's input.
         input: Region,
         /// The sum, of the same length.
         output: Region,
     },
-    /// The sum of all ranks' inputs, of which each rank gets one part.
+    /// Sums the inputs of all ranks. Each rank receives one part of the result.
     ReduceScatter {
-        /// This rank's summand: one part per rank.
+        /// This rank's input, with one part per rank.
         input: Region,
         /// This rank's part of the sum.
         output: Region,
     },
-    /// Every rank's input, in the order of ranks, at every rank.
+    /// Concatenates the inputs of all ranks in rank order. Every rank receives the result.
     AllGather {
-        /// The values of this rank.
+        /// This rank's input.
         input: Region,
         /// The inputs of all ranks: one part per rank.
         output: Region,
     },
 }
 
-/// The number of a transfer of one [`Bulk`]; they complete in this order.
+/// The sequence number of a transfer on one [`Bulk`]. Transfers complete in this order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Ticket(pub u64);
 
-/// Why a transfer did not complete, in the library's words.
+/// A transfer failure, as described by the communication library.
 ///
-/// The loss of a rank looks like any other failure here; only the connections between the hosts
-/// tell which rank is lost.
+/// A lost rank is indistinguishable from other failures at this level. Only the host connections
+/// reveal which rank was lost.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{what}")]
 pub struct BulkError {
-    /// What failed, and what to do about it.
+    /// A description of the failure and, if possible, how to fix it.
     pub what: String,
 }
 
 impl BulkError {
-    /// A failure in words.
+    /// Creates an error with the given message.
     pub fn new(what: impl Into<String>) -> Self {
         Self { what: what.into() }
     }
@@ -82,54 +82,54 @@ impl BulkError {
 
 /// Moves vectors among the devices of one world.
 ///
-/// Every rank begins the same transfers in the same order. Nothing here waits longer than it is
-/// told to.
+/// Every rank must start the same transfers in the same order. No method blocks for longer than its
+/// timeout.
 pub trait Bulk: fmt::Debug + Send {
-    /// Begins a transfer and returns at once. It reads and writes behind all work on the device
-    /// that was handed to the driver before this call, and behind the transfers before it.
+    /// Starts a transfer and returns immediately. The transfer is ordered after earlier transfers
+    /// and after all device work submitted to the driver before this call.
     ///
     /// # Errors
-    /// [`BulkError`] where the library refuses it, or has failed before.
+    /// Returns an error if the library rejects the transfer or has already failed.
     fn begin(&mut self, transfer: Transfer) -> Result<Ticket, BulkError>;
 
-    /// Waits for a transfer, at most so long; returns whether it is complete. All work that is
-    /// handed to the driver afterwards sees what the transfer wrote.
+    /// Waits up to `at_most` for a transfer, and returns whether it has completed. Work submitted
+    /// to the driver after completion sees the transfer's writes.
     ///
     /// # Errors
-    /// [`BulkError`] where the transfer will never complete.
+    /// Returns an error if the transfer will never complete.
     fn wait(&mut self, ticket: Ticket, at_most: Duration) -> Result<bool, BulkError>;
 
-    /// Ends all transfers and the communicator, complete or not, without harm to the process, and
-    /// waits, at most so long, until nothing reads or writes their regions any more. `false` where
-    /// that takes longer: then the memory must not be used for anything else.
+    /// Aborts all transfers and the communicator without harming the process, then waits up to
+    /// `at_most` until nothing accesses their regions. Returns `false` on timeout, in which case
+    /// the memory must not be reused.
     fn abort(&mut self, at_most: Duration) -> bool;
 
-    /// Ends the communicator in good order, when all transfers are complete; other ranks may still
-    /// be in theirs. An end that takes longer than `at_most` becomes an abort.
+    /// Shuts down the communicator cleanly once this rank's transfers are complete; other ranks may
+    /// still be finishing theirs. Aborts if the shutdown takes longer than `at_most`.
     fn close(&mut self, at_most: Duration);
 }
 
 /// Computes on the memory of this rank's device.
 ///
-/// The caller of an all-reduce implements it with the kernels of its tensor library. Work may be
-/// queued; it is done in the order of the calls, and behind what produced the contributions.
+/// The caller of an all-reduce implements this trait with its tensor library's kernels. Work may be
+/// queued, but must run in call order and after the work that produced the contributions.
 pub trait Kernels {
-    /// `output` = the sum of `parts`, which are as long as `output` and only read, by these
-    /// additions; of one part a copy, of none zeros. The bits of each element are those of the
-    /// additions in `f32`, in this order, rounded to the nearest.
+    /// Writes the sum of `parts` to `output` by applying `adds` in order. The parts are read-only
+    /// and have the length of `output`. A single part is copied, and no parts yield zeros. Each
+    /// element must be bitwise identical to `f32` addition in this order with round-to-nearest.
     ///
-    /// The work is handed to the driver when this returns, complete or not.
+    /// On return, the work has been submitted to the driver but may not have completed.
     ///
     /// # Errors
-    /// A sentence that says what failed.
+    /// Returns a description of the failure if the work cannot be submitted.
     fn sum(&mut self, parts: &[Region], adds: &[Add], output: Region) -> Result<(), String>;
 
-    /// Hands all work to the driver that was queued so far, and that produces contributions.
+    /// Submits to the driver all queued work that produces contributions.
     ///
-    /// A tensor library that queues on a thread of its own waits here until that thread has
-    /// launched everything; it does not wait for the device.
+    /// If the tensor library launches kernels from a background thread, this waits until that
+    /// thread has launched everything. It does not wait for the device.
     ///
     /// # Errors
-    /// A sentence that says what failed.
+    /// Returns a description of the failure if the work cannot be submitted.
     fn flush(&mut self) -> Result<(), String>;
 }

@@ -1,13 +1,13 @@
-//! A self-check over any devices: whether the path between them works on this machine, and how fast
-//! it is.
+//! A self-test for any kind of device: checks that device-to-device communication works on this
+//! machine, and measures its speed.
 //!
-//! 1. The ranks connect, their groups first, then their devices.
-//! 2. They reduce vectors of growing length in both modes, compare with sums on the host, and time it.
-//! 3. The last rank dies in the middle of a reduction; the others must end it with an error that
-//!    names the dead rank.
-//! 4. They connect anew, without it, and finish the step with its shards.
+//! 1. The ranks connect their groups, then their devices.
+//! 2. They run timed reductions of increasing length in both modes, and compare the results with
+//!    host sums.
+//! 3. The last rank is killed during a reduction. The others must return an error that names it.
+//! 4. The survivors reconnect, take over its shards, and finish the step.
 //!
-//! A [`Rig`] defines what a device is, and how a rank dies.
+//! A [`Rig`] supplies the device operations and the way a rank is killed.
 
 mod report;
 
@@ -27,64 +27,63 @@ use crate::tcp::{self, Listener, Token};
 
 pub use report::{Report, Timing};
 
-/// A rank's device, as the check needs it.
+/// The device operations that the check needs from a rank.
 pub trait Rig {
-    /// Allocates memory of the device, whose content is undefined.
+    /// Allocates uninitialized device memory.
     ///
     /// # Errors
-    /// [`BulkError`] where the device has not enough.
+    /// Returns an error if the device is out of memory.
     fn alloc(&mut self, num_elements: usize) -> Result<Region, BulkError>;
 
-    /// Copies values into a region of their length.
+    /// Copies `values` into a region of the same length.
     ///
     /// # Errors
-    /// [`BulkError`] where the device refuses.
+    /// Returns an error if the copy fails.
     fn write(&mut self, region: Region, values: &[f32]) -> Result<(), BulkError>;
 
-    /// The values of a region, when all work of the device is done.
+    /// Waits for all device work to finish, and returns the contents of `region`.
     ///
     /// # Errors
-    /// [`BulkError`] where the device refuses.
+    /// Returns an error if the copy fails.
     fn read(&mut self, region: Region) -> Result<Vec<f32>, BulkError>;
 
-    /// The kernels that sum on the device.
+    /// Returns the kernels that compute sums on the device.
     fn kernels(&mut self) -> &mut dyn Kernels;
 
-    /// Connects the devices of a group's ranks; `None` in a world of one.
+    /// Connects the devices of a group's ranks. Returns `None` if the world has only one rank.
     ///
     /// # Errors
-    /// Any error that keeps the devices from being connected.
+    /// Returns an error if the devices cannot be connected.
     fn connect(
         &mut self,
         group: &mut Group,
         deadline: Duration,
     ) -> Result<Option<Box<dyn Bulk>>, Error>;
 
-    /// The library and the device, in a few words for the report.
+    /// Returns a short description of the library and device for the report.
     fn name(&self) -> String;
 
-    /// Ends this rank as a death would, in the middle of a reduction. Where the rank is a process,
-    /// this does not return.
+    /// Makes this rank crash during a reduction. Does not return if the rank is a process.
     fn die(&mut self, group: DeviceGroup);
 }
 
-/// The options of a check.
+/// The options for a check.
 #[derive(Clone, Debug)]
 pub struct CheckOptions {
     /// The lengths of the vectors, in elements.
     pub sizes: Vec<usize>,
-    /// How often each vector is reduced; the median counts.
+    /// The number of timed reductions per vector. The median is reported.
     pub num_repeats: usize,
-    /// How many elements are reduced at a time.
+    /// The number of elements reduced at a time.
     pub bucket_elements: usize,
-    /// Whether the last rank dies in the middle of a reduction.
+    /// Whether to kill the last rank during a reduction.
     pub kills: bool,
-    /// How long any one step of the check may take, also that of connecting.
+    /// The timeout for each step of the check, including connecting.
     pub deadline: Duration,
-    /// How long a reduction may take to end after a peer died.
+    /// The maximum time for a reduction to fail after a peer is killed.
     pub most_loss: Duration,
-    /// A silence of this length counts as a loss. A rank that is killed is silent at once, but its
-    /// connections may end late: the system first takes its device's memory apart.
+    /// The failure detection timeout. A killed rank goes silent immediately, but its connections
+    /// may close late because the OS first tears down its device memory.
     pub detect: Duration,
     /// The secret that the ranks share.
     pub token: Token,
@@ -105,13 +104,13 @@ impl Default for CheckOptions {
     }
 }
 
-/// Why a check did not end well.
+/// The reason why a check failed.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum CheckError {
     /// An operation failed.
     #[error("could not {doing}")]
     Failed {
-        /// What could not be done, in words.
+        /// The action that failed.
         doing: String,
         /// The error of the operation.
         #[source]
@@ -120,16 +119,16 @@ pub enum CheckError {
     /// The device failed.
     #[error("could not {doing}")]
     Device {
-        /// What could not be done, in words.
+        /// The action that failed.
         doing: String,
-        /// The error of the device.
+        /// The device error.
         #[source]
         source: BulkError,
     },
     /// A result is wrong.
     #[error("{what}")]
     Wrong {
-        /// The result, its place, and the expected one.
+        /// A description of the actual result, its location, and the expected result.
         what: String,
     },
 }
@@ -144,26 +143,26 @@ fn refused(doing: impl Into<String>) -> impl FnOnce(BulkError) -> CheckError {
     move |source| CheckError::Device { doing, source }
 }
 
-/// Longer vectors are reduced and timed, but their sums are not made again on the host, which would
-/// take longer than everything else.
-const MOST_COMPARED: usize = 1 << 22;
+/// The maximum number of elements to verify. Longer vectors are reduced and timed in full, but
+/// recomputing their sums on the host would dominate the run time.
+const MAX_COMPARED: usize = 1 << 22;
 
-/// The vectors of one rank, as long as the longest one.
+/// One rank's buffers, sized for the longest vector.
 struct Vectors {
-    /// This rank's sums, each with its run of shards.
+    /// This rank's sums, each with its shard range.
     sums: Vec<(Run, Region)>,
     output: Region,
     scratch: Region,
 }
 
-/// The shards of each rank. There are two for each rank of the first world, also when one of the
-/// ranks is gone.
-struct Division {
+/// The assignment of shards to ranks. There are two shards per rank of the initial world, even
+/// after a rank is lost.
+struct ShardAssignment {
     num_shards: u32,
     holdings: Vec<Vec<Run>>,
 }
 
-impl Division {
+impl ShardAssignment {
     fn first(size: u32) -> Self {
         let num_shards = size * 2;
         let runs = tree::runs(num_shards, size).unwrap_or_default();
@@ -174,20 +173,20 @@ impl Division {
         }
     }
 
-    /// The shards of the last rank go to the one before it; the others keep what they hold.
+    /// Reassigns the last rank's shards to the rank before it. The other ranks keep theirs.
     fn without_last(mut self) -> Self {
         let orphaned = self.holdings.pop().unwrap_or_default();
-        if let Some(heir) = self.holdings.last_mut() {
-            heir.extend(orphaned);
+        if let Some(successor) = self.holdings.last_mut() {
+            successor.extend(orphaned);
         }
         self
     }
 }
 
-/// Checks one rank of a world whose listeners are at `peers`, by rank.
+/// Runs the check for one rank. `peers` holds the listener addresses in rank order.
 ///
 /// # Errors
-/// [`CheckError`], which says at what it ended.
+/// Returns an error that identifies the failed step.
 pub fn run(
     rig: &mut dyn Rig,
     listener: &Listener,
@@ -196,7 +195,7 @@ pub fn run(
     options: &CheckOptions,
 ) -> Result<Report, CheckError> {
     let size = u32::try_from(peers.len()).unwrap_or(u32::MAX);
-    let division = Division::first(size);
+    let assignment = ShardAssignment::first(size);
     let world = Membership {
         history: History(1),
         generation: Generation(1),
@@ -205,11 +204,11 @@ pub fn run(
     };
     let (mut group, connecting) = connect(rig, listener, world, peers, options)?;
     let mut report = Report::new(rig.name(), world, connecting);
-    let vectors = allocate(rig, &world, &division, options)?;
+    let vectors = allocate(rig, &world, &assignment, options)?;
     for num_elements in &options.sizes {
         for mode in [Mode::Canonical, Mode::Fast] {
             let reducing = Reducing {
-                division: &division,
+                assignment: &assignment,
                 vectors: &vectors,
                 mode,
                 num_elements: *num_elements,
@@ -224,7 +223,7 @@ pub fn run(
 
     let num_elements = options.sizes.iter().copied().min().unwrap_or_default();
     let reducing = Reducing {
-        division: &division,
+        assignment: &assignment,
         vectors: &vectors,
         mode: Mode::Fast,
         num_elements,
@@ -237,7 +236,7 @@ pub fn run(
     report.loss = Some(reducing.lose(rig, &mut group, victim, options)?);
     drop(group);
 
-    let division = division.without_last();
+    let assignment = assignment.without_last();
     let world = Membership {
         generation: Generation(2),
         size: size - 1,
@@ -245,9 +244,9 @@ pub fn run(
     };
     let peers = &peers[..peers.len() - 1];
     let (mut group, connecting) = connect(rig, listener, world, peers, options)?;
-    let vectors = allocate(rig, &world, &division, options)?;
+    let vectors = allocate(rig, &world, &assignment, options)?;
     let reducing = Reducing {
-        division: &division,
+        assignment: &assignment,
         vectors: &vectors,
         mode: Mode::Canonical,
         num_elements,
@@ -257,7 +256,7 @@ pub fn run(
     Ok(report)
 }
 
-/// Connects a group and its devices; returns also how long the devices took.
+/// Connects a group and its devices. Also returns the time that the devices took to connect.
 fn connect(
     rig: &mut dyn Rig,
     listener: &Listener,
@@ -278,11 +277,11 @@ fn connect(
     let mut group = group.map_err(failed("connect to the other ranks over TCP"))?;
     let begun = Instant::now();
     let bulk = rig.connect(&mut group, deadline);
-    let bulk = bulk.map_err(failed("connect the devices of the ranks"))?;
+    let bulk = bulk.map_err(failed("connect the ranks' devices"))?;
     let connecting = begun.elapsed();
     let group = DeviceGroup::new(group, bulk);
     Ok((
-        group.map_err(failed("join the group and its devices"))?,
+        group.map_err(failed("create the device group"))?,
         connecting,
     ))
 }
@@ -290,7 +289,7 @@ fn connect(
 fn allocate(
     rig: &mut dyn Rig,
     world: &Membership,
-    division: &Division,
+    assignment: &ShardAssignment,
     options: &CheckOptions,
 ) -> Result<Vectors, CheckError> {
     let longest = options.sizes.iter().copied().max().unwrap_or_default();
@@ -298,10 +297,10 @@ fn allocate(
     for num_elements in &options.sizes {
         let schedule = Schedule::new(
             world.size,
-            division.num_shards,
+            assignment.num_shards,
             *num_elements,
             options.bucket_elements,
-            &division.holdings,
+            &assignment.holdings,
         );
         let schedule = schedule.map_err(|what| CheckError::Wrong { what })?;
         for mode in [Mode::Canonical, Mode::Fast] {
@@ -315,7 +314,7 @@ fn allocate(
     let output = alloc(longest)?;
     let scratch = alloc(scratch)?;
     let mut sums = Vec::new();
-    for run in &division.holdings[Membership::index(world.rank)] {
+    for run in &assignment.holdings[Membership::index(world.rank)] {
         sums.push((*run, alloc(longest)?));
     }
     for (run, region) in &sums {
@@ -330,9 +329,9 @@ fn allocate(
     })
 }
 
-/// The reductions of one length in one mode.
+/// A reduction with a fixed length and mode.
 struct Reducing<'a> {
-    division: &'a Division,
+    assignment: &'a ShardAssignment,
     vectors: &'a Vectors,
     mode: Mode,
     num_elements: usize,
@@ -348,17 +347,17 @@ impl Reducing<'_> {
         DeviceOperation {
             step: Step(0),
             mode: self.mode,
-            num_shards: self.division.num_shards,
+            num_shards: self.assignment.num_shards,
             num_elements: self.num_elements,
             bucket_elements: options.bucket_elements,
-            holdings: self.division.holdings.clone(),
+            holdings: self.assignment.holdings.clone(),
             mine: mine.collect(),
             output: part(&self.vectors.output),
             scratch: self.vectors.scratch,
         }
     }
 
-    /// Reduces it some times, compares, and gives the median.
+    /// Runs the reduction repeatedly, verifies the result, and returns the median time.
     fn time(
         &self,
         rig: &mut dyn Rig,
@@ -368,7 +367,7 @@ impl Reducing<'_> {
         let (mode, num_elements) = (self.mode, self.num_elements);
         let doing = || format!("reduce {num_elements} elements ({mode:?})");
         let mut times = Vec::new();
-        // NCCL makes some connections only in the first reduction, which is compared instead of timed.
+        // NCCL opens some connections lazily, so the first reduction is verified instead of timed.
         for repeat in 0..=options.num_repeats {
             let operation = self.operation(options);
             let begun = Instant::now();
@@ -377,7 +376,7 @@ impl Reducing<'_> {
             let time = begun.elapsed();
             if repeat == 0 {
                 self.compare(rig)?;
-                // No rank is timed while another one still compares.
+                // Do not start timing while another rank is still verifying.
                 let barrier = group.group().barrier(options.deadline);
                 barrier.map_err(failed(doing()))?;
             } else {
@@ -392,15 +391,16 @@ impl Reducing<'_> {
         })
     }
 
-    /// Compares the sum with the host's: bit by bit, or, of the fast one, closely.
+    /// Compares the result with the host sum: bitwise in canonical mode, approximately in fast
+    /// mode.
     fn compare(&self, rig: &mut dyn Rig) -> Result<(), CheckError> {
-        let num_compared = self.num_elements.min(MOST_COMPARED);
+        let num_compared = self.num_elements.min(MAX_COMPARED);
         let region = self.vectors.output.slice(0..num_compared);
         let sum = rig.read(region).map_err(refused("read the sum"))?;
-        let num_shards = self.division.num_shards;
+        let num_shards = self.assignment.num_shards;
         let expected = host_sum(Run::new(0, num_shards), num_compared);
-        // Values are below one in size: the sum of that many, in any order, is off by at most half
-        // a unit in the last place of the largest partial sum for each addition.
+        // All magnitudes are below one. In any order, each addition contributes an error of at most
+        // half an ULP of the largest partial sum.
         let most = match self.mode {
             Mode::Canonical => 0.0,
             Mode::Fast => f32::EPSILON * (num_shards * num_shards) as f32,
@@ -413,7 +413,7 @@ impl Reducing<'_> {
             if !is_right {
                 return Err(CheckError::Wrong {
                     what: format!(
-                        "element {at} of {} ({:?}) is {sum}: expected {expected}, the host's sum",
+                        "element {at} of {} ({:?}) is {sum}: expected the host sum {expected}",
                         self.num_elements, self.mode
                     ),
                 });
@@ -422,25 +422,25 @@ impl Reducing<'_> {
         Ok(())
     }
 
-    /// Begins a reduction, and dies when every other rank is waiting for this one.
+    /// Starts a reduction, and crashes once all other ranks are waiting for this one.
     fn die(
         &self,
         rig: &mut dyn Rig,
         mut group: DeviceGroup,
         options: &CheckOptions,
     ) -> Result<(), CheckError> {
-        let doing = "wait for the others in the reduction in which this rank dies";
+        let doing = "wait for the other ranks before killing this rank";
         let running = group.begin(self.operation(options), options.deadline);
         running.map(super::Running::forget).map_err(failed(doing))?;
         for peer in group.world().peers() {
-            let told = group.group().recv(peer, options.deadline);
-            told.map_err(failed(doing))?;
+            let signaled = group.group().recv(peer, options.deadline);
+            signaled.map_err(failed(doing))?;
         }
         rig.die(group);
         Ok(())
     }
 
-    /// Takes part in a reduction in which a rank dies; returns how long it took to end.
+    /// Joins a reduction during which `victim` is killed, and returns how long it took to fail.
     fn lose(
         &self,
         rig: &mut dyn Rig,
@@ -449,10 +449,11 @@ impl Reducing<'_> {
         options: &CheckOptions,
     ) -> Result<Duration, CheckError> {
         let running = group.begin(self.operation(options), options.deadline);
-        let mut running = running.map_err(failed("begin the reduction in which a rank dies"))?;
+        let mut running =
+            running.map_err(failed("start the reduction during which a rank is killed"))?;
         let started = running.start_next(rig.kernels()).map(|_| ());
-        let told = started.and_then(|()| running.tell(victim, options.deadline));
-        told.map_err(failed("have the last rank die"))?;
+        let signaled = started.and_then(|()| running.notify(victim, options.deadline));
+        signaled.map_err(failed("signal the last rank to crash"))?;
         let begun = Instant::now();
         let ended = running.finish(Vec::new(), rig.kernels());
         let took = begun.elapsed();
@@ -460,8 +461,8 @@ impl Reducing<'_> {
         if !is_named || took > options.most_loss {
             return Err(CheckError::Wrong {
                 what: format!(
-                    "a reduction in which rank {victim} died ended after {} ms with {ended:?}: \
-                     expected the loss of that rank, within {} ms",
+                    "after rank {victim} was killed, the reduction returned after {} ms \
+                     with {ended:?}: expected it to report that rank as lost within {} ms",
                     took.as_millis(),
                     options.most_loss.as_millis()
                 ),
@@ -471,7 +472,7 @@ impl Reducing<'_> {
     }
 }
 
-/// The sum of these shards along the canonical tree.
+/// Computes the sum of the shards in `node` on the host, along the canonical tree.
 fn host_sum(node: Run, num_elements: usize) -> Vec<f32> {
     let mut leaf =
         |node: Run| (node.num_shards() == 1).then(|| contribution(node.start, num_elements));
@@ -483,7 +484,7 @@ fn host_sum(node: Run, num_elements: usize) -> Vec<f32> {
     tree::fold(node, &mut leaf, &mut add).unwrap_or_default()
 }
 
-/// The contribution of a shard: numbers from -1 to 1 whose sum depends on the order.
+/// Generates a shard's contribution: values from -1 to 1 whose sum depends on the order.
 fn contribution(shard: u32, num_elements: usize) -> Vec<f32> {
     let mut state = u64::from(shard) << 32 | 0x9e37_79b9;
     let mut next = || {

@@ -1,8 +1,8 @@
-//! The thread that owns a communicator, and the handle that other threads hold on it.
+//! The thread that owns a communicator, and the handle through which other threads control it.
 //!
-//! A communicator's calls come from one thread, with the device's context current. The thread polls
-//! instead of waiting inside a call, so that it reacts to an abort within microseconds. It decides
-//! nothing.
+//! All communicator calls are made from one thread, on which the device's context is current. The
+//! thread polls instead of blocking in a call, so it reacts to an abort within microseconds. It
+//! makes no decisions itself.
 //!
 //! ```text
 //! Starting --connected--> Ready --close--> Ended
@@ -23,27 +23,27 @@ use super::{BulkError, Transfer};
 
 pub(crate) use connecting::connected;
 
-/// A communicator on a stream, which the thread drives.
+/// A communicator and its stream, driven by the communicator thread.
 pub(crate) trait TransferEngine {
-    /// Whether all ranks are connected.
+    /// Returns whether all ranks are connected.
     fn is_connected(&mut self) -> Result<bool, BulkError>;
 
-    /// Queues a transfer, or carries it out; gives up once `stop` is set.
+    /// Queues or executes a transfer. Returns early once `stop` is set.
     fn begin(&mut self, transfer: &Transfer, stop: &StopFlag) -> Result<(), BulkError>;
 
-    /// How many transfers are complete.
+    /// Returns the number of completed transfers.
     fn num_completed(&mut self) -> Result<u64, BulkError>;
 
-    /// Ends the communicator, whatever it waits for; returns when nothing touches the regions any
-    /// more, or `false` where that takes longer than it should.
+    /// Aborts the communicator, even if it is blocked. Returns `true` once nothing accesses the
+    /// regions, or `false` if that takes too long.
     fn abort(self) -> bool;
 
-    /// Ends the communicator together with the other ranks, or by an abort once `stop` is set or
-    /// the time has come.
+    /// Shuts down the communicator together with the other ranks. Aborts instead if `stop` is set
+    /// or `until` passes.
     fn close(self, stop: &StopFlag, until: Instant) -> bool;
 }
 
-/// Whether an abort was asked for.
+/// A flag that is set when an abort is requested.
 #[derive(Debug, Default)]
 pub(crate) struct StopFlag(AtomicBool);
 
@@ -53,34 +53,34 @@ impl StopFlag {
     }
 }
 
-/// How many polls come without a rest at first: a transfer between devices of one host takes tens
-/// of microseconds, and a thread that sleeps takes as long to wake.
+/// The number of initial polls without sleeping. A transfer between devices on one host takes tens
+/// of microseconds, about as long as waking a sleeping thread.
 const NUM_BUSY_POLLS: u32 = 200;
 
-/// The rest between later polls; a new transfer ends it.
-const REST: Duration = Duration::from_micros(50);
+/// The sleep between later polls. A new transfer interrupts it.
+const POLL_SLEEP: Duration = Duration::from_micros(50);
 
-/// The rests of a thread between its polls.
+/// Backoff for a polling thread: busy-polls first, then sleeps between polls.
 #[derive(Debug, Default)]
 pub(crate) struct PollBackoff {
     num_polls: u32,
 }
 
 impl PollBackoff {
-    /// How long to rest before the next poll.
-    fn rest(&mut self) -> Duration {
+    /// Returns the time to sleep before the next poll.
+    fn delay(&mut self) -> Duration {
         self.num_polls = self.num_polls.saturating_add(1);
         if self.num_polls <= NUM_BUSY_POLLS {
             Duration::ZERO
         } else {
-            REST
+            POLL_SLEEP
         }
     }
 
     pub(crate) fn wait(&mut self) {
-        match self.rest() {
+        match self.delay() {
             Duration::ZERO => thread::yield_now(),
-            rest => thread::park_timeout(rest),
+            delay => thread::park_timeout(delay),
         }
     }
 }
@@ -90,19 +90,19 @@ enum Phase {
     Starting,
     Ready,
     Failed(BulkError),
-    /// The communicator has ended, and nothing touches the regions of its transfers any more.
+    /// The communicator has shut down, and nothing accesses the regions of its transfers.
     Ended,
-    /// The library did not end, and may still touch the regions.
+    /// The library did not shut down and may still access the regions.
     Stuck,
 }
 
 #[derive(Debug)]
 struct State {
     phase: Phase,
-    /// The transfers that the thread has not begun yet.
+    /// The transfers that the thread has not started yet.
     queued: VecDeque<Transfer>,
     num_completed: u64,
-    /// Set when a clean end is asked for, with its deadline.
+    /// The deadline of a clean shutdown, once one is requested.
     close: Option<Instant>,
 }
 
@@ -123,7 +123,7 @@ impl Shared {
         self.changed.notify_all();
     }
 
-    /// Waits for a change, at most until then; returns whether there was time left.
+    /// Waits for a state change or `until`. The flag is `false` if `until` had already passed.
     fn wait<'a>(
         &'a self,
         state: MutexGuard<'a, State>,
@@ -138,7 +138,7 @@ impl Shared {
     }
 }
 
-/// The handle on the thread; dropping it aborts the communicator, and does not wait for the thread.
+/// A handle to the thread. Dropping it aborts the communicator without joining the thread.
 pub(crate) struct CommunicatorThread {
     shared: Arc<Shared>,
     num_begun: u64,
@@ -146,7 +146,7 @@ pub(crate) struct CommunicatorThread {
 }
 
 impl CommunicatorThread {
-    /// Starts the thread, which makes its engine itself.
+    /// Spawns the thread, which creates its engine by calling `make`.
     pub(crate) fn start<E: TransferEngine>(
         make: impl FnOnce(&StopFlag) -> Result<E, BulkError> + Send + 'static,
     ) -> Result<Self, BulkError> {
@@ -172,7 +172,7 @@ impl CommunicatorThread {
         })
     }
 
-    /// Waits until all ranks are connected, at most so long; returns whether they are.
+    /// Waits up to `at_most` for all ranks to connect, and returns whether they have.
     pub(crate) fn wait_ready(&self, at_most: Duration) -> Result<bool, BulkError> {
         let until = Instant::now() + at_most;
         let mut state = self.shared.lock();
@@ -190,7 +190,7 @@ impl CommunicatorThread {
         }
     }
 
-    /// Hands a transfer over; returns its number.
+    /// Submits a transfer and returns its sequence number.
     pub(crate) fn begin(&mut self, transfer: Transfer) -> Result<u64, BulkError> {
         let mut state = self.shared.lock();
         match &state.phase {
@@ -204,7 +204,7 @@ impl CommunicatorThread {
         Ok(self.num_begun)
     }
 
-    /// Waits for a transfer, at most so long; returns whether it is complete.
+    /// Waits up to `at_most` for a transfer, and returns whether it has completed.
     pub(crate) fn wait(&self, number: u64, at_most: Duration) -> Result<bool, BulkError> {
         let until = Instant::now() + at_most;
         let mut state = self.shared.lock();
@@ -224,14 +224,13 @@ impl CommunicatorThread {
         }
     }
 
-    /// Aborts, and waits at most so long until nothing touches the regions any more; returns
-    /// whether that is so.
+    /// Aborts and waits up to `at_most` for the regions to be released. Returns whether they were.
     pub(crate) fn abort(&mut self, at_most: Duration) -> bool {
         self.stop();
         self.join(at_most)
     }
 
-    /// Ends the communicator in good order, or by an abort when that takes too long.
+    /// Shuts down the communicator cleanly, or aborts it if that takes longer than `at_most`.
     pub(crate) fn close(&mut self, at_most: Duration) {
         let until = Instant::now() + at_most;
         self.shared.update(|state| state.close = Some(until));
@@ -241,7 +240,7 @@ impl CommunicatorThread {
     }
 
     fn stop(&self) {
-        // Under the lock, so that the thread is not between its look and its rest.
+        // Hold the lock so that the thread cannot miss the flag between checking it and sleeping.
         let state = self.shared.lock();
         self.shared.stop.0.store(true, Ordering::SeqCst);
         drop(state);
@@ -263,13 +262,13 @@ impl CommunicatorThread {
             let (again, has_time) = self.shared.wait(state, until);
             state = again;
             if !has_time {
-                // The thread is left to itself: a call into the library does not return.
+                // Do not join the thread: it is stuck in a library call.
                 return false;
             }
         };
         drop(state);
         if let Some(thread) = self.thread.take() {
-            // The thread has set its last phase, which also tells of a panic.
+            // The thread has set its final phase, which also reflects a panic.
             let _ = thread.join();
         }
         is_free
@@ -294,17 +293,17 @@ impl fmt::Debug for CommunicatorThread {
     }
 }
 
-/// The error of a call in a phase in which the communicator takes none.
+/// Returns the error for a call made in a phase that accepts no calls.
 fn ended(phase: &Phase) -> BulkError {
     match phase {
         Phase::Failed(error) => error.clone(),
-        _ => BulkError::new("this communicator was ended"),
+        _ => BulkError::new("the communicator was shut down"),
     }
 }
 
-/// The thread's work, from its start to its end.
+/// Runs the thread's main function.
 fn run<E: TransferEngine>(shared: &Shared, make: impl FnOnce(&StopFlag) -> Result<E, BulkError>) {
-    // So that after a panic no other thread waits for this one.
+    // The guard keeps other threads from waiting for this one after a panic.
     let _guard = PanicGuard(shared);
     let mut engine = match make(&shared.stop) {
         Ok(engine) => engine,
@@ -319,7 +318,7 @@ fn run<E: TransferEngine>(shared: &Shared, make: impl FnOnce(&StopFlag) -> Resul
         Ok(None) => engine.abort(),
         Err(error) => {
             shared.update(|state| state.phase = Phase::Failed(error));
-            // The regions belong to the transfers until the caller asks for an end.
+            // The transfers own the regions until the caller requests a shutdown.
             await_stop(shared);
             engine.abort()
         }
@@ -328,8 +327,7 @@ fn run<E: TransferEngine>(shared: &Shared, make: impl FnOnce(&StopFlag) -> Resul
     shared.update(|state| state.phase = last);
 }
 
-/// Marks the communicator as stuck where the thread ends by a panic: then its regions may still be
-/// in use.
+/// Marks the communicator as stuck if the thread panics, because its regions may still be in use.
 struct PanicGuard<'a>(&'a Shared);
 
 impl Drop for PanicGuard<'_> {
@@ -350,8 +348,8 @@ fn await_stop(shared: &Shared) {
     }
 }
 
-/// Connects, and carries out transfers until an end is asked for: a clean one, with its deadline,
-/// or (`None`) an abort.
+/// Connects, then executes transfers until a shutdown is requested. Returns the deadline of a clean
+/// shutdown, or `None` for an abort.
 fn serve<E: TransferEngine>(shared: &Shared, engine: &mut E) -> Result<Option<Instant>, BulkError> {
     let mut backoff = PollBackoff::default();
     while !engine.is_connected()? {
@@ -380,7 +378,8 @@ fn serve<E: TransferEngine>(shared: &Shared, engine: &mut E) -> Result<Option<In
                 return Ok(Some(until));
             }
             if !shared.stop.is_set() {
-                // There is nothing to poll for: a new transfer or an end wakes the thread.
+                // Nothing is in flight, so sleep until a new transfer or a shutdown request
+                // arrives.
                 drop(shared.changed.wait(state));
             }
             continue;
@@ -393,12 +392,12 @@ fn serve<E: TransferEngine>(shared: &Shared, engine: &mut E) -> Result<Option<In
             backoff = PollBackoff::default();
             continue;
         }
-        match backoff.rest() {
+        match backoff.delay() {
             Duration::ZERO => thread::yield_now(),
-            rest => {
+            delay => {
                 let state = shared.lock();
                 if state.queued.is_empty() && !shared.stop.is_set() {
-                    drop(shared.changed.wait_timeout(state, rest));
+                    drop(shared.changed.wait_timeout(state, delay));
                 }
             }
         }

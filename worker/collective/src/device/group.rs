@@ -1,19 +1,19 @@
-//! The handle that a rank with a device holds on its world.
+//! [`DeviceGroup`], the handle through which a rank with a device communicates with its world.
 //!
-//! Notes, agreement and losses go over the TCP [`Group`]; vectors go over a [`Bulk`], which sees
-//! neither. While vectors travel the group is watched: a loss or a revocation ends the bulk's
-//! communicator, so that an operation ends in milliseconds whatever a device waits for.
+//! Notes (per-rank metadata), agreement and failure detection use the TCP [`Group`]. Only vectors
+//! use the [`Bulk`]. The group is watched during transfers: a lost rank or a revocation aborts the
+//! communicator, so an operation fails within milliseconds even if a device is blocked.
 //!
 //! ```text
-//! begin ---- all ranks say what they reduce: all are here, and mean the same
-//!   start_next, for each bucket:   scatter, beside it the sum and the gather of the one before
-//! finish --- all ranks exchange their notes: all have the whole sum
+//! begin ---- all ranks confirm that they are present and describe the same reduction
+//!   start_next, per bucket: scatter, concurrently with the previous bucket's sum and gather
+//! finish --- all ranks exchange notes, which confirms that all have the full sum
 //! ```
 //!
-//! A bucket's sums are queued on the device when the host has seen that their parts are here, and never
-//! behind a transfer that may not end: the producer's streams wait for nothing that depends on a peer.
+//! A bucket's sums are queued on the device only after the host has seen their inputs arrive, never
+//! after a transfer that might hang. The producer's streams therefore never wait for a peer.
 
-mod opening;
+mod descriptor;
 mod running;
 
 use std::time::{Duration, Instant};
@@ -25,41 +25,42 @@ use crate::membership::Membership;
 
 pub use running::Running;
 
-/// How long a loss may go unseen during the wait for a transfer, whose completion is seen at once.
+/// The interval between failure checks while waiting for a transfer. Completion is seen
+/// immediately.
 pub(crate) const TICK: Duration = Duration::from_millis(1);
 
-/// How long a transfer that failed waits for the group to say why: the library sees the end of its
-/// own connections, maybe before the group sees that of the same process.
+/// The time that a failed transfer waits for the group to report a cause. The library may see a
+/// peer's connections close before the group does.
 const EXPLANATION_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long an aborted communicator may take until it touches no memory any more.
+/// The time that an aborted communicator may take to stop accessing memory.
 const ABORT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long a clean end may wait for peers that are still busy.
+/// The time that a clean shutdown may wait for peers that are still busy.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// One rank's part in one world of ranks with devices.
+/// One rank's handle to a world of ranks with devices.
 ///
-/// All ranks call the same operations in the same order, as with a [`Group`]; after a failure
-/// every later one fails alike, and only a new generation, with a new communicator, goes on. A
-/// world of one needs no [`Bulk`].
+/// As with a [`Group`], all ranks must call the same operations in the same order. After a failure,
+/// every later operation returns the same error; continuing requires a new generation and a new
+/// communicator. A single-rank world needs no [`Bulk`].
 #[derive(Debug)]
 pub struct DeviceGroup {
     group: Group,
     bulk: Option<Box<dyn Bulk>>,
-    /// Whether the bulk's communicator is still to be ended.
+    /// Whether the communicator still needs to be shut down.
     is_open: bool,
 }
 
 impl DeviceGroup {
-    /// Joins a connected group and the communicator of the same ranks.
+    /// Combines a connected group with a communicator for the same ranks.
     ///
     /// # Errors
-    /// [`Error::Invalid`] where there is no communicator for a world of several ranks.
+    /// Returns [`Error::Invalid`] if the world has several ranks but `bulk` is `None`.
     pub fn new(group: Group, bulk: Option<Box<dyn Bulk>>) -> Result<Self, Error> {
         let size = group.world().size;
         if size > 1 && bulk.is_none() {
-            let what = format!("nothing moves the vectors of a world of {size} ranks");
+            let what = format!("a world of {size} ranks needs a device communicator");
             return Err(Error::Invalid { what });
         }
         Ok(Self {
@@ -69,7 +70,7 @@ impl DeviceGroup {
         })
     }
 
-    /// As [`Self::new`], for a world that has a communicator.
+    /// Like [`Self::new`], for a world that has a communicator.
     #[must_use]
     pub fn with(group: Group, bulk: Box<dyn Bulk>) -> Self {
         Self {
@@ -79,26 +80,26 @@ impl DeviceGroup {
         }
     }
 
-    /// The world that this group belongs to.
+    /// Returns this rank's membership in the world.
     #[must_use]
     pub fn world(&self) -> Membership {
         self.group.world()
     }
 
-    /// The group for notes, messages and barriers between reductions.
+    /// Returns the underlying group, for notes, messages and barriers between reductions.
     pub fn group(&mut self) -> &mut Group {
         &mut self.group
     }
 
     /// Sums vectors over all logical shards into the operation's output, and exchanges the notes of
-    /// all ranks. Work that is handed to the driver afterwards sees the output.
+    /// all ranks. Work submitted to the driver afterwards sees the output.
     ///
-    /// The contributions stay as they are, whatever happens.
+    /// The contributions are never modified, even on failure.
     ///
     /// # Errors
-    /// As [`Group::all_reduce`], and [`Error::Device`]. When an error is back nothing touches the
-    /// operation's regions any more; where the library does not let go of them the error is
-    /// [`Error::Stuck`], and the process must end.
+    /// Returns the errors of [`Group::all_reduce`], or [`Error::Device`]. After an error, nothing
+    /// accesses the operation's regions. The exception is [`Error::Stuck`]: the library did not
+    /// release them, and the process must exit.
     pub fn all_reduce(
         &mut self,
         operation: DeviceOperation,
@@ -109,12 +110,13 @@ impl DeviceGroup {
         self.begin(operation, deadline)?.finish(note, kernels)
     }
 
-    /// Begins a reduction whose buckets are started one by one, as soon as their contributions are
-    /// queued on the device. Returns when all ranks have begun the same one.
+    /// Starts a reduction whose buckets the caller launches one at a time, as soon as their
+    /// contributions are queued on the device. Returns once all ranks have started the same
+    /// reduction.
     ///
     /// # Errors
-    /// As [`Self::all_reduce`]; after [`Error::Invalid`] nothing was sent, and the group can still
-    /// be used.
+    /// Returns the same errors as [`Self::all_reduce`]. After [`Error::Invalid`], nothing was sent
+    /// and the group remains usable.
     pub fn begin(
         &mut self,
         operation: DeviceOperation,
@@ -123,24 +125,25 @@ impl DeviceGroup {
         self.group.check_usable()?;
         let until = Instant::now().checked_add(deadline);
         let plan = running::Plan::new(self.world(), operation)?;
-        let opening = opening::Opening::of(&plan).to_bytes();
-        let openings = self.group.all_gather(opening, deadline);
-        let agreed = openings.and_then(|openings| opening::agree(&plan, &openings));
+        let descriptor = descriptor::Descriptor::of(&plan).to_bytes();
+        let descriptors = self.group.all_gather(descriptor, deadline);
+        let agreed = descriptors.and_then(|descriptors| descriptor::agree(&plan, &descriptors));
         match agreed {
             Ok(()) => Ok(Running::new(self, plan, until)),
             Err(error) => Err(self.fail(error)),
         }
     }
 
-    /// As [`Group::retire`]: the communicator is ended, and the goodbye said, by a thread of its own.
+    /// Like [`Group::retire`]: a background thread shuts down the communicator and sends the
+    /// goodbye.
     pub fn retire(self) {
-        // A thread that cannot be started drops its work, and so the group, here.
+        // If spawning fails, the closure and therefore the group are dropped here.
         let _ = std::thread::Builder::new()
             .name("retire".to_owned())
             .spawn(move || drop(self));
     }
 
-    /// Waits until a transfer is complete, and watches the group meanwhile.
+    /// Waits for a transfer to complete, while watching the group for failures.
     fn complete(&mut self, ticket: Ticket, until: Option<Instant>) -> Result<(), Error> {
         loop {
             let now = Instant::now();
@@ -154,7 +157,7 @@ impl DeviceGroup {
                 Err(failure) => return Err(self.explain(&failure, until)),
             }
             if until.is_some_and(|until| until <= now) {
-                // The library does not tell for which rank it waits.
+                // The library does not report which rank it is waiting for.
                 let waiting_for = Vec::new();
                 return Err(Error::TimedOut { waiting_for });
             }
@@ -165,7 +168,7 @@ impl DeviceGroup {
         explain(&mut self.group, failure, until)
     }
 
-    /// Ends the communicator because of an error, which every later operation gives.
+    /// Aborts the communicator and records `error`, which every later operation returns.
     fn fail(&mut self, error: Error) -> Error {
         let error = self.group.fail(error);
         if self.abort() {
@@ -173,13 +176,13 @@ impl DeviceGroup {
         }
         Error::Stuck {
             what: format!(
-                "after \"{error}\" the transfers between devices did not end within {} s",
+                "transfers between devices did not stop within {} s after \"{error}\"",
                 ABORT_TIMEOUT.as_secs()
             ),
         }
     }
 
-    /// Ends the communicator; returns whether its regions are free.
+    /// Aborts the communicator, and returns whether its regions were released.
     fn abort(&mut self) -> bool {
         match &mut self.bulk {
             Some(bulk) if std::mem::take(&mut self.is_open) => bulk.abort(ABORT_TIMEOUT),
@@ -187,7 +190,7 @@ impl DeviceGroup {
         }
     }
 
-    /// Ends everything without a goodbye, as a death would.
+    /// Simulates a crash by closing everything without a goodbye.
     #[cfg(test)]
     pub(crate) fn sever(mut self) {
         self.abort();
@@ -197,7 +200,7 @@ impl DeviceGroup {
 
 impl Drop for DeviceGroup {
     fn drop(&mut self) {
-        // A group that has failed has aborted already.
+        // If an operation failed, the communicator was already aborted.
         if let Some(bulk) = &mut self.bulk
             && std::mem::take(&mut self.is_open)
         {
@@ -210,7 +213,8 @@ impl Drop for DeviceGroup {
     }
 }
 
-/// Why a transfer failed: a loss or a revocation that the group hears of, or the device.
+/// Determines why a transfer failed: a lost rank or revocation seen by the group, or else the
+/// device.
 pub(crate) fn explain(group: &mut Group, failure: &BulkError, until: Option<Instant>) -> Error {
     let timeout = until.map_or(EXPLANATION_TIMEOUT, |until| {
         let left = until.saturating_duration_since(Instant::now());

@@ -1,19 +1,16 @@
-//! Transfers among devices whose memory is the host's: does over a group of its own what NCCL does
-//! among GPUs.
+//! Transfers between devices that use host memory: a stand-in for NCCL that runs over a second TCP
+//! group.
 //!
-//! A tensor library that computes on processors as if they were a device has addresses, queues and
-//! streams as on a GPU. With this [`Bulk`] ranks on such devices do all that ranks on GPUs do, on
-//! any machine; it is for tests, and as slow as sockets are. Vectors cross in pieces: every rank
-//! sends one to each receiver before it waits for those of the others, so that no two ranks wait
-//! for room in each other's queues.
+//! A tensor library that treats the CPU as a device has addresses, queues and streams, as on a GPU.
+//! With this [`Bulk`], such ranks exercise the GPU code paths on any machine. It is meant for tests
+//! and runs at socket speed. Vectors are sent in pieces. Each rank sends one piece to every
+//! receiver before it waits for incoming pieces, so ranks cannot deadlock on each other's full
+//! queues.
 //!
-//! Where the library may choose the order of a sum, the ranks are summed from rank 0 on: the bits
-//! depend on the number of ranks, as NCCL's do.
+//! When the library is free to choose the summation order, inputs are added in rank order. As with
+//! NCCL, the result then depends on the number of ranks.
 
-#![allow(
-    unsafe_code,
-    reason = "a region is an address of this process's memory"
-)]
+#![allow(unsafe_code, reason = "a region is a raw address in this process")]
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
@@ -28,43 +25,44 @@ use crate::membership::Membership;
 use crate::tcp::{self, Listener, Token};
 use crate::values::le_bytes;
 
-/// The elements of one message: two ranks that send one to each other at the same time need no more
-/// room than a queue has.
+/// The number of elements per message. It is small enough that two ranks can send to each other
+/// simultaneously without filling a queue.
 const PIECE_ELEMENTS: usize = 1 << 16;
 
-/// How a rank connects with the others for its vectors, beside its group.
+/// Options for the second set of connections, which carries the vectors.
 #[derive(Clone, Copy, Debug)]
 pub struct Options {
     /// The address at which the others reach this rank.
     pub host: IpAddr,
     /// The secret that the ranks share.
     pub token: Token,
-    /// A peer from which nothing comes for so long is lost.
+    /// The time without traffic after which a peer is declared lost.
     pub detect: Duration,
-    /// Whether this rank takes no part, so that no rank does.
+    /// Whether this rank opts out, which makes the connection fail on all ranks.
     pub refuses: bool,
 }
 
-/// One rank's part in the transfers of its world.
+/// One rank's [`Bulk`] over host memory.
 #[derive(Debug)]
 pub struct HostBulk {
     communicator: CommunicatorThread,
     revoker: Revoker,
 }
 
-/// Connects the ranks of `group` once more, for their vectors; all ranks call this. `None` in a
-/// world of one, which needs no connection.
+/// Opens a second set of connections among the ranks of `group`, for vectors. All ranks must call
+/// this function. Returns `None` for a single-rank world, which needs no connection.
 ///
 /// # Safety
-/// Every region of a transfer is memory of this process, and as [`DeviceOperation`] says: valid,
-/// and touched by nobody else, from the transfer's beginning to its end or to the end of an abort.
+/// Every region of a transfer must be memory of this process. As [`DeviceOperation`] requires, it
+/// must stay valid and not be accessed elsewhere from the start of the transfer until the transfer
+/// or an abort has completed.
 ///
 /// [`DeviceOperation`]: super::DeviceOperation
 ///
 /// # Errors
-/// [`Error::System`] without a port; [`Error::Device`] where a rank is not reached, after which the
-/// group can still be used; and the group's own: a rank that is lost, a revocation or the deadline
-/// ends it in milliseconds.
+/// Returns [`Error::System`] if no port can be bound, or [`Error::Device`] if a rank is
+/// unreachable, in which case the group remains usable. Also returns the group's errors: a lost
+/// rank, a revocation or the deadline interrupts the call within milliseconds.
 pub unsafe fn connect(
     group: &mut Group,
     options: &Options,
@@ -81,13 +79,13 @@ pub unsafe fn connect(
         true => Vec::new(),
         false => listener.addr().to_string().into_bytes(),
     };
-    let told = group.all_gather(own, deadline)?;
+    let replies = group.all_gather(own, deadline)?;
     let mut peers: Vec<SocketAddr> = Vec::new();
-    for (rank, bytes) in world.ranks().zip(&told) {
+    for (rank, bytes) in world.ranks().zip(&replies) {
         let address = std::str::from_utf8(bytes).ok();
         let address = address.and_then(|address| address.parse().ok());
         peers.push(address.ok_or_else(|| Error::Device {
-            what: format!("rank {rank} takes no part"),
+            what: format!("rank {rank} opted out of device transfers"),
         })?);
     }
     let revoker = Revoker::default();
@@ -127,7 +125,7 @@ impl Bulk for HostBulk {
     }
 }
 
-/// The engine behind the communicator's thread: a group, over which each transfer is carried out at once.
+/// The engine for the communicator thread, which executes each transfer synchronously over a group.
 struct SocketEngine {
     group: Group,
     num_completed: u64,
@@ -139,7 +137,7 @@ impl TransferEngine for SocketEngine {
     }
 
     fn begin(&mut self, transfer: &Transfer, _: &StopFlag) -> Result<(), BulkError> {
-        // A stop comes with a revocation, which ends every wait.
+        // A stop request always comes with a revocation, which interrupts every wait.
         let carried = self.carry(transfer);
         carried.map_err(|error| BulkError::new(error.to_string()))?;
         self.num_completed += 1;
@@ -209,7 +207,7 @@ impl SocketEngine {
         }
     }
 
-    /// Receives as much of every other rank as `own` is long, and sums by rank.
+    /// Receives a vector as long as `own` from every other rank, and sums them all in rank order.
     fn sum_over_ranks(
         &mut self,
         sent: &[(RankId, &[f32])],
@@ -234,7 +232,7 @@ impl SocketEngine {
         Ok(())
     }
 
-    /// Sends and receives, a piece of each at a time.
+    /// Sends and receives all vectors, interleaved one piece at a time.
     fn swap(
         &mut self,
         sent: &[(RankId, &[f32])],
@@ -261,7 +259,7 @@ impl SocketEngine {
                 let (bytes, _) = message.as_chunks();
                 if message.len() != size_of_val(into) {
                     let (len, expected) = (message.len(), size_of_val(into));
-                    let what = format!("{len} bytes of a vector: expected {expected}");
+                    let what = format!("received {len} bytes of vector data: expected {expected}");
                     return Err(Error::Protocol { rank: *from, what });
                 }
                 for (value, bytes) in into.iter_mut().zip(bytes) {
@@ -273,17 +271,17 @@ impl SocketEngine {
     }
 }
 
-/// The values of a region that a transfer reads.
+/// Returns an input region as a slice.
 fn read<'a>(region: Region) -> &'a [f32] {
     if region.num_elements == 0 {
         return &[];
     }
-    // SAFETY: the caller of `connect` guarantees the regions of transfers, and no output of this
-    // one overlaps it.
+    // SAFETY: the caller of `connect` guarantees that transfer regions are valid, and no output of
+    // this transfer overlaps this one.
     unsafe { std::slice::from_raw_parts(region.address as *const f32, region.num_elements) }
 }
 
-/// The values of a region that a transfer writes.
+/// Returns an output region as a mutable slice.
 fn written<'a>(region: Region) -> &'a mut [f32] {
     if region.num_elements == 0 {
         return &mut [];

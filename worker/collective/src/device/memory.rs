@@ -1,9 +1,9 @@
-//! Devices that are host buffers of this process, for tests of code that runs over device memory:
-//! ranks are threads, and their [`Bulk`]s copy between the buffers.
+//! Fake devices backed by host buffers, for testing code that works on device memory. Ranks are
+//! threads, and their [`Bulk`]s copy between the buffers.
 //!
-//! A [`Device`] hands out addresses as a driver would, and refuses all others. Tests inject faults
-//! into the [`Fabric`] among the devices: a rank that is dead or slow keeps the others waiting for
-//! ever, as a real one does, until they abort.
+//! A [`Device`] allocates addresses like a driver and rejects all other addresses. Tests inject
+//! faults into the [`Fabric`] that connects the devices. As with real devices, a failed or slow
+//! rank blocks the others until they abort.
 
 mod fabric;
 
@@ -20,7 +20,7 @@ use super::schedule::Add;
 
 pub use fabric::Fabric;
 
-/// The memory of one device. Clones are the same device.
+/// The memory of one fake device. Clones refer to the same device.
 #[derive(Clone, Default)]
 pub struct Device {
     memory: Arc<Mutex<Memory>>,
@@ -28,23 +28,23 @@ pub struct Device {
 
 #[derive(Default)]
 struct Memory {
-    /// By address. They never touch, so that no region reaches from one into the next.
+    /// The buffers by address. Gaps between them keep a region from spanning two buffers.
     buffers: BTreeMap<u64, Vec<f32>>,
     end: u64,
 }
 
-/// Addresses begin here, so that one of zero, or an index taken for one, is refused.
+/// The lowest address, chosen so that a null address or a stray index is rejected.
 const FIRST_ADDRESS: u64 = 1 << 32;
 const PAGE_BYTES: u64 = 4096;
 
 impl Device {
-    /// A device whose memory is empty.
+    /// Creates a device with no allocations.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Allocates memory that holds NaNs, so that nothing adds up which was never written.
+    /// Allocates memory filled with NaNs, so that summing unwritten values is detected.
     #[must_use]
     pub fn alloc(&self, num_elements: usize) -> Region {
         let mut memory = self.lock();
@@ -58,29 +58,31 @@ impl Device {
         }
     }
 
-    /// Frees the memory that was allocated at the region's address; `false` where there was none.
+    /// Frees the allocation at the region's address. Returns `false` if there is none.
     pub fn free(&self, region: Region) -> bool {
         self.lock().buffers.remove(&region.address).is_some()
     }
 
-    /// Copies values into a region of their length.
+    /// Copies `values` into a region of the same length.
     ///
     /// # Errors
-    /// [`BulkError`] where the region is no memory of this device, or of another length.
+    /// Returns an error if the region does not belong to this device or has a different length.
     pub fn write(&self, region: Region, values: &[f32]) -> Result<(), BulkError> {
         if region.num_elements != values.len() {
-            let (len, room) = (values.len(), region.num_elements);
-            return Err(BulkError::new(format!("{len} values for {room} elements")));
+            let (len, capacity) = (values.len(), region.num_elements);
+            return Err(BulkError::new(format!(
+                "cannot write {len} values to a region of {capacity} elements"
+            )));
         }
         let mut memory = self.lock();
         memory.slice(region)?.copy_from_slice(values);
         Ok(())
     }
 
-    /// The values of a region.
+    /// Returns the contents of a region.
     ///
     /// # Errors
-    /// [`BulkError`] where the region is no memory of this device.
+    /// Returns an error if the region does not belong to this device.
     pub fn read(&self, region: Region) -> Result<Vec<f32>, BulkError> {
         Ok(self.lock().slice(region)?.to_vec())
     }
@@ -97,7 +99,7 @@ impl Memory {
             let start = usize::try_from(region.address - address).ok()? / size_of::<f32>();
             buffer.get_mut(start..start.checked_add(region.num_elements)?)
         });
-        found.ok_or_else(|| BulkError::new(format!("{region:?} is no memory of this device")))
+        found.ok_or_else(|| BulkError::new(format!("{region:?} does not belong to this device")))
     }
 }
 
@@ -120,7 +122,7 @@ impl Kernels for Device {
             let right = std::mem::take(&mut values[*from]);
             let left = &mut values[*into];
             if left.len() != right.len() {
-                return Err("parts of different lengths, or one that is used up".to_owned());
+                return Err("the parts differ in length, or one was already consumed".to_owned());
             }
             for (left, right) in left.iter_mut().zip(&right) {
                 *left += *right;
@@ -129,7 +131,7 @@ impl Kernels for Device {
         let output = memory.slice(output).map_err(|error| error.to_string())?;
         match values.first() {
             Some(sum) if sum.len() == output.len() => output.copy_from_slice(sum),
-            Some(_) => return Err("a sum of another length than its output".to_owned()),
+            Some(_) => return Err("the sum and the output differ in length".to_owned()),
             None => output.fill(0.0),
         }
         Ok(())
@@ -148,7 +150,7 @@ pub struct MemoryBulk {
     num_begun: u64,
 }
 
-/// A fabric among these devices, by rank, and each rank's part in it.
+/// Creates a fabric that connects `devices`, given in rank order, and a [`Bulk`] for each rank.
 #[must_use]
 pub fn bulks(devices: &[Device]) -> (Fabric, Vec<MemoryBulk>) {
     let fabric = Fabric::new(devices);

@@ -1,9 +1,9 @@
-//! The schedule of an all-reduce over devices: which rank owns which chunk of a bucket, which sums
-//! it sends when, and the order of the additions.
+//! The schedule of a device all-reduce: chunk ownership, the order of transfers, and the order of
+//! additions.
 //!
-//! Everything here follows from numbers that all ranks know, so that all derive the same schedule;
-//! this module sends, waits for and allocates nothing. The arena is cut into buckets, and each
-//! bucket into one chunk per rank, its owner:
+//! The schedule depends only on values that all ranks know, so every rank derives the same one.
+//! This module performs no IO and allocates no device memory. The arena (the flat parameter vector)
+//! is split into buckets, and each bucket into one chunk per rank, the chunk's owner:
 //!
 //! ```text
 //! arena   |-------- bucket 0 --------|-------- bucket 1 --------|-- bucket 2 --|
@@ -14,8 +14,8 @@
 //! 2. *Sum:* the owner adds them up along the canonical tree, as a list of additions ([`Add`]).
 //! 3. *Gather:* the owner sends the total to all ranks.
 //!
-//! A chunk holds whole blocks, whose sums of squares are the parts of a global norm. The cut
-//! decides nothing about the bits: an element is summed in tree order wherever it lies.
+//! A chunk consists of whole blocks, whose sums of squares are the terms of the global norm. The
+//! partitioning does not affect the results: every element is summed in tree order.
 
 use std::ops::Range;
 
@@ -28,44 +28,45 @@ use crate::reduction::holders;
 /// Buckets and chunks begin at a multiple of this many elements.
 pub const BLOCK_ELEMENTS: usize = PIECE_ELEMENTS;
 
-/// How many buckets are under way at a time: one is summed while the next one's parts travel. The
-/// scratch memory is as large as this requires, and all ranks must have the same number.
-pub const NUM_UNDER_WAY: usize = 2;
+/// The number of buckets in flight: one is summed while the next one's parts are transferred. This
+/// determines the scratch memory size and must be the same on all ranks.
+pub const MAX_IN_FLIGHT: usize = 2;
 
-/// The order in which an all-reduce over device memory adds.
+/// The summation order of an all-reduce over device memory.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Mode {
-    /// Along the canonical tree: the same bits for any number of ranks, and as on the host.
+    /// Sums along the canonical tree. Results are bitwise identical for any number of ranks, and to
+    /// those on the host.
     #[default]
     Canonical,
-    /// Each rank sums what it holds, and the library's all-reduce sums the ranks: fewer bytes, and
-    /// bits that depend on the number of ranks.
+    /// Sums locally, then uses the library's all-reduce across ranks. This transfers fewer bytes,
+    /// but the results depend on the number of ranks.
     Fast,
 }
 
-/// One addition of a sum along a tree: `values[into] += values[from]`.
+/// One addition in a tree sum: `values[into] += values[from]`.
 ///
-/// A list of them begins with one value per part, in order, and ends with the sum in
-/// `values[0]`. Each `from` is used up, and each `into` lies before its `from`.
+/// A list of additions starts with one value per part, in order, and leaves the sum in `values[0]`.
+/// Each addition consumes its `from`, and `into` is always less than `from`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Add {
-    /// The left operand, whose place gets the sum.
+    /// The index of the left operand, which receives the sum.
     pub into: usize,
-    /// The right operand.
+    /// The index of the right operand.
     pub from: usize,
 }
 
-/// The vector that a [`Move`] carries a range of.
+/// The vector from which a [`Move`] takes its range.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Cargo {
-    /// A subtree sum: its place among the leaves.
+pub enum Payload {
+    /// A subtree sum, identified by its index among the leaves.
     Leaf(usize),
     /// The sum over all shards.
     Total,
 }
 
-/// A range of the arena that goes from one rank to another. Two ranks that exchange several list
-/// them in one order, by which they are matched.
+/// A transfer of an arena range from one rank to another. Both ranks list the moves between them in
+/// the same order, which is how they are matched.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Move {
     /// The sender.
@@ -73,8 +74,8 @@ pub struct Move {
     /// The receiver, never the sender.
     pub to: RankId,
     /// The vector that the range is taken from.
-    pub cargo: Cargo,
-    /// The elements of the arena; never empty.
+    pub payload: Payload,
+    /// The range of arena elements, never empty.
     pub range: Range<usize>,
 }
 
@@ -90,12 +91,12 @@ pub struct Schedule {
 }
 
 impl Schedule {
-    /// The schedule of an arena of `num_elements` over `size` ranks, of which each holds the
-    /// subtrees that `holdings` says, in buckets of about `bucket_elements`.
+    /// Computes the schedule for an arena of `num_elements` across `size` ranks, in buckets of
+    /// about `bucket_elements`. `holdings` lists the subtrees that each rank holds.
     ///
     /// # Errors
-    /// A sentence that says what of it is impossible: holdings that are no partition of the tree,
-    /// or empty buckets.
+    /// Returns a description of the problem if the holdings do not partition the tree, the bucket
+    /// size is zero, or the arena is too large.
     pub fn new(
         size: u32,
         num_shards: u32,
@@ -105,12 +106,10 @@ impl Schedule {
     ) -> Result<Self, String> {
         let leaves = holders(size, num_shards, holdings)?;
         if bucket_elements == 0 {
-            return Err("buckets of no elements: expected at least one".to_owned());
+            return Err("the bucket size is zero: expected at least one element".to_owned());
         }
         if num_elements > isize::MAX as usize / size_of::<f32>() {
-            return Err(format!(
-                "{num_elements} elements are more than memory can have"
-            ));
+            return Err(format!("{num_elements} elements exceed the address space"));
         }
         let bucket_elements = bucket_elements
             .checked_next_multiple_of(BLOCK_ELEMENTS)
@@ -124,13 +123,13 @@ impl Schedule {
         })
     }
 
-    /// How many buckets the arena has; none where it is empty.
+    /// Returns the number of buckets, which is zero for an empty arena.
     #[must_use]
     pub fn num_buckets(&self) -> usize {
         self.num_elements.div_ceil(self.bucket_elements)
     }
 
-    /// The elements of a bucket; empty behind the last one.
+    /// Returns the element range of a bucket, which is empty past the last bucket.
     #[must_use]
     pub fn bucket(&self, bucket: usize) -> Range<usize> {
         let bound = |bucket: usize| {
@@ -140,7 +139,8 @@ impl Schedule {
         bound(bucket)..bound(bucket.saturating_add(1))
     }
 
-    /// The elements of a bucket that `owner` sums; empty for some owners of a small bucket.
+    /// Returns the elements of a bucket that `owner` sums. The range may be empty in a small
+    /// bucket.
     #[must_use]
     pub fn chunk(&self, bucket: usize, owner: RankId) -> Range<usize> {
         let bucket = self.bucket(bucket);
@@ -152,33 +152,33 @@ impl Schedule {
         bucket.start + chunk.start..bucket.start + chunk.end
     }
 
-    /// The subtrees that are summed, with their holders, in tree order.
+    /// Returns the subtrees to be summed and their holders, in tree order.
     #[must_use]
     pub fn leaves(&self) -> &[(Run, RankId)] {
         &self.leaves
     }
 
-    /// The additions by which an owner sums a chunk, with one part per leaf.
+    /// Returns the additions that an owner applies to a chunk, with one part per leaf.
     #[must_use]
     pub fn adds(&self) -> &[Add] {
         &self.adds
     }
 
-    /// The places of a rank's leaves among all of them.
+    /// Returns the indices of the leaves that `rank` holds.
     pub fn leaves_of(&self, rank: RankId) -> impl Iterator<Item = usize> + '_ {
         let places = self.leaves.iter().enumerate();
         places.filter_map(move |(leaf, (_, holder))| (*holder == rank).then_some(leaf))
     }
 
-    /// The additions by which a rank sums its own leaves, from the left, with one part per leaf.
-    /// The order is not the tree's, so this is for [`Mode::Fast`].
+    /// Returns the additions that sum a rank's own leaves from left to right, with one part per
+    /// leaf. This is not the tree order, so only [`Mode::Fast`] uses it.
     #[must_use]
     pub fn adds_of(&self, rank: RankId) -> Vec<Add> {
         let num_leaves = self.leaves_of(rank).count();
         (1..num_leaves).map(|from| Add { into: 0, from }).collect()
     }
 
-    /// The moves from and to `rank` before the chunks of a bucket are summed.
+    /// Returns the moves from and to `rank` that precede the summation of a bucket.
     #[must_use]
     pub fn scatter(&self, bucket: usize, rank: RankId) -> Vec<Move> {
         let mut moves = Vec::new();
@@ -187,7 +187,7 @@ impl Schedule {
             moves.extend(self.leaves_of(rank).map(|leaf| Move {
                 from: rank,
                 to,
-                cargo: Cargo::Leaf(leaf),
+                payload: Payload::Leaf(leaf),
                 range: range.clone(),
             }));
         }
@@ -197,20 +197,20 @@ impl Schedule {
         moves.extend(received.map(|(leaf, (_, holder))| Move {
             from: *holder,
             to: rank,
-            cargo: Cargo::Leaf(leaf),
+            payload: Payload::Leaf(leaf),
             range: range.clone(),
         }));
         moves.retain(|one| !one.range.is_empty());
         moves
     }
 
-    /// The moves from and to `rank` after the chunks of a bucket are summed.
+    /// Returns the moves from and to `rank` that follow the summation of a bucket.
     #[must_use]
     pub fn gather(&self, bucket: usize, rank: RankId) -> Vec<Move> {
         let total = |from: RankId, to: RankId| Move {
             from,
             to,
-            cargo: Cargo::Total,
+            payload: Payload::Total,
             range: self.chunk(bucket, from),
         };
         let sent = self.peers(rank).map(|to| total(rank, to));
@@ -219,41 +219,41 @@ impl Schedule {
         moves.filter(|one| !one.range.is_empty()).collect()
     }
 
-    /// How much scratch memory `rank` needs, in elements.
+    /// Returns the scratch memory that `rank` needs, in elements.
     #[must_use]
     pub fn scratch_elements(&self, rank: RankId, mode: Mode) -> usize {
-        NUM_UNDER_WAY * self.slot_elements(rank, mode)
+        MAX_IN_FLIGHT * self.slot_elements(rank, mode)
     }
 
-    /// How much of the scratch memory one bucket uses, in elements.
+    /// Returns the scratch memory that one bucket uses, in elements.
     pub(crate) fn slot_elements(&self, rank: RankId, mode: Mode) -> usize {
         let num_mine = self.leaves_of(rank).count();
         match mode {
             _ if self.size == 1 => 0,
             Mode::Canonical => (self.leaves.len() - num_mine) * self.part_elements(rank),
-            // A rank's only sum is sent from where it lies.
+            // A rank with a single sum sends it in place.
             Mode::Fast if num_mine == 1 => 0,
             Mode::Fast => self.bucket_elements.min(self.num_elements),
         }
     }
 
-    /// The room for one received part, in elements: the longest chunk of `rank`.
+    /// Returns the space for one received part, in elements: the length of `rank`'s longest chunk.
     pub(crate) fn part_elements(&self, rank: RankId) -> usize {
-        // All buckets but the last are cut alike. The last one is shorter, and yet it may give this
-        // rank a block more: the blocks that do not divide evenly may fall to other ranks there.
+        // All buckets except the last are split identically. The last is shorter, but may still
+        // give this rank one more block, because the remainder is distributed differently.
         let last = self.num_buckets().saturating_sub(1);
         self.chunk(0, rank).len().max(self.chunk(last, rank).len())
     }
 
-    /// Every other rank, starting after `rank`, so that not all send to rank 0 first.
+    /// Returns all other ranks, starting after `rank` so that they do not all send to rank 0 first.
     fn peers(&self, rank: RankId) -> impl Iterator<Item = RankId> + use<> {
         let (start, size) = (rank.0, self.size);
         (start + 1..size).chain(0..start.min(size)).map(RankId)
     }
 }
 
-/// The additions of the canonical tree over these leaves: the sum of a node is kept where its
-/// leftmost leaf is.
+/// Returns the additions of the canonical tree over `leaves`. Each node's sum is stored at the
+/// index of its leftmost leaf.
 fn adds(num_shards: u32, leaves: &[(Run, RankId)]) -> Vec<Add> {
     let mut adds = Vec::new();
     let mut leaf = |node: Run| leaves.binary_search_by_key(&node, |(run, _)| *run).ok();

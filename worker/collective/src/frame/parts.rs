@@ -1,24 +1,24 @@
-//! Notes and messages of any length, cut into parts that fit a frame and put together again.
+//! Splits notes and messages of any length into frame-sized parts, and reassembles them.
 
 use bytes::Bytes;
 
 use crate::chunks::PIECE_ELEMENTS;
 
-/// Notes and messages travel in parts of this length, that of a full piece.
+/// The length of a full part of a note or message, equal to that of a full piece.
 pub const PART_BYTES: usize = PIECE_ELEMENTS * size_of::<f32>();
 
-/// One part of a text of bytes that may be longer than a frame.
+/// One part of a byte string that may be too long for a single frame.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Part {
-    /// The number of the part, from 0.
+    /// The zero-based index of the part.
     pub part: u32,
-    /// How many parts there are; at least one.
+    /// The total number of parts, at least one.
     pub num_parts: u32,
     /// The bytes of this part.
     pub bytes: Bytes,
 }
 
-/// Cuts `bytes` into parts that share its memory; an empty text is one empty part.
+/// Splits `bytes` into parts without copying. Empty input yields one empty part.
 pub(crate) fn parts(bytes: &Bytes) -> impl Iterator<Item = Part> + use<> {
     let bytes = bytes.clone();
     let num_parts = u32::try_from(bytes.len().div_ceil(PART_BYTES).max(1)).unwrap_or(u32::MAX);
@@ -33,7 +33,7 @@ pub(crate) fn parts(bytes: &Bytes) -> impl Iterator<Item = Part> + use<> {
     })
 }
 
-/// Puts the parts of one text together, in their order.
+/// Reassembles a byte string from its parts, which must arrive in order.
 #[derive(Debug, Default)]
 pub(crate) struct Assembly {
     bytes: Vec<u8>,
@@ -41,7 +41,8 @@ pub(crate) struct Assembly {
 }
 
 impl Assembly {
-    /// Adds a part; the whole text after the last one, `Err` for a part out of order.
+    /// Adds a part. Returns the byte string after the last part, or `Err` if a part is out of
+    /// order.
     pub(crate) fn add(&mut self, part: &Part) -> Result<Option<Vec<u8>>, ()> {
         let is_next = part.part == self.next && part.part < part.num_parts;
         let is_full = part.part + 1 == part.num_parts || part.bytes.len() == PART_BYTES;

@@ -1,4 +1,5 @@
-//! Frames from bytes, which may be anything: from a stream as they come, or from a slot of shared memory.
+//! Decodes frames from untrusted bytes, either incrementally from a stream or from a shared memory
+//! slot.
 
 use std::io::{ErrorKind, Read};
 
@@ -9,16 +10,16 @@ use super::{
     Body, Cause, Frame, HEADER_BYTES, MAGIC, MAX_PAYLOAD_BYTES, Part, ReadError, Refusal, VERSION,
     checksum,
 };
-use crate::slots::Lent;
+use crate::slots::SlotGuard;
 use crate::values::{Pool, Values};
 
-/// The next frame of a stream, as far as it has come.
+/// An incremental decoder that holds the partially read next frame of a stream.
 #[derive(Debug)]
-pub(crate) struct Reading {
+pub(crate) struct FrameDecoder {
     header: [u8; HEADER_BYTES],
-    /// Once the header is whole: the memory that the frame will keep.
+    /// The frame's payload buffer, allocated once the header is complete.
     payload: Option<Payload<Vec<f32>>>,
-    /// Of the header, and then of the payload.
+    /// The number of bytes read so far: first of the header, then of the payload.
     num_filled: usize,
 }
 
@@ -28,7 +29,7 @@ enum Payload<V> {
     Values(V),
 }
 
-impl Reading {
+impl FrameDecoder {
     pub(crate) fn new() -> Self {
         Self {
             header: [0; HEADER_BYTES],
@@ -37,8 +38,8 @@ impl Reading {
         }
     }
 
-    /// Reads until the frame is whole, or `input` would wait. The memory of sums comes from `pool`.
-    pub(crate) fn go_on(
+    /// Reads until the frame is complete or `input` would block. Buffers for sums come from `pool`.
+    pub(crate) fn read_more(
         &mut self,
         input: &mut impl Read,
         pool: &Pool,
@@ -46,7 +47,7 @@ impl Reading {
         let mut payload = match self.payload.take() {
             Some(payload) => payload,
             None if !fill(input, &mut self.header, &mut self.num_filled)? => return Ok(None),
-            None => match opening(&self.header).map_err(ReadError::Refused)? {
+            None => match parse_header(&self.header).map_err(ReadError::Refused)? {
                 (2 | 3, length) => Payload::Values(pool.take(length / size_of::<f32>())),
                 (_, length) => Payload::Bytes(vec![0; length]),
             },
@@ -73,10 +74,10 @@ impl Reading {
 }
 
 impl Frame {
-    /// The frame in `slot`. Sums stay where they are, if the slot may be kept.
-    pub(crate) fn of_slot(slot: Lent, pool: &Pool) -> Result<Frame, Refusal> {
+    /// Decodes the frame in `slot`. Sums are used in place if the slot may be kept.
+    pub(crate) fn of_slot(slot: SlotGuard, pool: &Pool) -> Result<Frame, Refusal> {
         let header = slot.header();
-        let (kind, length) = opening(&header)?;
+        let (kind, length) = parse_header(&header)?;
         let bytes = slot.payload().get(..length).ok_or(Refusal::Length)?;
         let num_values = length / size_of::<f32>();
         let payload = match kind {
@@ -93,24 +94,25 @@ impl Frame {
         decode(&header, payload)
     }
 
-    /// The frame that is this header alone, which has no checksum.
+    /// Decodes a frame that consists only of a header without a checksum.
     pub(crate) fn of_bare_header(header: &[u8; HEADER_BYTES]) -> Result<Frame, Refusal> {
-        match opening(header)? {
+        match parse_header(header)? {
             (_, 0) => decode(header, Payload::Bytes(Vec::new())),
             _ => Err(Refusal::Length),
         }
     }
 
-    /// Reads one frame from an input that waits.
+    /// Reads one frame from a blocking input.
     #[cfg(test)]
     pub(crate) fn read(input: &mut impl Read, pool: &Pool) -> Result<Frame, ReadError> {
-        Reading::new()
-            .go_on(input, pool)?
+        FrameDecoder::new()
+            .read_more(input, pool)?
             .ok_or(ReadError::Closed(ErrorKind::WouldBlock))
     }
 }
 
-/// Reads behind `num_filled`; whether `into` is full, and then the count begins anew.
+/// Reads into `into` from offset `num_filled`. Returns `true` and resets the offset once it is
+/// full.
 fn fill(input: &mut impl Read, into: &mut [u8], num_filled: &mut usize) -> Result<bool, ReadError> {
     while *num_filled < into.len() {
         match input
@@ -173,8 +175,9 @@ fn decode(header: &[u8; HEADER_BYTES], payload: Payload<Values>) -> Result<Frame
     })
 }
 
-/// The kind and the payload's length, where the header is one that this version writes.
-fn opening(header: &[u8; HEADER_BYTES]) -> Result<(u8, usize), Refusal> {
+/// Validates the header's magic number, version, kind and length. Returns the kind and payload
+/// length.
+fn parse_header(header: &[u8; HEADER_BYTES]) -> Result<(u8, usize), Refusal> {
     if header[0..4] != MAGIC {
         return Err(Refusal::Magic);
     }
@@ -196,9 +199,17 @@ fn opening(header: &[u8; HEADER_BYTES]) -> Result<(u8, usize), Refusal> {
 }
 
 fn u32_at(bytes: &[u8; HEADER_BYTES], at: usize) -> u32 {
-    u32::from_le_bytes(bytes[at..at + 4].try_into().expect("a range of four"))
+    u32::from_le_bytes(
+        bytes[at..at + 4]
+            .try_into()
+            .expect("the range has four bytes"),
+    )
 }
 
 fn u64_at(bytes: &[u8; HEADER_BYTES], at: usize) -> u64 {
-    u64::from_le_bytes(bytes[at..at + 8].try_into().expect("a range of eight"))
+    u64::from_le_bytes(
+        bytes[at..at + 8]
+            .try_into()
+            .expect("the range has eight bytes"),
+    )
 }

@@ -1,4 +1,4 @@
-//! The recorded frames, and every way in which bytes can be no frame.
+//! Tests of the frame format: the recorded fixture, and every kind of malformed input.
 
 use super::*;
 use crate::values::Pool;
@@ -48,7 +48,7 @@ fn examples() -> Vec<Frame> {
 }
 
 #[test]
-fn the_recorded_frames_of_version_1_are_read_and_written_as_ever() {
+fn version_1_frames_match_the_recorded_fixture() {
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/testdata/frames-v1.bin");
     let written: Vec<u8> = examples().iter().flat_map(bytes_of).collect();
     if std::env::var_os("UPDATE_EXPECT").is_some() {
@@ -69,7 +69,7 @@ fn the_recorded_frames_of_version_1_are_read_and_written_as_ever() {
     ));
 }
 
-/// The refusal of the example `Sum` with some bytes replaced, its checksum made right again.
+/// Overwrites bytes of the example `Sum` frame, fixes its checksum, and returns the refusal.
 fn refusal_with(at: usize, bytes: &[u8]) -> Refusal {
     let mut frame = bytes_of(&examples()[1]);
     frame[at..at + bytes.len()].copy_from_slice(bytes);
@@ -84,7 +84,7 @@ fn refusal_with(at: usize, bytes: &[u8]) -> Refusal {
 }
 
 #[test]
-fn each_wrong_field_is_refused_by_name() {
+fn each_invalid_field_is_rejected_with_its_reason() {
     assert_eq!(refusal_with(0, b"HTTP"), Refusal::Magic);
     assert_eq!(refusal_with(4, &2u16.to_le_bytes()), Refusal::Version);
     assert_eq!(refusal_with(6, &[9]), Refusal::Field);
@@ -99,7 +99,7 @@ fn each_wrong_field_is_refused_by_name() {
 }
 
 #[test]
-fn frames_of_other_worlds_and_senders_are_not_admitted() {
+fn frames_from_other_worlds_or_senders_are_rejected() {
     let world = Membership {
         history: History(2),
         generation: Generation(6),
@@ -127,7 +127,7 @@ fn frames_of_other_worlds_and_senders_are_not_admitted() {
 
 proptest! {
     #[test]
-    fn any_bytes_are_read_or_refused(noise in prop::collection::vec(any::<u8>(), 0..300)) {
+    fn arbitrary_bytes_are_decoded_or_rejected(noise in prop::collection::vec(any::<u8>(), 0..300)) {
         let _ = Frame::read(&mut noise.as_slice(), &Pool::default());
         let mut after_magic = [b"MSTR\x01\x00".to_vec(), noise].concat();
         after_magic.resize(after_magic.len().max(HEADER_BYTES), 0);
@@ -135,7 +135,7 @@ proptest! {
     }
 
     #[test]
-    fn one_flipped_bit_is_always_seen(example in 0usize..9, at in any::<prop::sample::Index>(), bit in 0u8..8) {
+    fn single_bit_flip_is_always_detected(example in 0usize..9, at in any::<prop::sample::Index>(), bit in 0u8..8) {
         let mut bytes = bytes_of(&examples()[example]);
         let at = at.index(bytes.len());
         bytes[at] ^= 1 << bit;
@@ -143,7 +143,7 @@ proptest! {
     }
 
     #[test]
-    fn a_text_of_any_length_is_put_together_again(len in 0usize..3 * PART_BYTES) {
+    fn message_of_any_length_is_reassembled(len in 0usize..3 * PART_BYTES) {
         let text: Vec<u8> = (0..len).map(|i| (i % 251) as u8).collect();
         let mut assembly = Assembly::default();
         let parts: Vec<Part> = parts(&text.clone().into()).collect();

@@ -1,8 +1,10 @@
-//! An all-reduce that begins while the rank still computes its last shard.
+//! Starts an all-reduce early, to overlap communication with the computation of a rank's last
+//! shard.
 //!
-//! Each stripe of that shard's contribution is added to the rank's other sums, and sent, as soon as it is whole. These
-//! are the frames that the operation would send anyway, so each rank chooses for itself, and the bits are the same. Its
-//! note comes only with the operation proper: until then no rank can end it.
+//! As soon as a stripe of that shard's contribution is complete, it is added to the rank's other
+//! sums and sent. These are the same frames that the operation would send anyway, so each rank can
+//! opt in independently and the results are bitwise identical. The rank's note is sent only by the
+//! actual all-reduce call, and no rank can finish the operation before then.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -20,13 +22,14 @@ use crate::values::{Subtree, Values};
 pub(super) struct Ahead {
     pub(super) machine: Reduction,
     last: Run,
-    /// The stripes of which a part is here, each with how many of its elements.
+    /// The partially filled stripes, each with the number of elements supplied so far.
     begun: BTreeMap<usize, (Vec<f32>, usize)>,
 }
 
 impl Group {
-    /// Begins the next [`Self::all_reduce`], of which this rank lacks the shard `last` alone; `mine` and `note` of
-    /// `outline` are not used. Nothing waits, and whatever goes wrong is told by that all-reduce.
+    /// Starts the next [`Self::all_reduce`] early, when this rank is missing only shard `last`. The
+    /// `mine` and `note` fields of `outline` are ignored. Never blocks; the all-reduce reports any
+    /// error.
     pub fn begin_ahead(&mut self, outline: &Operation, last: ShardId) {
         if self.membership.size == 1 || self.ahead.is_some() {
             return;
@@ -42,28 +45,29 @@ impl Group {
         });
     }
 
-    /// The elements of the last shard's contribution from `at` on are `values`; each is told once at most. `held` are
-    /// the sums of this rank's other shards.
+    /// Supplies `values` as the last shard's contribution starting at element `at`. Each element
+    /// may be supplied at most once. `held` contains the sums of this rank's other shards.
     pub fn bring_ahead(&mut self, held: &[Subtree], at: usize, values: &[f32]) {
         let Some(mut ahead) = self.ahead.take().filter(|_| self.check_usable().is_ok()) else {
             return;
         };
         let mut outputs = Vec::new();
-        self.transport.attend();
-        let brought = ahead
-            .bring(held, at, values, &mut outputs)
+        self.transport.begin_polling();
+        let supplied = ahead
+            .supply(held, at, values, &mut outputs)
             .and_then(|()| self.advance(&mut ahead.machine, &mut outputs));
-        self.transport.go_away();
-        match brought {
+        self.transport.end_polling();
+        match supplied {
             Ok(()) => self.ahead = Some(ahead),
             Err(error) => drop(self.fail(error)),
         }
     }
 
-    /// Gives the machine the sums and totals that have come. Notes and losses wait for the operation.
+    /// Feeds the received sums and totals to the state machine. Notes and losses wait for the
+    /// all-reduce.
     fn advance(&mut self, machine: &mut Reduction, outputs: &mut Vec<Output>) -> Result<(), Error> {
         loop {
-            self.carry_out(outputs)?;
+            self.execute(outputs)?;
             self.transport
                 .take(&self.inbox, &mut self.arrived, Some(Instant::now()));
             if self.arrived.is_empty() {
@@ -83,7 +87,7 @@ impl Group {
 }
 
 impl Ahead {
-    fn bring(
+    fn supply(
         &mut self,
         held: &[Subtree],
         mut at: usize,
@@ -91,10 +95,10 @@ impl Ahead {
         outputs: &mut Vec<Output>,
     ) -> Result<(), Error> {
         let chunks = self.machine.chunks();
-        let is_whole = |sum: &Subtree| sum.values.len() == chunks.num_elements;
-        if at.saturating_add(values.len()) > chunks.num_elements || !held.iter().all(is_whole) {
+        let is_complete = |sum: &Subtree| sum.values.len() == chunks.num_elements;
+        if at.saturating_add(values.len()) > chunks.num_elements || !held.iter().all(is_complete) {
             let what = format!(
-                "values ahead that fit no vector of {} elements",
+                "the values supplied early do not fit a vector of {} elements",
                 chunks.num_elements
             );
             return Err(Error::Invalid { what });
@@ -133,12 +137,12 @@ impl Ahead {
         let mut sums = Vec::new();
         for run in self.machine.own_runs() {
             let sum = tree::fold(run, &mut leaf, &mut Values::add);
-            let lacking = || Error::Invalid {
-                what: format!("this rank lacks more of {run} than its last shard"),
+            let missing_error = || Error::Invalid {
+                what: format!("this rank is missing more than its last shard of {run}"),
             };
-            sums.push((run, sum.ok_or_else(lacking)?));
+            sums.push((run, sum.ok_or_else(missing_error)?));
         }
-        self.machine.bring(stripe, &sums, outputs);
+        self.machine.send_stripe(stripe, &sums, outputs);
         Ok(())
     }
 }

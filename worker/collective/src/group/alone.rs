@@ -1,4 +1,4 @@
-//! A world of one rank, which needs no transport.
+//! The group for a single-rank world, which needs no communication.
 
 use muster_cluster::RankId;
 
@@ -7,7 +7,7 @@ use crate::frame::Frame;
 use crate::membership::Membership;
 use crate::queue::{PushError, WhenFull};
 
-/// The transport of a world of one rank.
+/// The no-op transport of a single-rank world.
 #[derive(Debug)]
 struct Alone;
 
@@ -21,7 +21,7 @@ impl Transport for Alone {
     fn join(&mut self) {}
 }
 
-/// The group of a world of one rank: no thread, no socket, no copy.
+/// Creates the group for a single-rank world. It uses no threads, sockets or copies.
 pub(crate) fn alone(membership: Membership, revoker: Revoker, counters: Counters) -> Group {
     Group::new(membership, Box::new(Alone), revoker, counters)
 }

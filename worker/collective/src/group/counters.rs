@@ -1,23 +1,23 @@
-//! The counters of a group.
+//! Traffic counters for a group.
 
 use std::collections::BTreeMap;
 
 use crate::frame::Refusal;
 
-/// How much a group has moved and refused so far, as of its last operation.
+/// The traffic that a group has sent, received and rejected, as of its last operation.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Counters {
-    /// The peers with which it shares memory.
+    /// The number of peers connected through shared memory.
     pub num_shared_links: usize,
-    /// Frames handed to the transport.
+    /// The number of frames passed to the transport.
     pub frames_sent: u64,
-    /// Their bytes, headers included.
+    /// The size of the sent frames in bytes, including headers.
     pub bytes_sent: u64,
-    /// Frames that were used.
+    /// The number of accepted frames.
     pub frames_received: u64,
-    /// Their bytes, headers included.
+    /// The size of the accepted frames in bytes, including headers.
     pub bytes_received: u64,
-    /// Frames and handshakes that were not used, by reason.
+    /// The number of rejected frames and handshakes, by reason.
     pub refused: BTreeMap<Refusal, u64>,
 }
 

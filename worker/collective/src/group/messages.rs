@@ -1,4 +1,4 @@
-//! Messages between two ranks of a group, beside its operations.
+//! Point-to-point messages between two ranks, independent of the collective operations.
 
 use std::time::{Duration, Instant};
 
@@ -11,13 +11,13 @@ use crate::membership::Membership;
 use crate::queue::{PushError, WhenFull};
 
 impl Group {
-    /// Sends a message to one other rank; returns when it is queued, which waits while the receiver
-    /// is far behind. A message to a rank that is gone is dropped: the next operation that needs
-    /// that rank reports the loss.
+    /// Sends a message to another rank, and returns once it is queued. Blocks while the receiver's
+    /// queue is full. A message to a lost rank is dropped; the next operation that needs that rank
+    /// reports the loss.
     ///
     /// # Errors
-    /// As [`Self::all_reduce`]; a send that timed out leaves the group failed, because a part of
-    /// the message may be on its way.
+    /// Returns the same errors as [`Self::all_reduce`]. A timeout fails the group, because part of
+    /// the message may already have been sent.
     pub fn send(&mut self, to: RankId, bytes: Vec<u8>, deadline: Duration) -> Result<(), Error> {
         self.send_until(to, bytes, Instant::now().checked_add(deadline))
     }
@@ -33,7 +33,7 @@ impl Group {
         if bytes.len() > crate::reduction::MAX_NOTE_BYTES {
             let (len, most) = (bytes.len(), crate::reduction::MAX_NOTE_BYTES);
             return Err(Error::Invalid {
-                what: format!("a message of {len} bytes, more than {most}"),
+                what: format!("a message of {len} bytes exceeds the limit of {most}"),
             });
         }
         for part in frame::parts(&bytes.into()) {
@@ -43,7 +43,7 @@ impl Group {
         Ok(())
     }
 
-    /// Queues a part of a message as soon as its receiver has room for it.
+    /// Queues one part of a message, waiting until the receiver has space for it.
     fn transmit_part(
         &mut self,
         to: RankId,
@@ -58,7 +58,8 @@ impl Group {
             if sent != Err(PushError::Full) {
                 return Ok(());
             }
-            // The receiver may itself wait for room here, as two stages do that send each other activations.
+            // Drain the inbox: the receiver may be blocked sending to this rank, as when two
+            // pipeline stages exchange activations.
             self.inbox.take(&mut self.arrived, Some(now));
             if self.revoker.is_revoked() {
                 return Err(self.fail(Error::Revoked));
@@ -70,10 +71,11 @@ impl Group {
         }
     }
 
-    /// The next message from another rank, in the order it sent them.
+    /// Receives the next message from another rank. Messages arrive in the order they were sent.
     ///
     /// # Errors
-    /// As [`Self::all_reduce`]; after [`Error::TimedOut`] the group can still be used.
+    /// Returns the same errors as [`Self::all_reduce`]. After [`Error::TimedOut`], the group
+    /// remains usable.
     pub fn recv(&mut self, from: RankId, deadline: Duration) -> Result<Vec<u8>, Error> {
         self.recv_until(from, Instant::now().checked_add(deadline))
     }
@@ -85,15 +87,15 @@ impl Group {
     ) -> Result<Vec<u8>, Error> {
         self.check_usable()?;
         self.check_peer(from)?;
-        self.transport.attend();
+        self.transport.begin_polling();
         let message = self.next_message(from, until);
-        self.transport.go_away();
+        self.transport.end_polling();
         message
     }
 
     fn next_message(&mut self, from: RankId, until: Option<Instant>) -> Result<Vec<u8>, Error> {
         loop {
-            if let Some(message) = self.messages[Membership::index(from)].whole.pop_front() {
+            if let Some(message) = self.messages[Membership::index(from)].complete.pop_front() {
                 return Ok(message);
             }
             let is_cause = |(rank, reason): &&(RankId, LossReason)| {
@@ -111,7 +113,7 @@ impl Group {
             }
             match self.next_event(until) {
                 Next::Event(event) => match self.route(event) {
-                    // Losses are kept in `lost`, frames of operations in `early`.
+                    // `route` records losses in `lost` and buffers operation frames in `early`.
                     Ok(_) => {}
                     Err(error) => return Err(self.fail(error)),
                 },
@@ -132,10 +134,10 @@ impl Group {
         };
         let mailbox = &mut self.messages[Membership::index(from)];
         let message = mailbox.assembly.add(part);
-        let message = message.map_err(|()| broken("a part of a message out of order"))?;
-        mailbox.whole.extend(message);
-        if mailbox.whole.len() > MAX_MESSAGES {
-            return Err(broken("more messages than anybody receives"));
+        let message = message.map_err(|()| broken("a message part arrived out of order"))?;
+        mailbox.complete.extend(message);
+        if mailbox.complete.len() > MAX_MESSAGES {
+            return Err(broken("it sent too many messages that were never received"));
         }
         Ok(())
     }

@@ -1,20 +1,20 @@
-//! A listener to what a group sends, for tests that stop a rank between two frames of an operation.
+//! A send callback, for tests that stop a rank between two frames of an operation.
 
 use std::fmt;
 
 use muster_cluster::RankId;
 
-/// A callback for the frames of operations, on the thread that runs them. Its arguments are the
-/// number of the frame in its operation, from 1, and the receiver.
+/// A callback that is invoked for each frame of an operation, on the thread that runs the
+/// operation. Its arguments are the frame's one-based index within the operation and the receiver.
 pub struct OnSent(Box<dyn FnMut(u64, RankId) + Send>);
 
 impl OnSent {
-    /// Calls `tell` behind each frame; the operation goes on when it returns.
-    pub fn new(tell: impl FnMut(u64, RankId) + Send + 'static) -> Self {
-        Self(Box::new(tell))
+    /// Wraps `callback`, which runs after each frame. The operation continues when it returns.
+    pub fn new(callback: impl FnMut(u64, RankId) + Send + 'static) -> Self {
+        Self(Box::new(callback))
     }
 
-    pub(super) fn tell(&mut self, number: u64, to: RankId) {
+    pub(super) fn notify(&mut self, number: u64, to: RankId) {
         (self.0)(number, to);
     }
 }

@@ -1,4 +1,4 @@
-//! Closes a generation from outside of its group.
+//! [`Revoker`], which cancels a group's generation from another thread.
 
 use std::fmt;
 use std::sync::Arc;
@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use super::Inbox;
 use crate::queue::Queue;
 
-/// Closes the generation of one group from any thread.
+/// A handle that revokes one group's generation from any thread.
 #[derive(Clone)]
 pub struct Revoker {
     inbox: Arc<Inbox>,
@@ -24,7 +24,7 @@ impl Default for Revoker {
 }
 
 impl Revoker {
-    /// Makes the operation in flight, and every later one, answer
+    /// Makes the current operation and all later ones return
     /// [`Error::Revoked`](crate::Error::Revoked).
     pub fn revoke(&self) {
         self.inbox.interrupt();
@@ -38,7 +38,7 @@ impl Revoker {
         Arc::clone(&self.inbox)
     }
 
-    /// Takes the revoker for a group; `false` where another group has it already.
+    /// Claims the revoker for a group. Returns `false` if another group already claimed it.
     pub(crate) fn claim(&self) -> bool {
         !self.is_taken.swap(true, Ordering::SeqCst)
     }

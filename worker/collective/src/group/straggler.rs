@@ -1,5 +1,5 @@
-//! Finds the rank that an operation waits for once all ranks have begun it: one that sends or sums
-//! slowly.
+//! Straggler detection: finds the rank that delays an operation after all ranks have started it,
+//! because it sends or sums slowly.
 
 use std::time::{Duration, Instant};
 
@@ -8,13 +8,13 @@ use muster_cluster::RankId;
 use crate::frame::Body;
 use crate::membership::Membership;
 
-/// Tracks which ranks have begun one operation, and which one sent the last frame.
+/// Tracks which ranks have started an operation, and which rank sent the last frame.
 #[derive(Debug)]
 pub(super) struct StragglerTracker {
-    /// By rank: whether its note is still to come. Sums may come ahead of it.
+    /// For each rank, whether its note is still outstanding. Its sums may arrive before the note.
     missing: Vec<bool>,
     num_missing: usize,
-    /// When the last peer began.
+    /// The time at which the last peer started.
     all_begun: Option<Instant>,
     last: Option<RankId>,
 }
@@ -34,7 +34,7 @@ impl StragglerTracker {
         }
     }
 
-    /// A frame of the operation has come from a peer.
+    /// Records a frame of the operation that arrived from a peer.
     pub(super) fn received(&mut self, from: RankId, body: &Body) {
         self.last = Some(from);
         if matches!(body, Body::Note(_))
@@ -48,7 +48,8 @@ impl StragglerTracker {
         }
     }
 
-    /// At the end of the operation: the rank that sent its last frame, and how long after all had begun.
+    /// Returns the sender of the last frame and the time since all ranks started. Call it when the
+    /// operation ends.
     pub(super) fn slowest(&self) -> Option<(RankId, Duration)> {
         Some((self.last?, self.all_begun?.elapsed()))
     }

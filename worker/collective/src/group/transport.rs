@@ -1,4 +1,4 @@
-//! What a group needs of a driver.
+//! The interface between a group and its transport.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -10,12 +10,12 @@ use crate::error::LossReason;
 use crate::frame::Frame;
 use crate::queue::{PushError, Queue, Taken, WhenFull};
 
-/// An event that a transport puts into a rank's inbox; those of one peer stay in their order.
+/// An event that a transport delivers to a rank's inbox. Events from one peer stay in order.
 #[derive(Debug)]
 pub(crate) enum Event {
-    /// A frame came on the connection of `from`.
+    /// A frame arrived on the connection from `from`.
     Frame { from: RankId, frame: Frame },
-    /// The connection of `rank` is over: nothing more will come from it.
+    /// The connection to `rank` has ended, and nothing more will arrive from it.
     Lost { rank: RankId, reason: LossReason },
 }
 
@@ -23,24 +23,26 @@ pub(crate) type Inbox = Queue<Event>;
 
 /// Carries frames from one rank to another.
 pub(crate) trait Transport: fmt::Debug + Send {
-    /// Queues a frame. A receiver that is gone is no error here: the inbox reports its loss.
+    /// Queues a frame. A lost receiver is not an error here; the inbox reports the loss.
     fn send(&self, to: RankId, frame: Frame, when_full: WhenFull) -> Result<(), PushError>;
 
-    /// From now on the rank calls [`Self::take`] again and again: frames may stay queued until then.
-    fn attend(&self) {}
+    /// Signals that the rank will call [`Self::take`] repeatedly, so frames may stay queued until
+    /// then.
+    fn begin_polling(&self) {}
 
-    /// Ends [`Self::attend`]: frames move without the rank.
-    fn go_away(&self) {}
+    /// Undoes [`Self::begin_polling`]. Frames must make progress without the rank from here on.
+    fn end_polling(&self) {}
 
-    /// Moves the events of the rank's `inbox` to the end of `into`, waiting for the first one.
+    /// Appends the events in `inbox` to `into`, waiting until there is at least one.
     fn take(&self, inbox: &Inbox, into: &mut VecDeque<Event>, until: Option<Instant>) -> Taken {
         inbox.take(into, until)
     }
 
-    /// Sends `goodbye` to all peers, or ends all connections at once where there is none. Nothing
-    /// is sent afterwards. Returns without waiting, and is called once.
+    /// Sends `goodbye` to all peers, or closes all connections immediately if it is `None`. Nothing
+    /// is sent afterwards. Does not block, and is called only once.
     fn leave(&mut self, goodbye: Option<Frame>);
 
-    /// After `leave`: waits, not for ever, until what was queued is sent, and joins all threads.
+    /// Waits a bounded time for queued frames to be sent, then joins all threads. Call it after
+    /// `leave`.
     fn join(&mut self);
 }

@@ -1,8 +1,8 @@
-//! Vectors of any length from one rank to another, as messages of a bounded size.
+//! Point-to-point transfer of arbitrarily long vectors, as a sequence of bounded messages.
 //!
-//! The first message is the number of elements (8 bytes), so that two ranks that disagree on it
-//! notice before anything is moved; the elements follow, at most [`MESSAGE_ELEMENTS`] a message.
-//! All numbers are little-endian.
+//! The first message is the element count (8 bytes), so a length mismatch is detected before any
+//! data is transferred. The elements follow, at most [`MESSAGE_ELEMENTS`] per message. All values
+//! are little-endian.
 
 use std::time::{Duration, Instant};
 
@@ -12,18 +12,19 @@ use super::Group;
 use crate::error::Error;
 use crate::values::le_bytes;
 
-/// 64 MiB: what a sender copies at a time, and no more than a lane holds before its sender waits.
+/// The amount that a sender copies at a time (64 MiB), which fits in an inbox lane without
+/// blocking.
 const MESSAGE_ELEMENTS: usize = (64 << 20) / size_of::<f32>();
 
 impl Group {
-    /// Sends a vector of any length to one other rank, which receives it with
-    /// [`Self::recv_vector`]; returns when all of it is queued.
+    /// Sends a vector of any length to another rank, which receives it with [`Self::recv_vector`].
+    /// Returns once the entire vector is queued.
     ///
-    /// Of a long vector, all but about two messages' worth waits until the receiver receives, or
-    /// waits for room itself.
+    /// About two messages' worth of data can be buffered. Beyond that, the call blocks until the
+    /// receiver reads, or until the receiver itself blocks in a send.
     ///
     /// # Errors
-    /// As [`Self::send`].
+    /// Returns the same errors as [`Self::send`].
     pub fn send_vector(
         &mut self,
         to: RankId,
@@ -39,12 +40,12 @@ impl Group {
         Ok(())
     }
 
-    /// The next vector from another rank, of `num_elements` elements and taken from the pool.
+    /// Receives the next vector from another rank into a pooled buffer of `num_elements` elements.
     ///
     /// # Errors
-    /// As [`Self::recv`], and [`Error::Protocol`] where the sender's vector has another length.
-    /// After [`Error::TimedOut`] the group can still be used if nothing of the vector had come;
-    /// otherwise it has failed, because the rest of the vector may still come.
+    /// Returns the errors of [`Self::recv`], or [`Error::Protocol`] if the sender's vector has a
+    /// different length. After [`Error::TimedOut`], the group remains usable only if no part of the
+    /// vector had arrived. Otherwise it fails, because the rest may still arrive.
     pub fn recv_vector(
         &mut self,
         from: RankId,
@@ -52,13 +53,13 @@ impl Group {
         deadline: Duration,
     ) -> Result<Vec<f32>, Error> {
         let until = Instant::now().checked_add(deadline);
-        let opening = self.recv_until(from, until)?;
-        if opening != (num_elements as u64).to_le_bytes() {
-            let what = match <[u8; 8]>::try_from(opening.as_slice()) {
+        let length_prefix = self.recv_until(from, until)?;
+        if length_prefix != (num_elements as u64).to_le_bytes() {
+            let what = match <[u8; 8]>::try_from(length_prefix.as_slice()) {
                 Ok(len) => format!("a vector of {} elements", u64::from_le_bytes(len)),
-                Err(_) => format!("a message of {} bytes", opening.len()),
+                Err(_) => format!("a message of {} bytes", length_prefix.len()),
             };
-            let what = format!("{what}: expected a vector of {num_elements} elements");
+            let what = format!("received {what}: expected a vector of {num_elements} elements");
             return Err(self.fail(Error::Protocol { rank: from, what }));
         }
         let mut values = self.pool.take(num_elements);
@@ -67,7 +68,7 @@ impl Group {
             let message = message.map_err(|error| self.fail(error))?;
             let (len, expected) = (message.len(), size_of_val(part));
             if len != expected {
-                let what = format!("{len} bytes of a vector: expected {expected}");
+                let what = format!("received {len} bytes of vector data: expected {expected}");
                 return Err(self.fail(Error::Protocol { rank: from, what }));
             }
             let (bytes, _) = message.as_chunks();

@@ -1,4 +1,4 @@
-//! Watches a group for losses between its operations, while vectors travel beside it.
+//! Failure detection between a group's operations, while vectors are transferred by other means.
 
 use std::time::{Duration, Instant};
 
@@ -7,19 +7,19 @@ use crate::error::{Error, LossReason};
 use crate::queue::Taken;
 
 impl Group {
-    /// Checks that every rank is still there and the generation is open, and waits at most so long
-    /// for that to change.
+    /// Checks that no rank is lost and the generation is not revoked, waiting up to `at_most` for
+    /// either to happen.
     ///
-    /// Used while the ranks do something together which the group does not see, and which no rank
-    /// leaves in good order: every goodbye counts as a loss.
+    /// Use this while the ranks cooperate outside the group. No rank may leave during that time, so
+    /// even a clean goodbye counts as a loss.
     ///
     /// # Errors
-    /// As [`Self::all_reduce`], but never for a deadline.
+    /// Returns the same errors as [`Self::all_reduce`], except that it never times out.
     pub fn watch(&mut self, at_most: Duration) -> Result<(), Error> {
         self.check_usable()?;
         let until = Instant::now().checked_add(at_most);
         loop {
-            // The first report of a loss is the one nearest to its cause.
+            // The first report of a loss is closest to the root cause.
             if let Some((rank, reason)) = self.lost.first() {
                 let error = match reason {
                     LossReason::Revoked => Error::Revoked,
@@ -37,12 +37,12 @@ impl Group {
                     Taken::Closed | Taken::TimedOut => return Ok(()),
                 }
             };
-            // Losses are kept in `lost`, frames of the next operation in `early`.
+            // `route` records losses in `lost` and buffers frames of the next operation in `early`.
             self.route(event).map_err(|error| self.fail(error))?;
         }
     }
 
-    /// Whether another rank has begun the next operation.
+    /// Returns whether another rank has started the next operation.
     #[cfg(any(test, feature = "nccl", feature = "host-devices"))]
     pub(crate) fn is_awaited(&self) -> bool {
         !self.early.is_empty()

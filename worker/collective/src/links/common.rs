@@ -1,4 +1,4 @@
-//! The state that all links of a rank share.
+//! State that is shared by all links of a rank.
 
 use std::sync::atomic::AtomicU8;
 use std::sync::atomic::Ordering::SeqCst;
@@ -9,59 +9,62 @@ use crate::group::Inbox;
 use crate::membership::Membership;
 use crate::values::Pool;
 
-/// The machine of a rank.
+/// The machine on which a rank runs.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Host {
-    /// Of this world.
+    /// The number of this world's ranks on the machine.
     pub(crate) num_ranks: usize,
-    pub(crate) num_processors: usize,
+    pub(crate) num_cpus: usize,
 }
 
 impl Host {
-    pub(super) fn has_spare_processors(self) -> bool {
-        self.num_processors >= 2 * self.num_ranks
+    pub(super) fn has_spare_cpus(self) -> bool {
+        self.num_cpus >= 2 * self.num_ranks
     }
 
-    pub(super) fn is_crowded(self) -> bool {
-        self.num_ranks > self.num_processors
+    pub(super) fn is_oversubscribed(self) -> bool {
+        self.num_ranks > self.num_cpus
     }
 }
 
-/// What the rank is doing.
+/// The rank's current activity, which determines whether the link threads must perform the IO.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Presence {
-    /// Something else.
-    Away,
-    /// It moves frames.
-    Attending,
-    /// It waits for its inbox.
+pub(super) enum RankActivity {
+    /// The rank is doing other work, such as computing.
+    Busy,
+    /// The rank is polling the links and moves frames itself.
+    Polling,
+    /// The rank is blocked on its inbox.
     Asleep,
 }
 
-/// What all links of a rank know.
+/// The configuration and state that all links of a rank share.
 #[derive(Debug)]
 pub(super) struct Common {
     pub(super) membership: Membership,
     pub(super) host: Host,
     pub(super) detect: Duration,
     pub(super) inbox: Arc<Inbox>,
-    /// For what they receive.
+    /// The buffer pool for received vectors.
     pub(super) pool: Pool,
-    pub(super) presence: AtomicU8,
+    pub(super) activity: AtomicU8,
 }
 
 impl Common {
-    pub(super) fn presence(&self) -> Presence {
-        [Presence::Away, Presence::Attending, Presence::Asleep]
-            [usize::from(self.presence.load(SeqCst))]
+    pub(super) fn activity(&self) -> RankActivity {
+        [
+            RankActivity::Busy,
+            RankActivity::Polling,
+            RankActivity::Asleep,
+        ][usize::from(self.activity.load(SeqCst))]
     }
 
-    pub(super) fn set_presence(&self, presence: Presence) {
-        self.presence.store(presence as u8, SeqCst);
+    pub(super) fn set_activity(&self, activity: RankActivity) {
+        self.activity.store(activity as u8, SeqCst);
     }
 }
 
 pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // No code of ours panics while it holds a lock on a state that is half changed.
+    // Ignore poisoning: this crate never panics with the protected state partially updated.
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -1,4 +1,4 @@
-//! The connection with one peer, as the rank and the link's thread both use it.
+//! The connection to one peer, shared by the rank and the link's background thread.
 
 use std::io::{ErrorKind, Read};
 use std::net::Shutdown;
@@ -21,14 +21,14 @@ use crate::membership::Membership;
 use crate::queue::WhenFull;
 use crate::slots::Slots;
 
-/// The sockets between two ranks, which do not wait, and the memory that the two share, if they do.
+/// The non-blocking sockets between two ranks, and their shared memory if they have any.
 #[derive(Debug)]
 pub(crate) struct Connection {
-    /// One at least; one alone beside shared memory.
+    /// At least one socket, and exactly one if shared memory is used.
     pub(crate) sockets: Vec<Socket>,
     pub(crate) slots: Option<Slots>,
-    /// No further socket is to come.
-    pub(crate) is_whole: bool,
+    /// Whether all of the connection's sockets are established.
+    pub(crate) is_complete: bool,
 }
 
 #[derive(Debug)]
@@ -38,28 +38,32 @@ pub(super) struct Link {
     pub(super) sockets: Vec<Arc<Socket>>,
     pub(super) outbox: Outbox,
     pub(super) outlet: Mutex<Box<dyn Outlet>>,
-    /// Whoever reads a frame puts it into the inbox under this lock, which keeps their order.
+    /// The receive state. Frames are read and pushed to the inbox under this lock to keep them in
+    /// order.
     pub(super) input: Mutex<Input>,
-    /// Wakes the thread.
-    pub(super) alarm: OwnedFd,
-    /// The thread may not notice a frame, so that a rank which goes to sleep must wake it.
-    pub(super) is_resting: AtomicBool,
-    /// The thread moves large frames beside the rank, on a processor of its own.
-    pub(super) works_beside: bool,
+    /// An eventfd that wakes the link thread.
+    pub(super) waker: OwnedFd,
+    /// Whether the thread might miss an incoming frame, so the rank must wake it before sleeping.
+    pub(super) needs_wakeup: AtomicBool,
+    /// Whether the thread has a spare core on which to move large frames concurrently with the
+    /// rank.
+    pub(super) has_own_core: bool,
 }
 
 #[derive(Debug)]
 pub(super) struct Input {
     pub(super) inlet: Box<dyn Inlet>,
     pub(super) state: InputState,
-    /// The socket that the thread waits for. A rank that turns to another one must wake it.
+    /// The socket that the thread is waiting on. If the rank moves to another one, it must wake the
+    /// thread.
     pub(super) watched: Option<usize>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum InputState {
     Open,
-    /// Garbage has come. The connection stays for this rank's goodbye: an end without one would look like a death.
+    /// The peer sent a malformed frame, so its input is discarded. The connection stays open for
+    /// this rank's goodbye, because closing without one would look like a crash.
     Ignored,
     Over,
 }
@@ -71,7 +75,7 @@ impl Link {
         common: &Arc<Common>,
     ) -> Result<Self, Error> {
         let sockets: Vec<_> = connection.sockets.into_iter().map(Arc::new).collect();
-        let works_beside = connection.slots.is_none() && common.host.has_spare_processors();
+        let has_own_core = connection.slots.is_none() && common.host.has_spare_cpus();
         let (outlet, inlet) = if let Some(slots) = connection.slots {
             shared::halves(&sockets[0], slots, common.pool.clone())
         } else {
@@ -83,9 +87,9 @@ impl Link {
             let alive = Frame::new(&common.membership, 0, Step::default(), Body::Alive);
             stream::halves(&sockets, alive, common.pool.clone())
         };
-        let alarm = eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK);
+        let waker = eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK);
         Ok(Self {
-            alarm: alarm.map_err(|error| Error::system("make an eventfd")(error.into()))?,
+            waker: waker.map_err(|error| Error::system("create an eventfd")(error.into()))?,
             common: Arc::clone(common),
             outbox: Outbox::default(),
             outlet: Mutex::new(outlet),
@@ -94,26 +98,26 @@ impl Link {
                 state: InputState::Open,
                 watched: None,
             }),
-            is_resting: AtomicBool::new(true),
+            needs_wakeup: AtomicBool::new(true),
             peer,
             sockets,
-            works_beside,
+            has_own_core,
         })
     }
 
     pub(super) fn wake(&self) {
-        // It fails only when it rings already.
-        let _ = rustix::io::write(&self.alarm, &1u64.to_ne_bytes());
+        // The write fails only if a wakeup is already pending.
+        let _ = rustix::io::write(&self.waker, &1u64.to_ne_bytes());
     }
 
-    /// For the rank: sends a little, unless the thread is doing so.
+    /// Sends a small batch from the rank's thread, unless the link thread is already sending.
     pub(super) fn try_send(&self) -> Flow {
         self.outlet
             .try_lock()
             .map_or(Flow::Blocked, |mut outlet| self.send(&mut **outlet))
     }
 
-    /// For the rank: as [`Self::receive`], unless the thread is doing so.
+    /// Calls [`Self::receive`] from the rank's thread, unless the link thread is already receiving.
     pub(super) fn try_receive(&self) -> bool {
         let Ok(mut input) = self.input.try_lock() else {
             return false;
@@ -130,7 +134,7 @@ impl Link {
         has_moved
     }
 
-    /// For the rank: sends what there is room for, and leaves the rest to the thread.
+    /// Sends as much as possible without blocking, and leaves the rest to the link thread.
     pub(super) fn flush(&self) {
         loop {
             match self.try_send() {
@@ -143,13 +147,14 @@ impl Link {
 
     pub(super) fn send(&self, outlet: &mut dyn Outlet) -> Flow {
         outlet.send(&self.outbox).unwrap_or_else(|_| {
-            // Whoever reads next sees the end, and reports it.
+            // The next read sees the closed connection and reports the loss.
             self.cut();
             Flow::Idle
         })
     }
 
-    /// Puts the next frame into the inbox, or the loss of the peer; whether there may be more.
+    /// Delivers the next frame, or the loss of the peer, to the inbox. Returns whether more may
+    /// follow.
     pub(super) fn receive(&self, input: &mut Input) -> bool {
         match input.state {
             InputState::Open => match input.inlet.receive() {
@@ -187,8 +192,8 @@ impl Link {
         input.state = InputState::Over;
         match reason {
             LossReason::Garbage(_) => input.state = InputState::Ignored,
-            // Should the peer be alive after all, an end without a goodbye would look like this rank's death. All
-            // other frames are dropped, so that no sender waits for room that will not come.
+            // The peer may still be alive, and would mistake a close without a goodbye for a crash.
+            // Drop all other frames, so that no sender waits for space that will never free up.
             LossReason::Silent => {
                 let goodbye = Body::Goodbye(Cause::Lost(self.peer));
                 self.outbox.end_with(Frame::new(
@@ -198,13 +203,14 @@ impl Link {
                     goodbye,
                 ));
             }
-            // The peer uses no frame any more. The thread closes this half, which ends the peer's wait for this rank.
+            // The peer will not read any more frames. The thread closes the write side, which ends
+            // the peer's wait for this rank.
             _ => self.outbox.clear(),
         }
         self.wake();
     }
 
-    /// Ends the connection at once.
+    /// Closes the connection immediately.
     pub(super) fn cut(&self) {
         self.shut(Shutdown::Both);
         self.outbox.clear();
@@ -213,14 +219,14 @@ impl Link {
 
     pub(super) fn shut(&self, how: Shutdown) {
         for socket in &self.sockets {
-            // It fails for one that has ended already.
+            // This fails if the socket is already closed.
             let _ = socket.shutdown(how);
         }
     }
 
     fn report(&self, event: Event) {
-        // A closed inbox belongs to a group that leaves. The connection is read to its end all the same, so that the
-        // group's own last frames are not lost in a reset.
+        // The inbox is closed if the group is leaving. Keep reading to EOF anyway, so that a TCP
+        // reset does not discard the group's own final frames.
         let _ = self
             .common
             .inbox

@@ -1,4 +1,4 @@
-//! The frames that wait for one link.
+//! The queue of outgoing frames for one link.
 
 use std::collections::VecDeque;
 use std::sync::{Condvar, Mutex, PoisonError};
@@ -7,19 +7,21 @@ use super::common::lock;
 use crate::frame::{Body, Frame};
 use crate::queue::{MAX_QUEUED, MAX_WAITING, PushError, WhenFull, time_left};
 
-/// Frames leave in the order in which they came, but that the totals of an operation pass its sums: a total is in a
-/// cache and takes memory of its own, and a sum is a part of a vector that is alive anyway. Its note
-/// passes both: it says when the rank was ready, so that a slow link is not taken for slow computing.
+/// A FIFO queue of frames, with two exceptions within an operation.
+///
+/// Totals overtake sums, because a total is still cached and occupies extra memory, whereas a sum
+/// is a slice of a vector that is live anyway. The note overtakes both, because its arrival marks
+/// when the rank was ready; delaying it would make a slow link look like slow computation.
 #[derive(Debug, Default)]
 pub(super) struct Outbox {
     state: Mutex<State>,
-    room: Condvar,
+    space: Condvar,
 }
 
 #[derive(Debug, Default)]
 struct State {
     frames: VecDeque<Frame>,
-    /// Those behind which only totals have come.
+    /// The sums that a newly queued total may overtake. They are sent after `frames`.
     sums: VecDeque<Frame>,
     is_closed: bool,
 }
@@ -40,7 +42,7 @@ impl Outbox {
                 WhenFull::Wait(until) if state.len() >= MAX_WAITING => time_left(until),
                 _ => break,
             };
-            let woken = self.room.wait_timeout(state, left.ok_or(PushError::Full)?);
+            let woken = self.space.wait_timeout(state, left.ok_or(PushError::Full)?);
             (state, _) = woken.unwrap_or_else(PoisonError::into_inner);
         }
         let State { frames, sums, .. } = &mut *state;
@@ -64,12 +66,12 @@ impl Outbox {
     pub(super) fn pop(&self) -> Option<Frame> {
         let mut state = lock(&self.state);
         if state.len() == MAX_WAITING {
-            self.room.notify_all();
+            self.space.notify_all();
         }
         state.frames.pop_front().or_else(|| state.sums.pop_front())
     }
 
-    /// The goodbye that waits here.
+    /// Returns the queued goodbye, if any.
     pub(super) fn goodbye(&self) -> Option<Frame> {
         lock(&self.state)
             .frames
@@ -86,21 +88,21 @@ impl Outbox {
         lock(&self.state).is_closed
     }
 
-    /// Refuses further frames; what is queued still leaves.
+    /// Rejects further frames. Frames that are already queued are still sent.
     pub(super) fn close(&self) {
         lock(&self.state).is_closed = true;
     }
 
-    /// Refuses further frames, and forgets what is queued.
+    /// Rejects further frames and discards the queued ones.
     pub(super) fn clear(&self) {
         *lock(&self.state) = State {
             is_closed: true,
             ..State::default()
         };
-        self.room.notify_all();
+        self.space.notify_all();
     }
 
-    /// As [`Self::clear`], but `last` still leaves. An outbox that is closed already stays as it is.
+    /// Like [`Self::clear`], but queues `last` as the final frame. Does nothing if already closed.
     pub(super) fn end_with(&self, last: Frame) {
         let mut state = lock(&self.state);
         if !state.is_closed {
@@ -109,7 +111,7 @@ impl Outbox {
                 sums: VecDeque::new(),
                 is_closed: true,
             };
-            self.room.notify_all();
+            self.space.notify_all();
         }
     }
 }
@@ -154,7 +156,7 @@ mod tests {
         for (number, kind) in (0..).zip(kinds.chars()) {
             outbox
                 .push(frame(number, kind), WhenFull::Fail)
-                .expect("room");
+                .expect("the queue has space");
         }
         outbox
     }
@@ -164,24 +166,28 @@ mod tests {
     }
 
     #[test]
-    fn totals_pass_the_sums_of_their_operation_and_nothing_else() {
+    fn totals_overtake_only_the_sums_of_their_operation() {
         let outbox = filled("-sstt-st-");
         outbox.close();
         assert_eq!(left(&outbox), [0, 3, 4, 1, 2, 5, 7, 6, 8]);
     }
 
     #[test]
-    fn a_note_passes_what_its_operation_has_sent_ahead() {
+    fn note_overtakes_frames_that_its_operation_sent_early() {
         let outbox = filled("s");
         for kind in "ssnn".chars() {
-            outbox.push(frame(1, kind), WhenFull::Fail).expect("room");
+            outbox
+                .push(frame(1, kind), WhenFull::Fail)
+                .expect("the queue has space");
         }
         let expected = [(0, 's'), (1, 'n'), (1, 'n'), (1, 's'), (1, 's')];
         for (sequence, kind) in expected {
             assert_eq!(outbox.pop(), Some(frame(sequence, kind)));
         }
         for kind in "stn".chars() {
-            outbox.push(frame(2, kind), WhenFull::Fail).expect("room");
+            outbox
+                .push(frame(2, kind), WhenFull::Fail)
+                .expect("the queue has space");
         }
         for kind in "nts".chars() {
             assert_eq!(outbox.pop(), Some(frame(2, kind)));
@@ -189,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_last_frame_stays() {
+    fn only_the_first_final_frame_is_kept() {
         let outbox = filled(&"-s".repeat(MAX_WAITING));
         for last in [7, 8] {
             outbox.end_with(frame(last, '-'));

@@ -1,8 +1,8 @@
-//! Frames through shared memory ([`crate::slots`]).
+//! Sends and receives frames through shared memory ([`crate::slots`]).
 //!
-//! The socket is a bell: a packet on it alone says that its sender is alive, and that the slots are worth a look, and its end
-//! that no slot will be filled any more. It is rung for a peer that wishes to be woken, and for one that leaves all
-//! slots full.
+//! The socket serves only as a doorbell. A packet means that the sender is alive and that the slots
+//! should be checked; EOF means that no more slots will be filled. A rank rings the doorbell if the
+//! peer requested a wakeup, or if all slots are full because the peer has not read them.
 
 use std::io::{self, ErrorKind, Read};
 use std::sync::Arc;
@@ -19,30 +19,31 @@ use crate::values::Pool;
 pub(super) fn halves(socket: &Arc<Socket>, slots: Slots, pool: Pool) -> Halves {
     let (writer, reader) = slots.split();
     let sender = Sender {
-        bell: Arc::clone(socket),
+        doorbell: Arc::clone(socket),
         writer,
         has_asked: false,
     };
     let receiver = Receiver {
-        bell: Arc::clone(socket),
+        doorbell: Arc::clone(socket),
         reader,
         pool,
-        has_heard: false,
+        has_received: false,
         end: None,
     };
     (Box::new(sender), Box::new(receiver))
 }
 
-fn ring(bell: &Socket) {
-    // A socket that is full rings already, and the end of one is found by its reader.
-    let _ = bell.send_with_flags(&[0], NO_SIGNAL);
+fn ring(doorbell: &Socket) {
+    // A full socket already signals the peer, and the reader detects a closed one.
+    let _ = doorbell.send_with_flags(&[0], NO_SIGNAL);
 }
 
 #[derive(Debug)]
 struct Sender {
-    bell: Arc<Socket>,
+    doorbell: Arc<Socket>,
     writer: Writer,
-    /// For room, since the last frame. Two ranks that both lack room would else wake each other for ever.
+    /// Whether space was requested since the last frame. Without this flag, two ranks that are both
+    /// out of space would wake each other forever.
     has_asked: bool,
 }
 
@@ -51,8 +52,9 @@ impl Outlet for Sender {
         if outbox.is_empty() {
             return Ok(Flow::Idle);
         }
-        if !self.writer.has_room() {
-            // A peer that stands still frees no slot, and would take an end without a goodbye for a death.
+        if !self.writer.has_space() {
+            // A stalled peer frees no slot, and would mistake a close without a goodbye for a
+            // crash.
             if let Some(goodbye) = outbox.goodbye() {
                 self.writer.slots().leave_goodbye(&goodbye.bare_header());
             }
@@ -62,19 +64,19 @@ impl Outlet for Sender {
             self.writer.write(&frame.bare_header(), &frame.payload())?;
             self.has_asked = false;
         }
-        if self.writer.slots().take_wish() {
-            ring(&self.bell);
+        if self.writer.slots().take_wakeup_request() {
+            ring(&self.doorbell);
         }
         Ok(Flow::Moved)
     }
 
-    fn say_alive(&mut self, _: &Outbox) {
-        ring(&self.bell);
+    fn send_heartbeat(&mut self, _: &Outbox) {
+        ring(&self.doorbell);
     }
 
-    fn ask_for_room(&mut self) -> (usize, PollFlags) {
+    fn request_space(&mut self) -> (usize, PollFlags) {
         if !std::mem::replace(&mut self.has_asked, true) {
-            ring(&self.bell);
+            ring(&self.doorbell);
         }
         (0, PollFlags::IN)
     }
@@ -82,10 +84,10 @@ impl Outlet for Sender {
 
 #[derive(Debug)]
 struct Receiver {
-    bell: Arc<Socket>,
+    doorbell: Arc<Socket>,
     reader: Reader,
     pool: Pool,
-    has_heard: bool,
+    has_received: bool,
     end: Option<ErrorKind>,
 }
 
@@ -105,28 +107,31 @@ impl Inlet for Receiver {
                 .map_err(ReadError::Refused);
         };
         let frame = Frame::of_slot(slot, &self.pool).map_err(ReadError::Refused)?;
-        // A slot that is kept goes back without a ring. But of a sender without room some slots are unread, so that
-        // this place is reached again.
-        if self.reader.slots().take_wish() {
-            ring(&self.bell);
+        // A retained slot is later released without ringing the doorbell. However, a sender that is
+        // out of space always has unread slots, so this code runs again.
+        if self.reader.slots().take_wakeup_request() {
+            ring(&self.doorbell);
         }
         Ok(Some(frame))
     }
 
-    fn has_heard(&mut self) -> bool {
-        std::mem::take(&mut self.has_heard)
+    fn has_received(&mut self) -> bool {
+        std::mem::take(&mut self.has_received)
     }
 
-    fn listen(&mut self, to_be_woken: bool) -> bool {
+    fn listen(&mut self, wants_wakeup: bool) -> bool {
         while self.end.is_none() {
-            match (&*self.bell).read(&mut [0]).map_err(|error| error.kind()) {
+            match (&*self.doorbell)
+                .read(&mut [0])
+                .map_err(|error| error.kind())
+            {
                 Ok(0) => self.end = Some(ErrorKind::UnexpectedEof),
-                Ok(_) => self.has_heard = true,
+                Ok(_) => self.has_received = true,
                 Err(ErrorKind::WouldBlock | ErrorKind::Interrupted) => break,
                 Err(kind) => self.end = Some(kind),
             }
         }
-        self.reader.slots().wish(to_be_woken);
+        self.reader.slots().request_wakeup(wants_wakeup);
         self.end.is_some()
     }
 }

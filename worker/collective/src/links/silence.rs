@@ -1,40 +1,42 @@
-//! When a peer that is connected and silent counts as lost.
+//! Heartbeat-based failure detection for peers that are connected but silent.
 //!
-//! A connection that ends reports a death by itself; one whose other machine has stopped, or whose
-//! network drops everything, just goes quiet. So every rank sends something to each peer at least
-//! once per [`alive_interval`], and takes a peer for lost from which nothing came for `detect`. Any
-//! bytes count, even those of a frame that is not whole yet.
+//! A crashed process closes its connections, but a stalled machine or a network that drops all
+//! packets just goes quiet. Every rank therefore sends something to each peer at least once per
+//! [`heartbeat_interval`], and declares a peer lost after `detect` without traffic. Any bytes
+//! count, even those of an incomplete frame.
 
 use std::time::{Duration, Instant};
 
-/// How often a rank gives each peer a sign of life. Three of them may be late or lost within `detect`.
-pub(crate) fn alive_interval(detect: Duration) -> Duration {
+/// Returns the heartbeat interval. Three heartbeats may be late or lost within `detect`.
+pub(crate) fn heartbeat_interval(detect: Duration) -> Duration {
     detect / 4
 }
 
-/// For how long nothing has come from a peer. It is looked at once per [`alive_interval`], or more often.
+/// Measures the time since a peer last sent anything. Check it at least once per
+/// [`heartbeat_interval`].
 #[derive(Debug)]
-pub(super) struct Silence {
+pub(super) struct SilenceTimer {
     detect: Duration,
     so_far: Duration,
-    last_look: Instant,
+    last_check: Instant,
 }
 
-impl Silence {
+impl SilenceTimer {
     pub(super) fn new(detect: Duration, now: Instant) -> Self {
         Self {
             detect,
             so_far: Duration::ZERO,
-            last_look: now,
+            last_check: now,
         }
     }
 
-    /// The time until the peer is lost, unless something comes.
-    pub(super) fn look(&mut self, now: Instant, has_heard: bool) -> Duration {
-        // A look that is late was held up, by a signal or a busy machine, and so may the peer have been.
-        let waited = (now - self.last_look).min(alive_interval(self.detect));
-        self.last_look = now;
-        self.so_far = if has_heard {
+    /// Updates the timer, and returns the time left until the peer is declared lost.
+    pub(super) fn check(&mut self, now: Instant, has_received: bool) -> Duration {
+        // A late check means that this thread was stalled by a signal or a busy machine. The peer
+        // may have been too, so cap the elapsed time.
+        let waited = (now - self.last_check).min(heartbeat_interval(self.detect));
+        self.last_check = now;
+        self.so_far = if has_received {
             Duration::ZERO
         } else {
             self.so_far + waited
@@ -48,10 +50,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_thread_that_was_held_up_itself_blames_nobody() {
+    fn local_stall_does_not_count_against_the_peer() {
         let (ms, mut now) = (Duration::from_millis, Instant::now());
-        let mut silence = Silence::new(ms(100), now);
-        let looks = [
+        let mut silence = SilenceTimer::new(ms(100), now);
+        let checks = [
             (20, false, 80),
             (9000, false, 55),
             (1, true, 100),
@@ -60,9 +62,9 @@ mod tests {
             (25, false, 25),
             (25, false, 0),
         ];
-        for (after, has_heard, left) in looks {
+        for (after, has_received, left) in checks {
             now += ms(after);
-            assert_eq!(silence.look(now, has_heard), ms(left));
+            assert_eq!(silence.check(now, has_received), ms(left));
         }
     }
 }

@@ -1,10 +1,10 @@
-//! Frames as the bytes of sockets, with checksums.
+//! Sends and receives checksummed frames over TCP streams.
 //!
-//! Behind each full piece both ends turn to the next stream. So frames keep their order, and the kernel has pieces
-//! under way on all streams.
+//! After each full piece, both ends switch to the next stream. This keeps frames in order while the
+//! kernel has pieces in flight on all streams.
 //!
-//! The sizes of the kernel's buffers are left to its autotuning, which reaches megabytes; an explicit size would be
-//! capped at 208 KiB by Linux's defaults and switch autotuning off.
+//! Socket buffer sizes are left to kernel autotuning, which reaches megabytes. An explicit size
+//! would disable autotuning and be capped at 208 KiB by the Linux defaults.
 
 use std::io::{self, BufReader, ErrorKind, IoSlice, Read};
 use std::sync::Arc;
@@ -14,15 +14,16 @@ use socket2::Socket;
 
 use super::outbox::Outbox;
 use super::wire::{Flow, Halves, Inlet, NO_SIGNAL, Outlet};
-use crate::frame::{Frame, HEADER_BYTES, PART_BYTES, ReadError, Reading};
+use crate::frame::{Frame, FrameDecoder, HEADER_BYTES, PART_BYTES, ReadError};
 use crate::queue::WhenFull;
 use crate::values::Pool;
 
-/// One write takes at most this many frames (Linux takes 1024 slices, two per frame), and no more once it has a
-/// piece's worth: the kernel copies what the checksum has brought into the cache.
+/// The maximum number of frames per write (Linux accepts 1024 slices, and a frame uses two). A
+/// batch also ends once it reaches the size of a piece, so the kernel copies data that checksumming
+/// just brought into the cache.
 const MAX_BATCH_FRAMES: usize = 64;
 
-/// Headers and notes are read through a buffer of this size; larger payloads go past it.
+/// The size of the read buffer for headers and notes. Larger payloads bypass it.
 const READ_BUFFER_BYTES: usize = 16 * 1024;
 
 pub(super) fn halves(sockets: &[Arc<Socket>], alive: Frame, pool: Pool) -> Halves {
@@ -35,7 +36,7 @@ pub(super) fn halves(sockets: &[Arc<Socket>], alive: Frame, pool: Pool) -> Halve
     };
     let sources = sockets.iter().cloned().map(|socket| Source {
         socket,
-        has_heard: false,
+        has_received: false,
         num_waiting: 0,
     });
     let inputs = sources
@@ -46,14 +47,14 @@ pub(super) fn halves(sockets: &[Arc<Socket>], alive: Frame, pool: Pool) -> Halve
         Box::new(Reader {
             inputs,
             turn: 0,
-            reading: Reading::new(),
+            reading: FrameDecoder::new(),
             pool,
         }),
     )
 }
 
-/// The stream that carries the frame behind this one.
-fn turn_behind(frame: &Frame, turn: usize, num_streams: usize) -> usize {
+/// Returns the index of the stream that carries the frame after `frame`.
+fn next_stream(frame: &Frame, turn: usize, num_streams: usize) -> usize {
     (turn + usize::from(frame.num_bytes() >= PART_BYTES)) % num_streams
 }
 
@@ -61,7 +62,7 @@ fn turn_behind(frame: &Frame, turn: usize, num_streams: usize) -> usize {
 struct Writer {
     sockets: Vec<Arc<Socket>>,
     turn: usize,
-    /// The frames that are being written, with their headers; the last one alone may be a full piece.
+    /// The frames being written, with their headers. Only the last may be a full piece.
     batch: Vec<([u8; HEADER_BYTES], Frame)>,
     num_written: usize,
     alive: Frame,
@@ -80,7 +81,7 @@ impl Writer {
         }
     }
 
-    /// Writes what the socket takes; whether that was all.
+    /// Writes as much as the socket accepts. Returns whether the batch is complete.
     fn write(&mut self) -> io::Result<bool> {
         let parts: Vec<_> = self
             .batch
@@ -117,21 +118,21 @@ impl Outlet for Writer {
             }
             ended => {
                 if let Some((_, last)) = self.batch.drain(..).next_back() {
-                    self.turn = turn_behind(&last, self.turn, self.sockets.len());
+                    self.turn = next_stream(&last, self.turn, self.sockets.len());
                 }
                 ended.map(|_| Flow::Moved)
             }
         }
     }
 
-    fn say_alive(&mut self, outbox: &Outbox) {
+    fn send_heartbeat(&mut self, outbox: &Outbox) {
         if outbox.is_empty() {
-            // An outbox that is closed has said its last.
+            // A closed outbox needs no more heartbeats.
             let _ = outbox.push(self.alive.clone(), WhenFull::Fail);
         }
     }
 
-    fn ask_for_room(&mut self) -> (usize, PollFlags) {
+    fn request_space(&mut self) -> (usize, PollFlags) {
         (self.turn, PollFlags::OUT)
     }
 }
@@ -140,20 +141,20 @@ impl Outlet for Writer {
 struct Reader {
     inputs: Vec<BufReader<Source>>,
     turn: usize,
-    reading: Reading,
+    reading: FrameDecoder,
     pool: Pool,
 }
 
 #[derive(Debug)]
 struct Source {
     socket: Arc<Socket>,
-    has_heard: bool,
-    /// Bytes in the kernel, when it was asked last.
+    has_received: bool,
+    /// The number of unread bytes in the kernel at the last check.
     num_waiting: u64,
 }
 
 impl Source {
-    /// Whether bytes have come that are not read yet.
+    /// Returns whether more unread bytes have arrived since the last check.
     fn has_grown(&mut self) -> bool {
         let num_waiting = rustix::io::ioctl_fionread(&self.socket).unwrap_or(0);
         std::mem::replace(&mut self.num_waiting, num_waiting) < num_waiting
@@ -164,7 +165,7 @@ impl Read for Source {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
         (&*self.socket)
             .read(into)
-            .inspect(|_| (self.has_heard, self.num_waiting) = (true, 0))
+            .inspect(|_| (self.has_received, self.num_waiting) = (true, 0))
     }
 }
 
@@ -172,23 +173,24 @@ impl Inlet for Reader {
     fn receive(&mut self) -> Result<Option<Frame>, ReadError> {
         let frame = self
             .reading
-            .go_on(&mut self.inputs[self.turn], &self.pool)?;
-        Ok(frame.inspect(|frame| self.turn = turn_behind(frame, self.turn, self.inputs.len())))
+            .read_more(&mut self.inputs[self.turn], &self.pool)?;
+        Ok(frame.inspect(|frame| self.turn = next_stream(frame, self.turn, self.inputs.len())))
     }
 
     fn awaited(&self) -> usize {
         self.turn
     }
 
-    fn has_heard(&mut self) -> bool {
-        let mut has_heard = false;
+    fn has_received(&mut self) -> bool {
+        let mut has_received = false;
         for (number, input) in self.inputs.iter_mut().enumerate() {
             let source = input.get_mut();
-            // On a narrow link the streams whose turn it is not may take all of it for a while.
-            has_heard |=
-                std::mem::take(&mut source.has_heard) || number != self.turn && source.has_grown();
+            // On a slow link, the other streams may use all the bandwidth for a while, so count
+            // their traffic too.
+            has_received |= std::mem::take(&mut source.has_received)
+                || number != self.turn && source.has_grown();
         }
-        has_heard
+        has_received
     }
 }
 
@@ -201,7 +203,7 @@ mod tests {
     use crate::frame::Body;
 
     #[test]
-    fn bytes_on_a_stream_whose_turn_it_is_not_are_heard_once() {
+    fn bytes_on_an_inactive_stream_count_as_activity_once() {
         let pair =
             |_| Socket::pair(Domain::UNIX, Type::STREAM.nonblocking(), None).expect("sockets");
         let (near, far): (Vec<_>, Vec<_>) = (0..2)
@@ -218,10 +220,10 @@ mod tests {
         };
         let (_, mut inlet) = halves(&near, alive, Pool::default());
         for _ in 0..2 {
-            assert!(!inlet.has_heard());
-            far[1].send(b"MS").expect("room");
+            assert!(!inlet.has_received());
+            far[1].send(b"MS").expect("the queue has space");
             assert!(matches!(inlet.receive(), Ok(None)));
-            assert!(inlet.has_heard());
+            assert!(inlet.has_received());
         }
     }
 }

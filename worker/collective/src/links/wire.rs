@@ -1,4 +1,4 @@
-//! The two halves of what carries the frames of a link. Nothing here waits.
+//! Traits for the sending and receiving halves of a link. All methods are non-blocking.
 
 use std::{fmt, io};
 
@@ -8,47 +8,47 @@ use rustix::net::SendFlags;
 use super::outbox::Outbox;
 use crate::frame::{Frame, ReadError};
 
-/// A write to a connection that has ended is an error, and no signal.
+/// The send flag that makes a write to a closed connection fail instead of raising `SIGPIPE`.
 pub(crate) const NO_SIGNAL: i32 = SendFlags::NOSIGNAL.bits().cast_signed();
 
-/// What came of an attempt to send.
+/// The outcome of a send attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Flow {
     Moved,
-    /// Everything is on its way.
+    /// Nothing is left to send.
     Idle,
-    /// There is no room.
+    /// The socket buffer or shared memory is full.
     Blocked,
 }
 
-/// The half that sends.
+/// The sending half of a link.
 pub(super) trait Outlet: fmt::Debug + Send {
-    /// Sends about one piece's worth of `outbox`.
+    /// Sends about one piece's worth of frames from `outbox`.
     fn send(&mut self, outbox: &Outbox) -> io::Result<Flow>;
 
-    /// Gives the peer a sign of life, at the latest with the next [`Self::send`].
-    fn say_alive(&mut self, outbox: &Outbox);
+    /// Sends a heartbeat, at the latest during the next [`Self::send`].
+    fn send_heartbeat(&mut self, outbox: &Outbox);
 
-    /// After [`Flow::Blocked`]: which of the sockets will show that there may be room, and how.
-    fn ask_for_room(&mut self) -> (usize, PollFlags);
+    /// Returns the socket index and poll flags that signal free space after [`Flow::Blocked`].
+    fn request_space(&mut self) -> (usize, PollFlags);
 }
 
-/// The half that receives.
+/// The receiving half of a link.
 pub(super) trait Inlet: fmt::Debug + Send {
-    /// The next frame, if it is whole. The end comes behind all frames.
+    /// Returns the next frame if it is complete. A close is reported only after all frames.
     fn receive(&mut self) -> Result<Option<Frame>, ReadError>;
 
-    /// The number of the socket that shows when more may be there.
+    /// Returns the index of the socket to poll for more data.
     fn awaited(&self) -> usize {
         0
     }
 
-    /// Whether anything has come since the last call.
-    fn has_heard(&mut self) -> bool;
+    /// Returns whether any data has arrived since the last call.
+    fn has_received(&mut self) -> bool;
 
-    /// Where frames go past the socket: empties it, and says whether it is to show the peer's next move. Returns
-    /// whether it has ended.
-    fn listen(&mut self, _to_be_woken: bool) -> bool {
+    /// Drains the doorbell socket, and sets whether the peer should ring it on its next read or
+    /// write. Returns whether the socket is closed. Applies only to shared memory links.
+    fn listen(&mut self, _wants_wakeup: bool) -> bool {
         false
     }
 }

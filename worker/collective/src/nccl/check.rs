@@ -1,9 +1,9 @@
-//! Checks whether NCCL works on this machine, and how fast it is: the check of
-//! [`crate::device::check`] among processes, each with a device.
+//! Tests that NCCL works on this machine and measures its speed, by running
+//! [`crate::device::check`] with one process per rank.
 //!
-//! [`check_rank`] is one rank, which can be started by hand on several machines. [`check()`] starts
-//! all ranks of a check on this machine, as processes of a program that calls [`check_rank`]. The
-//! last rank kills its own process, to check that the others get over the loss.
+//! [`check_rank`] runs one rank, and can be launched manually on several machines. [`check()`]
+//! launches all ranks on this machine, as processes of a program that calls [`check_rank`]. The
+//! last rank kills its own process to verify that the others recover.
 
 use std::io::{self, Read, Write};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, TcpStream};
@@ -22,13 +22,13 @@ use crate::group::Group;
 use crate::membership::Membership;
 use crate::tcp::Listener;
 
-/// Checks one rank of `size`, on the device of this number; rank 0 listens at `address`, where the
-/// others find it.
+/// Runs the check for one of `size` ranks on the given device. Rank 0 listens at `address`, and the
+/// other ranks connect to it.
 ///
-/// Where `options.kills` is set, the process of the last rank ends by a signal and does not return.
+/// If `options.kills` is set, the last rank's process is killed by a signal and does not return.
 ///
 /// # Errors
-/// [`CheckError`], which says at what it ended.
+/// Returns an error that identifies the failed step.
 pub fn check_rank(
     rank: RankId,
     size: u32,
@@ -52,12 +52,12 @@ pub fn check_rank(
     };
     let met = rendezvous(rank, size, address, options.deadline);
     let (listener, peers) = met.map_err(|error| CheckError::Wrong {
-        what: format!("could not meet the other ranks at {address}: {error}"),
+        what: format!("rendezvous with the other ranks at {address} failed: {error}"),
     })?;
     check::run(&mut rig, &listener, rank, &peers, options)
 }
 
-/// A rank whose vectors are in the memory of a CUDA device.
+/// A rank whose vectors are in CUDA device memory.
 struct NcclRig {
     adder: Adder,
     library: Library,
@@ -96,7 +96,7 @@ impl Rig for NcclRig {
     }
 
     fn die(&mut self, group: DeviceGroup) {
-        // The signal leaves no time for a goodbye, or for anything else.
+        // SIGKILL leaves no time for a goodbye or any other cleanup.
         let killed =
             rustix::process::kill_process(rustix::process::getpid(), rustix::process::Signal::KILL);
         debug_assert!(killed.is_ok(), "a process may kill itself");
@@ -104,14 +104,14 @@ impl Rig for NcclRig {
     }
 }
 
-/// The longest text of an address.
+/// The maximum length of an address in text form.
 const MAX_ADDRESS_BYTES: usize = 64;
 
-/// The rendezvous of the ranks of a check: each sends the address of its listener to rank 0, and
-/// gets those of all ranks.
+/// Performs the rendezvous for a check: each rank sends its listener address to rank 0, and
+/// receives the addresses of all ranks.
 ///
-/// Numbers are little-endian. A rank sends its number (4 bytes) and its address (a byte for the
-/// length, then text); the answer is all addresses, by rank, in the same form.
+/// A rank sends its index (4 bytes, little-endian) and its address (a length byte, then text). The
+/// reply lists all addresses in rank order, in the same encoding.
 pub(super) fn rendezvous(
     rank: RankId,
     size: u32,
@@ -120,7 +120,7 @@ pub(super) fn rendezvous(
 ) -> io::Result<(Listener, Vec<SocketAddr>)> {
     let until = Instant::now() + deadline;
     if rank.0 >= size {
-        let what = format!("rank {rank} is not one of {size}");
+        let what = format!("rank {rank} is out of range for a world of {size} ranks");
         return Err(io::Error::new(io::ErrorKind::InvalidInput, what));
     }
     if rank.0 == 0 {
@@ -155,8 +155,7 @@ fn receive_all(
         };
         stream.set_nonblocking(false)?;
         stream.set_read_timeout(Some(left(until)?))?;
-        // A stranger's connection, or that of a rank that has died meanwhile, does not end the
-        // rendezvous.
+        // Ignore connections from unknown peers and from ranks that have since exited.
         let mut number = [0; 4];
         if stream.read_exact(&mut number).is_ok()
             && let Ok(address) = read_address(&mut stream)
@@ -179,7 +178,7 @@ fn receive_all(
     Ok((listener, peers))
 }
 
-/// Dials until rank 0 answers.
+/// Retries connecting until rank 0 accepts.
 fn dial(address: SocketAddr, until: Instant) -> io::Result<TcpStream> {
     loop {
         match TcpStream::connect_timeout(&address, left(until)?) {
@@ -193,7 +192,7 @@ fn dial(address: SocketAddr, until: Instant) -> io::Result<TcpStream> {
     }
 }
 
-/// Waits between two attempts to reach a rank that is not there yet.
+/// Sleeps briefly between retries, or returns an error if `until` has passed.
 fn pause(until: Instant) -> io::Result<()> {
     thread::park_timeout(left(until)?.min(Duration::from_millis(10)));
     Ok(())
@@ -213,7 +212,7 @@ fn write_address(stream: &mut TcpStream, address: SocketAddr) -> io::Result<()> 
 }
 
 fn read_address(stream: &mut TcpStream) -> io::Result<SocketAddr> {
-    let garbled = || io::Error::new(io::ErrorKind::InvalidData, "no address");
+    let garbled = || io::Error::new(io::ErrorKind::InvalidData, "malformed address");
     let mut len = [0];
     stream.read_exact(&mut len)?;
     let mut text = [0; MAX_ADDRESS_BYTES];
@@ -223,25 +222,25 @@ fn read_address(stream: &mut TcpStream) -> io::Result<SocketAddr> {
     text.parse().map_err(|_| garbled())
 }
 
-/// How the process of a rank ended, and what it printed.
+/// The exit status and output of a rank's process.
 #[derive(Debug)]
 pub struct Ended {
-    /// The rank that the process was.
+    /// The rank that the process ran.
     pub rank: RankId,
-    /// The exit status; the last rank of a check that kills ends by a signal.
+    /// The exit status. If the check kills a rank, the last rank exits by a signal.
     pub status: ExitStatus,
-    /// The standard output of the process: the report that it printed.
+    /// The standard output of the process, which contains its report.
     pub output: String,
 }
 
-/// Starts a process for each rank of a check on this machine, and waits for all of them.
+/// Spawns one process per rank on this machine, and waits for all of them.
 ///
-/// `command` makes the process of a rank, which calls [`check_rank`] with the address it is given
-/// and prints the report. Where `on_one_device` is set each process is made a host of its own to
-/// NCCL. A process that does not end in time is killed.
+/// `command` builds a rank's command, which must call [`check_rank`] with the given address and
+/// print the report. If `on_one_device` is set, each process appears to NCCL as a separate host.
+/// Processes that exceed the deadline are killed.
 ///
 /// # Errors
-/// Where a process cannot be started, or is not over in time.
+/// Returns an error if a process cannot be spawned or does not exit in time.
 pub fn check(
     size: u32,
     on_one_device: bool,
@@ -249,7 +248,7 @@ pub fn check(
     mut command: impl FnMut(RankId, SocketAddr) -> Command,
 ) -> io::Result<Vec<Ended>> {
     let until = Instant::now() + deadline;
-    // The port was free a moment ago; where another program has taken it since, rank 0 fails.
+    // The port is only known to be free at this moment. If another program takes it, rank 0 fails.
     let local = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
     let address = TcpListener::bind(local)?.local_addr()?;
     let mut children = Children(Vec::new());
@@ -273,7 +272,7 @@ pub fn check(
             .name("output".to_owned())
             .spawn(move || {
                 let mut bytes = Vec::new();
-                // Output that was read before an error counts all the same.
+                // Keep any output that was read before an error.
                 let _ = stdout.map(|mut stdout| stdout.read_to_end(&mut bytes));
                 let _ = outputs.send((rank, bytes));
             })?;
@@ -289,7 +288,7 @@ pub fn check(
     ranks
         .zip(&mut children.0)
         .map(|((rank, output), child)| {
-            // The output of the process has ended, so that the process itself ends at any moment.
+            // The process has closed its output, so it is about to exit.
             let status = loop {
                 match child.try_wait()? {
                     Some(status) => break status,
@@ -305,13 +304,13 @@ pub fn check(
         .collect()
 }
 
-/// Processes that are killed when the check ends, whichever way it ends.
+/// Child processes that are killed on drop, however the check ends.
 struct Children(Vec<Child>);
 
 impl Drop for Children {
     fn drop(&mut self) {
         for child in &mut self.0 {
-            // A process that has ended already takes no signal, and waiting for it again does no harm.
+            // Killing or waiting for a process that has already exited is harmless.
             let _ = child.kill();
             let _ = child.wait();
         }

@@ -1,9 +1,9 @@
-//! One communicator of NCCL: its calls, with results that say what failed.
+//! A wrapper around one NCCL communicator, with descriptive errors.
 //!
-//! No call here waits for a peer. A call that needs one goes on in the library's own threads;
-//! [`Communicator::is_settled`] says when it has ended.
+//! No call blocks on a peer. A call that needs a peer continues on NCCL's own threads, and
+//! [`Communicator::is_settled`] reports when it has finished.
 
-#![allow(unsafe_code, reason = "the functions of a C library are called")]
+#![allow(unsafe_code, reason = "calls into a C library")]
 
 use std::ffi::{c_int, c_void};
 
@@ -17,22 +17,22 @@ const FLOAT32: c_int = 7;
 /// `ncclSum`.
 const SUM: c_int = 0;
 const SUCCESS: c_int = 0;
-/// `ncclInProgress`: the call was taken, and goes on.
+/// `ncclInProgress`: the call was accepted and is still running.
 const IN_PROGRESS: c_int = 7;
 
-/// A communicator. It stays on the thread that made it.
+/// An NCCL communicator, which must stay on the thread that created it.
 ///
-/// [`Self::abort`] or [`Self::destroy`] ends it; a communicator that is dropped otherwise is aborted.
+/// Shut it down with [`Self::abort`] or [`Self::destroy`]. Dropping it aborts it.
 #[derive(Debug)]
 pub(super) struct Communicator {
     library: Library,
-    /// Null once the communicator has ended.
+    /// Null after the communicator is shut down.
     raw: RawCommunicator,
 }
 
 impl Communicator {
-    /// Begins to connect to the other ranks of a world; the device is the one whose context is
-    /// current on this thread.
+    /// Starts connecting to the other ranks of a world, using the device whose context is current
+    /// on this thread.
     pub(super) fn begin(
         library: &Library,
         id: UniqueId,
@@ -40,7 +40,8 @@ impl Communicator {
         size: u32,
     ) -> Result<Self, BulkError> {
         let number = |number: u32| {
-            c_int::try_from(number).map_err(|_| BulkError::new("more ranks than NCCL can number"))
+            c_int::try_from(number)
+                .map_err(|_| BulkError::new("the world size exceeds NCCL's limit"))
         };
         let (size, own) = (number(size)?, number(rank.0)?);
         let mut this = Self {
@@ -48,28 +49,28 @@ impl Communicator {
             raw: std::ptr::null_mut(),
         };
         let mut config = Config::non_blocking();
-        // SAFETY: there is room for the communicator, and the configuration lives through the
-        // call, which copies it.
+        // SAFETY: the output pointer is valid, and the configuration outlives the call, which
+        // copies it.
         let code = unsafe {
             (library.functions.init_rank_config)(&raw mut this.raw, size, id, own, &raw mut config)
         };
         this.check("ncclCommInitRankConfig", code)?;
         if this.raw.is_null() {
-            let what = "ncclCommInitRankConfig of NCCL gave no communicator";
+            let what = "ncclCommInitRankConfig returned no communicator";
             return Err(BulkError::new(what));
         }
         Ok(this)
     }
 
-    /// Whether every call so far has ended.
+    /// Returns whether all calls so far have finished.
     pub(super) fn is_settled(&self) -> Result<bool, BulkError> {
         let mut state = SUCCESS;
-        // SAFETY: the communicator lives, and there is room for the number.
+        // SAFETY: the communicator is live, and the output pointer is valid.
         let code = unsafe { (self.library.functions.get_async_error)(self.raw, &raw mut state) };
         self.check("ncclCommGetAsyncError", code)?;
         match state {
             IN_PROGRESS => Ok(false),
-            state => self.check("a call", state).map(|()| true),
+            state => self.check("an asynchronous call", state).map(|()| true),
         }
     }
 
@@ -83,12 +84,13 @@ impl Communicator {
         let functions = &self.library.functions;
         match transfer {
             Transfer::Exchange(legs) => {
-                // SAFETY: the function takes nothing; it marks this thread.
+                // SAFETY: the function takes no arguments and only sets thread-local state.
                 let code = unsafe { (functions.group_start)() };
                 self.check("ncclGroupStart", code)?;
                 let legs = legs.iter().try_for_each(|leg| self.leg(leg, stream));
-                // The group is ended also where a leg was refused: if it stayed open, it would take
-                // in the calls of the next one. SAFETY: as above.
+                // End the group even if a leg was rejected; an open group would absorb the next
+                // transfer's calls.
+                // SAFETY: as above.
                 let code = unsafe { (functions.group_end)() };
                 legs?;
                 self.check("ncclGroupEnd", code)
@@ -97,9 +99,9 @@ impl Communicator {
                 same_length(*input, *output, 1, "an all-reduce")?;
                 let (from, into) = (source(*input), target(*output));
                 let count = input.num_elements;
-                // SAFETY: both regions are the caller's device memory of this length, which stays
-                // until the transfer has ended: `Bulk` says so. The communicator and the stream
-                // live.
+                // SAFETY: both regions are the caller's device memory of this length, and `Bulk`
+                // requires them to stay valid until the transfer ends. The communicator and the
+                // stream are live.
                 let code = unsafe {
                     (functions.all_reduce)(from, into, count, FLOAT32, SUM, self.raw, stream)
                 };
@@ -129,14 +131,15 @@ impl Communicator {
 
     fn leg(&self, leg: &Leg, stream: RawStream) -> Result<(), BulkError> {
         let peer = |rank: &RankId| {
-            c_int::try_from(rank.0).map_err(|_| BulkError::new(format!("there is no rank {rank}")))
+            c_int::try_from(rank.0)
+                .map_err(|_| BulkError::new(format!("rank {rank} is out of range")))
         };
         match leg {
             Leg::Send { to, values } => {
                 let (peer, count) = (peer(to)?, values.num_elements);
                 let from = source(*values);
-                // SAFETY: the region is the caller's device memory of this length, which stays
-                // until the transfer has ended; the communicator and the stream live.
+                // SAFETY: the region is the caller's device memory of this length, and stays valid
+                // until the transfer ends. The communicator and the stream are live.
                 let code = unsafe {
                     (self.library.functions.send)(from, count, FLOAT32, peer, self.raw, stream)
                 };
@@ -154,22 +157,23 @@ impl Communicator {
         }
     }
 
-    /// Begins a clean end: settled when every rank has begun it and all transfers are complete.
+    /// Starts a clean shutdown, which settles once every rank has started it and all transfers are
+    /// complete.
     pub(super) fn finalize(&self) -> Result<(), BulkError> {
-        // SAFETY: the communicator lives.
+        // SAFETY: the communicator is live.
         let code = unsafe { (self.library.functions.finalize)(self.raw) };
         self.check("ncclCommFinalize", code)
     }
 
-    /// Frees a communicator whose clean end is settled.
+    /// Frees a communicator whose clean shutdown has settled.
     pub(super) fn destroy(mut self) -> Result<(), BulkError> {
         let raw = std::mem::replace(&mut self.raw, std::ptr::null_mut());
-        // SAFETY: the communicator lives, and is forgotten with this call.
+        // SAFETY: the communicator is live, and is not used after this call.
         let code = unsafe { (self.library.functions.destroy)(raw) };
         self.check("ncclCommDestroy", code)
     }
 
-    /// Ends the communicator, whatever it waits for, and frees it.
+    /// Aborts and frees the communicator, even if it is blocked.
     pub(super) fn abort(mut self) -> Result<(), BulkError> {
         self.end()
     }
@@ -179,7 +183,7 @@ impl Communicator {
         if raw.is_null() {
             return Ok(());
         }
-        // SAFETY: the communicator lives, and is forgotten with this call.
+        // SAFETY: the communicator is live, and is not used after this call.
         let code = unsafe { (self.library.functions.abort)(raw) };
         self.check("ncclCommAbort", code)
     }
@@ -194,7 +198,7 @@ impl Communicator {
 
 impl Drop for Communicator {
     fn drop(&mut self) {
-        // This ends a communicator only after a failure, which was reported already.
+        // A live communicator is dropped only after a failure, which was already reported.
         let _ = self.end();
     }
 }
@@ -208,7 +212,7 @@ fn target(region: Region) -> *mut c_void {
 }
 
 fn address(region: Region) -> usize {
-    usize::try_from(region.address).expect("an address of a device has as many bits as ours")
+    usize::try_from(region.address).expect("device addresses are as wide as host addresses")
 }
 
 /// Checks that `whole` is `size` times as long as `part`.
@@ -217,6 +221,9 @@ fn same_length(part: Region, whole: Region, size: usize, what: &str) -> Result<(
     if part.checked_mul(size) == Some(whole) {
         return Ok(());
     }
-    let what = format!("{what} of {whole} elements among {size} ranks, of which each has {part}");
+    let what = format!(
+        "length mismatch in {what} among {size} ranks: {whole} elements in total, but {part} \
+         per rank"
+    );
     Err(BulkError::new(what))
 }

@@ -1,8 +1,9 @@
-//! The parts of CUDA's driver that are used here: a device's primary context, streams and events.
+//! Wrappers for the parts of the CUDA driver API that this crate uses: primary contexts, streams
+//! and events.
 //!
-//! The primary context is the one that every library of a process shares, tensor libraries too.
+//! A device's primary context is shared by all libraries in a process, including tensor libraries.
 
-#![allow(unsafe_code, reason = "the driver's functions are called")]
+#![allow(unsafe_code, reason = "calls into the CUDA driver")]
 
 use std::ffi::c_int;
 
@@ -13,31 +14,31 @@ use cudarc::driver::sys;
 use super::library::RawStream;
 use crate::device::BulkError;
 
-/// Makes the driver's functions usable.
+/// Loads and initializes the CUDA driver.
 ///
 /// # Errors
-/// Where there is no driver, or it finds no device.
+/// Returns an error if the driver is missing or finds no device.
 pub(super) fn init() -> Result<(), BulkError> {
     // SAFETY: the function only tries to open the library by its names.
     if !unsafe { sys::is_culib_present() } {
         return Err(BulkError::new(
-            "CUDA's driver was not found: searched for libcuda.so and libcuda.so.1 where the \
-             system's loader looks; install the driver of the device, or, in a container, have it \
-             passed in",
+            "the CUDA driver was not found: searched for libcuda.so and libcuda.so.1 in the \
+             dynamic loader's search path; install the GPU driver or, in a container, pass \
+             it through from the host",
         ));
     }
     let result = cudarc::driver::result::init();
     result.map_err(failed(
-        "initialise CUDA's driver (is there a device? see nvidia-smi)",
+        "initialize the CUDA driver (run nvidia-smi to check for a GPU)",
     ))
 }
 
-/// An error of the driver's in words.
+/// Returns a function that converts a driver error into a message about the action `doing`.
 pub(super) fn failed(doing: &str) -> impl Fn(DriverError) -> BulkError {
     move |error| BulkError::new(format!("could not {doing}: {error}"))
 }
 
-/// A reference to the primary context of a device, which is made current on this thread.
+/// A reference to a device's primary context. Creating it makes the context current on this thread.
 #[derive(Debug)]
 pub(super) struct Context {
     device: sys::CUdevice,
@@ -50,7 +51,9 @@ impl Context {
         let count = device::get_count().map_err(failed("count the devices"))?;
         let found = c_int::try_from(ordinal).ok().filter(|own| *own < count);
         let found = found.ok_or_else(|| {
-            BulkError::new(format!("there is no device {ordinal}: CUDA sees {count}"))
+            BulkError::new(format!(
+                "device {ordinal} does not exist: the CUDA device count is {count}"
+            ))
         })?;
         let device = device::get(found).map_err(failed("find the device"))?;
         // SAFETY: the device comes from the driver.
@@ -61,7 +64,7 @@ impl Context {
         Ok(this)
     }
 
-    /// Makes it the context of all following calls on this thread.
+    /// Makes this context current for all later calls on this thread.
     pub(super) fn make_current(&self) -> Result<(), BulkError> {
         // SAFETY: the context is retained.
         let result = unsafe { ctx::set_current(self.raw) };
@@ -75,24 +78,27 @@ impl Context {
 
 impl Drop for Context {
     fn drop(&mut self) {
-        // SAFETY: the context was retained once, and everything that was made in it is gone.
+        // SAFETY: the context was retained once, and all resources created in it have been
+        // destroyed.
         let _ = unsafe { primary_ctx::release(self.device) };
     }
 }
 
-/// A stream that waits for no other one by itself. It belongs to a thread whose context is current.
+/// A stream that does not implicitly synchronize with others. Use it only on a thread where its
+/// context is current.
 #[derive(Debug)]
 pub(super) struct Stream {
     raw: sys::CUstream,
 }
 
 impl Stream {
-    /// A stream whose kernels go before those of common streams: all ranks wait for a transfer, and
-    /// a transfer needs few of a device's processors.
+    /// Creates a high-priority stream. All ranks wait for a transfer, and it needs only a few of
+    /// the device's multiprocessors.
     pub(super) fn new() -> Result<Self, BulkError> {
-        let (_, greatest) = stream::get_priority_range().map_err(failed("ask for priorities"))?;
+        let (_, greatest) =
+            stream::get_priority_range().map_err(failed("query stream priorities"))?;
         let raw = stream::create_with_priority(StreamKind::NonBlocking, greatest);
-        let raw = raw.map_err(failed("make a stream"))?;
+        let raw = raw.map_err(failed("create a stream"))?;
         Ok(Self { raw })
     }
 
@@ -104,17 +110,17 @@ impl Stream {
         self.raw
     }
 
-    /// Has all work that is queued from now on wait for an event.
+    /// Makes all work that is queued after this call wait for `event`.
     pub(super) fn wait_for(&self, event: &Event) -> Result<(), BulkError> {
         let flags = sys::CUevent_wait_flags::CU_EVENT_WAIT_DEFAULT;
-        // SAFETY: both live, in one context.
+        // SAFETY: the stream and the event are live and belong to the same context.
         let result = unsafe { stream::wait_event(self.raw, event.raw, flags) };
-        result.map_err(failed("have a stream wait"))
+        result.map_err(failed("make a stream wait for an event"))
     }
 
-    /// Whether everything that was queued is done, or has ended in an error.
+    /// Returns whether all queued work has completed or failed.
     pub(super) fn is_idle(&self) -> bool {
-        // SAFETY: the stream lives.
+        // SAFETY: the stream is live.
         let result = unsafe { sys::cuStreamQuery(self.raw) };
         result != sys::CUresult::CUDA_ERROR_NOT_READY
     }
@@ -122,13 +128,13 @@ impl Stream {
 
 impl Drop for Stream {
     fn drop(&mut self) {
-        // The driver frees it when its work is done.
-        // SAFETY: the stream lives, and is forgotten with this call.
+        // The driver frees the stream once its work is done.
+        // SAFETY: the stream is live, and is not used after this call.
         let _ = unsafe { stream::destroy(self.raw) };
     }
 }
 
-/// A mark in the work of a device.
+/// A CUDA event, which marks a point in a device's work.
 #[derive(Debug)]
 pub(super) struct Event {
     raw: sys::CUevent,
@@ -137,7 +143,7 @@ pub(super) struct Event {
 impl Event {
     pub(super) fn new() -> Result<Self, BulkError> {
         let raw = event::create(sys::CUevent_flags::CU_EVENT_DISABLE_TIMING);
-        let raw = raw.map_err(failed("make an event"))?;
+        let raw = raw.map_err(failed("create an event"))?;
         Ok(Self { raw })
     }
 
@@ -145,27 +151,27 @@ impl Event {
         self.raw
     }
 
-    /// Records the event behind everything that is queued on a stream.
+    /// Records the event after all work that is queued on `stream`.
     pub(super) fn record(&self, stream: &Stream) -> Result<(), BulkError> {
-        // SAFETY: both live, in one context.
+        // SAFETY: the stream and the event are live and belong to the same context.
         let result = unsafe { event::record(self.raw, stream.raw) };
         result.map_err(failed("record an event"))
     }
 
-    /// Whether all work before the event is done.
+    /// Returns whether all work before the event has completed.
     pub(super) fn is_reached(&self) -> Result<bool, BulkError> {
-        // SAFETY: the event lives.
+        // SAFETY: the event is live.
         match unsafe { event::query(self.raw) } {
             Ok(()) => Ok(true),
             Err(DriverError(sys::CUresult::CUDA_ERROR_NOT_READY)) => Ok(false),
-            Err(error) => Err(failed("complete the work of a device")(error)),
+            Err(error) => Err(failed("complete the queued device work")(error)),
         }
     }
 }
 
 impl Drop for Event {
     fn drop(&mut self) {
-        // SAFETY: the event lives, and is forgotten with this call.
+        // SAFETY: the event is live, and is not used after this call.
         let _ = unsafe { event::destroy(self.raw) };
     }
 }

@@ -1,4 +1,4 @@
-//! The engine for NCCL: a communicator, a stream of its own, and an event behind each transfer.
+//! The NCCL transfer engine: a communicator, a dedicated stream, and an event after each transfer.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -12,17 +12,17 @@ use super::ordering::{self, Ordering};
 use crate::device::communicator_thread::{PollBackoff, StopFlag, TransferEngine};
 use crate::device::{BulkError, Transfer};
 
-/// How long a stream may take to come to rest behind an abort: the kernels of a collective check
-/// for one all the time, and only the tail of a transfer is queued behind them.
+/// The time that a stream may take to become idle after an abort. Collective kernels check the
+/// abort flag continuously, and only the tail of a transfer is queued after them.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The fields are dropped in this order: everything that was made in the context before the context
-/// itself.
+/// The engine state. Fields are dropped in declaration order, so the context must come after all
+/// resources created in it.
 pub(super) struct NcclEngine {
     communicator: Communicator,
     ordering: Box<dyn Ordering>,
-    /// The events behind the transfers that are not complete, oldest first.
-    under_way: VecDeque<Event>,
+    /// The events recorded after the incomplete transfers, oldest first.
+    in_flight: VecDeque<Event>,
     spare: Vec<Event>,
     stream: Stream,
     size: usize,
@@ -31,7 +31,7 @@ pub(super) struct NcclEngine {
 }
 
 impl NcclEngine {
-    /// Begins to connect to the other ranks, on the calling thread.
+    /// Starts connecting to the other ranks, on the calling thread.
     pub(super) fn begin(
         library: &Library,
         id: UniqueId,
@@ -45,7 +45,7 @@ impl NcclEngine {
         Ok(Self {
             communicator: Communicator::begin(library, id, rank, size)?,
             ordering,
-            under_way: VecDeque::new(),
+            in_flight: VecDeque::new(),
             spare: Vec::new(),
             stream,
             size: size as usize,
@@ -54,11 +54,11 @@ impl NcclEngine {
         })
     }
 
-    /// Counts the transfers whose events are reached, and keeps those events for later ones.
+    /// Counts the transfers whose events have completed, and keeps those events for reuse.
     fn retire(&mut self) -> Result<(), BulkError> {
-        while let Some(event) = self.under_way.pop_front() {
+        while let Some(event) = self.in_flight.pop_front() {
             if !event.is_reached()? {
-                self.under_way.push_front(event);
+                self.in_flight.push_front(event);
                 break;
             }
             self.spare.push(event);
@@ -67,7 +67,7 @@ impl NcclEngine {
         Ok(())
     }
 
-    /// Polls until `is_over`, or until a stop; returns whether it is over.
+    /// Polls until `is_over` returns `true` or `stop` is set. Returns `false` if it was stopped.
     fn poll(
         &mut self,
         stop: &StopFlag,
@@ -94,7 +94,7 @@ impl TransferEngine for NcclEngine {
             let is_idle = self.poll(stop, |engine| {
                 engine.communicator.is_settled()?;
                 engine.retire()?;
-                Ok(engine.under_way.is_empty())
+                Ok(engine.in_flight.is_empty())
             })?;
             if !is_idle {
                 return Ok(());
@@ -103,12 +103,12 @@ impl TransferEngine for NcclEngine {
         self.ordering.order(&self.stream)?;
         self.communicator
             .enqueue(transfer, self.stream.raw(), self.size)?;
-        // The library may still be connecting the two ends of the transfer, in a thread of its own;
-        // its kernels are on the stream only afterwards.
+        // NCCL may still be connecting the two ends on a background thread, and enqueues its
+        // kernels only afterwards.
         if self.poll(stop, |engine| engine.communicator.is_settled())? {
             let event = self.spare.pop().map_or_else(Event::new, Ok)?;
             event.record(&self.stream)?;
-            self.under_way.push_back(event);
+            self.in_flight.push_back(event);
         }
         Ok(())
     }
@@ -123,20 +123,20 @@ impl TransferEngine for NcclEngine {
         let Self {
             communicator,
             stream,
-            under_way,
+            in_flight,
             spare,
             ordering,
             _context: context,
             ..
         } = self;
-        // After a failed abort the stream does not come to rest, which is noticed below.
+        // If the abort fails, the stream never becomes idle, which the loop below detects.
         let _ = communicator.abort();
         let until = Instant::now() + IDLE_TIMEOUT;
         let mut backoff = PollBackoff::default();
         while !stream.is_idle() {
             if Instant::now() >= until {
-                // Freeing these would wait for the stream; the process is about to end.
-                std::mem::forget((stream, under_way, spare, ordering, context));
+                // Freeing these would block on the stream, and the process is about to exit anyway.
+                std::mem::forget((stream, in_flight, spare, ordering, context));
                 return false;
             }
             backoff.wait();
@@ -155,7 +155,7 @@ impl TransferEngine for NcclEngine {
             Ok(is_settled && has_time)
         });
         if is_over == Ok(true) {
-            // All transfers were complete before: nothing depends on how this ends.
+            // All transfers have completed, so the result of this call does not matter.
             let _ = self.communicator.destroy();
             true
         } else {

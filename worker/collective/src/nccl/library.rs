@@ -1,13 +1,14 @@
 //! Finds NCCL on this machine, and loads its functions.
 //!
-//! The library is opened when it is first asked for. Machines have it under the name of its second
-//! ABI alone (`libnccl.so.2`), often inside of a Python package, where no loader looks; cudarc's
-//! own table asks for other names, and ends the process where a name or a function is missing.
-//! Hence this table: a missing library or function is an error that says what was searched.
+//! The library is opened on first use. It is usually installed only under its versioned name
+//! (`libnccl.so.2`), often inside a Python package that the dynamic loader does not search.
+//! cudarc's bindings look for other names, and terminate the process if a library or function is
+//! missing. This module has its own function table, so that either case is an error that lists what
+//! was searched.
 
 #![allow(
     unsafe_code,
-    reason = "a shared library is opened, and its functions are called by what its header says"
+    reason = "opens a shared library and calls its functions with the signatures from its header"
 )]
 
 use std::ffi::{CStr, OsString, c_char, c_int, c_uint, c_void};
@@ -17,34 +18,34 @@ use std::sync::{Mutex, PoisonError};
 
 use crate::device::BulkError;
 
-/// Names a file, or a folder that has one, in place of the search.
+/// The environment variable that overrides the search with a library file or its directory.
 pub const LIBRARY_VARIABLE: &str = "MUSTER_NCCL_LIB";
 
-/// The names of the library, in the order of the search.
+/// The library's file names, in search order.
 const NAMES: [&str; 2] = ["libnccl.so.2", "libnccl.so"];
 
-/// Where a Python package keeps it, below a folder of packages.
+/// The library's directory, relative to a Python packages directory.
 const IN_PACKAGES: &str = "nvidia/nccl/lib";
 
-/// The configuration of communicators that we write is that of this version or newer.
+/// The oldest NCCL version that supports the [`Config`] layout used here.
 const OLDEST: c_int = 21800;
 
-/// The advice to people for any failure of the library.
-pub(super) const ADVICE: &str = "set NCCL_DEBUG=INFO and start again to see what it does";
+/// The advice that is appended to every NCCL failure message.
+pub(super) const ADVICE: &str = "rerun with NCCL_DEBUG=INFO for details";
 
-/// A communicator, as the library knows it.
+/// An opaque NCCL communicator handle.
 pub(super) type RawCommunicator = *mut c_void;
 
-/// A stream of the driver.
+/// An opaque CUDA stream handle.
 pub(super) type RawStream = *mut c_void;
 
-/// The id by which ranks find each other: one rank makes it, and all know it.
+/// The NCCL unique id for the rendezvous. One rank creates it and shares it with all others.
 #[derive(Clone, Copy)]
 #[repr(C)]
 pub(super) struct UniqueId(pub(super) [u8; 128]);
 
-/// `ncclConfig_t` as of version 2.18. Later versions have more fields behind these, and know by
-/// `size` and `version` which ones are here.
+/// `ncclConfig_t` as of version 2.18. Later versions append fields, and use `size` and `version` to
+/// determine which are present.
 #[repr(C)]
 pub(super) struct Config {
     size: usize,
@@ -59,9 +60,9 @@ pub(super) struct Config {
 }
 
 impl Config {
-    /// The library's defaults, except that no call waits for a peer.
+    /// Returns NCCL's defaults, except that calls do not block on peers.
     pub(super) fn non_blocking() -> Self {
-        // `NCCL_CONFIG_UNDEF_INT`: the library decides.
+        // `NCCL_CONFIG_UNDEF_INT` selects the library's default.
         let undefined = c_int::MIN;
         Self {
             size: size_of::<Self>(),
@@ -77,8 +78,8 @@ impl Config {
     }
 }
 
-/// Every function of the library that is used; they return `ncclResult_t`, whose numbers grow with
-/// the versions.
+/// The NCCL functions that this crate uses. `ncclResult_t` is represented as an integer because
+/// newer versions add values.
 #[derive(Clone, Copy)]
 pub(super) struct Functions {
     pub(super) get_version: unsafe extern "C" fn(*mut c_int) -> c_int,
@@ -131,8 +132,7 @@ pub(super) struct Functions {
     ) -> c_int,
 }
 
-/// An NCCL that was found. The library is never closed, since its threads outlive the callers of
-/// this type.
+/// A loaded NCCL library. It is never unloaded, because its threads outlive the users of this type.
 #[derive(Clone)]
 pub struct Library {
     pub(super) functions: Functions,
@@ -141,11 +141,12 @@ pub struct Library {
 }
 
 impl Library {
-    /// Finds the library: at `named`, else where the environment says, else by a search. Each file
-    /// is opened once.
+    /// Loads the library from `named` if given, otherwise from the path in the environment,
+    /// otherwise from the default search locations. Each file is opened only once.
     ///
     /// # Errors
-    /// The places that were searched, where nothing is found; else why the library cannot be used.
+    /// Returns an error that lists the searched locations if nothing is found, or that explains why
+    /// the library is unusable.
     pub fn find(named: Option<&Path>) -> Result<Self, BulkError> {
         let variable = std::env::var_os(LIBRARY_VARIABLE).filter(|value| !value.is_empty());
         let named = named.map(Path::to_owned).or(variable.map(PathBuf::from));
@@ -156,26 +157,26 @@ impl Library {
         search.open()
     }
 
-    /// The version as a number: 22805 is 2.28.5.
+    /// Returns the version as an integer, such as 22805 for 2.28.5.
     #[must_use]
     pub fn version(&self) -> u32 {
         self.version
     }
 
-    /// The path of the file, or the name by which the system's loader found it.
+    /// Returns the file's path, or the name under which the dynamic loader found it.
     #[must_use]
     pub fn place(&self) -> &str {
         &self.place
     }
 
-    /// Makes the id by which the ranks of one world find each other. The library listens at an
-    /// address of this host until they have, or until the process ends.
+    /// Creates the unique id for a world's rendezvous. NCCL listens on an address of this host
+    /// until the ranks have connected or the process exits.
     ///
     /// # Errors
-    /// The library's own error.
+    /// Returns an error if the NCCL call fails.
     pub(super) fn unique_id(&self) -> Result<UniqueId, BulkError> {
         let mut id = UniqueId([0; 128]);
-        // SAFETY: the function writes one id, and there is room for it.
+        // SAFETY: the function writes one id, and the output pointer is valid.
         let code = unsafe { (self.functions.get_unique_id)(&raw mut id) };
         match code {
             0 => Ok(id),
@@ -183,19 +184,22 @@ impl Library {
         }
     }
 
-    /// A failed call in words. `communicator` is one that lives, or null.
+    /// Builds the error for a failed call. `communicator` must be live or null.
     pub(super) fn failure(
         &self,
         call: &str,
         code: c_int,
         communicator: RawCommunicator,
     ) -> BulkError {
-        // SAFETY: the function takes any number, and gives a text that is never freed.
+        // SAFETY: the function accepts any code and returns a static string.
         let text = unsafe { (self.functions.get_error_string)(code) };
-        // SAFETY: a communicator that lives, or null, which the function allows.
+        // SAFETY: the communicator is live or null, and the function accepts both.
         let last = unsafe { (self.functions.get_last_error)(communicator) };
-        let mut what = format!("{call} of NCCL failed: {}", words(text).unwrap_or_default());
-        if let Some(last) = words(last).filter(|last| !last.is_empty()) {
+        let mut what = format!(
+            "NCCL failed in {call}: {}",
+            c_string(text).unwrap_or_default()
+        );
+        if let Some(last) = c_string(last).filter(|last| !last.is_empty()) {
             what += &format!(" (last error: {last})");
         }
         BulkError::new(format!("{what}; {ADVICE}"))
@@ -204,32 +208,32 @@ impl Library {
 
 impl fmt::Debug for Library {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Library({} of {})", self.version, self.place)
+        write!(f, "Library({} at {})", self.version, self.place)
     }
 }
 
-/// A text of the library's, if there is one.
-fn words(text: *const c_char) -> Option<String> {
+/// Copies a C string returned by NCCL. Returns `None` for a null pointer.
+fn c_string(text: *const c_char) -> Option<String> {
     if text.is_null() {
         return None;
     }
-    // SAFETY: the library's texts end with a zero, and live as long as it does or until its next
-    // call on this thread.
+    // SAFETY: NCCL's strings are NUL-terminated, and stay valid at least until its next call on
+    // this thread.
     let text = unsafe { CStr::from_ptr(text) };
     Some(text.to_string_lossy().trim().to_owned())
 }
 
-/// The places to look for the library, in order.
+/// The locations to search for the library, in order.
 #[derive(Debug, PartialEq)]
 pub(super) struct Search {
-    /// Files by their path, and names that the system's loader looks for by its own rules.
+    /// File paths, and bare names that the dynamic loader resolves by its own rules.
     places: Vec<OsString>,
-    /// Advice for the error message where nothing is found.
+    /// Advice for the error message if nothing is found.
     hint: String,
 }
 
 impl Search {
-    /// Looks at one file, or in one folder, and nowhere else.
+    /// Searches only the given file or directory.
     pub(super) fn at(named: &Path) -> Self {
         let places = if named.is_dir() {
             let files = NAMES.iter().map(|name| named.join(name));
@@ -240,14 +244,14 @@ impl Search {
         Self {
             places,
             hint: format!(
-                "{LIBRARY_VARIABLE} names a file, or a folder that has {}",
+                "set {LIBRARY_VARIABLE} to the library file or to a directory that contains {}",
                 NAMES[0]
             ),
         }
     }
 
-    /// Looks where the system's loader does (also in `LD_LIBRARY_PATH`), then in the folders of
-    /// Python's packages.
+    /// Searches the dynamic loader's path (including `LD_LIBRARY_PATH`), then the Python package
+    /// directories.
     pub(super) fn everywhere(variable: &dyn Fn(&str) -> Option<OsString>) -> Self {
         let mut places: Vec<OsString> = NAMES.iter().map(OsString::from).collect();
         let below = |variable_name: &str, lib: &str| {
@@ -276,15 +280,15 @@ impl Search {
         Self {
             places,
             hint: format!(
-                "install NCCL (the package libnccl2, or Python's nvidia-nccl-cu13), or set \
-                 {LIBRARY_VARIABLE} to the file or its folder; besides these names, {IN_PACKAGES} was \
-                 looked for in the packages of every python3 below VIRTUAL_ENV, CONDA_PREFIX, \
-                 ~/.local, /usr/local, /usr and /opt/conda"
+                "install NCCL (the libnccl2 package or the nvidia-nccl-cu13 Python \
+                 package), or set {LIBRARY_VARIABLE} to the library file or its directory; \
+                 also searched {IN_PACKAGES} in the packages of every python3 under \
+                 VIRTUAL_ENV, CONDA_PREFIX, ~/.local, /usr/local, /usr and /opt/conda"
             ),
         }
     }
 
-    /// Opens the first library that is there.
+    /// Opens the first library that can be loaded.
     pub(super) fn open(&self) -> Result<Library, BulkError> {
         static OPENED: Mutex<Vec<(OsString, Library)>> = Mutex::new(Vec::new());
         let mut opened = OPENED.lock().unwrap_or_else(PoisonError::into_inner);
@@ -293,8 +297,8 @@ impl Search {
             if let Some((_, library)) = opened.iter().find(|(known, _)| known == place) {
                 return Ok(library.clone());
             }
-            // SAFETY: what the library does when it is opened is NCCL's own set-up; it takes no
-            // argument of ours.
+            // SAFETY: opening the library runs only NCCL's own initialization, which takes no
+            // arguments from this crate.
             match unsafe { libloading::Library::new(place) } {
                 Ok(file) => {
                     let library = load(file, &place.to_string_lossy())?;
@@ -305,7 +309,7 @@ impl Search {
                     let cause = std::error::Error::source(&error).map(ToString::to_string);
                     let cause = cause.unwrap_or_else(|| error.to_string());
                     let place = place.to_string_lossy();
-                    // The loader's words mostly begin with the place.
+                    // The loader's message usually starts with the path.
                     let cause = cause.strip_prefix(&format!("{place}: ")).unwrap_or(&cause);
                     searched.push(format!("{place} ({cause})"));
                 }
@@ -319,7 +323,7 @@ impl Search {
     }
 }
 
-/// The folders of Python's versions below `root`, newest first by name.
+/// Returns the `python3*` directories under `root`, sorted by name in descending order.
 fn pythons(root: &Path) -> Vec<PathBuf> {
     let entries = std::fs::read_dir(root).into_iter().flatten().flatten();
     let mut found: Vec<PathBuf> = entries
@@ -331,12 +335,12 @@ fn pythons(root: &Path) -> Vec<PathBuf> {
     found
 }
 
-/// Looks up every function, and asks for the version.
+/// Resolves all functions and checks the library version.
 fn load(file: libloading::Library, place: &str) -> Result<Library, BulkError> {
     macro_rules! function {
         ($name:literal) => {{
-            // SAFETY: the type of the field is the function's in NCCL's header; it is used while
-            // the library is open, which is for ever.
+            // SAFETY: the field's type matches the signature in NCCL's header, and the library is
+            // never unloaded.
             let symbol = unsafe { file.get(concat!($name, "\0").as_bytes()) };
             let symbol = symbol.map_err(|_| {
                 BulkError::new(format!(
@@ -365,10 +369,10 @@ fn load(file: libloading::Library, place: &str) -> Result<Library, BulkError> {
         reduce_scatter: function!("ncclReduceScatter"),
         all_gather: function!("ncclAllGather"),
     };
-    // Never closed: the functions are used from now on.
+    // Never unload the library: the function pointers stay in use.
     std::mem::forget(file);
     let mut version = 0;
-    // SAFETY: the function writes one number, and there is room for it.
+    // SAFETY: the function writes one integer, and the output pointer is valid.
     let code = unsafe { (functions.get_version)(&raw mut version) };
     if code != 0 || version < OLDEST {
         return Err(BulkError::new(format!(

@@ -1,7 +1,7 @@
-//! Device memory and sums on a device for the self-check and for tests, which have no tensor
-//! library. Training brings its own.
+//! Device memory and a summation kernel for the self-test and unit tests, which have no tensor
+//! library. Training uses its own.
 
-#![allow(unsafe_code, reason = "the driver's functions are called")]
+#![allow(unsafe_code, reason = "calls into the CUDA driver")]
 
 use std::ffi::{CString, c_uint, c_void};
 use std::fmt;
@@ -12,22 +12,22 @@ use cudarc::driver::sys;
 use super::driver::{Context, Stream, failed};
 use crate::device::{Add, BulkError, Kernels, Region};
 
-/// The kernel, as the driver compiles it.
+/// The kernel's PTX source, which the driver compiles at load time.
 const PTX: &str = include_str!("add.ptx");
 const KERNEL: &[u8] = b"muster_add\0";
-const THREADS_OF_A_BLOCK: u32 = 256;
+const THREADS_PER_BLOCK: u32 = 256;
 
-/// Allocates memory of one device, and frees all of it when dropped.
+/// An allocator for one device, which frees all its allocations on drop.
 pub struct Memory {
     allocated: Vec<sys::CUdeviceptr>,
     context: Context,
 }
 
 impl Memory {
-    /// The memory of a device, which is given by its index among those that CUDA sees.
+    /// Creates an allocator for the device with this CUDA index.
     ///
     /// # Errors
-    /// [`BulkError`] where there is no driver or no such device.
+    /// Returns an error if the driver or the device is missing.
     pub fn of(ordinal: u32) -> Result<Self, BulkError> {
         Ok(Self {
             allocated: Vec::new(),
@@ -35,21 +35,22 @@ impl Memory {
         })
     }
 
-    /// Allocates memory, whose content is undefined.
+    /// Allocates uninitialized device memory.
     ///
     /// # Errors
-    /// [`BulkError`] where the device has not enough.
+    /// Returns an error if the device is out of memory.
     pub fn alloc(&mut self, num_elements: usize) -> Result<Region, BulkError> {
         if num_elements == 0 {
             return Ok(Region::default());
         }
         self.context.make_current()?;
         let num_bytes = num_elements.checked_mul(size_of::<f32>());
-        let num_bytes = num_bytes.ok_or_else(|| BulkError::new("more memory than there can be"))?;
-        // SAFETY: the context is current, and the memory is freed once, by the drop.
+        let num_bytes = num_bytes.ok_or_else(|| BulkError::new("the allocation size overflows"))?;
+        // SAFETY: the context is current, and `drop` frees the memory exactly once.
         let address = unsafe { result::malloc_sync(num_bytes) };
-        let address =
-            address.map_err(failed(&format!("allocate {num_bytes} bytes of a device")))?;
+        let address = address.map_err(failed(&format!(
+            "allocate {num_bytes} bytes of device memory"
+        )))?;
         self.allocated.push(address);
         Ok(Region {
             address,
@@ -57,38 +58,40 @@ impl Memory {
         })
     }
 
-    /// Copies values into a region of their length, which this memory allocated.
+    /// Copies `values` into a region of the same length from this allocator.
     ///
     /// # Errors
-    /// [`BulkError`] where the lengths differ, or the driver refuses.
+    /// Returns an error if the lengths differ or the copy fails.
     pub fn write(&self, region: Region, values: &[f32]) -> Result<(), BulkError> {
         if values.len() != region.num_elements {
-            let (len, room) = (values.len(), region.num_elements);
-            return Err(BulkError::new(format!("{len} values for {room} elements")));
+            let (len, capacity) = (values.len(), region.num_elements);
+            return Err(BulkError::new(format!(
+                "cannot write {len} values to a region of {capacity} elements"
+            )));
         }
         if values.is_empty() {
             return Ok(());
         }
         self.context.make_current()?;
-        // SAFETY: the region is as long as the values, and the driver checks that it is a
-        // device's.
+        // SAFETY: the region and `values` have the same length, and the driver checks that the
+        // address is device memory.
         let result = unsafe { result::memcpy_htod_sync(region.address, values) };
         result.map_err(failed("copy to the device"))
     }
 
-    /// The values of a region, when all work of the device is done.
+    /// Waits for all device work to finish, and returns the contents of `region`.
     ///
     /// # Errors
-    /// [`BulkError`] where the driver refuses.
+    /// Returns an error if a driver call fails.
     pub fn read(&self, region: Region) -> Result<Vec<f32>, BulkError> {
         let mut values = vec![0.0; region.num_elements];
         if values.is_empty() {
             return Ok(values);
         }
         self.context.make_current()?;
-        result::ctx::synchronize().map_err(failed("wait for the work of a device"))?;
-        // SAFETY: the region is as long as the values, and the driver checks that it is a
-        // device's.
+        result::ctx::synchronize().map_err(failed("synchronize with the device"))?;
+        // SAFETY: the region and `values` have the same length, and the driver checks that the
+        // address is device memory.
         let result = unsafe { result::memcpy_dtoh_sync(&mut values, region.address) };
         result.map_err(failed("copy from the device"))?;
         Ok(values)
@@ -99,7 +102,8 @@ impl Drop for Memory {
     fn drop(&mut self) {
         let _ = self.context.make_current();
         for address in self.allocated.drain(..) {
-            // SAFETY: the memory was allocated once; callers must drop their regions of it first.
+            // SAFETY: each allocation is freed once, and callers must stop using their regions
+            // first.
             let _ = unsafe { result::free_sync(address) };
         }
     }
@@ -111,29 +115,30 @@ impl fmt::Debug for Memory {
     }
 }
 
-/// Sums along a tree, two vectors at a time, on a stream of its own.
+/// Computes tree sums on a dedicated stream, two vectors at a time.
 pub struct Adder {
     kernel: sys::CUfunction,
     module: sys::CUmodule,
     stream: Stream,
-    /// Intermediate sums, used again.
+    /// Reusable buffers for intermediate sums.
     spare: Vec<Region>,
     memory: Memory,
 }
 
 impl Adder {
-    /// An adder on a device, which is given by its index among those that CUDA sees.
+    /// Creates an adder on the device with this CUDA index.
     ///
     /// # Errors
-    /// [`BulkError`] where there is no such device, or it cannot run the kernel.
+    /// Returns an error if the device does not exist or cannot run the kernel.
     pub fn of(ordinal: u32) -> Result<Self, BulkError> {
         let memory = Memory::of(ordinal)?;
-        let text = CString::new(PTX).map_err(|_| BulkError::new("a kernel's text with a zero"))?;
-        // SAFETY: the text ends with a zero, and the context is current.
+        let text = CString::new(PTX)
+            .map_err(|_| BulkError::new("the kernel source contains a NUL byte"))?;
+        // SAFETY: the source is NUL-terminated, and the context is current.
         let module = unsafe { result::module::load_data(text.as_ptr().cast()) };
         let module = module.map_err(failed("compile a kernel for the device"))?;
         let name = CString::from_vec_with_nul(KERNEL.to_vec());
-        let name = name.map_err(|_| BulkError::new("a kernel's name without an end"))?;
+        let name = name.map_err(|_| BulkError::new("the kernel name is not NUL-terminated"))?;
         // SAFETY: the module is loaded.
         let kernel = unsafe { result::module::get_function(module, name) };
         let kernel = kernel.map_err(failed("find a kernel"))?;
@@ -146,22 +151,22 @@ impl Adder {
         })
     }
 
-    /// The memory of the same device.
+    /// Returns the allocator for the same device.
     pub fn memory(&mut self) -> &mut Memory {
         &mut self.memory
     }
 
     fn add(&self, left: Region, right: Region, sum: Region) -> Result<(), BulkError> {
         if left.num_elements != sum.num_elements || right.num_elements != sum.num_elements {
-            return Err(BulkError::new("vectors of different lengths are added"));
+            return Err(BulkError::new("cannot add vectors of different lengths"));
         }
         if sum.num_elements == 0 {
             return Ok(());
         }
-        let num_blocks = sum.num_elements.div_ceil(THREADS_OF_A_BLOCK as usize);
+        let num_blocks = sum.num_elements.div_ceil(THREADS_PER_BLOCK as usize);
         let num_blocks = c_uint::try_from(num_blocks);
-        let num_blocks =
-            num_blocks.map_err(|_| BulkError::new("a vector too long for a kernel"))?;
+        let num_blocks = num_blocks
+            .map_err(|_| BulkError::new("the vector is too long for one kernel launch"))?;
         let mut arguments = [
             left.address,
             right.address,
@@ -171,13 +176,13 @@ impl Adder {
         let mut places = arguments
             .each_mut()
             .map(|argument| std::ptr::from_mut(argument).cast::<c_void>());
-        // SAFETY: the kernel takes four numbers of 64 bits, which the driver copies in this call;
-        // it reads and writes these elements of regions that the caller keeps.
+        // SAFETY: the kernel takes four 64-bit arguments, which the driver copies during this call.
+        // It accesses only these elements of regions that the caller keeps alive.
         let launched = unsafe {
             result::launch_kernel(
                 self.kernel,
                 (num_blocks, 1, 1),
-                (THREADS_OF_A_BLOCK, 1, 1),
+                (THREADS_PER_BLOCK, 1, 1),
                 0,
                 self.stream.raw_stream(),
                 &mut places,
@@ -186,9 +191,9 @@ impl Adder {
         launched.map_err(failed("launch a kernel"))
     }
 
-    /// Memory for an intermediate sum, whose content is undefined.
-    fn room(&mut self, num_elements: usize) -> Result<Region, BulkError> {
-        let fits = |room: &Region| room.num_elements >= num_elements;
+    /// Returns an uninitialized buffer for an intermediate sum.
+    fn buffer(&mut self, num_elements: usize) -> Result<Region, BulkError> {
+        let fits = |buffer: &Region| buffer.num_elements >= num_elements;
         match self.spare.iter().position(fits) {
             Some(at) => Ok(self.spare.swap_remove(at)),
             None => self.memory.alloc(num_elements),
@@ -197,25 +202,25 @@ impl Adder {
 
     fn sum_up(&mut self, parts: &[Region], adds: &[Add], output: Region) -> Result<(), BulkError> {
         self.memory.context.make_current()?;
-        // A part, or the room of an intermediate sum.
+        // Each entry is an input part, or an intermediate sum together with its buffer.
         let mut values: Vec<(Region, Option<Region>)> =
             parts.iter().map(|part| (*part, None)).collect();
         for (number, Add { into, from }) in (1..).zip(adds) {
-            let ((left, left_room), (right, right_room)) = (values[*into], values[*from]);
-            let (sum, room) = match left_room {
-                // The last sum has its place.
+            let ((left, left_buffer), (right, right_buffer)) = (values[*into], values[*from]);
+            let (sum, buffer) = match left_buffer {
+                // The last sum is written directly to the output.
                 _ if number == adds.len() => (output, None),
-                Some(room) => (left, Some(room)),
+                Some(buffer) => (left, Some(buffer)),
                 None => {
-                    let room = self.room(output.num_elements)?;
-                    (room.slice(0..output.num_elements), Some(room))
+                    let buffer = self.buffer(output.num_elements)?;
+                    (buffer.slice(0..output.num_elements), Some(buffer))
                 }
             };
             self.add(left, right, sum)?;
-            values[*into] = (sum, room);
-            // The next sum that uses this room is queued behind this one.
-            let unused = left_room.filter(|_| room.is_none());
-            self.spare.extend(unused.into_iter().chain(right_room));
+            values[*into] = (sum, buffer);
+            // Reuse is safe: the next sum that uses these buffers is queued after this one.
+            let unused = left_buffer.filter(|_| buffer.is_none());
+            self.spare.extend(unused.into_iter().chain(right_buffer));
         }
         let (stream, num_bytes) = (
             self.stream.raw_stream(),
@@ -225,17 +230,17 @@ impl Adder {
             _ if num_bytes == 0 => Ok(()),
             Some((sum, _)) if *sum == output => Ok(()),
             Some((only, _)) => {
-                // SAFETY: both regions have as many elements, and the caller keeps them.
+                // SAFETY: both regions have this length, and the caller keeps them alive.
                 let copied = unsafe {
                     result::memcpy_dtod_async(output.address, only.address, num_bytes, stream)
                 };
                 copied.map_err(failed("copy on the device"))
             }
             None => {
-                // SAFETY: the region has as many elements, and the caller keeps it.
+                // SAFETY: the region has this length, and the caller keeps it alive.
                 let filled =
                     unsafe { result::memset_d8_async(output.address, 0, num_bytes, stream) };
-                filled.map_err(failed("fill memory of the device"))
+                filled.map_err(failed("zero device memory"))
             }
         }
     }
@@ -247,7 +252,7 @@ impl Kernels for Adder {
     }
 
     fn flush(&mut self) -> Result<(), String> {
-        // The driver has every kernel as soon as it is launched.
+        // Kernels are submitted to the driver as soon as they are launched.
         Ok(())
     }
 }
@@ -257,7 +262,7 @@ impl Drop for Adder {
         let _ = self.memory.context.make_current();
         // The kernel may still be running.
         let _ = result::ctx::synchronize();
-        // SAFETY: the module is loaded, and its kernel is not launched any more.
+        // SAFETY: the module is loaded, and its kernel will not be launched again.
         let _ = unsafe { result::module::unload(self.module) };
     }
 }

@@ -1,18 +1,15 @@
-//! Orders transfers behind the work that produces the vectors which they send.
+//! Orders transfers after the device work that produces their input vectors.
 //!
-//! The producer is a tensor library, which keeps its streams to itself, but uses the same primary
-//! context of the device. So an event is recorded of all work that the context has been given so
-//! far, and the transfers' stream waits for it, on the device ([`ContextEvents`], CUDA 12.5). An
-//! older driver cannot do that, and the host waits instead ([`HostWait`]).
+//! The producer is a tensor library that does not expose its streams, but uses the same primary
+//! context. An event therefore captures all work submitted to the context so far, and the transfer
+//! stream waits for it on the device ([`ContextEvents`], CUDA 12.5). With older drivers, the host
+//! waits instead ([`HostWait`]).
 //!
-//! The other direction needs nothing: a transfer counts as complete when the host has seen that it
-//! is, and all work that the device is given afterwards comes behind it. A context that waited for
-//! a transfer would stand still for as long as a peer does.
+//! The other direction needs no synchronization. A transfer counts as complete only once the host
+//! has observed it, so later device work is ordered after it. Making the context wait for a
+//! transfer would stall it for as long as a peer stalls.
 
-#![allow(
-    unsafe_code,
-    reason = "the driver's functions are looked up and called"
-)]
+#![allow(unsafe_code, reason = "resolves and calls CUDA driver functions")]
 
 use std::ffi::c_int;
 
@@ -22,18 +19,17 @@ use cudarc::driver::sys;
 use super::driver::{Context, Event, Stream, failed};
 use crate::device::BulkError;
 
-/// Brings a stream behind the work of a context.
+/// A method for ordering a stream after the work of a context.
 pub(super) trait Ordering {
-    /// Whether the stream must have nothing under way when it is ordered, because the host waits
-    /// for all of the context, the stream's work too, which a peer may hold up.
+    /// Returns whether the stream must be idle before [`Self::order`]. This is the case if the host
+    /// waits for the entire context, including the stream's own work, which a peer may block.
     fn needs_idle(&self) -> bool;
 
-    /// Has all work that is queued on `stream` from now on wait for all work that the context was
-    /// given before.
+    /// Makes all future work on `stream` wait for all work submitted to the context so far.
     fn order(&self, stream: &Stream) -> Result<(), BulkError>;
 }
 
-/// The best way that this driver supports; `context` must be current on this thread.
+/// Returns the best method that the driver supports. `context` must be current on this thread.
 pub(super) fn of(context: &Context) -> Result<Box<dyn Ordering>, BulkError> {
     match ContextEvents::find(context)? {
         Some(events) => Ok(Box::new(events)),
@@ -43,21 +39,21 @@ pub(super) fn of(context: &Context) -> Result<Box<dyn Ordering>, BulkError> {
 
 type RecordOfContext = unsafe extern "C" fn(sys::CUcontext, sys::CUevent) -> c_int;
 
-/// An event of the whole context.
+/// Ordering by an event that covers the entire context.
 struct ContextEvents {
     record: RecordOfContext,
     context: sys::CUcontext,
-    /// Recorded again for each transfer: a stream waits for the work that the event stood for when
+    /// Re-recorded for each transfer. A stream waits for the work that the event had captured when
     /// the wait was queued.
     event: Event,
 }
 
 impl ContextEvents {
-    /// `None` where the driver has no such events, or they do not work here.
+    /// Returns `None` if the driver does not provide or support context events.
     fn find(context: &Context) -> Result<Option<Self>, BulkError> {
-        // SAFETY: the driver was initialised, so that its library is open; it stays so.
+        // SAFETY: the driver was initialized, so its library is loaded and stays loaded.
         let driver = unsafe { sys::culib() };
-        // SAFETY: the type is the function's in the driver's header.
+        // SAFETY: the type matches the signature in the driver's header.
         let record = unsafe { driver.get::<RecordOfContext>(b"cuCtxRecordEvent\0") };
         let Ok(record) = record else {
             return Ok(None);
@@ -67,17 +63,17 @@ impl ContextEvents {
             context: context.raw(),
             event: Event::new()?,
         };
-        // Recorded once here, to find drivers that have the function and do not support it.
+        // Record once to detect drivers that export the function but do not support it.
         Ok(events.record().is_ok().then_some(events))
     }
 
     fn record(&self) -> Result<(), BulkError> {
-        // SAFETY: the context is retained, and the event was made in it.
+        // SAFETY: the context is retained, and the event was created in it.
         match unsafe { (self.record)(self.context, self.event.raw()) } {
             0 => Ok(()),
             code => Err(BulkError::new(format!(
-                "cuCtxRecordEvent of CUDA's driver failed with code {code}; is a graph being \
-                 captured on this device?"
+                "cuCtxRecordEvent failed with code {code}; check whether a CUDA graph is \
+                 being captured on this device"
             ))),
         }
     }
@@ -94,7 +90,7 @@ impl Ordering for ContextEvents {
     }
 }
 
-/// The host waits until the context has done everything.
+/// Ordering by blocking the host until all work in the context has completed.
 struct HostWait;
 
 impl Ordering for HostWait {
@@ -103,6 +99,6 @@ impl Ordering for HostWait {
     }
 
     fn order(&self, _: &Stream) -> Result<(), BulkError> {
-        ctx::synchronize().map_err(failed("wait for the work of a device"))
+        ctx::synchronize().map_err(failed("synchronize with the device"))
     }
 }

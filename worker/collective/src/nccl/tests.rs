@@ -1,8 +1,8 @@
-//! Tests that need no device: libraries are found or named, and everything else is a typed error in
-//! bounded time.
+//! NCCL tests that need no device: the library search, and typed errors in bounded time for
+//! everything else.
 //!
-//! With `MUSTER_NCCL_LIB` set, or NCCL installed, the tests of the library run; else they say that
-//! they were skipped. Those that need a device are the self-check.
+//! Tests that need the library run if NCCL is installed or `MUSTER_NCCL_LIB` is set, and otherwise
+//! print that they were skipped. The self-test covers everything that needs a device.
 
 use std::ffi::OsString;
 use std::path::Path;
@@ -15,7 +15,7 @@ use crate::memory;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The library of this machine; `None`, and a line on the way, where there is none.
+/// Returns this machine's NCCL library, or prints a skip notice and returns `None`.
 fn installed(test: &str) -> Option<Library> {
     match Library::find(None) {
         Ok(library) => Some(library),
@@ -26,15 +26,17 @@ fn installed(test: &str) -> Option<Library> {
     }
 }
 
-/// Whether this machine has a device, which turns some errors of these tests into successes.
+/// Returns whether this machine has a device, in which case some expected errors do not occur.
 fn has_device() -> bool {
     driver::Context::of(0).is_ok()
 }
 
 #[test]
-fn a_missing_library_is_an_error_that_names_what_was_searched() {
+fn missing_library_error_lists_the_searched_paths() {
     let folder = tempfile::tempdir().expect("a folder");
-    let error = Search::at(folder.path()).open().expect_err("it is empty");
+    let error = Search::at(folder.path())
+        .open()
+        .expect_err("the directory is empty");
     for name in ["libnccl.so.2", "libnccl.so"] {
         let place = folder.path().join(name).display().to_string();
         assert!(error.what.contains(&place), "{error}");
@@ -43,18 +45,20 @@ fn a_missing_library_is_an_error_that_names_what_was_searched() {
 
     let file = folder.path().join("libnccl.so.2");
     std::fs::write(&file, "no library").expect("written");
-    let error = Search::at(&file).open().expect_err("it is a text");
+    let error = Search::at(&file)
+        .open()
+        .expect_err("the file is not a library");
     assert!(error.what.contains(&file.display().to_string()), "{error}");
 }
 
 #[test]
-fn the_packages_of_every_python_are_searched() {
+fn packages_of_every_python_version_are_searched() {
     let folder = tempfile::tempdir().expect("a folder");
     let mut files = Vec::new();
     for python in ["python3.12", "python3.9"] {
         let packages = folder.path().join("lib").join(python).join("site-packages");
         let lib = packages.join("nvidia/nccl/lib");
-        std::fs::create_dir_all(&lib).expect("made");
+        std::fs::create_dir_all(&lib).expect("the directory is created");
         files.push(lib.join("libnccl.so.2"));
     }
     for file in &files {
@@ -70,43 +74,45 @@ fn the_packages_of_every_python_are_searched() {
     let search = format!("{:?}", Search::everywhere(&nothing));
     assert!(
         search.contains("libnccl.so.2"),
-        "the system's loader is asked"
+        "the dynamic loader's path is searched"
     );
     assert!(!search.contains(&root.display().to_string()), "{search}");
 }
 
 #[test]
-fn a_library_without_the_functions_is_refused_by_their_name() {
-    // The system's own mathematics, which every machine of these tests has.
+fn library_without_nccl_functions_is_rejected_with_the_missing_name() {
+    // libm is available on every test machine.
     let Err(error) = Search::at(Path::new("libm.so.6")).open() else {
-        panic!("libm is no NCCL");
+        panic!("libm is not NCCL");
     };
     assert!(error.what.contains("no function nccl"), "{error}");
 }
 
 #[test]
-fn the_library_tells_its_version_and_makes_ids() {
-    let Some(library) = installed("the_library_tells_its_version_and_makes_ids") else {
+fn library_reports_its_version_and_creates_ids() {
+    let Some(library) = installed("library_reports_its_version_and_creates_ids") else {
         return;
     };
     assert!(library.version() >= 21800, "{library:?}");
     let (one, other) = (library.unique_id(), library.unique_id());
     let (one, other) = (one.expect("an id"), other.expect("another"));
     assert_ne!(one.0, other.0);
-    let again = Library::find(None).expect("it was found before");
+    let again = Library::find(None).expect("the library was found before");
     assert_eq!(again.place(), library.place());
 }
 
 #[test]
-fn a_communicator_without_a_device_is_an_error_in_words() {
-    let Some(library) = installed("a_communicator_without_a_device_is_an_error_in_words") else {
+fn communicator_without_a_device_fails_with_a_message() {
+    let Some(library) = installed("communicator_without_a_device_fails_with_a_message") else {
         return;
     };
     if has_device() {
-        eprintln!("SKIPPED a_communicator_without_a_device_is_an_error_in_words: there is one");
+        eprintln!(
+            "SKIPPED communicator_without_a_device_fails_with_a_message: a device is present"
+        );
         return;
     }
-    // NCCL itself takes the call, or refuses it at once; it never connects.
+    // NCCL either accepts the call or rejects it immediately, but never connects.
     let id = library.unique_id().expect("an id");
     let begun = Instant::now();
     let communicator = communicator::Communicator::begin(&library, id, RankId(0), 2);
@@ -120,7 +126,7 @@ fn a_communicator_without_a_device_is_an_error_in_words() {
             }
         },
     };
-    assert!(begun.elapsed() < TIMEOUT, "it took {:?}", begun.elapsed());
+    assert!(begun.elapsed() < TIMEOUT, "took {:?}", begun.elapsed());
     assert!(error.what.contains("NCCL_DEBUG=INFO"), "{error}");
 
     // The engine fails before it calls NCCL.
@@ -135,9 +141,9 @@ fn a_communicator_without_a_device_is_an_error_in_words() {
 }
 
 #[test]
-fn ranks_that_cannot_connect_are_named_by_all_and_the_group_goes_on() {
+fn connect_failure_is_reported_on_all_ranks_and_group_stays_usable() {
     if has_device() {
-        eprintln!("SKIPPED ranks_that_cannot_connect_are_named_by_all: there is a device");
+        eprintln!("SKIPPED connect_failure_is_reported_on_all_ranks: a device is present");
         return;
     }
     let groups = memory::groups(History(1), Generation(1), 2);
@@ -145,7 +151,7 @@ fn ranks_that_cannot_connect_are_named_by_all_and_the_group_goes_on() {
         std::thread::spawn(move || {
             let begun = Instant::now();
             let connected = connect(&mut group, &Options::default(), TIMEOUT);
-            assert!(begun.elapsed() < TIMEOUT, "it took {:?}", begun.elapsed());
+            assert!(begun.elapsed() < TIMEOUT, "took {:?}", begun.elapsed());
             match connected {
                 Err(Error::Device { what }) => {
                     let is_other = what.starts_with("rank 0 cannot use NCCL: ");
@@ -154,7 +160,7 @@ fn ranks_that_cannot_connect_are_named_by_all_and_the_group_goes_on() {
                 other => panic!("{other:?}"),
             }
             let reached = group.barrier(TIMEOUT);
-            reached.expect("the group can still be used");
+            reached.expect("the group remains usable");
         })
     });
     for rank in ranks.collect::<Vec<_>>() {
@@ -164,12 +170,12 @@ fn ranks_that_cannot_connect_are_named_by_all_and_the_group_goes_on() {
     let nothing = connect(&mut alone, &Options::default(), TIMEOUT);
     assert!(
         matches!(nothing, Ok(None)),
-        "a world of one needs no library"
+        "a single-rank world needs no library"
     );
 }
 
 #[test]
-fn what_ranks_say_about_themselves_is_read_whole_or_refused() {
+fn readiness_messages_are_decoded_or_rejected() {
     let world = Membership {
         history: History(1),
         generation: Generation(1),
@@ -179,7 +185,7 @@ fn what_ranks_say_about_themselves_is_read_whole_or_refused() {
     let ready = |version, id| Ready::to_bytes(&Ok(Ready { version, id }));
     let id = UniqueId([7; 128]);
     let agreed = agree(&world, &[ready(22805, Some(id)), ready(22805, None)]);
-    assert_eq!(agreed.expect("they agree").0, id.0);
+    assert_eq!(agreed.expect("the ranks agree").0, id.0);
     let missing = Ready::to_bytes(&Err(BulkError::new("no driver")));
     let refusals: [(Vec<u8>, Vec<u8>, &str); 6] = [
         (
@@ -193,12 +199,20 @@ fn what_ranks_say_about_themselves_is_read_whole_or_refused() {
             ready(22900, None),
             "rank 1 has NCCL 22900",
         ),
-        (ready(22805, None), ready(22805, None), "did not say how"),
-        (Vec::new(), ready(22805, None), "0 bytes that say nothing"),
+        (
+            ready(22805, None),
+            ready(22805, None),
+            "did not send an NCCL unique id",
+        ),
+        (
+            Vec::new(),
+            ready(22805, None),
+            "malformed NCCL readiness message of 0 bytes",
+        ),
         (
             ready(22805, Some(id))[..60].to_vec(),
             ready(22805, None),
-            "60 bytes that say nothing",
+            "malformed NCCL readiness message of 60 bytes",
         ),
     ];
     for (first, second, expected) in refusals {
@@ -210,7 +224,7 @@ fn what_ranks_say_about_themselves_is_read_whole_or_refused() {
 }
 
 #[test]
-fn ranks_of_a_check_meet_at_the_address_of_the_first() {
+fn ranks_rendezvous_at_the_address_of_rank_0() {
     let local = "127.0.0.1:0".parse().expect("an address");
     let address = std::net::TcpListener::bind::<std::net::SocketAddr>(local)
         .and_then(|socket| socket.local_addr())
@@ -223,27 +237,27 @@ fn ranks_of_a_check_meet_at_the_address_of_the_first() {
         .collect();
     let mut met: Vec<_> = ranks
         .into_iter()
-        .map(|rank| rank.join().expect("no panic").expect("all come"))
+        .map(|rank| rank.join().expect("no panic").expect("all ranks connect"))
         .collect();
     met.reverse();
     let own: Vec<_> = met.iter().map(|(listener, _)| listener.addr()).collect();
     assert!(met.iter().all(|(_, peers)| *peers == own));
-    let nobody = check::rendezvous(RankId(1), 2, address, Duration::from_millis(50));
-    assert!(nobody.is_err(), "nobody listens any more");
+    let invalid = check::rendezvous(RankId(1), 2, address, Duration::from_millis(50));
+    assert!(invalid.is_err(), "rank 0 has stopped listening");
 }
 
 #[test]
-fn processes_of_a_check_are_started_and_waited_for() {
+fn check_spawns_and_waits_for_its_processes() {
     let shell = |rank: RankId, address: std::net::SocketAddr| {
         let mut shell = std::process::Command::new("sh");
         let script = "echo \"$0 $1 $NCCL_HOSTID\"; [ $0 = 0 ] || kill -9 $$";
         shell.args(["-c", script, &rank.to_string(), &address.to_string()]);
         shell
     };
-    let ended = check::check(2, true, TIMEOUT, shell).expect("both end");
+    let ended = check::check(2, true, TIMEOUT, shell).expect("both processes exit");
     assert!(ended[0].status.success());
     assert!(ended[0].output.ends_with(" muster-check-0\n"), "{ended:?}");
-    assert_eq!(ended[1].status.code(), None, "it was killed");
+    assert_eq!(ended[1].status.code(), None, "the process was killed");
     let hanging = |_: RankId, _: std::net::SocketAddr| {
         let mut sleep = std::process::Command::new("sleep");
         sleep.arg("600");

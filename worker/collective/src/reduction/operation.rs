@@ -1,4 +1,4 @@
-//! The contribution of a rank to an all-reduce, and the check that the operation is possible.
+//! A rank's input to an all-reduce, and its validation.
 
 use muster_cluster::tree::{self, Run};
 use muster_cluster::{RankId, Step};
@@ -7,29 +7,29 @@ use crate::chunks::PIECE_ELEMENTS;
 use crate::membership::Membership;
 use crate::values::Subtree;
 
-/// The longest note, in bytes.
+/// The maximum length of a note, in bytes.
 pub const MAX_NOTE_BYTES: usize = 1 << 30;
 
-/// The contribution of one rank to one all-reduce.
+/// One rank's input to an all-reduce.
 #[derive(Clone, Debug, Default)]
 pub struct Operation {
-    /// The step that is reduced; all ranks say the same.
+    /// The step being reduced. Must be the same on all ranks.
     pub step: Step,
-    /// How many logical shards the step has.
+    /// The number of logical shards in the step.
     pub num_shards: u32,
-    /// The length of the arena in elements.
+    /// The length of the arena (the flat parameter vector), in elements.
     pub num_elements: usize,
-    /// Per rank: the subtrees that it holds. Disjoint nodes of the canonical tree that together
-    /// hold `0..num_shards`; all ranks say the same.
+    /// The subtrees that each rank holds: disjoint nodes of the canonical tree that together cover
+    /// `0..num_shards`. Must be the same on all ranks.
     pub holdings: Vec<Vec<Run>>,
-    /// This rank's subtree sums: one per run of its holdings, in any order.
+    /// This rank's subtree sums, one per entry of its holdings, in any order.
     pub mine: Vec<Subtree>,
-    /// Bytes for every rank, at most [`MAX_NOTE_BYTES`].
+    /// Opaque bytes to send to every rank, at most [`MAX_NOTE_BYTES`].
     pub note: Vec<u8>,
 }
 
 impl Operation {
-    /// An operation that moves notes and no vectors.
+    /// Creates an operation that exchanges only notes.
     #[must_use]
     pub fn exchange(note: Vec<u8>) -> Self {
         Self {
@@ -39,7 +39,7 @@ impl Operation {
     }
 }
 
-/// Checks what all ranks say alike of an operation; the held subtrees with their holders, in tree order.
+/// Validates the fields that all ranks share. Returns the subtrees and their holders in tree order.
 pub(super) fn leaves(
     membership: &Membership,
     operation: &Operation,
@@ -52,7 +52,7 @@ pub(super) fn leaves(
     } = operation;
     if num_elements.div_ceil(PIECE_ELEMENTS) > u32::MAX as usize {
         return Err(format!(
-            "{num_elements} elements are more than pieces can be numbered for"
+            "{num_elements} elements exceed the maximum number of pieces"
         ));
     }
     if *num_shards == 0 && *num_elements == 0 && holdings.is_empty() {
@@ -61,7 +61,7 @@ pub(super) fn leaves(
     holders(membership.size, *num_shards, holdings)
 }
 
-/// Checks what this rank brings, which is to be the sums of `held`.
+/// Validates this rank's note, and checks that its sums are exactly those of `held`.
 pub(super) fn check_own(operation: &Operation, held: &[Run]) -> Result<(), String> {
     let Operation {
         num_elements,
@@ -71,15 +71,15 @@ pub(super) fn check_own(operation: &Operation, held: &[Run]) -> Result<(), Strin
     } = operation;
     if note.len() > MAX_NOTE_BYTES {
         return Err(format!(
-            "a note of {} bytes: expected at most {MAX_NOTE_BYTES}",
+            "the note has {} bytes: expected at most {MAX_NOTE_BYTES}",
             note.len()
         ));
     }
-    let mut brought: Vec<Run> = mine.iter().map(|subtree| subtree.run).collect();
-    brought.sort_unstable();
-    if held != brought {
+    let mut supplied: Vec<Run> = mine.iter().map(|subtree| subtree.run).collect();
+    supplied.sort_unstable();
+    if held != supplied {
         return Err(format!(
-            "this rank brings the sums of {brought:?}: expected {held:?}, its holdings"
+            "this rank supplied the sums of {supplied:?}: expected its holdings {held:?}"
         ));
     }
     if let Some(subtree) = mine
@@ -95,7 +95,7 @@ pub(super) fn check_own(operation: &Operation, held: &[Run]) -> Result<(), Strin
     Ok(())
 }
 
-/// Checks what `size` ranks hold; the held subtrees with their holders, in tree order.
+/// Validates the holdings of `size` ranks. Returns the subtrees and their holders in tree order.
 pub(crate) fn holders(
     size: u32,
     num_shards: u32,
@@ -121,18 +121,20 @@ pub(crate) fn holders(
             || tree::subtrees(num_shards, *run) != [*run]
         {
             return Err(format!(
-                "rank {rank} holds {run}, which is no node of the tree over {num_shards} shards"
+                "rank {rank} holds {run}, which is not a node of the tree over {num_shards} \
+                 shards"
             ));
         }
         if run.start != next {
             return Err(format!(
-                "the holdings go on with {run} (rank {rank}) after shard {next}: expected each shard once"
+                "the holdings continue with {run} (rank {rank}) instead of shard {next}: \
+                 expected each shard once"
             ));
         }
         next = run.end;
     }
     if next != num_shards {
-        return Err(format!("nobody holds the shards {next}..{num_shards}"));
+        return Err(format!("no rank holds shards {next}..{num_shards}"));
     }
     Ok(leaves)
 }

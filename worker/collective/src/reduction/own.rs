@@ -1,4 +1,5 @@
-//! How a reduction is set up, and how this rank's own sums enter it: all at its start, or some stripes ahead of it.
+//! Sets up a reduction and feeds it this rank's own sums, either all at the start or some stripes
+//! early.
 
 use std::sync::Arc;
 
@@ -17,11 +18,11 @@ fn invalid(what: String) -> Error {
 }
 
 impl Reduction {
-    /// Checks `operation` and sets up its machine as operation number `sequence` of `membership`.
-    /// The result's vector is taken from `pool`.
+    /// Validates `operation` and creates its state machine, with sequence number `sequence` in
+    /// `membership`. The result vector is taken from `pool`.
     ///
     /// # Errors
-    /// [`Error::Invalid`], which says what of the operation is impossible.
+    /// Returns [`Error::Invalid`] with the reason if the operation is invalid.
     pub fn new(
         membership: Membership,
         sequence: u64,
@@ -31,7 +32,8 @@ impl Reduction {
         Self::open(membership, sequence, &operation, pool)?.with_own(operation)
     }
 
-    /// As [`Self::new`], without this rank's sums and note: they come with [`Self::complete`], before the start.
+    /// Like [`Self::new`], but without this rank's sums and note. Supply them with
+    /// [`Self::complete`] before starting.
     pub(crate) fn open(
         membership: Membership,
         sequence: u64,
@@ -46,7 +48,8 @@ impl Reduction {
             num_elements: operation.num_elements,
             num_owners: membership.size,
         };
-        // Alone with one sum, that sum is the result: nothing is sent, added or copied.
+        // In a single-rank world with one sum, that sum is the result: nothing is sent, added or
+        // copied.
         let whole = match operation.mine.as_slice() {
             [only] if membership.size == 1 && leaves.len() == 1 => Some(Arc::clone(&only.values)),
             [] if chunks.num_elements == 0 => Some(Arc::default()),
@@ -78,14 +81,14 @@ impl Reduction {
                 .collect(),
             notes: membership
                 .ranks()
-                .map(|_| NoteState::Coming(Assembly::default()))
+                .map(|_| NoteState::Partial(Assembly::default()))
                 .collect(),
             vector: if whole.is_some() {
                 Vec::new()
             } else {
                 pool.take(chunks.num_elements)
             },
-            is_brought: vec![whole.is_some(); chunks.num_stripes()],
+            is_sent: vec![whole.is_some(); chunks.num_stripes()],
             mine: Vec::new(),
             note: Bytes::new(),
             phase: Phase::New,
@@ -100,13 +103,15 @@ impl Reduction {
         })
     }
 
-    /// Gives a machine that was opened the whole of its operation.
+    /// Supplies the full operation to a state machine created by [`Self::open`].
     pub(crate) fn complete(self, operation: Operation) -> Result<Self, Error> {
         let leaves = operation::leaves(&self.membership, &operation).map_err(invalid)?;
         if (operation.step, operation.num_elements, &leaves)
             != (self.step, self.chunks.num_elements, &self.leaves)
         {
-            return Err(invalid("another operation was begun ahead".to_owned()));
+            return Err(invalid(
+                "a different operation was started early".to_owned(),
+            ));
         }
         self.with_own(operation)
     }
@@ -114,7 +119,7 @@ impl Reduction {
     fn with_own(mut self, operation: Operation) -> Result<Self, Error> {
         operation::check_own(&operation, &self.own_runs()).map_err(invalid)?;
         self.notes[Membership::index(self.membership.rank)] =
-            NoteState::Whole(operation.note.clone());
+            NoteState::Complete(operation.note.clone());
         (self.mine, self.note) = (operation.mine, operation.note.into());
         Ok(self)
     }
@@ -123,7 +128,7 @@ impl Reduction {
         self.chunks
     }
 
-    /// The subtrees that this rank holds, in tree order.
+    /// Returns the subtrees that this rank holds, in tree order.
     pub(crate) fn own_runs(&self) -> Vec<Run> {
         let own = self
             .leaves
@@ -142,25 +147,25 @@ impl Reduction {
                 outputs.push(self.send(to, Body::Note(part.clone())));
             }
         }
-        for stripe in 0..self.is_brought.len() {
+        for stripe in 0..self.is_sent.len() {
             let sums = self.mine.iter().map(|own| {
                 (
                     own.run,
                     Values::slice(&own.values, self.chunks.stripe(stripe)),
                 )
             });
-            self.bring(stripe, &sums.collect::<Vec<_>>(), outputs);
+            self.send_stripe(stripe, &sums.collect::<Vec<_>>(), outputs);
         }
     }
 
-    /// Sends a stripe of each of this rank's sums to the owners, unless that was done before.
-    pub(crate) fn bring(
+    /// Sends one stripe of each of this rank's sums to the owners, unless it was already sent.
+    pub(crate) fn send_stripe(
         &mut self,
         stripe: usize,
         sums: &[(Run, Values)],
         outputs: &mut Vec<Output>,
     ) {
-        if std::mem::replace(&mut self.is_brought[stripe], true) {
+        if std::mem::replace(&mut self.is_sent[stripe], true) {
             return;
         }
         let (own, first) = (self.membership.rank, self.chunks.stripe(stripe).start);

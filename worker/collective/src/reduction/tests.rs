@@ -1,4 +1,5 @@
-//! The machine alone: any world, any holdings, any order of arrival, and every broken rule.
+//! Tests of the state machine without IO: any world size, holdings and arrival order, and every
+//! protocol violation.
 
 use std::collections::VecDeque;
 
@@ -18,7 +19,7 @@ fn world(rank: u32, size: u32) -> Membership {
     }
 }
 
-/// Machines of a world whose rank `r` holds `holdings[r]`.
+/// Creates the state machines of a world in which rank `r` holds `holdings[r]`.
 fn machines(holdings: &[Vec<Run>], num_shards: u32, num_elements: usize) -> Vec<Reduction> {
     let size = holdings.len() as u32;
     let machine = |rank: u32| {
@@ -34,7 +35,8 @@ fn machines(holdings: &[Vec<Run>], num_shards: u32, num_elements: usize) -> Vec<
             mine,
             note: vec![rank as u8; rank as usize * 3],
         };
-        Reduction::new(world(rank, size), 0, operation, &Pool::default()).expect("possible")
+        Reduction::new(world(rank, size), 0, operation, &Pool::default())
+            .expect("the operation is valid")
     };
     (0..size).map(machine).collect()
 }
@@ -46,7 +48,7 @@ fn subtree(run: Run, num_elements: usize) -> Subtree {
     }
 }
 
-/// Contiguous runs, as the planner assigns them.
+/// Assigns contiguous shard ranges, as the planner does.
 fn contiguous(num_shards: u32, size: u32) -> Vec<Vec<Run>> {
     let runs = tree::runs(num_shards, size).expect("no more ranks than shards");
     runs.into_iter()
@@ -54,7 +56,7 @@ fn contiguous(num_shards: u32, size: u32) -> Vec<Vec<Run>> {
         .collect()
 }
 
-/// Cuts the tree anywhere and deals the subtrees to any ranks, as after a salvage.
+/// Splits the tree randomly and assigns the subtrees to random ranks, as after a recovery.
 fn scattered(num_shards: u32, size: u32, mut choose: impl FnMut(u32) -> u32) -> Vec<Vec<Run>> {
     let mut holdings = vec![Vec::new(); size as usize];
     let mut nodes = vec![Run::new(0, num_shards)];
@@ -67,8 +69,8 @@ fn scattered(num_shards: u32, size: u32, mut choose: impl FnMut(u32) -> u32) -> 
     holdings
 }
 
-/// Runs all machines in one thread; `choose(n)` picks which of `n` possible things happens next:
-/// a machine starts, or the oldest frame between two ranks arrives.
+/// Runs all state machines on one thread. `choose(n)` picks the next of `n` possible events: a rank
+/// starts, or the oldest frame between two ranks arrives.
 fn run(mut machines: Vec<Reduction>, mut choose: impl FnMut(u32) -> u32) -> Vec<Reduced> {
     let size = machines.len();
     let mut wires: Vec<VecDeque<Frame>> = vec![VecDeque::new(); size * size];
@@ -107,7 +109,7 @@ fn run(mut machines: Vec<Reduction>, mut choose: impl FnMut(u32) -> u32) -> Vec<
             }
         }
     }
-    assert_eq!(num_done, size, "every rank is done, once");
+    assert_eq!(num_done, size, "every rank finishes exactly once");
     machines
         .into_iter()
         .map(|m| m.finish().expect("done"))
@@ -120,13 +122,13 @@ fn assert_reduced(results: &[Reduced], num_shards: u32, num_elements: usize) {
     for (rank, result) in results.iter().enumerate() {
         assert!(
             bits(&result.vector) == expected,
-            "rank {rank} has other bits"
+            "the sum on rank {rank} is not bitwise identical"
         );
         assert_eq!(result.notes, notes, "rank {rank}");
     }
 }
 
-/// A seeded `choose`.
+/// Returns a seeded pseudo-random `choose` function.
 fn chooser(seed: u64) -> impl FnMut(u32) -> u32 {
     let mut state = seed | 1;
     move |n| {
@@ -141,7 +143,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(200))]
 
     #[test]
-    fn any_world_and_any_order_of_arrival_give_the_bits_of_the_plain_tree_sum(
+    fn any_world_size_and_arrival_order_match_the_tree_sum_bitwise(
         num_shards in 1u32..20, size in 1u32..20, num_elements in 0usize..5000, seed in any::<u64>(),
     ) {
         prop_assume!(size <= num_shards);
@@ -150,7 +152,7 @@ proptest! {
     }
 
     #[test]
-    fn any_holdings_give_the_same_bits(
+    fn any_holdings_give_identical_results(
         num_shards in 1u32..20, size in 1u32..6, num_elements in 0usize..5000, seed in any::<u64>(),
     ) {
         let holdings = scattered(num_shards, size, chooser(seed));
@@ -160,7 +162,7 @@ proptest! {
 }
 
 #[test]
-fn chunks_of_many_pieces_give_the_same_bits_in_any_order() {
+fn many_pieces_give_identical_results_in_any_order() {
     let (num_shards, num_elements) = (5, 500_000);
     for seed in 1..6 {
         let machines = machines(&contiguous(num_shards, 2), num_shards, num_elements);
@@ -169,7 +171,7 @@ fn chunks_of_many_pieces_give_the_same_bits_in_any_order() {
 }
 
 #[test]
-fn alone_with_the_whole_sum_nothing_is_copied() {
+fn single_rank_with_the_full_sum_does_not_copy() {
     let mut machine = machines(&[vec![Run::new(0, 4)]], 4, 100).remove(0);
     let address = machine.mine[0].values.as_ptr();
     let mut outputs = Vec::new();
@@ -178,7 +180,7 @@ fn alone_with_the_whole_sum_nothing_is_copied() {
     assert_eq!(machine.finish().expect("done").vector.as_ptr(), address);
 }
 
-/// Rank 0 of two with 2000 elements, started, and the frames that rank 1 has for it.
+/// Returns a started rank 0 of two with 2000 elements, and the frames that rank 1 sends to it.
 fn started() -> (Reduction, Vec<Frame>) {
     let mut machines = machines(&contiguous(2, 2), 2, 2000);
     let mut outputs = Vec::new();
@@ -200,7 +202,7 @@ fn outcome(machine: &mut Reduction, input: Input) -> Vec<Output> {
 }
 
 #[test]
-fn a_deadline_names_the_ranks_that_are_missing() {
+fn timeout_reports_the_missing_ranks() {
     let (mut machine, _) = started();
     let error = Error::TimedOut {
         waiting_for: vec![RankId(1)],
@@ -218,7 +220,7 @@ fn a_deadline_names_the_ranks_that_are_missing() {
 }
 
 #[test]
-fn a_revocation_ends_the_operation() {
+fn revocation_fails_the_operation() {
     let (mut machine, _) = started();
     assert_eq!(
         outcome(&mut machine, Input::Revoke),
@@ -227,7 +229,7 @@ fn a_revocation_ends_the_operation() {
 }
 
 #[test]
-fn a_rank_that_leaves_is_lost_only_while_something_of_it_is_missing() {
+fn departed_rank_fails_the_operation_only_if_frames_are_outstanding() {
     let lost = |rank, reason| Input::Lost {
         rank: RankId(rank),
         reason,
@@ -246,7 +248,7 @@ fn a_rank_that_leaves_is_lost_only_while_something_of_it_is_missing() {
     let error = Output::Failed(Error::Revoked);
     assert_eq!(outcome(&mut machine, lost(1, LossReason::Revoked)), [error]);
 
-    // Of three ranks, rank 1 has sent everything it ever would and leaves; rank 2 then dies.
+    // With three ranks, rank 1 sends all its frames and leaves, and then rank 2 crashes.
     let mut machines = machines(&[vec![Run::new(0, 1)], vec![], vec![]], 1, 0);
     let mut outputs = Vec::new();
     machines[1].handle(Input::Start, &mut outputs);
@@ -275,7 +277,7 @@ fn a_rank_that_leaves_is_lost_only_while_something_of_it_is_missing() {
 }
 
 #[test]
-fn every_broken_rule_names_the_rank_that_broke_it() {
+fn every_protocol_violation_is_blamed_on_its_sender() {
     let (_, frames) = started();
     let [note, sum] = frames.as_slice() else {
         panic!("a note and a sum: {frames:?}")
@@ -316,7 +318,7 @@ fn every_broken_rule_names_the_rank_that_broke_it() {
         ("which has 976", vec![total(0, 1024)]),
         ("a second time", vec![total(0, 976), total(0, 976)]),
         (
-            "no part of an all-reduce",
+            "not part of an all-reduce",
             vec![with(Body::Message(part(0, 1)))],
         ),
         (
@@ -344,7 +346,10 @@ fn every_broken_rule_names_the_rank_that_broke_it() {
                 rank: RankId(1),
                 what,
             })) => {
-                assert!(what.contains(expected), "{what:?} should say {expected:?}");
+                assert!(
+                    what.contains(expected),
+                    "{what:?} should contain {expected:?}"
+                );
             }
             other => panic!("expected {expected:?}: {other:?}"),
         }
@@ -352,7 +357,7 @@ fn every_broken_rule_names_the_rank_that_broke_it() {
 }
 
 #[test]
-fn impossible_operations_are_refused_before_anything_is_sent() {
+fn invalid_operations_are_rejected_before_anything_is_sent() {
     let good = || Operation {
         step: Step(0),
         num_shards: 4,
@@ -380,14 +385,14 @@ fn impossible_operations_are_refused_before_anything_is_sent() {
             },
         ),
         (
-            "no node",
+            "not a node",
             Operation {
                 holdings: vec![run(0, 2), run(2, 5)],
                 ..good()
             },
         ),
         (
-            "no node",
+            "not a node",
             Operation {
                 holdings: vec![run(0, 1), run(1, 3)],
                 ..good()
@@ -401,7 +406,7 @@ fn impossible_operations_are_refused_before_anything_is_sent() {
             },
         ),
         (
-            "nobody holds",
+            "no rank holds",
             Operation {
                 holdings: vec![run(0, 2), vec![]],
                 ..good()
@@ -428,6 +433,6 @@ fn impossible_operations_are_refused_before_anything_is_sent() {
             other => panic!("expected {expected:?}: {other:?}"),
         }
     }
-    let nobody = Reduction::new(world(2, 2), 0, good(), &Pool::default());
-    assert!(matches!(nobody, Err(Error::Invalid { .. })));
+    let invalid = Reduction::new(world(2, 2), 0, good(), &Pool::default());
+    assert!(matches!(invalid, Err(Error::Invalid { .. })));
 }

@@ -1,13 +1,14 @@
-//! The handshake that opens a connection between two ranks: its bytes, and which ranks are refused.
+//! The handshake that opens a connection between two ranks: its wire format and admission rules.
 //!
-//! The dialling rank sends `Hello`; the other answers `Welcome`, or `Refused` to a rank of the same
-//! job, or closes a stranger's connection without an answer. Each is 80 bytes ([`super::seal`]),
-//! with the letters `MSTRHAND`, sealed with the world's token. The body, numbers little-endian:
+//! The dialing rank sends `Hello`. The other rank replies with `Welcome`, replies with `Refused` to
+//! a rank of the same job, or closes an unknown peer's connection without a reply. Each message is
+//! 80 bytes ([`super::seal`]), has the magic number `MSTRHAND`, and is signed with the world's
+//! token. The body has this layout, with little-endian integers:
 //!
-//! | bytes | what |
+//! | bytes | content |
 //! |---|---|
 //! | 0 | kind: 1 hello, 2 welcome, 3 refused |
-//! | 1, 2 | of a hello: the number of this stream from 0, and that of the last one between the two |
+//! | 1, 2 | hello only: zero-based indices of this stream and of the last stream |
 //! | 3 | 0 |
 //! | 4..12, 12..20 | history, generation |
 //! | 20..24, 24..28, 28..32 | sender, receiver, world size |
@@ -24,7 +25,7 @@ const SEAL: Seal = Seal {
     context: "muster collective handshake v1",
 };
 
-/// The kind of a handshake.
+/// The kind of a handshake message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
     Hello,
@@ -32,7 +33,7 @@ pub(crate) enum Kind {
     Refused,
 }
 
-/// One handshake, whose signature was checked.
+/// A handshake message whose signature has been verified.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Handshake {
     pub(crate) kind: Kind,
@@ -46,7 +47,7 @@ pub(crate) struct Handshake {
 }
 
 impl Handshake {
-    /// The handshake of the rank of `membership` for the rank `to`.
+    /// Creates a handshake from `membership`'s rank to the rank `to`.
     pub(crate) fn new(kind: Kind, membership: &Membership, to: RankId) -> Self {
         let Membership {
             history,
@@ -82,16 +83,26 @@ impl Handshake {
         SEAL.close(body, token)
     }
 
-    /// Reads a handshake, of which perhaps only the beginning is there: `None` while it may
-    /// still become one. Garbage is refused as early as it shows.
+    /// Decodes a possibly incomplete handshake. Returns `None` if `bytes` is a valid prefix, and
+    /// rejects invalid input as early as possible.
     pub(crate) fn decode(bytes: &[u8], token: Token) -> Result<Option<Self>, Refusal> {
         let Some(body) = SEAL.open(bytes, token)? else {
             return Ok(None);
         };
-        let u32_at =
-            |at: usize| u32::from_le_bytes(body[at..at + 4].try_into().expect("a range of four"));
-        let u64_at =
-            |at: usize| u64::from_le_bytes(body[at..at + 8].try_into().expect("a range of eight"));
+        let u32_at = |at: usize| {
+            u32::from_le_bytes(
+                body[at..at + 4]
+                    .try_into()
+                    .expect("the range has four bytes"),
+            )
+        };
+        let u64_at = |at: usize| {
+            u64::from_le_bytes(
+                body[at..at + 8]
+                    .try_into()
+                    .expect("the range has eight bytes"),
+            )
+        };
         let kind = match body[0..4] {
             [1, stream, last, 0] if stream <= last => Kind::Hello,
             [2, 0, 0, 0] => Kind::Welcome,
@@ -110,7 +121,7 @@ impl Handshake {
         }))
     }
 
-    /// Checks that the sender belongs to the same world as `membership`, and means its rank.
+    /// Checks that the sender is in the same world as `membership` and is addressing this rank.
     pub(crate) fn admit(&self, membership: &Membership) -> Result<(), Refusal> {
         match (self.history, self.generation).cmp(&(membership.history, membership.generation)) {
             std::cmp::Ordering::Less => return Err(Refusal::Older),
@@ -150,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn the_recorded_handshake_of_version_1_is_read_and_written_as_ever() {
+    fn version_1_handshake_matches_the_recorded_fixture() {
         let path = concat!(env!("CARGO_MANIFEST_DIR"), "/testdata/handshake-v1.bin");
         let written = hello().encode(TOKEN);
         if std::env::var_os("UPDATE_EXPECT").is_some() {
@@ -162,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn a_beginning_is_waited_for_and_garbage_refused_as_early_as_it_shows() {
+    fn valid_prefix_is_pending_and_invalid_input_is_rejected_early() {
         let bytes = hello().encode(TOKEN);
         for len in 0..HANDSHAKE_BYTES {
             assert_eq!(
@@ -199,10 +210,13 @@ mod tests {
         assert_eq!(hello.admit(&world(1, 6, 2, 3)), Err(Refusal::Unknown));
         assert_eq!(hello.admit(&world(1, 7, 1, 3)), Err(Refusal::Receiver));
         assert_eq!(hello.admit(&world(1, 7, 2, 4)), Err(Refusal::Receiver));
-        let from_nobody = Handshake {
+        let from_unknown_rank = Handshake {
             from: RankId(3),
             ..hello
         };
-        assert_eq!(from_nobody.admit(&world(1, 7, 2, 3)), Err(Refusal::Sender));
+        assert_eq!(
+            from_unknown_rank.admit(&world(1, 7, 2, 3)),
+            Err(Refusal::Sender)
+        );
     }
 }

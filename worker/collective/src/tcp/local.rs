@@ -1,8 +1,9 @@
-//! How ranks of one host find each other, and hand over the memory that they share.
+//! Connection setup between ranks on the same host, including passing the shared memory.
 //!
-//! Beside its port a listener has a socket in Linux's abstract namespace, named after its address. Such a name is no
-//! file, ends with its process, and is seen in one network namespace alone. Whoever reaches it sends the usual hello
-//! there, and the memory with it; whoever does not, for any reason, dials the port.
+//! In addition to its TCP port, a listener has a Unix socket in Linux's abstract namespace, named
+//! after its address. The name is not a file, disappears with its process, and is visible in only
+//! one network namespace. A rank that can reach it sends the usual hello there, with the shared
+//! memory's file descriptor attached. A rank that cannot, for any reason, dials the TCP port.
 
 use std::io::{self, IoSlice, IoSliceMut};
 use std::mem::MaybeUninit;
@@ -18,15 +19,16 @@ use socket2::{Domain, SockAddr, Socket, Type};
 
 use crate::slots::Slots;
 
-/// A socket of packets heeds a filter, by which `muster chaos` cuts a link.
+/// The socket type. Packet sockets honor socket filters, which `muster chaos` uses to cut a link.
 pub(super) const KIND: Type = Type::SEQPACKET;
 
-/// The number is the version of [`crate::slots`]: builds that lay them out differently use TCP.
+/// Returns the socket name for `addr`. It includes the layout version of [`crate::slots`], so
+/// builds with different layouts fall back to TCP.
 pub(super) fn name(addr: SocketAddr) -> io::Result<SockAddr> {
     SockAddr::unix(format!("\0muster-link-1/{addr}"))
 }
 
-/// Sends `hello` and new memory to the rank that listens at `addr`, if that is on this host.
+/// Sends `hello` and new shared memory to the rank that listens at `addr`, if it is on this host.
 pub(crate) fn dial(
     addr: SocketAddr,
     hello: &[u8],
@@ -35,7 +37,7 @@ pub(crate) fn dial(
     let socket = Socket::new(Domain::UNIX, KIND, None)?;
     socket.set_nonblocking(true)?;
     socket.connect(&name(addr)?)?;
-    // Every user may take such a name, also that of a rank on another host.
+    // Any user can bind an abstract name, even that of a rank on another host, so check the owner.
     if getsockopt(socket.as_raw_fd(), PeerCredentials)?.uid() != rustix::process::geteuid().as_raw()
     {
         return Err(io::ErrorKind::PermissionDenied.into());
@@ -43,32 +45,32 @@ pub(crate) fn dial(
     let (slots, file) = Slots::create(num_neighbours)?;
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
     let files = [file.as_fd()];
-    let mut beside = SendAncillaryBuffer::new(&mut space);
-    beside.push(SendAncillaryMessage::ScmRights(&files));
+    let mut ancillary = SendAncillaryBuffer::new(&mut space);
+    ancillary.push(SendAncillaryMessage::ScmRights(&files));
     net::sendmsg(
         &socket,
         &[IoSlice::new(hello)],
-        &mut beside,
+        &mut ancillary,
         SendFlags::NOSIGNAL,
     )?;
     Ok((socket, slots))
 }
 
-/// Reads from any socket; a file that comes with the bytes is put into `file`.
+/// Reads from any kind of socket. A file descriptor attached to the data is stored in `file`.
 pub(super) fn read(
     socket: &Socket,
     into: &mut [u8],
     file: &mut Option<OwnedFd>,
 ) -> io::Result<usize> {
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
-    let mut beside = RecvAncillaryBuffer::new(&mut space);
+    let mut ancillary = RecvAncillaryBuffer::new(&mut space);
     let read = net::recvmsg(
         socket,
         &mut [IoSliceMut::new(into)],
-        &mut beside,
+        &mut ancillary,
         RecvFlags::CMSG_CLOEXEC,
     )?;
-    for message in beside.drain() {
+    for message in ancillary.drain() {
         if let RecvAncillaryMessage::ScmRights(mut files) = message {
             *file = files.next();
         }

@@ -1,5 +1,6 @@
-//! Opens the connections of a world: one loop over the listener, the incoming connections that have
-//! not sent their handshake yet, and the dials to higher ranks. None of these can hold up the others.
+//! Establishes the full mesh of connections for a world. One non-blocking loop serves the listener,
+//! incoming connections with pending handshakes, and dials to higher ranks, so none can block the
+//! others.
 
 use std::collections::VecDeque;
 use std::io::ErrorKind;
@@ -17,30 +18,30 @@ use super::{Listener, local};
 use crate::error::Error;
 use crate::frame::{Body, Frame, Refusal};
 use crate::group::{Counters, Revoker};
-use crate::links::silence::alive_interval;
+use crate::links::silence::heartbeat_interval;
 use crate::links::{Connection, NO_SIGNAL};
 use crate::membership::Membership;
 use crate::slots::Slots;
 
-/// How long an incoming connection may take to send its handshake; a rank sends it at once.
+/// The time that an incoming connection has to send its handshake. A rank sends it immediately.
 pub(crate) const HELLO_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The pause before a peer is dialled again, and the longest time until a revocation is seen.
+/// The delay before redialing a peer, and the maximum delay before a revocation is noticed.
 const TICK: Duration = Duration::from_millis(10);
 
-/// Beyond one connection per rank, this many incoming connections may wait for their handshake at
-/// the same time; then the oldest is closed.
+/// The number of pending handshakes allowed in addition to one per rank. Beyond that, the oldest
+/// connection is closed.
 const MAX_EXTRA_INCOMING: usize = 64;
 
-/// A rank has so many streams to other hosts, or one for each peer there: networks limit a single stream, or keep it to
-/// one of their paths.
+/// The minimum total number of streams from a rank to other hosts, with at least one per remote
+/// peer. Networks often rate-limit a single stream or pin it to one path.
 const MIN_STREAMS: usize = 4;
 
-/// Connects one rank with all peers of its world.
+/// Connects one rank to all peers in its world.
 #[derive(Debug)]
 pub(super) struct Connector<'a> {
     pub(super) listener: &'a Listener,
-    /// The peers on this host.
+    /// The number of peers on this host.
     pub(super) num_neighbours: usize,
     pub(super) membership: Membership,
     pub(super) peers: &'a [SocketAddr],
@@ -48,36 +49,36 @@ pub(super) struct Connector<'a> {
     pub(super) detect: Duration,
 }
 
-/// An incoming connection that has not sent its whole handshake yet.
+/// An incoming connection that has not sent a complete handshake yet.
 #[derive(Debug)]
 struct Incoming {
     stream: Socket,
     received: Arrived,
     until: Instant,
-    /// It has not come to the port, and must bring memory.
+    /// Whether it arrived on the Unix socket, in which case it must include shared memory.
     is_local: bool,
 }
 
-/// What has come of a handshake.
+/// The part of a handshake received so far.
 #[derive(Debug, Default)]
 struct Arrived {
     bytes: Vec<u8>,
     memory: Option<OwnedFd>,
 }
 
-/// A connection to a higher rank.
+/// An outgoing connection attempt to a higher rank.
 #[derive(Debug)]
 struct Dial {
     peer: RankId,
     state: DialState,
-    /// For how long nothing has answered at its address.
+    /// The time for which the peer's address has not responded.
     unanswered: Duration,
     may_share: bool,
-    /// Of the stream that is dialled now; one comes after the other.
+    /// The hello for the stream being dialed. Streams are dialed one at a time.
     hello: Handshake,
 }
 
-/// A dial on the same host has no `Connecting`.
+/// The state of a dial. A dial on the same host skips `Connecting`.
 ///
 /// ```text
 /// Waiting --time--> Connecting --writable--> Answering --Welcome--> (done)
@@ -96,17 +97,17 @@ enum DialState {
     },
 }
 
-/// The result of reading a part of a handshake.
+/// The result of reading part of a handshake.
 enum Received {
-    Whole(Handshake),
+    Complete(Handshake),
     Partial,
     Refused(Refusal),
 }
 
 impl Connector<'_> {
-    /// Connects with every peer, and puts the connections into `streams`, by rank; they are
-    /// non-blocking. After an error `streams` has the connections that stand: the caller tells
-    /// those peers why they end.
+    /// Connects to every peer, and stores the non-blocking connections in `streams`, indexed by
+    /// rank. After an error, `streams` holds the established connections, so that the caller can
+    /// send those peers a goodbye.
     pub(super) fn connect(
         &self,
         streams: &mut [Option<Connection>],
@@ -118,7 +119,7 @@ impl Connector<'_> {
         let end = now.checked_add(deadline);
         let mut incoming: VecDeque<Incoming> = VecDeque::new();
         let mut last_check = now;
-        let mut next_alive = now.checked_add(alive_interval(self.detect));
+        let mut next_heartbeat = now.checked_add(heartbeat_interval(self.detect));
         let mut dials: Vec<Dial> = self
             .membership
             .ranks()
@@ -141,7 +142,7 @@ impl Connector<'_> {
                 .filter(|peer| {
                     streams[Membership::index(*peer)]
                         .as_ref()
-                        .is_none_or(|made| !made.is_whole)
+                        .is_none_or(|made| !made.is_complete)
                 })
                 .collect();
             if missing.is_empty() {
@@ -160,7 +161,7 @@ impl Connector<'_> {
             self.read_hellos(&mut incoming, streams, counters);
             dials.retain_mut(|dial| match self.advance(dial, counters) {
                 Some((stream, slots)) => {
-                    let is_whole = keep(
+                    let is_complete = keep(
                         &mut streams[Membership::index(dial.peer)],
                         &dial.hello,
                         stream,
@@ -168,7 +169,7 @@ impl Connector<'_> {
                     );
                     dial.hello.stream += 1;
                     (dial.may_share, dial.state) = (false, DialState::Waiting { until: now });
-                    !is_whole
+                    !is_complete
                 }
                 None => true,
             });
@@ -179,25 +180,25 @@ impl Connector<'_> {
                     waiting_for: unreachable,
                 });
             }
-            // A peer that is connected with all ranks expects frames already, and must not take
-            // this rank for silent while it still waits for others.
+            // A fully connected peer already expects heartbeats, and must not declare this rank
+            // lost while it waits for the others.
             let now = Instant::now();
-            if next_alive.is_some_and(|at| at <= now) {
-                next_alive = now.checked_add(alive_interval(self.detect));
+            if next_heartbeat.is_some_and(|at| at <= now) {
+                next_heartbeat = now.checked_add(heartbeat_interval(self.detect));
                 streams
                     .iter()
                     .flatten()
-                    .for_each(|s| self.send_alive(&s.sockets[0]));
+                    .for_each(|s| self.send_heartbeat(&s.sockets[0]));
             }
         }
         Ok(())
     }
 
-    /// The peers at whose addresses nothing has answered for twice `detect`, in which a first
-    /// packet may be lost. `since` is the time since the last check. A rank that is busy with
-    /// something else is not among them: its system answers for it.
+    /// Returns the peers whose addresses have not responded for twice `detect`, which allows for a
+    /// lost first packet. `since` is the time since the last check. A busy rank does not count as
+    /// unreachable, because its kernel accepts the connection.
     fn unreachable(&self, dials: &mut [Dial], since: Duration) -> Vec<RankId> {
-        // If this thread was held up itself, it has not waited for all of that time.
+        // Cap the elapsed time, in case this thread itself was stalled.
         let waited = since.min(2 * TICK);
         for dial in &mut *dials {
             dial.unanswered = match dial.state {
@@ -243,13 +244,13 @@ impl Connector<'_> {
     }
 
     fn accept(&self, incoming: &mut VecDeque<Incoming>, counters: &mut Counters) {
-        // An error is the end of the backlog, or a connection that is gone before it was
-        // accepted, or a lack of file descriptors that the next tick may find mended.
+        // An error means that the backlog is empty, that a connection closed before it was
+        // accepted, or that file descriptors ran out. The next tick retries in any case.
         let Listener { socket, local, .. } = self.listener;
         while let Some((stream, from)) = local
             .iter()
             .chain([socket])
-            .find_map(|door| door.accept().ok())
+            .find_map(|listener| listener.accept().ok())
         {
             if stream.set_nonblocking(true).is_err() {
                 continue;
@@ -282,10 +283,10 @@ impl Connector<'_> {
                 }
                 Received::Partial => Refusal::Silent,
                 Received::Refused(refusal) => refusal,
-                Received::Whole(hello) => match self.check(&hello, Kind::Hello) {
+                Received::Complete(hello) => match self.check(&hello, Kind::Hello) {
                     Ok(()) if hello.from < self.membership.rank => {
-                        // A rank dials again only after its last connection failed, so that the
-                        // newest is the one to keep.
+                        // A rank redials only after its previous connection failed, so keep the
+                        // newest one.
                         if let Some((stream, slots)) = self.welcome(one, hello.from) {
                             keep(
                                 &mut streams[Membership::index(hello.from)],
@@ -298,7 +299,7 @@ impl Connector<'_> {
                     }
                     Ok(()) => Refusal::Sender,
                     Err(refusal) => {
-                        // A rank of this job is told that it is refused, so that it tries again.
+                        // Send an explicit refusal to a rank of this job, so that it retries.
                         self.send(&one.stream, &self.handshake(Kind::Refused, hello.from));
                         refusal
                     }
@@ -308,7 +309,8 @@ impl Connector<'_> {
         }
     }
 
-    /// Where the memory cannot be mapped the connection is closed, and the peer dials the port.
+    /// Accepts a connection. If its memory cannot be mapped, closes it so that the peer falls back
+    /// to TCP.
     fn welcome(&self, one: Incoming, peer: RankId) -> Option<(Socket, Option<Slots>)> {
         let slots = if one.is_local {
             Some(Slots::open(&one.received.memory?).ok()?)
@@ -320,7 +322,7 @@ impl Connector<'_> {
             .then_some((socket, slots))
     }
 
-    /// Takes a dial one step further; returns its stream once the peer has welcomed this rank.
+    /// Advances a dial by one step. Returns its stream once the peer has accepted this rank.
     fn advance(&self, dial: &mut Dial, counters: &mut Counters) -> Option<(Socket, Option<Slots>)> {
         let again = DialState::Waiting {
             until: Instant::now() + TICK,
@@ -369,13 +371,14 @@ impl Connector<'_> {
                         received,
                     }
                 }
-                // The peer closed the connection: it may have refused, or left. Its port is dialled next.
+                // The peer closed the connection, because it refused or left. Try its TCP port
+                // next.
                 Received::Refused(Refusal::Silent) => dial.may_share = false,
                 Received::Refused(refusal) => counters.refuse(refusal),
-                Received::Whole(answer) => match self.check(&answer, Kind::Welcome) {
+                Received::Complete(answer) => match self.check(&answer, Kind::Welcome) {
                     Ok(()) if answer.from == dial.peer => return Some((stream, slots)),
                     Ok(()) => counters.refuse(Refusal::Sender),
-                    // The peer counts its refusal, with the reason.
+                    // The peer has already counted this refusal and its reason.
                     Err(_) if answer.kind == Kind::Refused => {}
                     Err(refusal) => counters.refuse(refusal),
                 },
@@ -406,7 +409,8 @@ impl Connector<'_> {
         }
     }
 
-    /// Sends a handshake; whether all of it was written. It always fits an empty socket buffer.
+    /// Sends a handshake, and returns whether all of it was written. It always fits in an empty
+    /// socket buffer.
     fn send(&self, stream: &Socket, handshake: &Handshake) -> bool {
         let bytes = handshake.encode(self.token);
         matches!(
@@ -415,26 +419,26 @@ impl Connector<'_> {
         )
     }
 
-    /// Tells a peer that this rank is alive, unless the socket's buffer is so full that the peer
-    /// knows already.
-    fn send_alive(&self, stream: &Socket) {
+    /// Sends a heartbeat, unless the socket buffer is so full that the peer already has data to
+    /// read.
+    fn send_heartbeat(&self, stream: &Socket) {
         // A socket is writable only while a third of its buffer is free (Linux,
-        // `sk_stream_is_writeable`), which takes a whole header at once.
+        // `sk_stream_is_writeable`), so the entire header fits in one write.
         let mut fds = [PollFd::new(&stream, PollFlags::OUT)];
         if poll(&mut fds, Some(&Timespec::default())) == Ok(1) {
             let alive = Frame::new(&self.membership, 0, Step::default(), Body::Alive);
-            // A connection that has ended shows as soon as its reader starts.
+            // A closed connection is detected as soon as its reader starts.
             let _ = stream.send_with_flags(&alive.header(&[]), NO_SIGNAL);
         }
     }
 
-    /// Reads as much of a handshake as has arrived, and nothing behind it.
+    /// Reads the available bytes of a handshake, without reading past its end.
     fn read_handshake(&self, stream: &Socket, arrived: &mut Arrived) -> Received {
         let received = &mut arrived.bytes;
         let mut buffer = [0; HANDSHAKE_BYTES];
         loop {
             match Handshake::decode(received, self.token) {
-                Ok(Some(handshake)) => return Received::Whole(handshake),
+                Ok(Some(handshake)) => return Received::Complete(handshake),
                 Ok(None) => {}
                 Err(refusal) => return Received::Refused(refusal),
             }
@@ -452,7 +456,8 @@ impl Connector<'_> {
     }
 }
 
-/// Keeps the stream of `hello`, in the place of an earlier attempt; whether the connection is whole now.
+/// Stores the stream for `hello`, replacing any earlier attempt. Returns whether the connection is
+/// complete.
 fn keep(
     made: &mut Option<Connection>,
     hello: &Handshake,
@@ -462,16 +467,16 @@ fn keep(
     let mut sockets = made.take().map(|made| made.sockets).unwrap_or_default();
     sockets.truncate(hello.stream.into());
     sockets.push(stream);
-    let is_whole = slots.is_some() || sockets.len() > hello.last_stream.into();
+    let is_complete = slots.is_some() || sockets.len() > hello.last_stream.into();
     *made = Some(Connection {
         sockets,
         slots,
-        is_whole,
+        is_complete,
     });
-    is_whole
+    is_complete
 }
 
-/// Begins to connect, without waiting.
+/// Starts a non-blocking connect.
 fn start_dial(addr: SocketAddr) -> Option<Socket> {
     let socket = Socket::new(Domain::for_address(addr), Type::STREAM, None).ok()?;
     socket.set_nonblocking(true).ok()?;

@@ -1,12 +1,13 @@
-//! The common form of the handshakes between processes of one job: 80 bytes, numbers little-endian.
+//! The signed envelope shared by all handshakes between a job's processes. It is 80 bytes long,
+//! with little-endian integers:
 //!
-//! | bytes | what |
+//! | bytes | content |
 //! |---|---|
-//! | 0..8 | letters that name the protocol |
-//! | 8..12 | its version |
-//! | 12..16 | length of the whole |
+//! | 0..8 | magic number that identifies the protocol |
+//! | 8..12 | protocol version |
+//! | 12..16 | total length |
 //! | 16..48 | the body |
-//! | 48..80 | BLAKE3 of bytes 0..48, keyed with a token that strangers do not know |
+//! | 48..80 | BLAKE3 hash of bytes 0..48, keyed with the job's secret token |
 
 use std::fmt;
 
@@ -21,7 +22,7 @@ pub const BODY_BYTES: usize = 32;
 const BODY_AT: usize = 16;
 const SIGNED_BYTES: usize = BODY_AT + BODY_BYTES;
 
-/// The secret that the ranks of one job share. It never crosses the wire: handshakes are signed with it.
+/// The secret that a job's ranks share. It is used to sign handshakes and is never transmitted.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct Token(pub [u8; 16]);
 
@@ -31,19 +32,19 @@ impl fmt::Debug for Token {
     }
 }
 
-/// Seals and opens the handshakes of one protocol, which no other protocol accepts.
+/// Signs and verifies the handshakes of one protocol. No other protocol accepts them.
 #[derive(Clone, Copy, Debug)]
 pub struct Seal {
-    /// The letters that name the protocol.
+    /// The magic number that identifies the protocol.
     pub magic: [u8; 8],
     /// The version of the protocol.
     pub version: u32,
-    /// The context from which the key is derived, together with the token.
+    /// The context string from which, together with the token, the key is derived.
     pub context: &'static str,
 }
 
 impl Seal {
-    /// The bytes of a handshake.
+    /// Encodes and signs a handshake.
     #[must_use]
     pub fn close(&self, body: [u8; BODY_BYTES], token: Token) -> [u8; HANDSHAKE_BYTES] {
         let mut bytes = [0; HANDSHAKE_BYTES];
@@ -56,11 +57,11 @@ impl Seal {
         bytes
     }
 
-    /// The body of a handshake, of which perhaps only the beginning is there: `None` while it may
-    /// still become one.
+    /// Verifies a possibly incomplete handshake and returns its body, or `None` if `bytes` is only
+    /// a valid prefix.
     ///
     /// # Errors
-    /// Garbage is refused as early as it shows.
+    /// Returns an error as soon as the bytes cannot be a valid handshake.
     pub fn open(&self, bytes: &[u8], token: Token) -> Result<Option<[u8; BODY_BYTES]>, Refusal> {
         let seen = bytes.len().min(self.magic.len());
         if bytes[..seen] != self.magic[..seen] {
@@ -76,12 +77,12 @@ impl Seal {
             return Ok(None);
         };
         let shown = blake3::Hash::from_slice(&bytes[SIGNED_BYTES..]);
-        // Comparing two BLAKE3 hashes takes the same time wherever they differ.
+        // BLAKE3 hashes are compared in constant time.
         if shown.map_err(|_| Refusal::Field)? != self.signature(bytes, token) {
             return Err(Refusal::Token);
         }
         let body = bytes[BODY_AT..SIGNED_BYTES].try_into();
-        Ok(Some(body.expect("a range of a body's length")))
+        Ok(Some(body.expect("the range has the length of a body")))
     }
 
     fn signature(&self, bytes: &[u8; HANDSHAKE_BYTES], token: Token) -> blake3::Hash {

@@ -1,4 +1,4 @@
-//! The measurements of a check, for people.
+//! The measurements from a check, and their human-readable form.
 
 use std::fmt;
 use std::time::Duration;
@@ -6,19 +6,19 @@ use std::time::Duration;
 use crate::device::Mode;
 use crate::membership::Membership;
 
-/// The time of a reduction of one length in one mode.
+/// The timing of a reduction with one length and mode.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Timing {
-    /// The order of the additions.
+    /// The summation order.
     pub mode: Mode,
     /// The length of the vector.
     pub num_elements: usize,
-    /// The median of one reduction; `None` where none was timed.
+    /// The median time per reduction, or `None` if no reduction was timed.
     pub median: Option<Duration>,
 }
 
 impl Timing {
-    /// The bytes of the vector in a second.
+    /// Returns the throughput: the vector's size in bytes divided by the median time.
     #[must_use]
     pub fn bytes_per_second(&self) -> Option<f64> {
         let seconds = self.median?.as_secs_f64();
@@ -32,15 +32,15 @@ impl Timing {
 pub struct Report {
     /// The library and the device that moved the vectors.
     pub name: String,
-    /// The first world.
+    /// The initial world.
     pub world: Membership,
-    /// How long the devices took to connect.
+    /// The time that the devices took to connect.
     pub connecting: Duration,
     /// The reductions that were timed, in order.
     pub timings: Vec<Timing>,
-    /// From the beginning of a reduction in which a rank died to its end.
+    /// The time that a reduction took to fail after a peer was killed.
     pub loss: Option<Duration>,
-    /// How long the devices of the surviving ranks took to connect again.
+    /// The time that the surviving ranks' devices took to reconnect.
     pub connecting_again: Option<Duration>,
 }
 
@@ -82,14 +82,10 @@ impl fmt::Display for Report {
             )?;
         }
         if let Some(loss) = self.loss {
-            writeln!(
-                f,
-                "  out of a reduction whose peer died in {:.1} ms",
-                ms(loss)
-            )?;
+            writeln!(f, "  detected a killed peer in {:.1} ms", ms(loss))?;
         }
         if let Some(again) = self.connecting_again {
-            writeln!(f, "  connected again without it in {:.1} ms", ms(again))?;
+            writeln!(f, "  reconnected without it in {:.1} ms", ms(again))?;
         }
         Ok(())
     }

@@ -1,5 +1,5 @@
-//! The check itself, over the double of devices: it succeeds where there is no fault, and names the
-//! fault where there is one.
+//! Tests of the self-test itself, using fake devices. It must pass on healthy devices and locate an
+//! injected error.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Mutex;
@@ -8,17 +8,17 @@ use std::thread;
 use super::*;
 use crate::device::memory::{self, Device, MemoryBulk};
 
-/// By generation and by rank, each rank's part in the fabric.
+/// The fake transfer backends, indexed by generation and then by rank.
 type Fabrics = [Mutex<Vec<Option<MemoryBulk>>>; 2];
 
-struct Double<'a> {
+struct FakeRig<'a> {
     device: Device,
     fabrics: &'a Fabrics,
-    /// Whether its sums are wrong in one element.
+    /// Whether to corrupt one element of each sum.
     is_wrong: bool,
 }
 
-impl Kernels for Double<'_> {
+impl Kernels for FakeRig<'_> {
     fn sum(
         &mut self,
         parts: &[Region],
@@ -39,7 +39,7 @@ impl Kernels for Double<'_> {
     }
 }
 
-impl Rig for Double<'_> {
+impl Rig for FakeRig<'_> {
     fn alloc(&mut self, num_elements: usize) -> Result<Region, BulkError> {
         Ok(self.device.alloc(num_elements))
     }
@@ -93,16 +93,16 @@ fn check(size: u32, wrong: Option<u32>) -> Vec<Result<Report, CheckError>> {
         ..CheckOptions::default()
     };
     let devices = Mutex::new(devices.into_iter().map(Some).collect::<Vec<_>>());
-    check_all(size, &options, |rank| Double {
+    check_all(size, &options, |rank| FakeRig {
         device: devices.lock().expect("no panic")[Membership::index(rank)]
             .take()
-            .expect("each rank has one"),
+            .expect("each rank has a device"),
         fabrics: &fabrics,
         is_wrong: wrong == Some(rank.0),
     })
 }
 
-/// Checks all ranks of a world, each with a rig of its own in a thread of its own.
+/// Runs the check for all ranks of a world, each with its own rig and thread.
 pub(in crate::device) fn check_all<R: Rig>(
     size: u32,
     options: &CheckOptions,
@@ -128,11 +128,11 @@ pub(in crate::device) fn check_all<R: Rig>(
 }
 
 #[test]
-fn a_world_without_faults_passes_and_survives_its_loss() {
+fn healthy_world_passes_and_survives_a_killed_rank() {
     for size in [2, 3] {
         let reports = check(size, None);
         for (rank, report) in (0..size).zip(reports) {
-            let report = report.expect("all is well");
+            let report = report.expect("the check passes");
             assert_eq!(report.timings.len(), 4);
             assert!(report.timings.iter().all(|timing| timing.median.is_some()));
             let is_victim = rank == size - 1;
@@ -144,13 +144,17 @@ fn a_world_without_faults_passes_and_survives_its_loss() {
                 "{text}"
             );
             assert!(text.contains("canonical     300000 elements"), "{text}");
-            assert_eq!(text.contains("whose peer died"), !is_victim, "{text}");
+            assert_eq!(
+                text.contains("detected a killed peer"),
+                !is_victim,
+                "{text}"
+            );
         }
     }
 }
 
 #[test]
-fn a_sum_that_is_wrong_is_found_with_its_place() {
+fn wrong_sum_is_reported_with_its_index() {
     let results = check(2, Some(1));
     let wrong: Vec<String> = results
         .into_iter()
@@ -159,7 +163,7 @@ fn a_sum_that_is_wrong_is_found_with_its_place() {
             _ => None,
         })
         .collect();
-    // Rank 1 owns the last chunk, whose last element is wrong at both ranks.
+    // Rank 1 owns the last chunk, so the last element is wrong on both ranks.
     assert!(!wrong.is_empty());
     for what in wrong {
         assert!(

@@ -1,4 +1,4 @@
-//! Connects the communicators of a world's ranks: all of them, or none.
+//! Connects the communicators of all ranks in a world. Either all succeed or all fail.
 
 use std::time::{Duration, Instant};
 
@@ -7,16 +7,16 @@ use crate::device::group::{TICK, explain};
 use crate::error::Error;
 use crate::group::Group;
 
-/// How long this rank's communicator may still take once another rank waits no more for its own:
-/// whether that one is connected or has failed, this one is connected soon or never.
+/// The grace period for this rank's communicator once another rank has stopped waiting for its own.
+/// Whether that rank connected or failed, this one will connect soon or never.
 const LAGGARD_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Waits until the communicator is connected at every rank, and watches the group meanwhile. Where
-/// one rank's is not connected within half of the time that is left, all ranks give theirs up, and
-/// the group can still be used. `interrupt` ends what the communicator's thread waits for.
+/// Waits until every rank's communicator is connected, while watching the group for failures. If
+/// any rank does not connect within half of the remaining time, all ranks abort their communicators
+/// and the group remains usable. `interrupt` unblocks the communicator thread.
 ///
 /// # Errors
-/// [`Error::Device`] in that case, and the group's own.
+/// Returns [`Error::Device`] if a communicator does not connect, or any error from the group.
 pub(crate) fn connected(
     group: &mut Group,
     mut communicator: CommunicatorThread,
@@ -35,35 +35,35 @@ pub(crate) fn connected(
     Ok(communicator)
 }
 
-/// Tells all ranks whether this one's communicator is connected; an error where one is not.
+/// Exchanges connection results with all ranks, and returns an error if any rank failed.
 fn agree(
     group: &mut Group,
     settled: Result<(), String>,
     until: Option<Instant>,
 ) -> Result<(), Error> {
-    // Empty where the communicator is connected; else 1, and the reason.
+    // Empty if the communicator is connected; otherwise `1` followed by the reason.
     let own = settled.map_or_else(|what| [b"1", what.as_bytes()].concat(), |()| Vec::new());
     let left = until.map_or(Duration::MAX, |until| {
         until.saturating_duration_since(Instant::now())
     });
     let all = group.all_gather(own, left)?;
-    for (rank, told) in group.world().ranks().zip(&all) {
-        if let Some((_, what)) = told.split_first() {
+    for (rank, reply) in group.world().ranks().zip(&all) {
+        if let Some((_, what)) = reply.split_first() {
             let what = String::from_utf8_lossy(what);
             return Err(Error::Device {
-                what: format!("rank {rank} is not connected to the others' devices: {what}"),
+                what: format!("rank {rank} could not connect to the other ranks' devices: {what}"),
             });
         }
     }
     Ok(())
 }
 
-/// How long a communicator that is given up before it was connected may take to end. Nothing waits
-/// for its memory.
+/// The timeout for aborting a communicator that never connected. It holds no memory that anything
+/// waits for.
 const GIVE_UP_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Waits for this rank's communicator: `Ok(Err)` says why it does not connect. The outer error is
-/// the group's.
+/// Waits for this rank's communicator. The inner error is the reason why it did not connect, and
+/// the outer error comes from the group.
 fn await_ready(
     group: &mut Group,
     communicator: &CommunicatorThread,
@@ -86,14 +86,14 @@ fn await_ready(
             let since = *awaited_since.get_or_insert(now);
             if now.duration_since(since) >= LAGGARD_TIMEOUT {
                 let what = format!(
-                    "it did not connect within {} s of another rank",
+                    "timed out {} s after another rank finished",
                     LAGGARD_TIMEOUT.as_secs()
                 );
                 return Ok(Err(what));
             }
         }
         if until.is_some_and(|until| until <= now) {
-            return Ok(Err("it does not connect in time".to_owned()));
+            return Ok(Err("the connection timed out".to_owned()));
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The thread and its handle, over an engine without a device.
+//! Tests of the communicator thread and its handle, using a scripted engine without a device.
 
 use std::sync::atomic::AtomicU64;
 
@@ -11,13 +11,13 @@ const SOON: Duration = Duration::from_millis(20);
 #[derive(Default)]
 struct Script {
     is_connected: AtomicBool,
-    /// How many transfers may complete.
+    /// The number of transfers that are allowed to complete.
     may_complete: AtomicU64,
     num_begun: AtomicU64,
     fails: AtomicBool,
-    /// Whether an abort finds memory in use.
+    /// Whether memory remains in use after an abort.
     is_stuck: AtomicBool,
-    /// Whether a clean end does not come.
+    /// Whether a clean shutdown hangs.
     lingers: AtomicBool,
     was_aborted: AtomicBool,
     was_closed: AtomicBool,
@@ -80,7 +80,7 @@ fn transfer() -> Transfer {
 }
 
 #[test]
-fn transfers_complete_in_order_and_a_clean_end_follows() {
+fn transfers_complete_in_order_before_clean_shutdown() {
     let (mut communicator, script) = connected();
     assert_eq!(communicator.begin(transfer()), Ok(1));
     assert_eq!(communicator.begin(transfer()), Ok(2));
@@ -93,31 +93,34 @@ fn transfers_complete_in_order_and_a_clean_end_follows() {
     communicator.close(TIMEOUT);
     assert!(script.was_closed.load(Ordering::SeqCst));
     assert!(!script.was_aborted.load(Ordering::SeqCst));
-    assert!(communicator.begin(transfer()).is_err(), "it was ended");
+    assert!(
+        communicator.begin(transfer()).is_err(),
+        "the communicator is shut down"
+    );
 }
 
 #[test]
-fn an_abort_ends_whatever_is_waited_for() {
+fn abort_works_in_every_phase() {
     let (mut communicator, script) = started();
     assert_eq!(communicator.wait_ready(SOON), Ok(false));
-    assert!(communicator.abort(TIMEOUT), "while it connects");
+    assert!(communicator.abort(TIMEOUT), "while connecting");
     assert!(script.was_aborted.load(Ordering::SeqCst));
     assert!(communicator.wait_ready(SOON).is_err());
 
     let (mut communicator, script) = connected();
     assert_eq!(communicator.begin(transfer()), Ok(1));
-    assert!(communicator.abort(TIMEOUT), "while a transfer is under way");
+    assert!(communicator.abort(TIMEOUT), "while a transfer is in flight");
     assert!(script.was_aborted.load(Ordering::SeqCst));
     assert!(communicator.wait(1, SOON).is_err());
 
     let (mut communicator, script) = connected();
-    assert!(communicator.abort(TIMEOUT), "while there is nothing to do");
+    assert!(communicator.abort(TIMEOUT), "while idle");
     assert!(script.was_aborted.load(Ordering::SeqCst));
     assert!(communicator.abort(TIMEOUT), "a second time");
 }
 
 #[test]
-fn a_failure_is_told_and_memory_is_free_only_after_an_abort() {
+fn failure_is_reported_and_memory_is_released_only_after_abort() {
     let (mut communicator, script) = connected();
     script.fails.store(true, Ordering::SeqCst);
     assert_eq!(communicator.begin(transfer()), Ok(1));
@@ -133,30 +136,30 @@ fn a_failure_is_told_and_memory_is_free_only_after_an_abort() {
     let communicator = CommunicatorThread::start::<ScriptedEngine>(move |_| Err(theirs));
     let mut communicator = communicator.expect("a thread");
     assert_eq!(communicator.wait_ready(TIMEOUT), Err(refused));
-    assert!(communicator.abort(TIMEOUT), "nothing was made");
+    assert!(communicator.abort(TIMEOUT), "no engine was created");
 }
 
 #[test]
-fn memory_in_use_is_not_called_free() {
+fn abort_reports_memory_that_is_still_in_use() {
     let (mut communicator, script) = connected();
     script.is_stuck.store(true, Ordering::SeqCst);
     assert!(!communicator.abort(TIMEOUT));
 
     let communicator =
-        CommunicatorThread::start::<ScriptedEngine>(|_| panic!("a test's own panic"));
+        CommunicatorThread::start::<ScriptedEngine>(|_| panic!("deliberate test panic"));
     let mut communicator = communicator.expect("a thread");
     assert!(
         !communicator.abort(TIMEOUT),
-        "a thread that is gone says nothing"
+        "a thread that panicked cannot confirm the release"
     );
 }
 
 #[test]
-fn a_clean_end_that_others_hold_up_becomes_an_abort() {
+fn blocked_clean_shutdown_becomes_an_abort() {
     let (mut communicator, script) = connected();
     script.lingers.store(true, Ordering::SeqCst);
     communicator.close(SOON);
-    // The second wait of the end may be over before the thread has heard of it.
+    // The abort inside `close` may time out before the thread notices the request.
     assert!(communicator.abort(TIMEOUT));
     assert!(script.was_aborted.load(Ordering::SeqCst));
     assert!(!script.was_closed.load(Ordering::SeqCst));

@@ -1,4 +1,4 @@
-//! One all-reduce over device memory while it runs, bucket after bucket.
+//! An all-reduce over device memory that is in progress, executed bucket by bucket.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use muster_cluster::RankId;
 
 use super::DeviceGroup;
-use crate::device::schedule::{Cargo, Move, NUM_UNDER_WAY};
+use crate::device::schedule::{MAX_IN_FLIGHT, Move, Payload};
 use crate::device::{
     DeviceOperation, DeviceSubtree, Kernels, Leg, Mode, Region, Schedule, Ticket, Transfer,
 };
@@ -15,13 +15,13 @@ use crate::error::Error;
 use crate::group::Revoker;
 use crate::membership::Membership;
 
-/// An operation that was checked, with its schedule.
+/// A validated operation and its schedule.
 #[derive(Debug)]
 pub(super) struct Plan {
     membership: Membership,
     operation: DeviceOperation,
     schedule: Schedule,
-    /// By leaf: the region that has this rank's sum; `None` for a leaf of another rank.
+    /// For each leaf, the region with this rank's sum, or `None` if another rank holds the leaf.
     mine: Vec<Option<Region>>,
 }
 
@@ -58,25 +58,25 @@ impl Plan {
         &self.schedule
     }
 
-    /// The scratch memory of a bucket; empty where none is needed.
+    /// Returns a bucket's slot in the scratch memory, which is empty if no scratch is needed.
     fn slot(&self, bucket: usize) -> Region {
         let schedule = &self.schedule;
         let len = schedule.slot_elements(self.membership.rank, self.operation.mode);
-        let start = bucket % NUM_UNDER_WAY * len;
+        let start = bucket % MAX_IN_FLIGHT * len;
         self.operation.scratch.slice(start..start + len)
     }
 
-    /// By leaf, the region that has the leaf's part of this rank's chunk: a part of its own is used
-    /// where it lies, and the parts of others are one after the other in the bucket's slot.
+    /// Returns, for each leaf, the region with that leaf's part of this rank's chunk. Local parts
+    /// are used in place; received parts are stored consecutively in the bucket's slot.
     fn parts(&self, bucket: usize) -> Vec<Region> {
         let chunk = self.schedule.chunk(bucket, self.membership.rank);
-        let room = self.schedule.part_elements(self.membership.rank);
+        let capacity = self.schedule.part_elements(self.membership.rank);
         let slot = self.slot(bucket);
         let mut num_received = 0;
         let part = |mine: &Option<Region>| match mine {
             Some(values) => values.slice(chunk.clone()),
             None => {
-                let start = num_received * room;
+                let start = num_received * capacity;
                 num_received += 1;
                 slot.slice(start..start + chunk.len())
             }
@@ -90,13 +90,13 @@ impl Plan {
             let Move {
                 from,
                 to,
-                cargo,
+                payload,
                 range,
             } = one;
             let is_sent = from == self.membership.rank;
-            let values = match cargo {
-                Cargo::Total => self.operation.output.slice(range),
-                Cargo::Leaf(leaf) => match self.mine.get(leaf).copied().flatten() {
+            let values = match payload {
+                Payload::Total => self.operation.output.slice(range),
+                Payload::Leaf(leaf) => match self.mine.get(leaf).copied().flatten() {
                     Some(values) if is_sent => values.slice(range),
                     _ => parts[leaf],
                 },
@@ -110,14 +110,14 @@ impl Plan {
         Transfer::Exchange(moves.into_iter().map(leg).collect())
     }
 
-    /// This rank's own sums of a range.
+    /// Returns `range` of each of this rank's own sums.
     fn own(&self, range: &Range<usize>) -> Vec<Region> {
         let own = self.mine.iter().flatten();
         own.map(|values| values.slice(range.clone())).collect()
     }
 }
 
-/// By leaf, the region that has this rank's sum; `None` for a leaf of another rank.
+/// Returns, for each leaf, the region with this rank's sum, or `None` if another rank holds it.
 fn regions_by_leaf(
     membership: &Membership,
     operation: &DeviceOperation,
@@ -127,10 +127,10 @@ fn regions_by_leaf(
     for DeviceSubtree { run, values } in &operation.mine {
         let leaf = schedule.leaves().binary_search(&(*run, membership.rank));
         let leaf = leaf.map_err(|_| {
-            format!("this rank brings the sum of {run}, which is none of its holdings")
+            format!("this rank supplied the sum of {run}, which is not in its holdings")
         })?;
         if mine[leaf].replace(*values).is_some() {
-            return Err(format!("this rank brings the sum of {run} twice"));
+            return Err(format!("this rank supplied the sum of {run} twice"));
         }
         let (len, expected) = (values.num_elements, operation.num_elements);
         if len != expected {
@@ -145,16 +145,13 @@ fn regions_by_leaf(
     {
         Some(leaf) => {
             let run = schedule.leaves()[leaf].0;
-            Err(format!(
-                "this rank does not bring the sum of {run}, which it holds"
-            ))
+            Err(format!("this rank holds {run} but did not supply the sum"))
         }
         None => Ok(mine),
     }
 }
 
-/// Checks the lengths and the alignment of all regions, and that no region that is written overlaps
-/// another.
+/// Checks the length and alignment of all regions, and that no writable region overlaps another.
 fn check_regions(
     membership: &Membership,
     operation: &DeviceOperation,
@@ -180,7 +177,7 @@ fn check_regions(
         let bytes = region.num_elements.checked_mul(size_of::<f32>());
         let end = bytes.and_then(|bytes| region.address.checked_add(bytes as u64));
         if end.is_none() || !region.address.is_multiple_of(align_of::<f32>() as u64) {
-            return Err(format!("{region:?} is no place for f32"));
+            return Err(format!("{region:?} is not a valid f32 region"));
         }
     }
     for (at, written) in regions.iter().take(2).enumerate() {
@@ -188,26 +185,26 @@ fn check_regions(
             .iter()
             .find(|other| written.overlaps(**other))
         {
-            return Err(format!("{written:?}, which is written, overlaps {other:?}"));
+            return Err(format!("writable {written:?} overlaps {other:?}"));
         }
     }
     Ok(())
 }
 
-/// An all-reduce that has begun on every rank.
+/// An all-reduce that every rank has started.
 ///
-/// Every rank starts the same buckets, in their order; how it divides them between
-/// [`Self::start_next`] and [`Self::finish`] is its own matter. Dropped before its end it fails,
-/// and with it the group.
+/// Every rank launches the same buckets in the same order, but may split them between
+/// [`Self::start_next`] and [`Self::finish`] as it likes. Dropping an unfinished reduction fails
+/// both the reduction and the group.
 #[derive(Debug)]
 pub struct Running<'a> {
     group: &'a mut DeviceGroup,
     plan: Plan,
     until: Option<Instant>,
-    /// Buckets whose first transfer has begun, oldest first.
-    under_way: VecDeque<(usize, Option<Ticket>)>,
+    /// The buckets whose first transfer has started, oldest first.
+    in_flight: VecDeque<(usize, Option<Ticket>)>,
     next: usize,
-    /// The last transfer that has begun and that nobody has waited for.
+    /// The most recent gather, which has not been waited for yet.
     last: Option<Ticket>,
     is_over: bool,
 }
@@ -218,36 +215,37 @@ impl<'a> Running<'a> {
             group,
             plan,
             until,
-            under_way: VecDeque::new(),
+            in_flight: VecDeque::new(),
             next: 0,
             last: None,
             is_over: false,
         }
     }
 
-    /// The schedule of this operation: which elements each bucket has.
+    /// Returns the schedule, which defines the element range of each bucket.
     #[must_use]
     pub fn schedule(&self) -> &Schedule {
         &self.plan.schedule
     }
 
-    /// How many buckets have been started.
+    /// Returns the number of buckets started so far.
     #[must_use]
     pub fn num_started(&self) -> usize {
         self.next
     }
 
-    /// A handle that closes this operation's generation from another thread.
+    /// Returns a handle that revokes this operation's generation from another thread.
     #[must_use]
     pub fn revoker(&self) -> Revoker {
         self.group.group.revoker()
     }
 
-    /// Starts the next bucket, whose contributions are queued on the device; `false` where there
-    /// is none. Waits for an earlier one when too many are under way.
+    /// Starts the next bucket, whose contributions must already be queued on the device. Returns
+    /// `false` if no bucket is left. Waits for an earlier bucket if too many are in flight.
     ///
     /// # Errors
-    /// As [`DeviceGroup::all_reduce`]; nothing goes on after one.
+    /// Returns the same errors as [`DeviceGroup::all_reduce`]. The reduction cannot continue
+    /// afterwards.
     pub fn start_next(&mut self, kernels: &mut dyn Kernels) -> Result<bool, Error> {
         self.group.group.check_usable()?;
         if self.next >= self.plan.schedule.num_buckets() {
@@ -258,10 +256,10 @@ impl<'a> Running<'a> {
         Ok(true)
     }
 
-    /// Starts all buckets that are left, waits for them, and exchanges the notes of all ranks.
+    /// Starts all remaining buckets, waits for them, and exchanges the notes of all ranks.
     ///
     /// # Errors
-    /// As [`DeviceGroup::all_reduce`].
+    /// Returns the same errors as [`DeviceGroup::all_reduce`].
     pub fn finish(
         mut self,
         note: Vec<u8>,
@@ -275,7 +273,7 @@ impl<'a> Running<'a> {
     }
 
     fn end(&mut self, note: Vec<u8>, kernels: &mut dyn Kernels) -> Result<Vec<Vec<u8>>, Error> {
-        while !self.under_way.is_empty() {
+        while !self.in_flight.is_empty() {
             self.drive(kernels)?;
         }
         if let Some(last) = self.last {
@@ -289,7 +287,7 @@ impl<'a> Running<'a> {
 
     fn start(&mut self, kernels: &mut dyn Kernels) -> Result<(), Error> {
         self.group.group.watch(Duration::ZERO)?;
-        while self.under_way.len() >= NUM_UNDER_WAY {
+        while self.in_flight.len() >= MAX_IN_FLIGHT {
             self.drive(kernels)?;
         }
         let bucket = self.next;
@@ -299,7 +297,7 @@ impl<'a> Running<'a> {
         let transfer = match self.plan.operation.mode {
             _ if self.plan.membership.size == 1 => {
                 let own = self.plan.own(&range);
-                of_device(kernels.sum(&own, schedule.adds(), output))?;
+                device_error(kernels.sum(&own, schedule.adds(), output))?;
                 None
             }
             Mode::Canonical => Some(self.plan.legs(bucket, schedule.scatter(bucket, rank))),
@@ -309,7 +307,7 @@ impl<'a> Running<'a> {
                     [only] => *only,
                     own => {
                         let sum = self.plan.slot(bucket).slice(0..range.len());
-                        of_device(kernels.sum(own, &schedule.adds_of(rank), sum))?;
+                        device_error(kernels.sum(own, &schedule.adds_of(rank), sum))?;
                         sum
                     }
                 };
@@ -320,15 +318,14 @@ impl<'a> Running<'a> {
             Some(transfer) => Some(self.transfer(transfer, kernels)?),
             None => None,
         };
-        self.under_way.push_back((bucket, ticket));
+        self.in_flight.push_back((bucket, ticket));
         self.next += 1;
         Ok(())
     }
 
-    /// Takes the oldest bucket a step further: its parts are here, so they are summed, and the
-    /// total goes out.
+    /// Advances the oldest bucket: waits for its parts, sums them, and starts sending the total.
     fn drive(&mut self, kernels: &mut dyn Kernels) -> Result<(), Error> {
-        let Some((bucket, Some(ticket))) = self.under_way.pop_front() else {
+        let Some((bucket, Some(ticket))) = self.in_flight.pop_front() else {
             return Ok(());
         };
         self.group.complete(ticket, self.until)?;
@@ -340,7 +337,7 @@ impl<'a> Running<'a> {
         if !chunk.is_empty() {
             let output = self.plan.operation.output.slice(chunk);
             let parts = self.plan.parts(bucket);
-            of_device(kernels.sum(&parts, schedule.adds(), output))?;
+            device_error(kernels.sum(&parts, schedule.adds(), output))?;
         }
         let gather = self.plan.legs(bucket, schedule.gather(bucket, rank));
         self.last = Some(self.transfer(gather, kernels)?);
@@ -348,21 +345,21 @@ impl<'a> Running<'a> {
     }
 
     fn transfer(&mut self, transfer: Transfer, kernels: &mut dyn Kernels) -> Result<Ticket, Error> {
-        of_device(kernels.flush())?;
+        device_error(kernels.flush())?;
         let Some(bulk) = &mut self.group.bulk else {
-            let what = "nothing moves the vectors of this world".to_owned();
+            let what = "this world has no device communicator".to_owned();
             return Err(Error::Invalid { what });
         };
         let begun = bulk.begin(transfer);
         begun.map_err(|failure| self.group.explain(&failure, self.until))
     }
 
-    /// Sends a message to another rank, beside the transfers.
-    pub(crate) fn tell(&mut self, to: RankId, deadline: Duration) -> Result<(), Error> {
+    /// Sends an empty message to another rank, concurrently with the transfers.
+    pub(crate) fn notify(&mut self, to: RankId, deadline: Duration) -> Result<(), Error> {
         self.group.group.send(to, Vec::new(), deadline)
     }
 
-    /// Takes no further step and fails nothing, for a rank that is about to die.
+    /// Abandons the reduction without failing the group, for a rank that is about to be killed.
     pub(crate) fn forget(mut self) {
         self.is_over = true;
     }
@@ -376,13 +373,13 @@ impl<'a> Running<'a> {
 impl Drop for Running<'_> {
     fn drop(&mut self) {
         if !self.is_over && self.group.group.check_usable().is_ok() {
-            let what = "a reduction was given up before its end".to_owned();
+            let what = "a reduction was dropped before it finished".to_owned();
             self.group.fail(Error::Invalid { what });
         }
     }
 }
 
-/// Takes a failure of the kernels for one of the device.
-fn of_device(result: Result<(), String>) -> Result<(), Error> {
+/// Converts a kernel failure into a device error.
+fn device_error(result: Result<(), String>) -> Result<(), Error> {
     result.map_err(|what| Error::Device { what })
 }

@@ -1,4 +1,4 @@
-//! The self-check over host memory, and a death while a transfer waits.
+//! Tests of transfers over host memory: the self-test, collectives, aborts and connection failures.
 
 use std::net::Ipv4Addr;
 use std::sync::Barrier;
@@ -11,7 +11,7 @@ use crate::device::{Add, DeviceGroup, Kernels};
 
 const LOCAL: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 
-/// Buffers of this process, whose addresses are handed out.
+/// Buffers in this process whose addresses serve as device addresses.
 #[derive(Default)]
 struct Memory {
     buffers: Vec<Vec<f32>>,
@@ -72,14 +72,14 @@ impl Rig for Memory {
             detect: Duration::from_secs(30),
             refuses: false,
         };
-        // SAFETY: the regions are of buffers that live as long as this does, and each is used by one
-        // thread at a time.
+        // SAFETY: the regions refer to buffers that live as long as `self`, and only one thread
+        // uses each at a time.
         let bulk = unsafe { connect(group, &options, deadline) }?;
         Ok(bulk.map(|bulk| Box::new(bulk) as Box<dyn Bulk>))
     }
 
     fn name(&self) -> String {
-        "buffers of this process".to_owned()
+        "process-local buffers".to_owned()
     }
 
     fn die(&mut self, group: DeviceGroup) {
@@ -89,7 +89,7 @@ impl Rig for Memory {
 
 fn check(size: u32) -> Vec<Result<Report, CheckError>> {
     let options = CheckOptions {
-        // The last is longer than a piece, and than all that may be queued for one receiver.
+        // The last size exceeds both a piece and the queue capacity for one receiver.
         sizes: vec![1000, 300_000, 1 << 21],
         num_repeats: 3,
         bucket_elements: 1 << 19,
@@ -102,7 +102,7 @@ fn check(size: u32) -> Vec<Result<Report, CheckError>> {
 }
 
 #[test]
-fn sums_are_right_and_a_death_ends_them() {
+fn sums_are_correct_and_a_crash_is_detected() {
     for size in [2, 3] {
         for (rank, report) in (0..size).zip(check(size)) {
             let report = report.unwrap_or_else(|error| panic!("rank {rank} of {size}: {error:?}"));
@@ -111,7 +111,7 @@ fn sums_are_right_and_a_death_ends_them() {
     }
 }
 
-/// Each rank's bulk, in a world of `size`, driven by `drive` on a thread of its own.
+/// Calls `drive` with each rank's [`HostBulk`] on a separate thread, in a world of `size` ranks.
 fn with_bulks(size: u32, drive: impl Fn(RankId, &mut HostBulk) + Sync) {
     let groups = crate::memory::groups(
         muster_cluster::History(1),
@@ -129,11 +129,11 @@ fn with_bulks(size: u32, drive: impl Fn(RankId, &mut HostBulk) + Sync) {
                     refuses: false,
                 };
                 let rank = group.world().rank;
-                // SAFETY: the buffers outlive the transfers, which are waited for.
+                // SAFETY: the buffers outlive the transfers, because the tests wait for them.
                 let bulk = unsafe { connect(&mut group, &options, Duration::from_secs(30)) };
                 drive(
                     rank,
-                    &mut bulk.expect("all are here").expect("several ranks"),
+                    &mut bulk.expect("all ranks connect").expect("several ranks"),
                 );
             });
         }
@@ -148,7 +148,7 @@ fn region(values: &mut [f32]) -> Region {
 }
 
 #[test]
-fn a_scatter_gives_each_rank_its_part_and_a_gather_all_of_them() {
+fn reduce_scatter_then_all_gather_yields_the_full_sum() {
     with_bulks(3, |rank, bulk| {
         let mine = rank.0 as f32;
         let mut input: Vec<f32> = (0_u8..6).map(|at| f32::from(at) + 10.0 * mine).collect();
@@ -162,7 +162,7 @@ fn a_scatter_gives_each_rank_its_part_and_a_gather_all_of_them() {
             output: region(&mut all),
         };
         for transfer in [scatter, gather] {
-            let ticket = bulk.begin(transfer).expect("it is connected");
+            let ticket = bulk.begin(transfer).expect("the ranks are connected");
             let is_complete = bulk.wait(ticket, Duration::from_secs(30));
             assert_eq!(is_complete, Ok(true));
         }
@@ -172,19 +172,19 @@ fn a_scatter_gives_each_rank_its_part_and_a_gather_all_of_them() {
 }
 
 #[test]
-fn an_abort_frees_the_regions_of_a_transfer_that_waits() {
+fn abort_releases_the_regions_of_a_blocked_transfer() {
     let both_wait = Barrier::new(2);
     with_bulks(2, |rank, bulk| {
         let mut into = vec![0.0; 8];
         let from = RankId(1 - rank.0);
-        // Neither sends.
+        // Neither rank sends anything.
         let legs = vec![Leg::Receive {
             from,
             into: region(&mut into),
         }];
         let ticket = bulk.begin(Transfer::Exchange(legs)).expect("connected");
         assert_eq!(bulk.wait(ticket, Duration::ZERO), Ok(false));
-        // An abort is heard by the other rank, too.
+        // An abort also affects the other rank, so both must get here first.
         both_wait.wait();
         assert!(bulk.abort(Duration::from_secs(30)));
         assert!(bulk.wait(ticket, Duration::ZERO).is_err());
@@ -192,13 +192,13 @@ fn an_abort_frees_the_regions_of_a_transfer_that_waits() {
 }
 
 #[test]
-fn where_one_rank_is_not_reached_all_go_on_without_devices() {
+fn unreachable_rank_fails_device_connect_but_group_stays_usable() {
     let groups =
         crate::memory::groups(muster_cluster::History(1), muster_cluster::Generation(1), 3);
     thread::scope(|scope| {
         for mut group in groups {
             scope.spawn(move || {
-                // Rank 2 knows another token, and so is a stranger to the others.
+                // Rank 2 has a different token, so the others reject it.
                 let token = match group.world().rank {
                     RankId(2) => Token(*b"another of tests"),
                     _ => Token(*b"vectors of tests"),
@@ -211,7 +211,7 @@ fn where_one_rank_is_not_reached_all_go_on_without_devices() {
                 };
                 // SAFETY: nothing is transferred.
                 let refused = unsafe { connect(&mut group, &options, Duration::from_secs(10)) };
-                let refused = refused.expect_err("two ranks that do not know the third");
+                let refused = refused.expect_err("two ranks reject the third");
                 assert!(matches!(refused, Error::Device { .. }), "{refused:?}");
                 let all = group.all_gather(vec![1], Duration::from_secs(30));
                 assert_eq!(all, Ok(vec![vec![1]; 3]));

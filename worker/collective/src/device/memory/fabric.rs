@@ -1,4 +1,4 @@
-//! The connections among the devices of the double: matches the transfers that ranks begin, and copies.
+//! The interconnect between fake devices, which matches the ranks' transfers and copies the data.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
@@ -11,7 +11,7 @@ use crate::device::Region;
 use crate::device::bulk::{BulkError, Leg, Transfer};
 use crate::membership::Membership;
 
-/// The connections of one world of devices, with methods by which tests inject faults. Clones are
+/// The interconnect of one world of fake devices, with methods for fault injection. Clones refer to
 /// the same fabric.
 #[derive(Clone, Debug)]
 pub struct Fabric {
@@ -29,27 +29,27 @@ struct State {
     ports: Vec<Port>,
 }
 
-/// One rank's end of the connections.
+/// One rank's endpoint in the fabric.
 #[derive(Debug)]
 struct Port {
     device: Device,
-    /// The transfers that have begun and are not complete, in order.
+    /// The started but incomplete transfers, in order.
     queue: VecDeque<Pending>,
     num_begun: u64,
     num_completed: u64,
     failure: Option<BulkError>,
-    /// Whether the rank itself has ended its communicator.
+    /// Whether the rank has shut down its communicator.
     is_ended: bool,
-    /// Whether a test lets nothing in or out.
+    /// Whether a test has blocked all traffic to and from the rank.
     is_held: bool,
-    /// Whether an abort finds the memory still in use.
+    /// Whether memory remains in use after an abort.
     is_stuck: bool,
 }
 
 #[derive(Debug)]
 struct Pending {
     transfer: Transfer,
-    /// By leg of an exchange: whether it is done.
+    /// For each leg of an exchange, whether it is done.
     done: Vec<bool>,
 }
 
@@ -76,27 +76,27 @@ impl Fabric {
         }
     }
 
-    /// Lets nothing in or out of a rank until [`Self::release`], as if it were slow or dead.
+    /// Blocks all traffic to and from a rank until [`Self::release`], as if it were slow or dead.
     pub fn hold(&self, rank: RankId) {
         self.with(rank, |port| port.is_held = true);
     }
 
-    /// Ends a [`Self::hold`].
+    /// Undoes [`Self::hold`].
     pub fn release(&self, rank: RankId) {
         self.with(rank, |port| port.is_held = false);
     }
 
-    /// Has the library of a rank fail with these words.
+    /// Makes a rank's communication library fail with the message `what`.
     pub fn fail(&self, rank: RankId, what: &str) {
         self.with(rank, |port| port.failure = Some(BulkError::new(what)));
     }
 
-    /// Has an abort of a rank find its memory still in use, as with a device that no longer answers.
+    /// Makes a rank's abort leave its memory in use, as with an unresponsive device.
     pub fn jam(&self, rank: RankId) {
         self.with(rank, |port| port.is_stuck = true);
     }
 
-    /// How many transfers a rank has begun.
+    /// Returns the number of transfers that a rank has started.
     #[must_use]
     pub fn num_begun(&self, rank: RankId) -> u64 {
         let state = self.lock();
@@ -154,7 +154,7 @@ impl Fabric {
     }
 
     pub(super) fn close(&self, rank: RankId) {
-        // All transfers that have begun are complete, so that no other rank waits for this one any more.
+        // All started transfers are complete, so no other rank is waiting for this one.
         self.with(rank, |port| port.is_ended = true);
     }
 
@@ -198,12 +198,12 @@ impl Port {
     fn check(&self) -> Result<(), BulkError> {
         match &self.failure {
             Some(failure) => Err(failure.clone()),
-            None if self.is_ended => Err(BulkError::new("this communicator was ended")),
+            None if self.is_ended => Err(BulkError::new("the communicator was shut down")),
             None => Ok(()),
         }
     }
 
-    /// The legs of the exchange at the head of the queue.
+    /// Returns the legs of the exchange at the head of the queue.
     fn legs(&self) -> &[Leg] {
         match self.queue.front() {
             Some(Pending {
@@ -214,7 +214,7 @@ impl Port {
         }
     }
 
-    /// The first leg that is not done and for which `wanted` returns a region.
+    /// Returns the first unfinished leg for which `wanted` returns a region.
     fn first(&self, wanted: impl Fn(&Leg) -> Option<Region>) -> Option<(usize, Region)> {
         let done = self.queue.front().map_or(&[][..], |pending| &pending.done);
         let mut legs = self.legs().iter().zip(done).enumerate();
@@ -232,8 +232,8 @@ impl Port {
 }
 
 impl State {
-    /// Copies the values that one rank sends and another receives; returns whether there were any.
-    /// An exchange without legs counts, since it is complete.
+    /// Copies the data of matching sends and receives, and returns whether there were any. An empty
+    /// exchange counts as a match because it is already complete.
     fn match_legs(&mut self) -> bool {
         let is_empty = |port: &Port| {
             let head = port.queue.front().map(|pending| &pending.transfer);
@@ -271,7 +271,7 @@ impl State {
         has_matched
     }
 
-    /// Completes the collective that every rank is at; returns whether there is one.
+    /// Completes a collective if it is at the head of every rank's queue. Returns whether it did.
     fn match_collective(&mut self) -> bool {
         let head = |port: &Port| {
             let pending = port.queue.front().filter(|_| port.is_open())?;
@@ -315,7 +315,7 @@ impl State {
         }
         let whole = match kind {
             2 => inputs.concat(),
-            // From the last rank on, so that the order differs from the tree's.
+            // Add in reverse rank order, so that the order differs from the tree's.
             _ => inputs
                 .into_iter()
                 .rev()
@@ -334,7 +334,8 @@ impl State {
             } else {
                 Some(&whole[..])
             };
-            let part = part.ok_or_else(|| BulkError::new("the parts are longer than the whole"))?;
+            let part = part
+                .ok_or_else(|| BulkError::new("the outputs together are longer than the input"))?;
             port.device.write(*output, part)?;
             start = end;
         }

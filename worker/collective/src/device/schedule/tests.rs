@@ -1,5 +1,5 @@
-//! The properties of a schedule: every element of every sum goes to its one owner, both ranks of a
-//! move list it alike, and the additions are the tree's.
+//! Property tests for schedules: every element of every sum is sent to exactly one owner, sender
+//! and receiver agree on each move, and the additions follow the tree.
 
 use proptest::prelude::*;
 
@@ -7,9 +7,9 @@ use super::*;
 use crate::membership::Membership;
 use crate::testing::{bits, tree_sum};
 
-/// The holdings by rank, where rank `of[shard]` has the shard.
+/// Returns each rank's holdings, given that rank `of[shard]` holds `shard`.
 fn holdings(size: u32, of: &[u32]) -> Vec<Vec<Run>> {
-    let num_shards = u32::try_from(of.len()).expect("a few");
+    let num_shards = u32::try_from(of.len()).expect("the shard count fits in a u32");
     let held = |rank: u32| {
         let shards = (0..).zip(of).filter(|(_, holder)| **holder == rank);
         let shards: Vec<Run> = shards.map(|(at, _)| Run::new(at, at + 1)).collect();
@@ -18,7 +18,7 @@ fn holdings(size: u32, of: &[u32]) -> Vec<Vec<Run>> {
     (0..size).map(held).collect()
 }
 
-/// The size of a world, the holder of each shard, the length of the arena and that of a bucket.
+/// Generates a world size, the holder of each shard, an arena length and a bucket length.
 fn worlds() -> impl Strategy<Value = (u32, Vec<u32>, usize, usize)> {
     let shards =
         (1u32..9).prop_flat_map(|size| (Just(size), prop::collection::vec(0..size, 1..20)));
@@ -27,13 +27,13 @@ fn worlds() -> impl Strategy<Value = (u32, Vec<u32>, usize, usize)> {
 }
 
 fn schedule((size, of, num_elements, bucket): &(u32, Vec<u32>, usize, usize)) -> Schedule {
-    let num_shards = u32::try_from(of.len()).expect("a few");
+    let num_shards = u32::try_from(of.len()).expect("the shard count fits in a u32");
     let held = holdings(*size, of);
     let schedule = Schedule::new(*size, num_shards, *num_elements, *bucket, &held);
     schedule.expect("every shard has one holder")
 }
 
-/// The moves from one rank to another, in the order of a list.
+/// Returns the moves from `from` to `to`, in list order.
 fn between(moves: &[Move], from: RankId, to: RankId) -> Vec<Move> {
     let moves = moves.iter().filter(|one| one.from == from && one.to == to);
     moves.cloned().collect()
@@ -43,7 +43,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(200))]
 
     #[test]
-    fn buckets_tile_the_arena_and_chunks_their_buckets(world in worlds()) {
+    fn buckets_tile_the_arena_and_chunks_tile_their_bucket(world in worlds()) {
         let schedule = schedule(&world);
         let mut next = 0;
         for bucket in 0..schedule.num_buckets() {
@@ -62,7 +62,7 @@ proptest! {
     }
 
     #[test]
-    fn both_ends_list_a_journey_alike_and_each_part_goes_to_its_owner_once(world in worlds()) {
+    fn both_ends_agree_on_moves_and_each_part_reaches_its_owner_once(world in worlds()) {
         let schedule = schedule(&world);
         let ranks = || (0..world.0).map(RankId);
         for bucket in 0..schedule.num_buckets() {
@@ -74,14 +74,14 @@ proptest! {
                 };
                 let expected: Vec<Move> = schedule
                     .leaves_of(from)
-                    .map(Cargo::Leaf)
-                    .map(|cargo| Move { from, to, cargo, range: schedule.chunk(bucket, to) })
+                    .map(Payload::Leaf)
+                    .map(|payload| Move { from, to, payload, range: schedule.chunk(bucket, to) })
                     .filter(|one| from != to && !one.range.is_empty())
                     .collect();
                 prop_assert_eq!(of(&scatters, from), expected.clone());
                 prop_assert_eq!(of(&scatters, to), expected);
-                let cargo = Cargo::Total;
-                let total = Move { from, to, cargo, range: schedule.chunk(bucket, from) };
+                let payload = Payload::Total;
+                let total = Move { from, to, payload, range: schedule.chunk(bucket, from) };
                 let expected: Vec<Move> = [total]
                     .into_iter()
                     .filter(|one| from != to && !one.range.is_empty())
@@ -103,7 +103,7 @@ proptest! {
     }
 
     #[test]
-    fn the_additions_give_the_bits_of_the_plain_tree_sum(world in worlds()) {
+    fn additions_match_the_reference_tree_sum_bitwise(world in worlds()) {
         let schedule = schedule(&world);
         let leaves = schedule.leaves().iter().map(|(run, _)| tree_sum(*run, 50));
         let mut values: Vec<Vec<f32>> = leaves.collect();
@@ -115,15 +115,15 @@ proptest! {
                 *left += right;
             }
         }
-        let num_shards = u32::try_from(world.1.len()).expect("a few");
+        let num_shards = u32::try_from(world.1.len()).expect("the shard count fits in a u32");
         prop_assert_eq!(bits(&values[0]), bits(&tree_sum(Run::new(0, num_shards), 50)));
         prop_assert!(values[1..].iter().all(Vec::is_empty), "every sum is used");
     }
 }
 
 #[test]
-fn a_schedule_in_words() {
-    // Three ranks, five shards: 0..2 with rank 0, 2 and 4 with rank 1, 3 with rank 2.
+fn schedule_for_a_small_example() {
+    // Three ranks, five shards: rank 0 holds 0..2, rank 1 holds 2 and 4, and rank 2 holds 3.
     let of = [0, 0, 1, 2, 1];
     let schedule = schedule(&(3, of.to_vec(), 6 * BLOCK_ELEMENTS + 5, 4 * BLOCK_ELEMENTS));
     let leaves: Vec<String> = schedule
@@ -148,7 +148,7 @@ fn a_schedule_in_words() {
     assert_eq!(chunks, [block(0, 1), block(1, 2), block(2, 4)]);
     let last = schedule.chunk(1, RankId(2));
     assert_eq!(last, 6 * BLOCK_ELEMENTS..6 * BLOCK_ELEMENTS + 5);
-    // Rank 0 receives three parts of a block, twice.
+    // Rank 0 receives three parts of one block each, for each of two in-flight buckets.
     let of_rank_0 = schedule.scratch_elements(RankId(0), Mode::Canonical);
     assert_eq!(of_rank_0, 2 * 3 * BLOCK_ELEMENTS);
     assert_eq!(schedule.scratch_elements(RankId(0), Mode::Fast), 0);
@@ -157,15 +157,16 @@ fn a_schedule_in_words() {
 }
 
 #[test]
-fn impossible_schedules_are_refused_in_words() {
+fn invalid_schedules_are_rejected_with_a_reason() {
     let whole = vec![vec![Run::new(0, 2)]];
     let refusal = |num_shards, num_elements, bucket, holdings: &[Vec<Run>]| {
-        Schedule::new(1, num_shards, num_elements, bucket, holdings).expect_err("impossible")
+        Schedule::new(1, num_shards, num_elements, bucket, holdings)
+            .expect_err("the schedule is invalid")
     };
-    assert!(refusal(2, 10, 0, &whole).contains("buckets of no elements"));
-    assert!(refusal(3, 10, 1, &whole).contains("nobody holds the shards 2..3"));
+    assert!(refusal(2, 10, 0, &whole).contains("the bucket size is zero"));
+    assert!(refusal(3, 10, 1, &whole).contains("no rank holds shards 2..3"));
     assert!(refusal(0, 10, 1, &whole).contains("at least one shard"));
-    assert!(refusal(2, usize::MAX, 1, &whole).contains("more than memory"));
+    assert!(refusal(2, usize::MAX, 1, &whole).contains("exceed the address space"));
     let endless = Schedule::new(1, 2, 10, usize::MAX, &whole).expect("one bucket");
     assert_eq!(endless.num_buckets(), 1);
 }

@@ -1,25 +1,25 @@
-//! Reductions over device memory that do not succeed: by losses in every phase, by revocations,
-//! deadlines, and failures of a device.
+//! Tests of failing reductions over device memory: rank loss in every phase, revocation, timeouts
+//! and device failures.
 
 use super::*;
 
-/// The shortest deadline that is to pass in transfers, after an opening that takes its time, too.
+/// The shortest timeout that should expire during the transfers, not during the initial exchange.
 const SOON: Duration = Duration::from_secs(1);
 
-/// A rank's part in a fabric, with a fault after some transfers.
+/// A fake transfer backend that injects a fault after a given number of transfers.
 #[derive(Debug)]
 struct FaultyBulk {
     inner: MemoryBulk,
-    /// How many transfers come before the fault.
+    /// The number of transfers left before the fault.
     num_left: u32,
     fault: Fault,
 }
 
 #[derive(Debug)]
 enum Fault {
-    /// The rank's generation is revoked; the test then treats the rank as dead.
+    /// Revokes the rank's generation. The test then treats the rank as crashed.
     Revoke(Revoker),
-    /// The rank's library fails with this message.
+    /// Makes the rank's communication library fail with this message.
     Fail(&'static str),
 }
 
@@ -61,7 +61,7 @@ impl Bulk for FaultyBulk {
     }
 }
 
-/// Joins a rank that has a fault after so many transfers.
+/// Builds the device group of a rank that hits `fault` after `num_left` transfers.
 fn join_faulty(rig: Rig, num_left: u32, fault: Fault) -> (DeviceGroup, Device) {
     let bulk = FaultyBulk {
         inner: rig.bulk,
@@ -69,7 +69,7 @@ fn join_faulty(rig: Rig, num_left: u32, fault: Fault) -> (DeviceGroup, Device) {
         fault,
     };
     let group = DeviceGroup::new(rig.group, Some(Box::new(bulk)));
-    (group.expect("it has what it needs"), rig.device)
+    (group.expect("the group has a communicator"), rig.device)
 }
 
 #[track_caller]
@@ -83,21 +83,21 @@ fn assert_lost_rank_1(error: &Error) {
     }
 }
 
-pub(in super::super) fn a_device_rank_that_dies_in_any_phase_is_named_and_its_shards_are_salvaged(
-    driver: Driver,
-) {
-    // Three buckets: of the canonical mode three scatters and three gathers, of the fast one three
-    // all-reduces. Dead at the first, between any two, and when it has all but the notes.
+pub(in super::super) fn device_rank_crash_in_any_phase_is_reported_and_recovered(driver: Driver) {
+    // Three buckets take three scatters and three gathers in canonical mode, or three all-reduces
+    // in fast mode. Crash at the first transfer, between any two, and just before the note
+    // exchange.
     for num_left in 0..=6 {
-        dies_and_is_salvaged(driver, Mode::Canonical, num_left);
+        crashes_and_recovers(driver, Mode::Canonical, num_left);
     }
     for num_left in 0..=3 {
-        dies_and_is_salvaged(driver, Mode::Fast, num_left);
+        crashes_and_recovers(driver, Mode::Fast, num_left);
     }
 }
 
-/// Rank 1 of four dies after so many transfers; the others finish the step in a new generation.
-fn dies_and_is_salvaged(driver: Driver, mode: Mode, num_left: u32) {
+/// Crashes rank 1 of four after `num_left` transfers. The others finish the step in a new
+/// generation.
+fn crashes_and_recovers(driver: Driver, mode: Mode, num_left: u32) {
     let run = |start, end| Run::new(start, end);
     let of = |start, end| vec![run(start, end)];
     let shards = [of(0, 2), of(2, 4), of(4, 6), of(6, 8)];
@@ -116,17 +116,16 @@ fn dies_and_is_salvaged(driver: Driver, mode: Mode, num_left: u32) {
         let begun = Instant::now();
         let error = group.all_reduce(operation.clone(), Vec::new(), &mut device, TIMEOUT);
         let error = error.expect_err("a rank is missing");
-        assert!(begun.elapsed() < PROMPT, "it took {:?}", begun.elapsed());
+        assert!(begun.elapsed() < PROMPT, "took {:?}", begun.elapsed());
         assert_lost_rank_1(&error);
         let again = group.all_reduce(operation.clone(), Vec::new(), &mut device, TIMEOUT);
-        assert_eq!(again, Err(error), "it stays so");
-        assert_whole(&device, &operation);
+        assert_eq!(again, Err(error), "the error persists");
+        assert_unmodified(&device, &operation);
         Some((device, operation))
     });
     let survivors: Vec<_> = survivors.into_iter().flatten().collect();
     let devices: Vec<Device> = survivors.iter().map(|(device, _)| device.clone()).collect();
-    // The sums that they hold stay where they are; two ranks compute the shards of rank 1 again,
-    // one each.
+    // The survivors keep their existing sums. Two of them each recompute one of rank 1's shards.
     let shards = [of(0, 3), vec![run(3, 4), run(4, 6)], of(6, 8)];
     let holdings = [
         vec![run(0, 2), run(2, 3)],
@@ -148,11 +147,11 @@ fn dies_and_is_salvaged(driver: Driver, mode: Mode, num_left: u32) {
         let reduced = group.all_reduce(operation.clone(), note(rank, 4), &mut device, TIMEOUT);
         assert_eq!(reduced, Ok(notes(3)));
         assert_output(&device, &operation);
-        assert_whole(&device, &operation);
+        assert_unmodified(&device, &operation);
     });
 }
 
-pub(in super::super) fn a_revocation_ends_transfers_that_wait_for_a_device(driver: Driver) {
+pub(in super::super) fn revocation_interrupts_blocked_device_transfers(driver: Driver) {
     let shards = runs(6, 3);
     let (revokers, to_revoke) = mpsc::channel::<Revoker>();
     let to_revoke = Mutex::new(to_revoke);
@@ -163,32 +162,35 @@ pub(in super::super) fn a_revocation_ends_transfers_that_wait_for_a_device(drive
             let operation = device_operation(&device, rank, mode, 6, &shards, LONG);
             let mut running = group
                 .begin(operation.clone(), TIMEOUT)
-                .expect("all are there");
+                .expect("all ranks take part");
             if rank == RankId(1) {
-                // Rank 1 begins nothing, so that the others wait until it revokes their generation.
+                // Rank 1 starts no transfer, so the others wait until it revokes their generation.
                 for _ in 0..2 {
                     let revokers = to_revoke.lock().expect("no panic");
                     let revoker = revokers.recv_timeout(TIMEOUT);
-                    revoker.expect("every rank tells its revoker").revoke();
+                    revoker.expect("every rank sends its revoker").revoke();
                 }
                 drop(running);
                 return;
             }
             assert_eq!(running.start_next(&mut device), Ok(true));
-            revokers.send(running.revoker()).expect("rank 1 listens");
+            revokers
+                .send(running.revoker())
+                .expect("rank 1 is receiving");
             let begun = Instant::now();
             assert_eq!(running.finish(Vec::new(), &mut device), Err(Error::Revoked));
-            assert!(begun.elapsed() < PROMPT, "it took {:?}", begun.elapsed());
+            assert!(begun.elapsed() < PROMPT, "took {:?}", begun.elapsed());
             assert!(fabric.num_begun(rank) > 0);
-            assert_whole(&device, &operation);
+            assert_unmodified(&device, &operation);
         });
     }
 }
 
-pub(in super::super) fn a_deadline_ends_transfers_that_wait_for_a_device(driver: Driver) {
+pub(in super::super) fn timeout_interrupts_blocked_device_transfers(driver: Driver) {
     let shards = runs(6, 3);
-    // A rank that is not there at all is named; one whose device is slow is not, for all answer.
-    in_some_time(SOON, |soon| {
+    // An absent rank is named in the error. A rank with a slow device is not, because all ranks
+    // respond.
+    with_growing_timeout(SOON, |soon| {
         let mut all = rigs(driver, Generation(1), &devices(3));
         let _idle = all.remove(1);
         let errors = on_rigs(all, |rig| {
@@ -199,21 +201,21 @@ pub(in super::super) fn a_deadline_ends_transfers_that_wait_for_a_device(driver:
         });
         let waiting_for = vec![RankId(1)];
         let missing = Err(Error::TimedOut { waiting_for });
-        let is_so = errors.iter().all(|error| *error == missing);
-        is_so.then_some(()).ok_or_else(|| format!("{errors:?}"))
+        let all_match = errors.iter().all(|error| *error == missing);
+        all_match.then_some(()).ok_or_else(|| format!("{errors:?}"))
     });
-    in_some_time(SOON, |soon| {
+    with_growing_timeout(SOON, |soon| {
         let ranks = on_rigs(rigs(driver, Generation(2), &devices(3)), |rig| {
             let rank = rig.world().rank;
             let (mut group, mut device, fabric) = rig.join();
             fabric.hold(RankId(1));
             let operation = device_operation(&device, rank, Mode::Canonical, 6, &shards, LONG);
-            group.group().barrier(TIMEOUT).expect("all are there");
+            group.group().barrier(TIMEOUT).expect("all ranks take part");
             let error = group.all_reduce(operation.clone(), Vec::new(), &mut device, soon);
-            assert_whole(&device, &operation);
-            match error.expect_err("nothing gets through") {
+            assert_unmodified(&device, &operation);
+            match error.expect_err("all transfers are blocked") {
                 Error::TimedOut { waiting_for } if waiting_for.is_empty() => Ok(()),
-                // Another rank's deadline was a moment earlier.
+                // Another rank timed out slightly earlier.
                 Error::PeerLost {
                     reason: LossReason::GaveUp,
                     ..
@@ -225,23 +227,24 @@ pub(in super::super) fn a_deadline_ends_transfers_that_wait_for_a_device(driver:
     });
 }
 
-pub(in super::super) fn a_library_that_fails_is_told_apart_from_a_lost_rank(driver: Driver) {
+pub(in super::super) fn library_failure_is_distinguished_from_a_lost_rank(driver: Driver) {
     let shards = runs(6, 3);
-    let words = "unhandled cuda error (run with NCCL_DEBUG=INFO for details)";
-    // Rank 2's library fails by itself: it waits for an explanation for a while.
+    let message = "unhandled cuda error (run with NCCL_DEBUG=INFO for details)";
+    // Rank 2's library fails spontaneously, so the rank first waits for the group to report a
+    // cause.
     on_rigs(rigs(driver, Generation(1), &devices(3)), |rig| {
         let rank = rig.world().rank;
         let operation = device_operation(&rig.device, rank, Mode::Canonical, 6, &shards, LONG);
         if rank == RankId(2) {
-            let (mut group, mut device) = join_faulty(rig, 1, Fault::Fail(words));
-            group.group().barrier(TIMEOUT).expect("all are there");
+            let (mut group, mut device) = join_faulty(rig, 1, Fault::Fail(message));
+            group.group().barrier(TIMEOUT).expect("all ranks take part");
             let error = group.all_reduce(operation, Vec::new(), &mut device, TIMEOUT);
-            let what = words.to_owned();
+            let what = message.to_owned();
             assert_eq!(error, Err(Error::Device { what }));
             return;
         }
         let (mut group, mut device, _) = rig.join();
-        group.group().barrier(TIMEOUT).expect("all are there");
+        group.group().barrier(TIMEOUT).expect("all ranks take part");
         let error = group.all_reduce(operation, Vec::new(), &mut device, TIMEOUT);
         match error.expect_err("rank 2 fails") {
             Error::PeerLost { rank, reason } => {
@@ -253,7 +256,7 @@ pub(in super::super) fn a_library_that_fails_is_told_apart_from_a_lost_rank(driv
             other => panic!("{other:?}"),
         }
     });
-    // Rank 1 dies, and the others' libraries notice before their connections do.
+    // Rank 1 crashes, and the other ranks' libraries notice before their connections do.
     on_rigs(rigs(driver, Generation(2), &devices(3)), |rig| {
         let rank = rig.world().rank;
         let operation = device_operation(&rig.device, rank, Mode::Canonical, 6, &shards, LONG);
@@ -261,9 +264,9 @@ pub(in super::super) fn a_library_that_fails_is_told_apart_from_a_lost_rank(driv
         let (mut group, mut device, _) = rig.join();
         let running = group
             .begin(operation, TIMEOUT)
-            .expect("all ranks are there");
+            .expect("all ranks take part");
         if rank == RankId(1) {
-            // Rank 1 lives until the others wait for it.
+            // Rank 1 stays alive until the others are waiting for it.
             while [0, 2]
                 .iter()
                 .any(|peer| fabric.num_begun(RankId(*peer)) == 0)
@@ -281,7 +284,7 @@ pub(in super::super) fn a_library_that_fails_is_told_apart_from_a_lost_rank(driv
     });
 }
 
-pub(in super::super) fn memory_that_is_not_let_go_ends_the_process(driver: Driver) {
+pub(in super::super) fn unreleased_memory_is_reported_as_stuck(driver: Driver) {
     let shards = runs(6, 2);
     on_rigs(rigs(driver, Generation(1), &devices(2)), |rig| {
         let rank = rig.world().rank;
@@ -291,13 +294,13 @@ pub(in super::super) fn memory_that_is_not_let_go_ends_the_process(driver: Drive
         let operation = device_operation(&device, rank, Mode::Canonical, 6, &shards, LONG);
         let soon = Duration::from_millis(100);
         let error = group.all_reduce(operation, Vec::new(), &mut device, soon);
-        let error = error.expect_err("nothing gets through");
-        let is_told = matches!(error, Error::Stuck { .. });
-        assert_eq!(is_told, rank == RankId(0), "{error:?}");
+        let error = error.expect_err("all transfers are blocked");
+        let is_stuck = matches!(error, Error::Stuck { .. });
+        assert_eq!(is_stuck, rank == RankId(0), "{error:?}");
     });
 }
 
-pub(in super::super) fn a_reduction_that_is_given_up_fails_the_group(driver: Driver) {
+pub(in super::super) fn dropped_reduction_fails_the_group(driver: Driver) {
     let shards = runs(6, 2);
     on_rigs(rigs(driver, Generation(1), &devices(2)), |rig| {
         let rank = rig.world().rank;
@@ -305,7 +308,7 @@ pub(in super::super) fn a_reduction_that_is_given_up_fails_the_group(driver: Dri
         let operation = device_operation(&device, rank, Mode::Canonical, 6, &shards, LONG);
         let running = group
             .begin(operation, TIMEOUT)
-            .expect("all ranks are there");
+            .expect("all ranks take part");
         if rank == RankId(0) {
             drop(running);
             let error = group.group().barrier(TIMEOUT);
@@ -321,8 +324,8 @@ pub(in super::super) fn a_reduction_that_is_given_up_fails_the_group(driver: Dri
     });
 }
 
-pub(in super::super) fn kernels_that_fail_are_a_failure_of_the_device(driver: Driver) {
-    /// Sums nothing.
+pub(in super::super) fn kernel_failure_is_a_device_error(driver: Driver) {
+    /// Kernels whose `sum` always fails.
     struct Broken;
 
     impl Kernels for Broken {

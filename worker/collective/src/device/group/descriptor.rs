@@ -1,7 +1,7 @@
-//! The message in which each rank says what it is about to reduce, before a reduction begins.
+//! The descriptor that all ranks exchange and compare before a device reduction starts.
 //!
-//! Transfers between devices carry no headers. Two ranks that meant different operations would wait
-//! for each other for ever, or add up what does not belong together; so they compare first.
+//! Transfers between devices have no headers. Without this check, ranks that run different
+//! operations would deadlock or sum unrelated data.
 
 use crate::error::Error;
 use crate::membership::Membership;
@@ -9,21 +9,21 @@ use crate::membership::Membership;
 use super::running::Plan;
 use crate::device::Mode;
 
-/// The description of an operation, which must be the same at all ranks.
+/// The description of an operation, which must be the same on all ranks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Opening {
+pub(super) struct Descriptor {
     step: u64,
     num_elements: u64,
     bucket_elements: u64,
     num_shards: u32,
     mode: u8,
-    /// A hash over which rank holds which subtree.
+    /// A hash of the assignment of subtrees to ranks.
     holdings: [u8; 16],
 }
 
 const BYTES: usize = 8 + 8 + 8 + 4 + 1 + 16;
 
-impl Opening {
+impl Descriptor {
     pub(super) fn of(plan: &Plan) -> Self {
         let operation = plan.operation();
         let mut hasher = blake3::Hasher::new();
@@ -74,22 +74,23 @@ impl Opening {
         })
     }
 
-    /// How `theirs` differs from this operation, in words; `None` where they are the same.
+    /// Describes how `theirs` differs from this operation, or returns `None` if they are equal.
     fn difference(&self, theirs: &Self) -> Option<String> {
-        let told = |what: &str, theirs: &dyn std::fmt::Display, ours: &dyn std::fmt::Display| {
-            format!("it is at {what} {theirs} where this rank is at {what} {ours}")
-        };
+        let mismatch =
+            |what: &str, theirs: &dyn std::fmt::Display, ours: &dyn std::fmt::Display| {
+                format!("it is at {what} {theirs}, but this rank is at {what} {ours}")
+            };
         let (step, num_elements) = (theirs.step, theirs.num_elements);
         if step != self.step {
-            Some(told("step", &step, &self.step))
+            Some(mismatch("step", &step, &self.step))
         } else if num_elements != self.num_elements {
             let ours = self.num_elements;
             Some(format!(
-                "it reduces {num_elements} elements where this rank reduces {ours}"
+                "it reduces {num_elements} elements, but this rank reduces {ours}"
             ))
         } else if theirs != self {
             Some(format!(
-                "it reduces in another way: {theirs:?} where this rank has {self:?}"
+                "its reduction settings differ: {theirs:?}, but this rank has {self:?}"
             ))
         } else {
             None
@@ -97,14 +98,14 @@ impl Opening {
     }
 }
 
-/// Compares the messages of all ranks, by rank.
-pub(super) fn agree(plan: &Plan, openings: &[Vec<u8>]) -> Result<(), Error> {
-    let ours = Opening::of(plan);
-    for (rank, bytes) in plan.membership().ranks().zip(openings) {
-        let what = match Opening::from_bytes(bytes) {
+/// Checks the descriptors of all ranks, given in rank order, against this rank's plan.
+pub(super) fn agree(plan: &Plan, descriptors: &[Vec<u8>]) -> Result<(), Error> {
+    let ours = Descriptor::of(plan);
+    for (rank, bytes) in plan.membership().ranks().zip(descriptors) {
+        let what = match Descriptor::from_bytes(bytes) {
             Some(theirs) => ours.difference(&theirs),
             None => Some(format!(
-                "{} bytes that open no reduction over device memory",
+                "received {} bytes that are not a device reduction descriptor",
                 bytes.len()
             )),
         };
@@ -112,6 +113,6 @@ pub(super) fn agree(plan: &Plan, openings: &[Vec<u8>]) -> Result<(), Error> {
             return Err(Error::Protocol { rank, what });
         }
     }
-    debug_assert_eq!(openings.len(), Membership::len(&plan.membership()));
+    debug_assert_eq!(descriptors.len(), Membership::len(&plan.membership()));
     Ok(())
 }
