@@ -1,7 +1,7 @@
-//! The jobs that are over, each as the bytes that a snapshot has of it. They are most of the jobs
-//! of a cluster, are hardly ever asked for, and take a third of the memory as bytes. A job comes
-//! back into the state when an entry of the log names it, and is decoded whenever somebody asks to
-//! see it.
+//! The archive of ended jobs, each stored in its snapshot encoding. Most jobs in a cluster have
+//! ended and are rarely accessed, and the encoded form takes a third of the memory. A job moves
+//! back into the state when a log entry refers to it, and is decoded on demand when a client views
+//! it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,22 +14,22 @@ use muster_proto::v1;
 
 use crate::job_progress::JobProgress;
 
-/// Jobs that are over. Copies share their bytes.
+/// Ended jobs. Clones share the encoded bytes.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Archive {
     jobs: BTreeMap<JobName, ArchivedJob>,
 }
 
-/// One job that is over.
+/// An ended job in encoded form.
 #[derive(Clone, Debug)]
 struct ArchivedJob {
-    /// The bytes of a `JobState` message.
+    /// An encoded `JobState` message.
     state: Arc<[u8]>,
-    /// The length of the job's file of events.
+    /// The size of the job's event file.
     event_bytes: u64,
 }
 
-/// A job, and how far its events say it is.
+/// A job and the progress derived from its events.
 pub(crate) type JobAndProgress = (Arc<Job>, Arc<JobProgress>);
 
 impl Archive {
@@ -42,30 +42,31 @@ impl Archive {
         self.jobs.insert(name, archived);
     }
 
-    /// A job as it was put into the archive; `None` where it is not there. `understand` reads those that
-    /// commit 1d10ca6 wrote.
+    /// Decodes an archived job, or returns `None` if it is not in the archive. `resolve_job`
+    /// resolves jobs written by the first release (commit 1d10ca6), which stored them as text.
     ///
     /// # Errors
-    /// When its bytes are those of another version.
+    /// Returns an error if the job was encoded by an incompatible version.
     pub(crate) fn get(
         &self,
         name: &JobName,
-        understand: &Understand,
+        resolve_job: &Understand,
     ) -> Result<Option<JobAndProgress>, BadMessage> {
-        let job = self.jobs.get(name).map(|job| job.decode(understand));
+        let job = self.jobs.get(name).map(|job| job.decode(resolve_job));
         job.transpose()
     }
 
-    /// Takes a job out of the archive.
+    /// Removes a job from the archive and returns it.
     ///
     /// # Errors
-    /// When its bytes are those of another version; then it stays in the archive.
+    /// Returns an error if the job was encoded by an incompatible version. The job then stays in
+    /// the archive.
     pub(crate) fn take(
         &mut self,
         name: &JobName,
-        understand: &Understand,
+        resolve_job: &Understand,
     ) -> Result<Option<JobAndProgress>, BadMessage> {
-        let job = self.get(name, understand)?;
+        let job = self.get(name, resolve_job)?;
         self.jobs.remove(name);
         Ok(job)
     }
@@ -74,12 +75,12 @@ impl Archive {
         self.jobs.keys()
     }
 
-    /// How many bytes of events each job has.
+    /// Returns the size of each job's event file.
     pub(crate) fn event_bytes(&self) -> impl Iterator<Item = (&JobName, u64)> {
         self.jobs.iter().map(|(name, job)| (name, job.event_bytes))
     }
 
-    /// The jobs for a snapshot, by name.
+    /// Returns the jobs as snapshot messages, sorted by name.
     pub(crate) fn to_wire(&self) -> impl Iterator<Item = v1::EndedJob> {
         self.jobs.iter().map(|(name, job)| v1::EndedJob {
             name: name.to_string(),
@@ -88,9 +89,9 @@ impl Archive {
         })
     }
 
-    /// Adds a job from a snapshot. Its bytes are decoded only when somebody asks for the job, since
-    /// the snapshot's file was already checked against its hash.
-    pub(crate) fn take_in(&mut self, job: v1::EndedJob) -> Result<(), BadMessage> {
+    /// Adds a job from a snapshot. Decoding can wait until the job is accessed, because the
+    /// snapshot file was already verified against its hash.
+    pub(crate) fn insert_encoded(&mut self, job: v1::EndedJob) -> Result<(), BadMessage> {
         let archived = ArchivedJob {
             state: job.state.into(),
             event_bytes: job.event_bytes,
@@ -101,15 +102,15 @@ impl Archive {
 }
 
 impl ArchivedJob {
-    fn decode(&self, understand: &Understand) -> Result<JobAndProgress, BadMessage> {
+    fn decode(&self, resolve_job: &Understand) -> Result<JobAndProgress, BadMessage> {
         let mut state = convert::job_state_of(&self.state)?;
         let progress = state.account.take().unwrap_or_default();
-        let (_, job) = convert::job_of(state, &|submission| understand(submission, None))?;
+        let (_, job) = convert::job_of(state, &|submission| resolve_job(submission, None))?;
         Ok((Arc::new(job), Arc::new(JobProgress::of_wire(progress))))
     }
 }
 
-/// A job as its message in a snapshot.
+/// Converts a job to its snapshot message.
 pub(crate) fn state_of(name: &JobName, job: &Job, progress: &JobProgress) -> v1::JobState {
     v1::JobState {
         account: Some(progress.to_wire()),

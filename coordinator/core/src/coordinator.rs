@@ -1,8 +1,9 @@
-//! One coordinator as a machine without IO: a replica of the log, the state that the log builds,
-//! and, while it leads, the duties of a leader. A duty follows from the present state, not from the
-//! last event: after every input the leader compares the replicated state with what it observes and
-//! sends the orders that are missing, so that a new leader or a reconnected worker needs no special
-//! case.
+//! The coordinator state machine: a log replica, the state built from the log, and the leader's
+//! duties. It performs no IO.
+//!
+//! Duties are derived from the current state, not from the last event. After every input, the
+//! leader compares the replicated state with its observations and sends any missing orders. A new
+//! leader or a reconnected worker therefore needs no special handling.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -48,68 +49,68 @@ pub use options::{GENESIS_INDEX, Options};
 use pending::{Duty, PendingObservations, PendingReply};
 use send_budget::SendBudget;
 
-/// The time between two ticks, in milliseconds.
+/// The tick interval in milliseconds.
 pub const TICK_MS: u64 = 25;
 
-/// For every so many open jobs, one more tick passes between two decisions that time alone calls for.
+/// The interval between periodic decisions grows by one tick for each multiple of this many open
+/// jobs.
 const JOBS_PER_TICK: u64 = 1_000;
 
-/// The most ticks by which open jobs can put such a decision off.
-const MAX_TICKS_UNDECIDED: u64 = 8;
+/// The maximum number of ticks that open jobs can add to that interval.
+const MAX_EXTRA_TICKS: u64 = 8;
 
-/// One coordinator.
+/// The state machine of one coordinator.
 #[derive(Debug)]
 pub struct Coordinator {
-    // The replicated part, which follows from the log. Jobs that are over are in the archive alone.
+    // Replicated state, derived from the log. Ended jobs are stored only in the archive.
     state: ClusterState,
     archive: Archive,
     progress: BTreeMap<JobName, Arc<JobProgress>>,
     members: Members,
-    /// By member, what it last said of itself when it connected.
+    /// The address and disk ID that each member announced when it last connected.
     announced: BTreeMap<ReplicaId, v1::Member>,
-    // The replica.
+    // Consensus state.
     options: Options,
     replica: Replica,
     snapshots: Snapshots,
     leader: Option<ReplicaId>,
     is_leader: bool,
-    /// Whether entries were applied since the last decision that a leader must act on.
+    /// Whether entries that the leader must act on were applied since the last decision.
     is_changed: bool,
-    /// The ticks since time alone last called for a decision.
+    /// The number of ticks since the last periodic decision.
     num_ticks: u64,
-    // The leader's part. What it observed is forgotten when another coordinator leads.
+    // Leader state. Observations are discarded when leadership changes.
     timeouts: Timeouts,
     last_tick_ms: Option<u64>,
     /// The time of the last input.
     pub(crate) now: Now,
     observed: Observed,
     links: Links,
-    /// How many long messages may still be sent before the next tick.
+    /// The remaining budget for large messages in the current tick.
     send_budget: SendBudget,
     worlds: BTreeMap<JobName, WorldWatch>,
     waits: BTreeMap<JobName, Wait>,
-    /// By job, the generation that is to be closed, and how soon.
+    /// For each job, the generation to close and how urgently.
     closing: BTreeMap<JobName, (Generation, Closing)>,
-    /// The processes that do not answer, and are to be ended.
+    /// Unresponsive processes that must be killed.
     stuck: BTreeMap<JobName, BTreeSet<ProcessId>>,
     observations: PendingObservations,
-    /// Whether a decision waits until the observations before it are in the log.
+    /// Whether a decision is waiting for earlier observations to reach the log.
     is_deferred: bool,
-    /// The clients that wait, by the number of their proposal or read.
+    /// Clients waiting for a reply, keyed by proposal or read ID.
     pending_replies: BTreeMap<u64, PendingReply>,
     next_proposal: u64,
-    /// The leader's own proposals that are not applied yet, each with its number.
+    /// The proposal IDs of the leader's own proposals that have not been applied yet.
     in_flight: BTreeMap<Duty, u64>,
     num_stale_reports: u64,
 }
 
 impl Coordinator {
-    /// A coordinator, from the log that its store recovered and the snapshot that the log begins
-    /// after.
+    /// Creates a coordinator from the recovered log and the snapshot that precedes it.
     ///
     /// # Errors
-    /// When the recovered log is not one, or the snapshot is missing or of another cluster; the text
-    /// says where.
+    /// Returns an error if the recovered log is invalid, or if the snapshot is missing or belongs
+    /// to another cluster. The message locates the problem.
     pub fn new(
         options: Options,
         recovered: Recovered,
@@ -122,13 +123,13 @@ impl Coordinator {
             None if start.index <= GENESIS_INDEX => options.genesis(),
             None => {
                 return Err(format!(
-                    "its log begins behind entry {}, and there is no snapshot of it",
+                    "the log starts after entry {}, but the snapshot of that entry is missing",
                     start.index
                 ));
             }
         };
         if snapshot.cluster_id != options.cluster_id {
-            return Err("its snapshot is of another cluster".to_owned());
+            return Err("the snapshot belongs to another cluster".to_owned());
         }
         let mut from_replica = Vec::new();
         let replica = Replica::new(options.consensus(), recovered, &mut from_replica)
@@ -140,7 +141,7 @@ impl Coordinator {
             members: snapshot.members,
             announced: options.announced(),
             replica,
-            snapshots: Snapshots::behind(start.clone(), snapshot.num_bytes),
+            snapshots: Snapshots::new(start.clone(), snapshot.num_bytes),
             leader: None,
             is_leader: false,
             is_changed: false,
@@ -164,24 +165,24 @@ impl Coordinator {
             options,
         };
         coordinator.output_members(outputs);
-        coordinator.take_replica_outputs(from_replica, outputs);
+        coordinator.handle_replica_outputs(from_replica, outputs);
         Ok(coordinator)
     }
 
-    /// Sets the timeouts by which the leader decides, in place of [`Timeouts::default`].
+    /// Overrides the leader's timeouts, which default to [`Timeouts::default`].
     #[must_use]
     pub fn with_timeouts(mut self, timeouts: Timeouts) -> Self {
         self.timeouts = timeouts;
         self
     }
 
-    /// The state as applied so far, without the jobs that are over.
+    /// Returns the state applied so far, excluding ended jobs.
     #[must_use]
     pub fn state(&self) -> &ClusterState {
         &self.state
     }
 
-    /// A job, whether or not it is over; `None` where no job has this name.
+    /// Returns the job with this name, whether it is open or has ended.
     #[must_use]
     pub fn job(&self, name: &JobName) -> Option<Arc<Job>> {
         self.job_and_progress(name).map(|(job, _)| job)
@@ -193,7 +194,7 @@ impl Coordinator {
                 let progress = self.progress.get(name).cloned();
                 Some((Arc::clone(job), progress.unwrap_or_default()))
             }
-            // A job that cannot be decoded stops the coordinator only when an entry names it.
+            // An undecodable job is fatal only when a log entry refers to it.
             None => {
                 let job = self.archive.get(name, &self.options.understand);
                 job.ok().flatten()
@@ -201,14 +202,14 @@ impl Coordinator {
         }
     }
 
-    /// The names of all jobs, in order.
+    /// Returns the names of all jobs, sorted.
     #[must_use]
     pub fn job_names(&self) -> BTreeSet<&JobName> {
         self.state.jobs.keys().chain(self.archive.names()).collect()
     }
 
-    /// Whether this coordinator leads, and has applied every entry that was ever acknowledged.
-    /// Before, it would show an older state.
+    /// Whether this coordinator is the leader and has applied every acknowledged entry. Until it
+    /// has, its state may be stale.
     #[must_use]
     pub fn is_leader(&self) -> bool {
         self.is_leader
@@ -230,7 +231,7 @@ impl Coordinator {
         self.worlds.get(job)
     }
 
-    /// The stream of a worker that is heard.
+    /// Returns a worker's stream, unless the worker is disconnected or silent.
     pub(crate) fn session_of(&self, worker: &WorkerName) -> Option<Session> {
         let (session, _) = self.links.of(worker)?;
         self.silent_since_ms(worker).is_none().then_some(session)
@@ -240,12 +241,12 @@ impl Coordinator {
         self.waits.get(job).map(|wait| wait.why.clone())
     }
 
-    /// The progress of a job that is not over.
+    /// Returns the progress of an open job.
     pub(crate) fn progress_of(&self, job: &JobName) -> Option<&JobProgress> {
         self.progress.get(job).map(Arc::as_ref)
     }
 
-    /// Where the time of a job's ranks went so far.
+    /// Returns the breakdown of a job's rank time so far.
     pub(crate) fn rank_time(&self, name: &JobName, job: &Job, progress: &JobProgress) -> RankTime {
         let now_s = seconds(self.now);
         let watch = self.worlds.get(name).map(|world| &world.watch);
@@ -260,24 +261,24 @@ impl Coordinator {
         })
     }
 
-    /// Whether a worker that was told to end still waits for its ranks to leave.
+    /// Whether any worker is shutting down and still waiting for its ranks to leave.
     #[must_use]
     pub fn is_left(&self) -> bool {
         self.links.iter().any(|(_, link)| link.is_leaving)
     }
 
-    /// How many reports came from ranks of worlds that are over.
+    /// Returns the number of reports received from ranks of earlier worlds.
     #[must_use]
     pub fn num_stale_reports(&self) -> u64 {
         self.num_stale_reports
     }
 
-    /// Takes one input.
+    /// Handles one input.
     pub fn handle(&mut self, input: Input, now: Now, outputs: &mut Vec<Output>) {
         self.handle_all([input], now, outputs);
     }
 
-    /// Takes all inputs that have come, then lets the leader decide once.
+    /// Handles a batch of inputs, then runs at most one leader decision.
     pub fn handle_all(
         &mut self,
         inputs: impl IntoIterator<Item = Input>,
@@ -285,26 +286,25 @@ impl Coordinator {
         outputs: &mut Vec<Output>,
     ) {
         self.now = now;
-        let mut is_news = false;
+        let mut must_decide = false;
         let mut is_tick = false;
         for input in inputs {
             is_tick |= matches!(input, Input::Tick);
-            // Records of steps and heartbeats change no decision: a busy cluster must not make the
-            // leader decide again at every one of them.
-            is_news |= self.handle_one(input, outputs);
+            // Step records and heartbeats do not affect decisions. Deciding after each one would
+            // overload the leader of a busy cluster.
+            must_decide |= self.handle_one(input, outputs);
         }
         self.flush_proposals(outputs);
-        is_news |= std::mem::take(&mut self.is_changed);
+        must_decide |= std::mem::take(&mut self.is_changed);
         if self.is_leader {
             let is_due = self.is_decision_due();
-            // Messages that did not fit the last tick's budget go out with this one's.
+            // Messages that exceeded the previous tick's budget are sent on this tick.
             let mut must_send = is_tick && self.send_budget.has_backlog;
-            if is_news || is_due {
+            if must_decide || is_due {
                 let (closing, stuck) = (self.closing.clone(), self.stuck.clone());
                 self.decide(now, outputs);
-                // A decision that only time called for leads to orders only where its result is
-                // new.
-                must_send |= is_news || closing != self.closing || stuck != self.stuck;
+                // A periodic decision triggers orders only if its result changed.
+                must_send |= must_decide || closing != self.closing || stuck != self.stuck;
             }
             if must_send {
                 self.send_missing_orders(outputs);
@@ -315,18 +315,17 @@ impl Coordinator {
         self.take_snapshot(outputs);
     }
 
-    /// Whether enough ticks have passed since the last decision that only time called for: with
-    /// many open jobs the leader decides less often.
+    /// Whether a periodic decision is due. The interval grows with the number of open jobs.
     fn is_decision_due(&mut self) -> bool {
         let num_open = self.state.num_open_jobs() as u64;
-        let is_due = self.num_ticks > (num_open / JOBS_PER_TICK).min(MAX_TICKS_UNDECIDED);
+        let is_due = self.num_ticks > (num_open / JOBS_PER_TICK).min(MAX_EXTRA_TICKS);
         if is_due {
             self.num_ticks = 0;
         }
         is_due
     }
 
-    /// Takes one input, and says whether the leader must decide again because of it.
+    /// Handles one input. Returns whether it requires a new leader decision.
     fn handle_one(&mut self, input: Input, outputs: &mut Vec<Output>) -> bool {
         let now = self.now;
         match input {
@@ -360,14 +359,14 @@ impl Coordinator {
                 address,
             } => self.change(reply_to, change, address, outputs),
             Input::Hello { session, hello } if self.is_leader => {
-                self.welcome(session, hello, now, outputs);
+                self.handle_hello(session, hello, now, outputs);
                 return true;
             }
             Input::FromWorker { session, message } if self.is_leader => {
-                return self.hear_worker(session, message, now, outputs);
+                return self.handle_worker_message(session, message, now, outputs);
             }
             Input::WorkerGone { session } => return self.links.remove(session).is_some(),
-            Input::Record(record) if self.is_leader => self.take_record(record, outputs),
+            Input::Record(record) if self.is_leader => self.handle_record(record, outputs),
             Input::Hello { .. } | Input::FromWorker { .. } | Input::Record(_) => {}
             Input::Peer {
                 from,
@@ -431,17 +430,18 @@ impl Coordinator {
         let mut from_replica = Vec::new();
         self.replica
             .propose(proposal, entry.encode(), &mut from_replica);
-        self.take_replica_outputs(from_replica, outputs);
+        self.handle_replica_outputs(from_replica, outputs);
     }
 
-    /// Sends the proposals that were made together.
+    /// Sends all buffered proposals as one batch.
     fn flush_proposals(&mut self, outputs: &mut Vec<Output>) {
         let mut from_replica = Vec::new();
         self.replica.flush(&mut from_replica);
-        self.take_replica_outputs(from_replica, outputs);
+        self.handle_replica_outputs(from_replica, outputs);
     }
 
-    /// Begins to watch a job's new world, with those observations of the last one that stay true.
+    /// Starts watching a job's new world, keeping the observations of the previous world that still
+    /// hold.
     fn watch_next_world(&mut self, job: &JobName, last: Option<&World>, world: &World) {
         let now_ms = self.last_tick_ms.unwrap_or_default();
         let watch = self.worlds.remove(job).unwrap_or_default();
@@ -450,14 +450,14 @@ impl Coordinator {
     }
 }
 
-/// The wall clock in seconds since the epoch.
+/// Returns the wall-clock time in seconds since the epoch.
 fn seconds(now: Now) -> f64 {
     seconds_of(now.wall_ms)
 }
 
 #[expect(
     clippy::cast_precision_loss,
-    reason = "milliseconds since the epoch fit into 53 bits"
+    reason = "milliseconds since the epoch fit in 53 bits"
 )]
 fn seconds_of(ms: u64) -> f64 {
     ms as f64 / 1000.0

@@ -1,34 +1,35 @@
-//! Where the time of a job's ranks went since its submission. It is computed from the job's events
-//! alone, so that a new leader knows what the one before it knew.
+//! Goodput accounting: how a job's ranks spent their time since its submission. The breakdown is
+//! computed from the job's events alone, so it survives a leader failover.
 //!
-//! A rank counts from when its world is made until the next one is, or the job ends. A job without
-//! a world counts as many ranks as the world that ends the wait, and at least as many as it needs.
+//! A rank is counted from the creation of its world until the next world is created or the job
+//! ends. A queued job is counted with the size of its first world or, until that exists, its
+//! minimum size.
 //!
 //! ```text
-//! submitted       made              first step       last step      loss         made, or ended
-//!     |  queued    |  1: world or healing |  2: steps    |  3: useful |  4: world       |
+//! submitted      created            first step       last step      loss      created, or ended
+//!     |  queued    | 1: world or recovery |  2: steps    |  3: useful |  4: world       |
 //! ```
 //!
-//! 1. *Waiting for a world*, where its processes are new: they start and read data. *Healing*,
-//!    where the world goes on with the state of the one before: ranks connect, and those that lack
-//!    the state are given it. Gradients that are computed meanwhile count as part of the first
+//! 1. *Waiting for a world* if the processes are new and must start and load data. *Recovery*
+//!    (`healing_s`) if the world continues from the previous world's state: ranks connect, and
+//!    those without the state receive it. Gradients computed in the meantime count toward the first
 //!    step.
-//! 2. The time of steps and between them: *waiting for a checkpoint*, where a copy of the state
-//!    waits until the files of the checkpoint before are written (all ranks wait for the one that
-//!    waits longest); *data*, where samples are read; else *useful*.
-//! 3. The evaluation after the last step, and the step that a loss interrupts: its contributions
-//!    are kept. Where no event tells of a loss, as after a planned end of a world, there is no such
-//!    step.
-//! 4. *Waiting for a world*: this one is closed, and the next one is decided. After the last step
-//!    of a job that ends without a loss: *waiting for a checkpoint*, since the job ends with one.
+//! 2. Time in and between steps. *Waiting for a checkpoint* while a state copy waits for the
+//!    previous checkpoint's files to be written (all ranks wait for the slowest), *data* while
+//!    samples are loaded, and *useful* otherwise.
+//! 3. The evaluation after the last step, and the step interrupted by a rank loss, whose
+//!    contributions are kept. There is no interrupted step without a loss event, for example after
+//!    a planned reconfiguration.
+//! 4. *Waiting for a world* while this world is closed and the next one is planned. After the last
+//!    step of a job that ends without a loss, this is *waiting for a checkpoint* instead, because
+//!    the job ends with one.
 //!
-//! The steps that a fallback voids, and the interrupted step before it, count as *healing*: they
-//! have to be run again.
+//! Steps discarded by a fallback to a checkpoint, and the step interrupted before it, count as
+//! *recovery* because they must be run again.
 //!
-//! The result is approximate in three ways. Steps are timed by rank 0 and worlds by the leader, so
-//! their clocks should agree; all ranks of a world are taken to be in the phase that rank 0 is in;
-//! and when a world closed without a loss is known only to the leader that saw it, not to the next
-//! one.
+//! The result is approximate in three ways. Rank 0 times the steps and the leader times the worlds,
+//! so their clocks should agree. All ranks are assumed to be in the same phase as rank 0. The time
+//! at which a world closed without a loss is known only to the leader that observed it.
 
 use std::collections::BTreeMap;
 
@@ -41,33 +42,34 @@ mod wire;
 pub(crate) struct Goodput {
     submitted_s: f64,
     worlds: Vec<WorldTime>,
-    /// The time of each step after the last checkpoint.
+    /// The time of each step since the last checkpoint.
     steps: BTreeMap<u64, RankTime>,
-    /// By the step of each checkpoint, the time of the steps since the checkpoint before it.
+    /// The total time of the steps between consecutive checkpoints, keyed by the later checkpoint's
+    /// step.
     settled: BTreeMap<u64, RankTime>,
-    /// The time of steps that a fallback voided, in rank-seconds.
+    /// The rank-seconds of steps discarded by a fallback.
     void_s: f64,
     end: Option<End>,
 }
 
-/// The times of one world, in seconds since the epoch where nothing else is said.
+/// The timeline of one world. Times are in seconds since the epoch unless noted otherwise.
 #[derive(Clone, Debug)]
 struct WorldTime {
     generation: u64,
     history: u64,
     size: f64,
-    /// Whether it goes on with the state of the world before.
-    heals: bool,
+    /// Whether this world continues from the previous world's state.
+    recovers: bool,
     made_s: f64,
-    /// When rank 0 began to work in it.
+    /// The time at which rank 0 started working in this world.
     begun_s: Option<f64>,
-    /// When its last step ended.
+    /// The end of the world's last step.
     last_s: f64,
-    /// When the evaluation after that step ended.
+    /// The end of the evaluation after that step.
     evaluated_s: f64,
     /// The number of that step.
     step: u64,
-    /// How long its ranks waited for each other in its first step, in rank-seconds.
+    /// The rank-seconds that the ranks spent waiting for each other in the first step.
     meeting_s: f64,
     lost_s: Option<f64>,
 }
@@ -75,25 +77,25 @@ struct WorldTime {
 #[derive(Clone, Copy, Debug)]
 struct End {
     at_s: f64,
-    /// Whether the job ended with a checkpoint of its last step, and did not fail.
-    rests: bool,
+    /// Whether the job ended with a checkpoint of its last step rather than failing.
+    is_clean: bool,
 }
 
-/// The facts about a running job that its events do not tell.
+/// Facts about a running job that its events do not contain.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct LiveStatus {
     pub(crate) now_s: f64,
-    /// How many ranks the job needs: so many count as queued until its first world is made.
+    /// The job's minimum number of ranks, which count as queued until the first world is created.
     pub(crate) wanted: u32,
-    /// Since when the leader knows that the newest world makes no steps; `None` while it may.
+    /// The time at which the leader learned that the latest world stopped running steps, if it has.
     pub(crate) closed_s: Option<f64>,
 }
 
 impl Goodput {
-    /// Adds the time that an event tells of.
-    pub(crate) fn take(&mut self, event: &Event) {
+    /// Updates the accounting with an event.
+    pub(crate) fn record(&mut self, event: &Event) {
         if !event.time.is_finite() {
-            // The time comes from a rank's clock, which may be wrong in any way.
+            // The timestamp comes from a rank's clock, which can be arbitrarily wrong.
             return;
         }
         match &event.what {
@@ -111,13 +113,13 @@ impl Goodput {
             } => {
                 let last = self.worlds.last().map(|world| world.history);
                 if last.is_some_and(|history| history != event.history) {
-                    self.void_above(*from_step);
+                    self.discard_after(*from_step);
                 }
                 self.worlds.push(WorldTime {
                     generation: *generation,
                     history: event.history,
                     size: f64::from(*world_size),
-                    heals: last == Some(event.history),
+                    recovers: last == Some(event.history),
                     made_s: event.time,
                     begun_s: None,
                     last_s: event.time,
@@ -159,12 +161,12 @@ impl Goodput {
         }
     }
 
-    /// The job ends at `step`, that of its last checkpoint: all steps after it are void.
+    /// Ends the job at `step`, the step of its last checkpoint. All later steps are discarded.
     pub(crate) fn finish(&mut self, at_s: f64, state: &str, step: u64) {
-        self.void_above(step);
+        self.discard_after(step);
         self.end = Some(End {
             at_s,
-            rests: state != "failed",
+            is_clean: state != "failed",
         });
     }
 
@@ -182,7 +184,7 @@ impl Goodput {
         else {
             return;
         };
-        // Records of a world may arrive after the next world was made.
+        // A world's records can arrive after the next world was created.
         let mut worlds = self.worlds.iter_mut().rev();
         let Some(world) = worlds.find(|world| world.generation == generation) else {
             return;
@@ -218,13 +220,13 @@ impl Goodput {
         self.steps.insert(step, time);
     }
 
-    fn void_above(&mut self, step: u64) {
+    fn discard_after(&mut self, step: u64) {
         let steps = self.steps.split_off(&(step + 1)).into_values();
         let settled = self.settled.split_off(&(step + 1)).into_values();
         self.void_s += steps.chain(settled).map(|time| time.total_s()).sum::<f64>();
     }
 
-    /// Where the time went. `status` counts only while the job has not ended.
+    /// Returns the time breakdown. `status` is used only while the job has not ended.
     pub(crate) fn rank_time(&self, status: LiveStatus) -> RankTime {
         let end_s = self.end.map_or(status.now_s, |end| end.at_s);
         let steps = self.steps.values().chain(self.settled.values());
@@ -247,7 +249,7 @@ impl Goodput {
 }
 
 impl WorldTime {
-    /// Adds the time outside of steps: parts 1, 3 and 4 of the picture above.
+    /// Adds the time outside of steps: parts 1, 3 and 4 of the diagram in the module docs.
     fn add_rest(
         &self,
         time: &mut RankTime,
@@ -273,7 +275,7 @@ impl WorldTime {
                 (stop_s, stop_s - self.made_s)
             }
         };
-        let start = if self.heals {
+        let start = if self.recovers {
             &mut time.healing_s
         } else {
             &mut time.waiting_for_world_s
@@ -288,8 +290,9 @@ impl WorldTime {
             &mut time.useful_s
         };
         *interrupted += (stop_s - from_s) * self.size;
-        let rests = next.is_none() && lost_s.is_none() && end.is_some_and(|end| end.rests);
-        let rest = if rests && self.begun_s.is_some() {
+        let ends_cleanly =
+            next.is_none() && lost_s.is_none() && end.is_some_and(|end| end.is_clean);
+        let rest = if ends_cleanly && self.begun_s.is_some() {
             &mut time.waiting_for_checkpoint_s
         } else {
             &mut time.waiting_for_world_s

@@ -1,5 +1,5 @@
-//! How far a job is according to its events, and which events were published already. All of it
-//! follows from the log, so that every replica has the same.
+//! A job's progress as derived from its events, and the state needed to detect duplicate events.
+//! All of it is derived from the log, so it is identical on every replica.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,39 +12,38 @@ use crate::goodput::Goodput;
 #[derive(Clone, Debug, Default)]
 pub(crate) struct JobProgress {
     submitted_s: f64,
-    /// How many steps were run, those that a fallback voided included.
+    /// The number of steps run, including those discarded by a fallback.
     pub(crate) steps_run: u64,
     pub(crate) goodput: Goodput,
-    /// The steps without an update of the parameters, of those that the job's state rests on.
+    /// The steps that skipped the parameter update, excluding those discarded by a fallback.
     skipped: BTreeSet<u64>,
-    /// The history and step of the newest step event: step events up to it were published before.
+    /// The history and step of the latest step event. Step events up to this point are duplicates.
     history: u64,
     step: u64,
     loss: f64,
     total_steps: u64,
-    /// The history and step of the newest evaluation.
+    /// The history and step of the latest evaluation.
     evaluated: (u64, u64),
-    /// The ranks of this history that an event told of, each with the operating system's number of
-    /// its process.
+    /// The `(rank, pid)` pairs that have a rank event in this history.
     ranks: BTreeSet<(u32, u32)>,
-    /// The ranks of the newest world whose loss an event told of.
+    /// The ranks of the latest world that have a loss event.
     lost: BTreeSet<u32>,
-    /// The reason of the newest world's partition, once that is told.
+    /// The reason in the latest world's partition event. Empty until that event is published.
     partition: String,
-    /// By generation, the newest step that its records say was applied.
+    /// The latest applied step of each generation, according to its records.
     pub(crate) reached: BTreeMap<u64, u64>,
-    /// By generation, the hash of the ledger up to it, as its event says.
+    /// The ledger hash up to each generation, as published in its event.
     pub(crate) worlds: BTreeMap<u64, String>,
-    /// The hash of every manifest that was committed, by history and step.
+    /// The hash of every committed manifest, by history and step.
     pub(crate) committed: BTreeMap<(u64, u64), String>,
-    /// The number of events in the job's stream, and their bytes.
+    /// The number of events in the job's stream. `num_bytes` is their total size.
     num_events: u64,
     pub(crate) num_bytes: u64,
-    /// The position of the newest submission's event in the stream.
+    /// The stream position of the latest submission's event.
     pub(crate) first_event: u64,
 }
 
-/// The newest step of a job that an event told of.
+/// The latest step of a job that has an event.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct LatestStep {
     pub(crate) step: u64,
@@ -61,25 +60,25 @@ impl JobProgress {
         }
     }
 
-    /// Seconds since the submission.
+    /// Returns the seconds elapsed since the submission.
     pub(crate) fn wall_s(&self, now_s: f64) -> f64 {
         (now_s - self.submitted_s).max(0.0)
     }
 
-    /// How many of the first `step` steps made no update of the parameters.
+    /// Returns how many of the first `step` steps skipped the parameter update.
     pub(crate) fn num_skipped(&self, step: u64) -> u64 {
         self.skipped.range(..=step).count() as u64
     }
 
-    /// Whether an event told of the loss of this rank of the newest world.
-    pub(crate) fn has_told_loss(&self, rank: u32) -> bool {
+    /// Whether a loss event was published for this rank of the latest world.
+    pub(crate) fn has_published_loss(&self, rank: u32) -> bool {
         self.lost.contains(&rank)
     }
 
-    /// Adds an event of the job's stream.
-    pub(crate) fn take(&mut self, event: &Event) {
+    /// Updates the progress with an event from the job's stream.
+    pub(crate) fn record(&mut self, event: &Event) {
         self.num_events += 1;
-        self.goodput.take(event);
+        self.goodput.record(event);
         if let What::Generation {
             generation,
             ledger_hash,
@@ -100,8 +99,8 @@ impl JobProgress {
                     ..std::mem::take(self)
                 };
             }
-            // A world in the same history goes on where the last one was: no step is void, and
-            // records of the last world may still come.
+            // Only a new history discards steps. A world in the same history continues from the
+            // previous one, whose records may still arrive.
             What::Generation { from_step, .. } if event.history != self.history => {
                 self.skipped.split_off(&(from_step + 1));
                 self.ranks.clear();
@@ -144,20 +143,20 @@ impl JobProgress {
         }
     }
 
-    /// Whether the job's stream has this event already.
+    /// Whether the job's stream already contains this event.
     pub(crate) fn has_published(&self, event: &Event) -> bool {
         match &event.what {
             What::Step { step, .. } => (event.history, *step) <= (self.history, self.step),
             What::Evaluated { step, .. } => (event.history, *step) <= self.evaluated,
             What::Rank { rank, pid, .. } => self.ranks.contains(&(*rank, *pid)),
-            // A new leader is told of the loss again, as long as no other world was made.
-            What::Lost { rank, .. } => self.has_told_loss(*rank),
+            // Workers report a loss again to a new leader until the next world is created.
+            What::Lost { rank, .. } => self.has_published_loss(*rank),
             What::Partition { reason, .. } => self.partition == *reason,
             _ => false,
         }
     }
 
-    /// The progress as its message in a snapshot.
+    /// Converts the progress to its snapshot message.
     pub(crate) fn to_wire(&self) -> v1::Account {
         let ranks = self.ranks.iter();
         let committed = self.committed.iter();
@@ -195,7 +194,7 @@ impl JobProgress {
         }
     }
 
-    /// The progress from its message in a snapshot.
+    /// Restores the progress from its snapshot message.
     pub(crate) fn of_wire(progress: v1::Account) -> Self {
         let ranks = progress.ranks.into_iter();
         let committed = progress.committed.into_iter();

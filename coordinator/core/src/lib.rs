@@ -1,27 +1,30 @@
 //! The control plane without IO: consensus, state and the leader's duties.
 //!
-//! 1. [`coordinator`]: the one machine; inputs in, outputs out.
-//! 2. [`links`]: the workers' streams, and which orders were sent over each.
-//! 3. [`ranks`]: what the leader saw of each world, and when a world can begin or is over.
-//! 4. `paces`: how fast the ranks are.
-//! 5. `job_progress`: how far a job is by its events; `goodput`: where the time of its ranks went.
-//! 6. [`view`]: what people are shown of jobs and workers.
-//! 7. [`members`]: which coordinators belong to the group; `archive`: the jobs that are over;
-//!    [`snapshot`]: the whole replicated state, for a file.
+//! 1. [`coordinator`]: the state machine, which turns inputs into outputs.
+//! 2. [`links`]: worker streams and the orders sent on each.
+//! 3. [`ranks`]: the leader's observations of each world, which determine when it can start and
+//!    when it has finished.
+//! 4. `paces`: rank speeds and straggler detection; `stall`: explanations for stalled jobs.
+//! 5. `job_progress`: job progress derived from events; `goodput`: the breakdown of rank time.
+//! 6. [`view`]: user-facing views of jobs and workers.
+//! 7. [`members`]: group membership; `archive`: ended jobs; [`snapshot`]: the serialized replicated
+//!    state.
 //!
-//! There is no clock, socket, disk or thread here: the shell (`muster-coordinator`) has them all. Nor is any
-//! model known: a coordinator is given the function that understands a submitted job.
+//! This crate uses no clocks, sockets, disks or threads. The IO layer (`muster-coordinator`) owns
+//! them. The crate also has no knowledge of models: the caller supplies the function that resolves
+//! submitted jobs.
 //!
-//! Promises:
+//! Guarantees:
 //!
-//! - Every replica tells the same events in the same places, and takes a job as it was understood at its
-//!   submission.
-//! - Only a leader that has heard of a majority since it was asked answers what must be true now.
-//! - What a report of an old world says changes nothing and is counted, unless it holds for every world of the
-//!   history: a record, a checkpoint file, or that a process listens or cannot go on.
-//! - Every order may be sent again.
-//! - Silence alone proves no death.
-//! - A job begins anew only where somebody asks for it.
+//! - Every replica publishes the same events at the same positions, and uses each job as it was
+//!   resolved at submission.
+//! - Reads are linearizable: the leader serves one only after a majority has confirmed its
+//!   leadership since the request arrived.
+//! - A report from an earlier world is counted and ignored, unless it holds for the whole history:
+//!   a step record, a checkpoint file, a listen address or a fatal error.
+//! - Every order is safe to resend.
+//! - Silence alone is never treated as proof of failure.
+//! - A job starts over only on explicit request.
 
 mod archive;
 pub mod coordinator;

@@ -1,6 +1,5 @@
-//! The workers' streams as the leader sees them: which worker is at the other end, when it last
-//! spoke, and which orders went over the stream. Which orders are due is decided in
-//! `coordinator/reconciler.rs`.
+//! The leader's view of worker streams: the worker on each stream, the time of its last message,
+//! and the orders sent to it. `coordinator/reconciler.rs` decides which orders to send.
 
 use std::collections::BTreeMap;
 
@@ -8,45 +7,45 @@ use muster_cluster::command::Node;
 use muster_cluster::ids::{Generation, Incarnation, JobName, ProcessId, Step, WorkerName};
 use muster_proto::v1;
 
-/// One control stream of a worker.
+/// The ID of a worker's control stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Session(pub u64);
 
-/// One process of a job.
+/// The ID of a job's process.
 pub(crate) type ProcessKey = (JobName, ProcessId);
 
-/// The orders about one process that went over this stream, each with the generation that it was
-/// for. A new stream starts from nothing, so that every order that still holds is sent again.
+/// The orders sent on this stream for one process, each with the generation that it applied to. A
+/// new stream starts empty, so every order that still applies is sent again.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct SentOrders {
-    /// Set when the assignment is sent, or when the worker reports that it runs the process. A
-    /// process that waits to enter a world is assigned to generation 0.
+    /// Set when the assignment is sent or the worker reports that the process is running. A standby
+    /// is assigned to generation 0.
     pub assigned: Option<Generation>,
     pub peers: Option<Generation>,
     pub stop: Option<Generation>,
     pub pause: Option<Generation>,
     pub close: Option<Generation>,
-    /// The order to end the process, since it does not answer.
+    /// The order to kill an unresponsive process.
     pub kill: Option<Generation>,
-    /// The newest checkpoint that the process was told of, and whether it was asked to write the
-    /// checkpoint's description.
+    /// The latest checkpoint announced to the process, and whether the process was asked to write
+    /// its description.
     pub committed: Option<(Step, bool)>,
-    /// The processes that this one was last told to follow.
+    /// The processes that this process was last ordered to follow.
     pub follow: Option<v1::Follow>,
 }
 
-/// One control stream, with the worker at its other end.
+/// A control stream and the worker connected to it.
 #[derive(Debug)]
 pub(crate) struct Link {
     pub worker: WorkerName,
     pub node: Node,
     pub last_seen_ms: u64,
-    /// The worker was told to end, and waits for its ranks to leave.
+    /// Whether the worker is shutting down and waiting for its ranks to leave.
     pub is_leaving: bool,
-    /// The worker's ranks understand the jobs that this build assigns. A worker of an older build goes on
-    /// with the ranks that it has, and is given no others until it is started anew.
+    /// Whether the worker's ranks can read the job specs that this build assigns. A worker running
+    /// an older build keeps its current ranks, but gets no new ones until it is restarted.
     pub reads_jobs: bool,
-    /// How much of the machine is in use, as the worker said last.
+    /// The machine utilization that the worker last reported.
     pub machine: Option<v1::MachineUse>,
     pub sent: BTreeMap<ProcessKey, SentOrders>,
 }
@@ -64,7 +63,7 @@ impl Link {
         }
     }
 
-    /// The orders that were sent about a process, for the caller to mark new ones in.
+    /// Returns the orders sent for a process, so that the caller can mark new ones.
     pub(crate) fn sent_orders(&mut self, job: &JobName, process: ProcessId) -> &mut SentOrders {
         self.sent.entry((job.clone(), process)).or_default()
     }
@@ -78,8 +77,8 @@ pub(crate) struct Links {
 }
 
 impl Links {
-    /// Adds a stream that opened. The caller first removes an older stream of the same worker, with
-    /// [`remove`](Self::remove).
+    /// Adds a new stream. The caller must first [`remove`](Self::remove) any older stream of the
+    /// same worker.
     pub(crate) fn insert(&mut self, session: Session, link: Link) {
         self.by_worker.insert(link.worker.clone(), session);
         self.by_session.insert(session, link);
@@ -105,13 +104,13 @@ impl Links {
         self.by_session.get_mut(&session)
     }
 
-    /// The stream of a worker.
+    /// Returns a worker's stream.
     pub(crate) fn of(&self, worker: &WorkerName) -> Option<(Session, &Link)> {
         let session = *self.by_worker.get(worker)?;
         Some((session, self.by_session.get(&session)?))
     }
 
-    /// The stream of a worker, if it is still the given incarnation.
+    /// Returns a worker's stream if the worker still has the given incarnation.
     pub(crate) fn of_incarnation(
         &mut self,
         worker: &WorkerName,

@@ -1,23 +1,24 @@
-//! Which coordinators are members of the group: where each is reached, and which disk it has. All
-//! of it follows from the log. A replica votes under its number, and its disk keeps the promises
-//! that the votes are: so no replica may join under a number that was used before, or come back
-//! with another disk.
+//! Group membership: the address and disk of each coordinator, derived from the log.
+//!
+//! A replica votes under its ID, and its disk records those votes. A replica must therefore never
+//! join under a previously used ID or return with a different disk.
 
 use std::collections::BTreeMap;
 
 use muster_consensus::{Membership, ReplicaId};
 use muster_proto::v1;
 
-/// One member of the group.
+/// A member of the group.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Member {
-    /// `host:port`, where members, workers and clients reach it.
+    /// The `host:port` at which members, workers and clients reach this member.
     pub address: String,
-    /// The id of the disk that the leader first saw it with; `None` until the member has connected.
+    /// The first disk ID that the leader saw for this member. `None` until the member has
+    /// connected.
     pub store_id: Option<[u8; 16]>,
 }
 
-/// The members, and the highest number that was ever given to one.
+/// The members, and the highest ID ever assigned.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Members {
     all: BTreeMap<ReplicaId, Member>,
@@ -25,7 +26,7 @@ pub struct Members {
 }
 
 impl Members {
-    /// The members that found a group.
+    /// Creates the founding members of a group.
     #[must_use]
     pub fn founders(addresses: &BTreeMap<ReplicaId, String>) -> Self {
         let mut members = Self::default();
@@ -35,18 +36,18 @@ impl Members {
         members
     }
 
-    /// Every member, by number.
+    /// Iterates over the members in ID order.
     pub fn iter(&self) -> impl Iterator<Item = (ReplicaId, &Member)> {
         self.all.iter().map(|(id, member)| (*id, member))
     }
 
-    /// The member with this number; `None` where the group has none.
+    /// Returns the member with this ID, if any.
     #[must_use]
     pub fn get(&self, id: ReplicaId) -> Option<&Member> {
         self.all.get(&id)
     }
 
-    /// The highest number that a member ever had.
+    /// Returns the highest ID ever assigned to a member.
     #[must_use]
     pub fn newest(&self) -> u64 {
         self.newest
@@ -58,17 +59,17 @@ impl Members {
         self.all.insert(id, Member { address, store_id });
     }
 
-    /// Sets the address of a replica, which need not be known as a member.
+    /// Sets the address of a replica, even if it is not a known member.
     pub(crate) fn set_address(&mut self, id: ReplicaId, address: String) {
         self.all.entry(id).or_default().address = address;
     }
 
-    /// Forgets the replicas that do not belong to the group.
+    /// Removes the replicas that are not in `membership`.
     pub(crate) fn retain(&mut self, membership: &Membership) {
         self.all.retain(|id, _| membership.has(*id));
     }
 
-    /// Takes what a member said of itself. The disk that it was first seen with stays its disk.
+    /// Applies a member's announcement. The disk ID never changes once it is set.
     pub(crate) fn seen(&mut self, seen: v1::Member) {
         let store_id = seen.store_id.try_into().ok();
         if let Some(member) = self.all.get_mut(&ReplicaId(seen.id)) {
@@ -94,15 +95,15 @@ impl Members {
     }
 }
 
-/// Whether an address means all interfaces of a host, such as `0.0.0.0:4600`: a machine that
-/// connects to it reaches itself.
+/// Whether an address is a wildcard such as `0.0.0.0:4600`. A machine that connects to such an
+/// address reaches itself.
 #[must_use]
 pub fn is_everywhere(address: &str) -> bool {
     let address = address.parse::<std::net::SocketAddr>();
     address.is_ok_and(|address| address.ip().is_unspecified())
 }
 
-/// A member as its message.
+/// Converts a member to its protobuf message.
 #[must_use]
 pub fn wire(id: ReplicaId, member: &Member) -> v1::Member {
     v1::Member {

@@ -1,6 +1,6 @@
-//! How fast ranks are, from the last steps that rank 0 recorded: medians, since one slow step says
-//! nothing. The planner decides which ranks are slow; people are told of a rank that has been slow
-//! for a minute.
+//! Rank speeds and straggler detection, based on the recent steps recorded by rank 0. Speeds are
+//! medians, because a single slow step is not significant. The planner decides which ranks are
+//! slow, and users see a rank as slow once it has been slow for a minute.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -9,18 +9,18 @@ use muster_cluster::plan::{self, Activity, Pace, Slow, Speed};
 use muster_cluster::state::World;
 use muster_proto::v1;
 
-/// The medians are of so many of the last steps.
+/// The number of recent steps that the medians cover.
 const NUM_STEPS: usize = 16;
 
-/// The ranks are checked for slow ones once in so many milliseconds of steps.
+/// The interval between straggler checks, in milliseconds of step time.
 const CHECK_EVERY_MS: f64 = 5_000.0;
 
-/// The checks of a minute, and in how many of them a rank has to be slow before people are told: a
-/// machine that was busy for a moment has no slow rank.
+/// The number of checks in a minute, and how many of them must find a rank slow before it is
+/// reported. This ignores machines that are only briefly busy.
 const NUM_CHECKS: usize = 12;
 const NUM_SLOW_CHECKS: usize = 10;
 
-/// One quantity in the last steps, oldest first.
+/// The values of one measurement over the recent steps, oldest first.
 #[derive(Clone, Debug, Default)]
 struct Window(VecDeque<u32>);
 
@@ -32,7 +32,7 @@ impl Window {
         }
     }
 
-    /// The lower median; 0 where there is none.
+    /// Returns the lower median, or 0 if the window is empty.
     fn median(&self) -> u32 {
         let mut numbers: Vec<u32> = self.0.iter().copied().collect();
         numbers.sort_unstable();
@@ -41,7 +41,7 @@ impl Window {
     }
 }
 
-/// The microseconds that one process took in the last steps.
+/// The recent timings of one process, in microseconds.
 #[derive(Clone, Debug, Default)]
 struct Durations {
     computing: Window,
@@ -49,21 +49,21 @@ struct Durations {
     updating: Window,
 }
 
-/// The last steps of a job's ranks.
+/// The recent step timings of a job's ranks.
 #[derive(Clone, Debug, Default)]
 pub struct Paces {
     by_process: BTreeMap<ProcessId, Durations>,
     steps: Window,
-    /// How long the steps since the last check took together.
+    /// The total step time since the last check.
     since_check_ms: f64,
-    /// In which activity each process was slow at the last checks, oldest first; `None` for no
-    /// activity.
+    /// The activity in which each process was slow at each recent check, oldest first. `None` means
+    /// that it was not slow.
     checks: BTreeMap<ProcessId, VecDeque<Option<Slow>>>,
 }
 
 impl Paces {
-    /// Adds a step of `world`, and updates `speed` with the medians.
-    pub(crate) fn take(&mut self, world: &World, applied: &v1::StepApplied, speed: &mut Speed) {
+    /// Records a step of `world` and updates `speed` with the new medians.
+    pub(crate) fn record(&mut self, world: &World, applied: &v1::StepApplied, speed: &mut Speed) {
         if applied.paces.len() != world.ranks.len() {
             return;
         }
@@ -73,7 +73,7 @@ impl Paces {
         let ranks = (0u32..).zip(&world.ranks).zip(&applied.paces);
         for ((rank, placement), pace) in ranks {
             let durations = self.by_process.entry(placement.process).or_default();
-            // A rank that did not measure a time sends 0.
+            // A rank sends 0 for a time that it did not measure.
             if pace.shard_us > 0 {
                 durations.computing.push(pace.shard_us);
             }
@@ -106,8 +106,8 @@ impl Paces {
         }
     }
 
-    /// The activity in which a process has been slower than the others for a minute; `None` where
-    /// it has not.
+    /// Returns the activity in which a process has been slower than the others for a minute, if
+    /// any.
     pub(crate) fn slow(&self, process: ProcessId) -> Option<Slow> {
         let checks = self.checks.get(&process)?;
         let activities = [Activity::Computing, Activity::Reducing, Activity::Updating];
@@ -122,7 +122,7 @@ impl Paces {
         lasting.max_by_key(|slow| slow.percent)
     }
 
-    /// The durations at the start of the next world, of those processes that are in it.
+    /// Returns the timings to carry into the next world, keeping only that world's processes.
     pub(crate) fn follow(mut self, world: &World) -> Self {
         self.by_process.retain(|process, _| world.has(*process));
         self.checks.retain(|process, _| world.has(*process));
@@ -135,8 +135,7 @@ impl Paces {
     }
 }
 
-/// How long the other ranks waited for this one while they reduced gradients, as the mean over
-/// them.
+/// Returns the mean time that the other ranks waited for this rank during gradient reduction.
 fn awaited_us(rank: u32, paces: &[v1::RankPace]) -> u32 {
     let others = (0u32..).zip(paces).filter(|(other, _)| *other != rank);
     let (mut sum, mut count) = (0u64, 0u64);
@@ -153,7 +152,7 @@ fn awaited_us(rank: u32, paces: &[v1::RankPace]) -> u32 {
 #[expect(
     clippy::cast_possible_truncation,
     clippy::cast_sign_loss,
-    reason = "a cast from f64 saturates, and a time that is longer than an hour is long"
+    reason = "the cast saturates, and times above an hour need not be exact"
 )]
 fn micros(ms: f64) -> u32 {
     (ms * 1000.0) as u32
@@ -191,8 +190,8 @@ mod tests {
         }
     }
 
-    /// A step, given by each rank's microseconds per shard, the rank that it waited for, and for
-    /// how many microseconds.
+    /// Builds a step from one tuple per rank: microseconds per shard, the rank that it waited for,
+    /// and the wait in microseconds.
     fn step(ranks: &[(u32, u32, u32)]) -> v1::StepApplied {
         let paces = ranks
             .iter()
@@ -210,12 +209,12 @@ mod tests {
     }
 
     #[test]
-    fn one_slow_step_changes_no_median_and_a_lasting_change_does() {
+    fn median_ignores_one_slow_step_but_tracks_a_lasting_change() {
         let (world, mut paces, mut speed) = (world(&[1, 2, 3]), Paces::default(), Speed::default());
         for number in 0..20 {
             let second = if number == 10 { 90_000 } else { 200 };
             let step = step(&[(100, 1, 40), (second, 0, 0), (100, 1, 20)]);
-            paces.take(&world, &step, &mut speed);
+            paces.record(&world, &step, &mut speed);
         }
         assert_eq!((speed.step_us, speed.num_steps), (2_000, 20));
         let expected = Pace {
@@ -226,7 +225,7 @@ mod tests {
         assert_eq!(speed.paces[&ProcessId(2)], expected);
         assert_eq!(speed.paces[&ProcessId(1)].reducing_us, 0);
         for _ in 0..9 {
-            paces.take(
+            paces.record(
                 &world,
                 &step(&[(100, 0, 0), (900, 0, 0), (100, 0, 0)]),
                 &mut speed,
@@ -235,7 +234,7 @@ mod tests {
         assert_eq!(speed.paces[&ProcessId(2)].computing_us, 900);
     }
 
-    /// Adds the steps of so many seconds, in which the second rank takes `shard_us` for a shard.
+    /// Records `seconds` of steps in which the second rank takes `shard_us` per shard.
     fn run(paces: &mut Paces, speed: &mut Speed, seconds: u32, shard_us: u32) {
         let world = world(&[1, 2, 3]);
         for _ in 0..seconds * 10 {
@@ -243,20 +242,20 @@ mod tests {
                 wall_ms: 100.0,
                 ..step(&[(10_000, 1, 40), (shard_us, 0, 0), (10_000, 1, 20)])
             };
-            paces.take(&world, &applied, speed);
+            paces.record(&world, &applied, speed);
         }
     }
 
     #[test]
-    fn a_rank_is_called_slow_that_was_so_for_a_minute() {
+    fn rank_is_reported_slow_after_a_minute() {
         let (mut paces, mut speed) = (Paces::default(), Speed::default());
         run(&mut paces, &mut speed, 60, 10_000);
-        // The second rank's machine was busy for some seconds.
+        // The second rank's machine is busy for a few seconds.
         run(&mut paces, &mut speed, 8, 800_000);
         run(&mut paces, &mut speed, 12, 10_000);
         assert_eq!(paces.slow(ProcessId(2)), None);
         run(&mut paces, &mut speed, 45, 30_000);
-        assert_eq!(paces.slow(ProcessId(2)), None, "not for long enough");
+        assert_eq!(paces.slow(ProcessId(2)), None, "not slow for long enough");
         run(&mut paces, &mut speed, 15, 30_000);
         let slow = Slow {
             activity: Activity::Computing,
@@ -264,7 +263,7 @@ mod tests {
         };
         assert_eq!(paces.slow(ProcessId(2)), Some(slow));
         assert_eq!(paces.slow(ProcessId(1)), None);
-        // The rank still counts as slow when the world changes, until it is as fast as the others.
+        // The rank stays slow across a world change, until it is as fast as the others.
         let mut paces = paces.follow(&world(&[1, 2]));
         assert_eq!(paces.slow(ProcessId(2)), Some(slow));
         run(&mut paces, &mut speed, 20, 10_000);
@@ -272,13 +271,16 @@ mod tests {
     }
 
     #[test]
-    fn times_that_were_not_measured_do_not_count() {
+    fn unmeasured_times_are_ignored() {
         let (world, mut paces, mut speed) = (world(&[1, 2]), Paces::default(), Speed::default());
-        paces.take(&world, &step(&[(100, 1, 1), (0, 0, 1)]), &mut speed);
-        paces.take(&world, &step(&[(100, 1, 1)]), &mut speed);
-        assert_eq!(speed.num_steps, 1, "a record that does not fit its world");
+        paces.record(&world, &step(&[(100, 1, 1), (0, 0, 1)]), &mut speed);
+        paces.record(&world, &step(&[(100, 1, 1)]), &mut speed);
+        assert_eq!(
+            speed.num_steps, 1,
+            "a record with the wrong world size is ignored"
+        );
         assert_eq!(speed.paces[&ProcessId(2)].computing_us, 0);
-        paces.take(&world, &step(&[(0, 1, 1), (300, 0, 1)]), &mut speed);
+        paces.record(&world, &step(&[(0, 1, 1), (300, 0, 1)]), &mut speed);
         assert_eq!(speed.paces[&ProcessId(1)].computing_us, 100);
         assert_eq!(speed.paces[&ProcessId(2)].computing_us, 300);
     }

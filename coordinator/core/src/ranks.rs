@@ -1,6 +1,6 @@
-//! What the leader saw of the newest world of each job: which ranks run, listen, wrote which
-//! checkpoint files, and are done. It is not replicated: a new leader learns it again from the
-//! workers' hellos.
+//! The leader's observations of each job's latest world: which ranks are running, listening or
+//! done, and which checkpoint files they wrote. This state is not replicated. A new leader rebuilds
+//! it from the workers' hello messages.
 
 use std::collections::BTreeMap;
 
@@ -13,47 +13,47 @@ use muster_proto::convert::{self, BadMessage};
 use muster_proto::v1;
 
 use crate::paces::Paces;
-use crate::stall::Said;
+use crate::stall::BusyReports;
 
-/// Two failures on one machine with at least so many steps between them are taken to be unrelated.
-const MANY_STEPS: u64 = 100;
+/// Two failures on one machine are considered unrelated if at least this many steps separate them.
+const UNRELATED_AFTER_STEPS: u64 = 100;
 
-/// What the leader saw of one world.
+/// The leader's observations of one world.
 #[derive(Clone, Debug, Default)]
 pub struct WorldWatch {
-    /// The part that the planner needs.
+    /// The observations that the planner uses.
     pub watch: ObservedWorld,
-    /// The operating system's number of each process.
+    /// The OS process ID of each process.
     pub pids: BTreeMap<ProcessId, u32>,
-    /// Where each process listens: for its peers of this world and of later ones, and for processes
-    /// that follow it.
+    /// The listen addresses of each process: one for its peers in this and later worlds, and one
+    /// for the standbys that follow it.
     pub addresses: BTreeMap<ProcessId, v1::Ready>,
-    /// How far each process is that waits to enter a world, as it last reported.
+    /// The progress that each standby last reported.
     pub following: BTreeMap<ProcessId, v1::Following>,
-    /// The files that are durable of checkpoints that are not complete yet, by step.
+    /// The durable files of incomplete checkpoints, by step.
     pub parts: BTreeMap<Step, Vec<v1::CheckpointPart>>,
-    /// The last report of each rank that has finished the job.
+    /// The final report of each rank that has finished the job.
     pub done: BTreeMap<ProcessId, v1::Done>,
-    /// Why the job cannot go on anywhere, as a rank says; `None` while it can.
+    /// The reason that the job cannot continue on any machine, if a rank reported one.
     pub failed: Option<String>,
     /// The program failure that `failed` describes, if any.
     pub failed_program: Option<ProgramFailure>,
-    /// The checkpoint that the world should have started from, and what is wrong with it.
+    /// The damaged checkpoint that the world should have started from, and a description of the
+    /// damage.
     pub damaged: Option<(History, Step, String)>,
-    /// How fast its ranks are.
+    /// The recent step timings of the ranks.
     pub paces: Paces,
-    /// What its ranks do for long.
-    pub busy: Said,
-    /// Which of its ranks computes what, where the model is divided.
+    /// The long-running activities that the ranks reported.
+    pub busy: BusyReports,
+    /// The assignment of work to ranks, if the model is partitioned.
     pub arrangement: Option<v1::Arrangement>,
-    /// The machines, by host, on which a process ended for a cause that lies with the machine, but
-    /// after its world had made steps, so that it may have been chance: in which world, and at
-    /// which step.
+    /// Hosts on which a process failed for a machine-specific reason after its world had run steps,
+    /// so the failure may be transient. The value is the generation and step of the failure.
     pub possibly_unable: BTreeMap<String, (Generation, Step)>,
 }
 
 impl WorldWatch {
-    /// A watch on a world of which nothing was seen yet.
+    /// Creates a watch with no observations.
     #[must_use]
     pub fn new(generation: Generation) -> Self {
         Self {
@@ -65,8 +65,8 @@ impl WorldWatch {
         }
     }
 
-    /// The watch on the next world. Where that heals this one, its processes go on, and so does
-    /// what was seen of them and of the checkpoints that they write.
+    /// Returns the watch for the next world. If that world recovers from this one, the processes
+    /// keep running, so the observations of them and of their checkpoints are kept.
     #[must_use]
     pub fn follow(mut self, last: Option<&World>, world: &World, now_ms: u64) -> Self {
         self.following.retain(|process, _| !world.has(*process));
@@ -92,19 +92,19 @@ impl WorldWatch {
         }
     }
 
-    /// A process ended, or cannot begin, for a cause that the next process on its machine would
-    /// meet again. If its world had made steps, the end may have been chance, and so may another
-    /// one long after it. It was no chance where it `repeats` the end of the process before it, and
-    /// neither had part in a step.
+    /// Records that a process exited or could not start for a reason that would also affect the
+    /// next process on its machine. The failure may be transient if the world had run steps, and so
+    /// may a second failure much later. It is permanent if it `repeats` the previous process's
+    /// failure and neither process took part in a step.
     pub fn cannot_run_on(&mut self, host: &str, why: String, repeats: bool) {
         let generation = self.watch.generation;
         let step = self.watch.applied.unwrap_or_default();
         let known = self.possibly_unable.get(host);
-        let may_be_chance = known.is_none_or(|(world, before)| {
-            let is_far = step.0 >= before.0.saturating_add(MANY_STEPS);
+        let may_be_transient = known.is_none_or(|(world, before)| {
+            let is_far = step.0 >= before.0.saturating_add(UNRELATED_AFTER_STEPS);
             !repeats && (*world == generation || is_far)
         });
-        if self.watch.progressed && may_be_chance {
+        if self.watch.progressed && may_be_transient {
             self.possibly_unable
                 .insert(host.to_owned(), (generation, step));
         } else {
@@ -112,13 +112,14 @@ impl WorldWatch {
         }
     }
 
-    /// A worker was restarted on this machine: a person may have mended what was wrong there.
+    /// Clears a host's failures after a worker restarts on it, because the user may have fixed the
+    /// problem.
     pub fn may_run_on(&mut self, host: &str) {
         self.watch.unable.remove(host);
         self.possibly_unable.remove(host);
     }
 
-    /// Whether any rank of the world has the job's state, or may have it.
+    /// Whether any rank of the world has, or may have, the job's state.
     #[must_use]
     pub fn may_have_state(&self, world: &World) -> bool {
         let ranks = (0u32..).map(RankId).zip(&world.ranks);
@@ -129,7 +130,7 @@ impl WorldWatch {
         })
     }
 
-    /// The state of a rank, in the word that people are shown.
+    /// Returns the user-facing name of a rank's state.
     #[must_use]
     pub fn state_of(&self, rank: RankId, process: ProcessId) -> &'static str {
         if self.watch.gone.contains_key(&rank) {
@@ -149,7 +150,7 @@ impl WorldWatch {
         }
     }
 
-    /// The state of a process that waits to enter a world, in the words that people are shown.
+    /// Returns the user-facing name of a standby's state.
     #[must_use]
     pub fn state_of_standby(&self, process: ProcessId) -> &'static str {
         let following = self.following.get(&process);
@@ -163,7 +164,7 @@ impl WorldWatch {
         }
     }
 
-    /// The addresses of a world's ranks by rank, once all listen; `None` before.
+    /// Returns the addresses of a world's ranks in rank order, or `None` until all are listening.
     #[must_use]
     pub fn peers(&self, world: &World) -> Option<v1::Peers> {
         let ranks = world.ranks.iter();
@@ -174,18 +175,18 @@ impl WorldWatch {
         addresses.map(convert::peers)
     }
 
-    /// Whether a world of new processes cannot have made a step: one of its ranks runs, but is not
-    /// prepared yet, and until all are, no rank is told where the others listen.
+    /// Whether a world of new processes certainly has not run a step. This is the case while a rank
+    /// is running but not ready, because peer addresses are sent only when all ranks are ready.
     #[must_use]
     pub fn cannot_have_started(&self, world: &World) -> bool {
         let mut processes = world.ranks.iter().map(|rank| rank.process);
-        let is_behind = |one| self.pids.contains_key(&one) && !self.addresses.contains_key(&one);
-        world.finish.is_none() && processes.any(is_behind)
+        let is_starting = |one| self.pids.contains_key(&one) && !self.addresses.contains_key(&one);
+        world.finish.is_none() && processes.any(is_starting)
     }
 
-    /// The processes that one which waits beside a world is to follow: the world's ranks, and of
-    /// the others that wait those with a lower number, since the ones with a higher number call it
-    /// themselves. `None` until all ranks listen.
+    /// Returns the processes that a standby must follow: the world's ranks, and the standbys with
+    /// lower IDs. Standbys with higher IDs connect to it instead. Returns `None` until all ranks
+    /// are listening.
     #[must_use]
     pub fn to_follow(&self, process: ProcessId, job: &Job, world: &World) -> Option<v1::Follow> {
         let feed = |process: &ProcessId| {
@@ -203,8 +204,8 @@ impl WorldWatch {
         })
     }
 
-    /// A process reports that it is prepared, and where it listens.
-    pub fn listens(&mut self, process: ProcessId, ready: v1::Ready, is_standby: bool) {
+    /// Records that a process is ready, along with its listen addresses.
+    pub fn record_ready(&mut self, process: ProcessId, ready: v1::Ready, is_standby: bool) {
         self.addresses.insert(process, ready);
         if is_standby {
             let standbys = &mut self.watch.standbys;
@@ -212,8 +213,8 @@ impl WorldWatch {
         }
     }
 
-    /// A process that waits to enter a world reports how far it is.
-    pub fn follows(&mut self, process: ProcessId, following: v1::Following) {
+    /// Records a standby's progress report.
+    pub fn record_following(&mut self, process: ProcessId, following: v1::Following) {
         let seen = match following.step {
             None => Standby::Ready,
             Some(_) => Standby::Follows {
@@ -227,11 +228,11 @@ impl WorldWatch {
         }
     }
 
-    /// A rank reports that it has closed the world, and what it holds of the job's state.
+    /// Records that a rank closed the world, and which parts of the job's state it holds.
     ///
     /// # Errors
-    /// Where the report makes no sense; then nothing has changed.
-    pub fn closes(
+    /// Returns an error if the report is malformed. The rank is then not marked as closed.
+    pub fn record_closed(
         &mut self,
         rank: RankId,
         closed: v1::Closed,
@@ -240,8 +241,14 @@ impl WorldWatch {
         let holdings = closed.holdings.unwrap_or_default();
         self.watch
             .record_program_exit(rank, closed.program_exit_code);
+        // The reason for a pause applies to the whole world, so it does not name the rank.
+        let why = if closed.paused {
+            closed.reason
+        } else {
+            format!("rank {rank}: {}", closed.reason)
+        };
         let closed = Closed {
-            why: format!("rank {rank}: {}", closed.reason),
+            why,
             paused: closed.paused,
             lost: closed.lost.into_iter().map(RankId).collect(),
             suspects: closed.suspects.into_iter().map(RankId).collect(),
@@ -257,7 +264,8 @@ impl WorldWatch {
         Ok(())
     }
 
-    /// A rank reports what the ranks of a divided model have agreed on. Returns whether that is news.
+    /// Records the arrangement that the ranks of a partitioned model agreed on. Returns whether it
+    /// changed.
     pub fn arranged(&mut self, arrangement: &v1::Arrangement) -> bool {
         let shards = |field: &v1::Field| {
             Run::new(field.shards_start.min(field.shards_end), field.shards_end)
@@ -270,7 +278,7 @@ impl WorldWatch {
         self.arrangement.replace(arrangement.clone()).as_ref() != Some(arrangement)
     }
 
-    /// Forgets a process that is no longer part of the job.
+    /// Forgets a process that has left the job.
     pub fn forget(&mut self, process: ProcessId) {
         self.watch.standbys.remove(&process);
         self.addresses.remove(&process);
@@ -278,12 +286,12 @@ impl WorldWatch {
         self.pids.remove(&process);
     }
 
-    /// Takes the report of a durable checkpoint file, which may be a repeated one.
+    /// Records a durable checkpoint file. Duplicate reports are ignored.
     ///
     /// # Errors
-    /// When ranks disagree on the state that they wrote: silent corruption, or a numerics class whose
-    /// machines do not compute the same bits.
-    pub fn take_part(&mut self, part: v1::CheckpointPart) -> Result<(), String> {
+    /// Returns an error if ranks disagree on the state that they wrote. This indicates silent
+    /// corruption, or a numerics class whose machines do not produce bitwise-identical results.
+    pub fn record_part(&mut self, part: v1::CheckpointPart) -> Result<(), String> {
         let step = Step(part.step);
         let parts = self.parts.entry(step).or_default();
         let disagree = |what: &str, one: &str, other: &str| {
@@ -292,10 +300,10 @@ impl WorldWatch {
             ))
         };
         for known in parts.iter() {
-            // The hash is empty where a rank copied no parameters.
+            // The hash is empty if the rank did not copy any parameters.
             let hashes = [&known.arena_hash, &part.arena_hash];
             if hashes.iter().all(|hash| !hash.is_empty()) && hashes[0] != hashes[1] {
-                return disagree("arena", hashes[0], hashes[1]);
+                return disagree("parameter hashes", hashes[0], hashes[1]);
             }
             if known.trace != part.trace {
                 return disagree("trace", &known.trace, &part.trace);
@@ -303,12 +311,13 @@ impl WorldWatch {
             for (segment, digest) in &part.segment_digests {
                 let other = known.segment_digests.get(segment);
                 if other.is_some_and(|other| other != digest) {
-                    let what = format!("segment {segment} of the optimizer's state,");
+                    let what = format!("segment {segment} of the optimizer state in");
                     return disagree(&what, &known.folder, &part.folder);
                 }
             }
         }
-        // Of two ranks that save the same state, only one may have evaluated it: their files differ, and one is enough.
+        // If two ranks save the same state and only one has evaluated it, their files differ.
+        // Either file is sufficient.
         if part.file.is_some()
             && parts
                 .iter()
@@ -319,8 +328,8 @@ impl WorldWatch {
         Ok(())
     }
 
-    /// The manifest of the first checkpoint after step `committed` whose files are all durable.
-    /// Files of steps up to `committed` are forgotten.
+    /// Returns the manifest of the first checkpoint after step `committed` whose files are all
+    /// durable. Forgets the files of steps up to `committed`.
     pub fn manifest(&mut self, history: History, committed: Option<Step>) -> Option<Manifest> {
         self.parts
             .retain(|step, _| committed.is_none_or(|committed| *step > committed));
@@ -353,7 +362,7 @@ impl WorldWatch {
         })
     }
 
-    /// The peak memory of each rank of a world, by rank; 0 for a rank that did not report it.
+    /// Returns the peak memory of each rank in rank order, with 0 for ranks that did not report it.
     #[must_use]
     pub fn peak_memory_bytes(&self, world: &World) -> Vec<u64> {
         let peak = |process| self.done.get(process).map(|done| done.peak_memory_bytes);
@@ -363,11 +372,10 @@ impl WorldWatch {
             .collect()
     }
 
-    /// The report on which all `size` ranks of a world agree once they have finished; `None`
-    /// before.
+    /// Returns the final report that all `size` ranks agree on, or `None` until all have finished.
     ///
     /// # Errors
-    /// When ranks ended in different states.
+    /// Returns an error if the ranks finished in different states.
     pub fn end(&self, size: usize) -> Option<Result<v1::Done, String>> {
         if self.done.len() != size {
             return None;
@@ -387,7 +395,8 @@ impl WorldWatch {
                 &first.trace,
             ) {
                 return Some(Err(format!(
-                    "process {process} ended at step {} with arena {}, another one at step {} with {}",
+                    "process {process} finished at step {} with parameter hash {}, but \
+                     another process finished at step {} with {}",
                     done.step, done.arena_hash, first.step, first.arena_hash
                 )));
             }
@@ -396,7 +405,7 @@ impl WorldWatch {
     }
 }
 
-/// The name of a part's file without the hash at its end.
+/// Returns the name of a checkpoint file without its hash suffix.
 fn content_of(part: &v1::CheckpointPart) -> Option<&str> {
     let name = &part.file.as_ref()?.name;
     let hashed = name
@@ -405,8 +414,8 @@ fn content_of(part: &v1::CheckpointPart) -> Option<&str> {
     Some(hashed.map_or(name, |(content, _)| content))
 }
 
-/// The hash of the optimizer's state, from the digests of its segments in the reports of the files;
-/// `None` while a digest is missing.
+/// Computes the optimizer state hash from the segment digests in the file reports. Returns `None`
+/// if a digest is missing.
 fn optimizer_hash_of(parts: &[v1::CheckpointPart]) -> Option<String> {
     let digest = |segment: u32| {
         let mut parts = parts.iter();

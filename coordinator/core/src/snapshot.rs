@@ -1,6 +1,6 @@
-//! The state that the log's entries up to one of them lead to, as it goes to a file and to a
-//! replica that is too far behind for the log. A snapshot shares the memory of what has not changed
-//! since with the coordinator.
+//! Snapshots of the replicated state at a log entry, and their encoding. A snapshot is written to
+//! disk and sent to replicas that lag too far to catch up from the log. It shares the memory of
+//! unchanged data with the coordinator.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,40 +15,40 @@ use crate::archive::{Archive, state_of};
 use crate::job_progress::JobProgress;
 use crate::members::Members;
 
-/// The replicated state after one entry of the log.
+/// The replicated state after a given log entry.
 #[derive(Clone, Debug)]
 pub struct Snapshot {
     pub(crate) cluster_id: [u8; 16],
     pub(crate) members: Members,
-    /// Without the jobs that are over.
+    /// The cluster state, excluding ended jobs.
     pub(crate) state: ClusterState,
     pub(crate) archive: Archive,
     pub(crate) progress: BTreeMap<JobName, Arc<JobProgress>>,
-    /// The size of the file that it was read from; 0 where it was taken from a running coordinator.
+    /// The size of the file that the snapshot was read from, or 0 if it was taken from a running
+    /// coordinator.
     pub(crate) num_bytes: u64,
 }
 
-/// A snapshot, and the entry that it reaches to.
+/// A snapshot and its position in the log.
 #[derive(Clone, Debug)]
 pub struct Taken {
-    /// The last entry that it covers.
+    /// The last entry that the snapshot covers.
     pub mark: Mark,
     /// The state after that entry.
     pub snapshot: Snapshot,
 }
 
 impl Snapshot {
-    /// The snapshot as the bytes of a file.
+    /// Encodes the snapshot as the contents of a file.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         self.parts().flatten().collect()
     }
 
-    /// The bytes of a file in parts, made one after the other, so that they need not be in memory all at
-    /// once.
+    /// Encodes the snapshot lazily in chunks, so that the whole file does not have to be in memory.
     pub fn parts(&self) -> impl Iterator<Item = Vec<u8>> {
         let head = std::iter::once_with(|| self.head());
-        let going_on = self.state.jobs.iter().map(|(name, job)| v1::Snapshot {
+        let open = self.state.jobs.iter().map(|(name, job)| v1::Snapshot {
             jobs: vec![state_of(
                 name,
                 job,
@@ -60,11 +60,11 @@ impl Snapshot {
             ended: vec![job],
             ..v1::Snapshot::default()
         });
-        let parts = head.chain(going_on).chain(ended);
+        let parts = head.chain(open).chain(ended);
         parts.map(|part| convert::snapshot_bytes(&part))
     }
 
-    /// The snapshot without its jobs.
+    /// Returns the snapshot message without its jobs.
     fn head(&self) -> v1::Snapshot {
         let nodes = self.state.nodes.iter();
         let answered = self.state.answered.iter();
@@ -86,14 +86,15 @@ impl Snapshot {
         }
     }
 
-    /// A snapshot from the bytes of a file. `understand` reads the jobs of a file that commit 1d10ca6 wrote.
+    /// Decodes a snapshot file. `resolve_job` resolves jobs written by the first release (commit
+    /// 1d10ca6), which stored them as text.
     ///
     /// # Errors
-    /// When the bytes are no snapshot; the text says what is wrong.
-    pub fn decode(bytes: &[u8], understand: &Understand) -> Result<Self, String> {
+    /// Returns an error if the bytes are not a valid snapshot.
+    pub fn decode(bytes: &[u8], resolve_job: &Understand) -> Result<Self, String> {
         let mut archive = Archive::default();
-        let message = convert::snapshot(bytes, |job| archive.take_in(job));
-        let snapshot = message.and_then(|message| Self::of_wire(message, archive, understand));
+        let message = convert::snapshot(bytes, |job| archive.insert_encoded(job));
+        let snapshot = message.and_then(|message| Self::of_wire(message, archive, resolve_job));
         let snapshot = snapshot.map_err(|error| error.to_string())?;
         Ok(Self {
             num_bytes: bytes.len() as u64,
@@ -104,7 +105,7 @@ impl Snapshot {
     fn of_wire(
         message: v1::Snapshot,
         archive: Archive,
-        understand: &Understand,
+        resolve_job: &Understand,
     ) -> Result<Self, convert::BadMessage> {
         let mut state = ClusterState::default();
         let mut progress = BTreeMap::new();
@@ -122,7 +123,7 @@ impl Snapshot {
         }
         for mut job in message.jobs {
             let job_progress = JobProgress::of_wire(job.account.take().unwrap_or_default());
-            let (name, job) = convert::job_of(job, &|submission| understand(submission, None))?;
+            let (name, job) = convert::job_of(job, &|submission| resolve_job(submission, None))?;
             progress.insert(name.clone(), Arc::new(job_progress));
             state.restore_job(name, job);
         }
@@ -137,8 +138,8 @@ impl Snapshot {
         })
     }
 
-    /// The same jobs and workers in a new group with these members, none of which has connected
-    /// yet.
+    /// Moves the jobs and workers to a new group with the given members, none of which has
+    /// connected yet.
     #[must_use]
     pub fn in_group(self, cluster_id: [u8; 16], addresses: &BTreeMap<ReplicaId, String>) -> Self {
         Self {
@@ -148,14 +149,14 @@ impl Snapshot {
         }
     }
 
-    /// The length of each job's file of events.
+    /// Returns the size of each job's event file.
     pub fn event_bytes(&self) -> impl Iterator<Item = (&JobName, u64)> {
         let progress = self.progress.iter();
-        let going_on = progress.map(|(name, progress)| (name, progress.num_bytes));
-        going_on.chain(self.archive.event_bytes())
+        let open = progress.map(|(name, progress)| (name, progress.num_bytes));
+        open.chain(self.archive.event_bytes())
     }
 
-    /// The members of the group as of this snapshot, with their addresses.
+    /// Returns the group's members and their addresses as of this snapshot.
     #[must_use]
     pub fn members(&self) -> &Members {
         &self.members

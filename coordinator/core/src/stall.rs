@@ -1,4 +1,5 @@
-//! Why a job makes no steps though it has ranks, by what they say: each tells when it does one thing for long.
+//! Explains why a job with running ranks is not completing steps. Each rank reports when it spends
+//! a long time on one activity.
 
 use std::collections::BTreeMap;
 
@@ -6,41 +7,43 @@ use muster_cluster::ids::ProcessId;
 use muster_cluster::state::World;
 use muster_proto::v1;
 
-/// So many usual steps are long, too.
-const MANY_STEPS: u64 = 10;
+/// An activity counts as a stall only if it lasts longer than this many typical steps.
+const STALL_STEPS: u64 = 10;
 
-/// So long what a rank said holds.
-const LASTS_MS: u64 = 25_000;
+/// The time after which a rank's report expires.
+const REPORT_TTL_MS: u64 = 25_000;
 
-/// What a process said of itself, and when, in milliseconds of the leader's monotonic clock.
-pub(crate) type Said = BTreeMap<ProcessId, (v1::Busy, u64)>;
+/// The latest report of each process, and its arrival time on the leader's monotonic clock in
+/// milliseconds.
+pub(crate) type BusyReports = BTreeMap<ProcessId, (v1::Busy, u64)>;
 
-/// What a rank does for how long, as a part of a sentence; `None` where it goes on, or may only be slow.
+/// Describes a rank's activity and its duration as a sentence fragment, and returns whether the
+/// rank is waiting for others. Returns `None` if the rank is making progress or may just be slow.
 pub(crate) fn busy(
-    said: &Said,
+    reports: &BusyReports,
     process: ProcessId,
     (step, step_us, now_ms): (u64, u32, u64),
 ) -> Option<(String, bool)> {
-    let (busy, at) = said.get(&process)?;
+    let (busy, at) = reports.get(&process)?;
     let ago_ms = now_ms.saturating_sub(*at);
-    // A rank that still does it says so again.
-    if ago_ms > LASTS_MS {
+    // A rank repeats its report for as long as the activity lasts.
+    if ago_ms > REPORT_TTL_MS {
         return None;
     }
     let for_ms = busy.for_ms.saturating_add(ago_ms);
-    let is_long = for_ms > MANY_STEPS * u64::from(step_us) / 1000;
+    let is_long = for_ms > STALL_STEPS * u64::from(step_us) / 1000;
     (is_long && busy.step >= step).then(|| {
         let seconds = for_ms / 1000;
         (format!("{} for {seconds} s", busy.doing), busy.waits)
     })
 }
 
-/// Why no step is made, in one sentence; `None` where steps are made.
-pub(crate) fn why(world: &World, said: &Said, now: (u64, u32, u64)) -> Option<String> {
+/// Explains in one sentence why the job is stalled, or returns `None` if it is not.
+pub(crate) fn why(world: &World, reports: &BusyReports, now: (u64, u32, u64)) -> Option<String> {
     let ranks = (0u32..).zip(&world.ranks);
     let ranks = ranks.map(|(rank, placement)| {
         let name = format!("rank {rank} on {}", placement.seat.worker);
-        (name, busy(said, placement.process, now))
+        (name, busy(reports, placement.process, now))
     });
     let ranks: Vec<_> = ranks.collect();
     let waiting = ranks
@@ -61,20 +64,24 @@ pub(crate) fn why(world: &World, said: &Said, now: (u64, u32, u64)) -> Option<St
         .collect();
     let others = match waiting {
         0 => String::new(),
-        1 => "; another rank waits for that".to_owned(),
-        waiting => format!("; {waiting} others wait for that"),
+        1 => "; 1 other rank is waiting".to_owned(),
+        waiting => format!("; {waiting} other ranks are waiting"),
     };
     let next = now.0 + 1;
     match (culprits.as_slice(), silent.as_slice()) {
         ([], _) if waiting == 0 => None,
         ([], []) => Some(format!(
-            "no step {next}: all ranks wait for each other; is a network between them cut?"
+            "step {next} is stalled: all ranks are waiting for each other; check the \
+             network between them"
         )),
         ([], silent) => Some(format!(
-            "no step {next}: {} has not finished its part{others}",
+            "step {next} is stalled: {} has not finished its work{others}",
             silent.join(", ")
         )),
-        (culprits, _) => Some(format!("no step {next}: {}{others}", culprits.join(", "))),
+        (culprits, _) => Some(format!(
+            "step {next} is stalled: {}{others}",
+            culprits.join(", ")
+        )),
     }
 }
 
@@ -90,7 +97,7 @@ mod tests {
         let rank = |process: u64| Placement {
             process: ProcessId(process),
             seat: Seat {
-                worker: WorkerName::new(&format!("w{process}")).expect("a name"),
+                worker: WorkerName::new(&format!("w{process}")).expect("the name is valid"),
                 incarnation: Incarnation(1),
                 device: muster_cluster::device::Device::Cpu,
             },
@@ -106,7 +113,7 @@ mod tests {
         }
     }
 
-    fn said(of: &[(u64, &str, bool, u64)]) -> Said {
+    fn reports(of: &[(u64, &str, bool, u64)]) -> BusyReports {
         let busy = of.iter().map(|(process, doing, waits, step)| {
             let busy = v1::Busy {
                 doing: (*doing).to_owned(),
@@ -120,33 +127,35 @@ mod tests {
     }
 
     #[test]
-    fn one_sentence_names_who_holds_all_others_up() {
+    fn reason_names_the_rank_that_blocks_the_others() {
         let sum = "waits in a sum";
         let now = (7, 1000, 5000);
-        let all = said(&[
+        let all = reports(&[
             (0, sum, true, 7),
             (1, "computes shard 3", false, 7),
             (2, sum, true, 7),
         ]);
-        let why_now = |said: &Said| why(&world(3), said, now);
+        let why_now = |reports: &BusyReports| why(&world(3), reports, now);
         assert_eq!(
-            why_now(&all).expect("a reason"),
-            "no step 8: rank 1 on w1 computes shard 3 for 24 s; 2 others wait for that"
+            why_now(&all).expect("the job is stalled"),
+            "step 8 is stalled: rank 1 on w1 computes shard 3 for 24 s; 2 other ranks are \
+             waiting"
         );
-        let silent = said(&[(0, sum, true, 7), (2, sum, true, 7)]);
+        let silent = reports(&[(0, sum, true, 7), (2, sum, true, 7)]);
         assert_eq!(
-            why_now(&silent).expect("a reason"),
-            "no step 8: rank 1 on w1 has not finished its part; 2 others wait for that"
+            why_now(&silent).expect("the job is stalled"),
+            "step 8 is stalled: rank 1 on w1 has not finished its work; 2 other ranks are \
+             waiting"
         );
-        let cut = said(&[(0, sum, true, 7), (1, sum, true, 7), (2, sum, true, 7)]);
+        let cut = reports(&[(0, sum, true, 7), (1, sum, true, 7), (2, sum, true, 7)]);
         assert!(
             why_now(&cut)
-                .expect("a reason")
-                .contains("all ranks wait for each other")
+                .expect("the job is stalled")
+                .contains("all ranks are waiting for each other")
         );
-        // Steps are made, or are always so slow.
+        // No stall if the job has advanced, or if its steps are always this slow.
         assert_eq!(why(&world(3), &all, (8, 1000, 5000)), None);
         assert_eq!(why(&world(3), &all, (7, 10_000_000, 5000)), None);
-        assert_eq!(why_now(&Said::new()), None);
+        assert_eq!(why_now(&BusyReports::new()), None);
     }
 }

@@ -1,4 +1,5 @@
-//! What people are shown of jobs and workers: the replicated state, and what the leader observed.
+//! User-facing views of jobs and workers, built from the replicated state and the leader's
+//! observations.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,36 +15,36 @@ use crate::links::{Link, Session};
 use crate::ranks::WorldWatch;
 use crate::stall;
 
-/// So long after its last message a worker may still connect again by itself: its old connection
-/// has to time out first, and it pauses between its attempts.
-const COMES_BACK_MS: u64 = 10_000;
+/// The time after its last message during which a worker may still reconnect on its own. Its old
+/// connection must time out first, and it pauses between attempts.
+const RECONNECT_WINDOW_MS: u64 = 10_000;
 
-/// A worker that has the name under which another one wants to register.
+/// An existing worker that holds the name that another worker is trying to register.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Rival {
-    /// The host that it registered with.
+    /// The host that the existing worker registered with.
     pub host: String,
-    /// When the leader last heard from it, on the leader's monotonic clock; where its stream has
-    /// ended, since when it is missing.
+    /// The time of the worker's last message on the leader's monotonic clock. If its stream has
+    /// closed, the time since which it has been missing.
     pub last_seen_ms: u64,
-    /// Whether its stream is open.
+    /// Whether the worker's stream is open.
     pub is_connected: bool,
 }
 
 impl Rival {
-    /// The message that refuses the other worker.
+    /// Returns the error message for the worker that is refused.
     #[must_use]
     pub fn refusal(&self, name: &str) -> String {
         format!(
-            "a worker named {name} runs already, at {}, and each has a name of its own: give this one \
-             another with --name, or stop that one first",
+            "a worker named {name} is already running at {}, and worker names must be \
+             unique: choose another name with --name, or stop that worker first",
             self.host
         )
     }
 }
 
 impl Coordinator {
-    /// One job, or `None` where no job has this name.
+    /// Returns the view of the job with this name, if any.
     #[must_use]
     pub fn job_view(&self, name: &str) -> Option<v1::JobView> {
         let name = JobName::new(name).ok()?;
@@ -51,8 +52,8 @@ impl Coordinator {
         Some(self.view(&name, &job, &progress))
     }
 
-    /// Which worlds of a job ran which steps, with the hashes that prove it; `None` where no job
-    /// has this name.
+    /// Returns a job's ledger: which worlds ran which steps, with the hashes to verify it. Returns
+    /// `None` if no job has this name.
     #[must_use]
     pub fn ledger(&self, name: &str) -> Option<v1::LedgerReply> {
         let name = JobName::new(name).ok()?;
@@ -94,7 +95,7 @@ impl Coordinator {
         })
     }
 
-    /// The first `limit` names of jobs after `name`, in order, and whether more follow.
+    /// Returns up to `limit` job names that sort after `name`, and whether more follow.
     #[must_use]
     pub fn jobs_behind(&self, name: &str, limit: usize) -> (Vec<String>, bool) {
         let names = self.job_names();
@@ -103,9 +104,9 @@ impl Coordinator {
         (found.collect(), names.next().is_some())
     }
 
-    /// The other worker that has the name of the one that says hello, and may still be running.
-    /// `None` where there is none, or where it has been silent for longer than a worker takes to
-    /// connect again.
+    /// Returns another worker that has the same name as the connecting one and may still be
+    /// running. Returns `None` if there is no such worker, or if it has been silent for longer than
+    /// a reconnect takes.
     #[must_use]
     pub fn rival_of(&self, hello: &v1::RegisterWorker, now: Now) -> Option<Rival> {
         let name = WorkerName::new(&hello.worker).ok()?;
@@ -115,8 +116,8 @@ impl Coordinator {
         let (host, last_seen_ms) = if let Some(link) = link {
             is_other(&link.node).then(|| (link.node.host.clone(), link.last_seen_ms))?
         } else {
-            // The other worker may only be on its way to this leader. On the same machine, it is
-            // this one's predecessor, which was started anew.
+            // The other worker may still be connecting to this leader. On the same machine,
+            // however, it is just this worker before a restart.
             let node = self
                 .state()
                 .nodes
@@ -125,32 +126,38 @@ impl Coordinator {
             let since = self.silent_since_ms(&name)?;
             (node.host != hello.host).then(|| (node.host.clone(), since))?
         };
-        self.comes_back(last_seen_ms, now).then_some(Rival {
+        self.may_reconnect(last_seen_ms, now).then_some(Rival {
             host,
             last_seen_ms,
             is_connected: link.is_some(),
         })
     }
 
-    /// The worker on another machine that registered under this name a moment before, where both
-    /// said hello at the same time.
-    pub(crate) fn rival_beside(&self, name: &WorkerName, node: &Node, now: Now) -> Option<Rival> {
+    /// Returns a worker on another machine that has just taken this name, which happens if both
+    /// connect at the same time.
+    pub(crate) fn concurrent_rival(
+        &self,
+        name: &WorkerName,
+        node: &Node,
+        now: Now,
+    ) -> Option<Rival> {
         let link = self.link_of(name);
         let link = link.filter(|link| link.node.host != node.host)?;
-        self.comes_back(link.last_seen_ms, now).then(|| Rival {
+        self.may_reconnect(link.last_seen_ms, now).then(|| Rival {
             host: link.node.host.clone(),
             last_seen_ms: link.last_seen_ms,
             is_connected: true,
         })
     }
 
-    /// Whether a worker whose last message came at this time may still connect again.
-    fn comes_back(&self, last_seen_ms: u64, now: Now) -> bool {
+    /// Whether a worker whose last message arrived at `last_seen_ms` may still reconnect.
+    fn may_reconnect(&self, last_seen_ms: u64, now: Now) -> bool {
         let silent_ms = now.monotonic_ms.saturating_sub(last_seen_ms);
-        silent_ms <= self.detect_ms().max(COMES_BACK_MS)
+        silent_ms <= self.detect_ms().max(RECONNECT_WINDOW_MS)
     }
 
-    /// Every worker that ever registered, by name. `drains`, a sentence for people, is left empty.
+    /// Returns every worker that ever registered, sorted by name. The human-readable `drains` field
+    /// is left empty.
     #[must_use]
     pub fn node_views(&self, now: Now) -> Vec<v1::NodeView> {
         let nodes = self.state().nodes.iter();
@@ -186,8 +193,9 @@ impl Coordinator {
             .collect()
     }
 
-    /// The streams of the workers that have ranks of a job, with the ranks that are there, and those whose worker is not
-    /// heard; `None` where no job of this name has any.
+    /// Returns the streams of the workers that run a job's ranks, and a reply that lists the
+    /// reachable ranks and those on silent workers. Returns `None` if the job does not exist or has
+    /// no world.
     #[must_use]
     pub fn reach(&self, name: &str) -> Option<(BTreeSet<Session>, v1::TellStacksReply)> {
         let name = JobName::new(name).ok()?;
@@ -205,7 +213,7 @@ impl Coordinator {
         Some((sessions, reply))
     }
 
-    /// The jobs that have a process on a worker, by name.
+    /// Returns the sorted names of the jobs that have a process on a worker.
     #[must_use]
     pub fn jobs_on(&self, worker: &WorkerName) -> Vec<String> {
         self.jobs_by_worker().remove(worker).unwrap_or_default()
@@ -256,7 +264,8 @@ impl Coordinator {
             manifests: job.manifests.iter().map(Into::into).collect(),
             ledger: job.ledger.iter().map(ledger).collect(),
             outcome,
-            // A program that keeps its state itself has no steps by which time could be told apart.
+            // A program that manages its own state reports no steps, so its time cannot be broken
+            // down.
             rank_time: (job.spec.restarts.is_none())
                 .then(|| self.rank_time(name, job, progress).into()),
             distrusted: distrusted(job),
@@ -269,7 +278,7 @@ impl Coordinator {
         }
     }
 
-    /// What the leader saw of the present world of a job.
+    /// Returns the leader's observations of a job's current world.
     fn watch_of(&self, name: &JobName, job: &Job) -> Option<&WorldWatch> {
         self.world_watch(name)
             .filter(|watch| watch.watch.generation == job.generation)
@@ -279,7 +288,7 @@ impl Coordinator {
         self.watch_of(name, job)?.arrangement.as_ref()
     }
 
-    /// Why a job with ranks makes no steps, where it makes none.
+    /// Returns the reason that a job with running ranks is stalled, if it is.
     fn stall(&self, name: &JobName, job: &Job, progress: &JobProgress) -> Option<String> {
         let watch = self.watch_of(name, job)?;
         let step = step_of(job, progress);
@@ -364,7 +373,7 @@ fn gpu_view(gpu: &Gpu, job: Option<&JobName>) -> v1::GpuView {
     }
 }
 
-/// How many steps of a job are known to be applied.
+/// Returns the number of steps that a job is known to have applied.
 fn step_of(job: &Job, progress: &JobProgress) -> u64 {
     match &job.phase {
         Phase::Ended(outcome) => outcome.step.0,
@@ -380,7 +389,8 @@ fn distrusted(job: &Job) -> Vec<v1::DistrustedView> {
     job.distrusted.iter().map(view).collect()
 }
 
-/// The workers that a process does not reach, as a text for people; empty where it reaches all.
+/// Describes the workers that a standby cannot reach. Returns an empty string if it reaches all of
+/// them.
 fn unreached(job: &Job, following: &v1::Following) -> String {
     let places = job.world.iter().flat_map(|world| &world.ranks);
     let ranks = places.map(|rank| (rank.process, &rank.seat.worker));
@@ -389,7 +399,7 @@ fn unreached(job: &Job, following: &v1::Following) -> String {
     let workers: BTreeMap<ProcessId, &WorkerName> = ranks.chain(standbys).collect();
     let unreached = following.unreached.iter().filter_map(|unreached| {
         let worker = workers.get(&ProcessId(unreached.process))?;
-        Some(format!("does not reach {worker}: {}", unreached.reason))
+        Some(format!("cannot reach {worker}: {}", unreached.reason))
     });
     unreached.collect::<Vec<_>>().join("; ")
 }

@@ -1,4 +1,4 @@
-//! Which coordinators may speak to this one as members of its group; see ADR 8.
+//! Admission checks for coordinators that connect as members of this group; see ADR 8.
 
 use muster_cluster::command::RULES;
 use muster_consensus::ReplicaId;
@@ -6,63 +6,65 @@ use muster_proto::v1;
 
 use super::{Coordinator, Options};
 
-/// Why a coordinator is refused as a member of the group.
+/// The reason that a peer is refused as a member of the group.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Stranger {
-    /// The other one belongs to another cluster, or was founded with other members.
+    /// The peer belongs to another cluster, or its group was founded with different members.
     #[error(
-        "member {from} is of cluster {theirs} and this is one of cluster {ours}: their --peers \
-         differ, or an address leads to another cluster"
+        "member {from} belongs to cluster {theirs}, but this member belongs to cluster \
+         {ours}: their --peers differ, or an address points to another cluster"
     )]
     OtherCluster {
-        /// The number of the member that connected.
+        /// The ID of the connecting member.
         from: u64,
-        /// The id of its cluster, shortened.
+        /// The shortened ID of the peer's cluster.
         theirs: String,
-        /// The id of this one's cluster, shortened.
+        /// The shortened ID of this coordinator's cluster.
         ours: String,
     },
-    /// The other one wants to reach a member with another number.
+    /// The peer is trying to reach a member with a different ID.
     #[error(
-        "member {from} wants to speak to member {to}, and this is member {id}: two members have one \
-         number, or an address is not that of the member it is given for"
+        "member {from} tried to reach member {to}, but this is member {id}: two members \
+         have the same ID, or an address points to the wrong member"
     )]
     NotMe {
-        /// The number of the member that connected.
+        /// The ID of the connecting member.
         from: u64,
-        /// The number that it wants to reach.
+        /// The ID that the peer is trying to reach.
         to: u64,
-        /// The number of this member.
+        /// The ID of this member.
         id: u64,
     },
-    /// A member has another disk than the one that keeps the promises of its votes.
+    /// A member's disk is not the one that recorded its votes.
     #[error(
-        "member {id} is known with another disk, whose promises this one does not keep: have it \
-         removed (`muster coordinator remove {id}`), and come back under a new number (`muster \
-         coordinator add`)"
+        "member {id} is registered with a different disk, and its current disk has no \
+         record of its votes: remove it (`muster coordinator remove {id}`) and add it again \
+         under a new ID (`muster coordinator add`)"
     )]
     OtherDisk {
-        /// The number of the member with the other disk.
+        /// The ID of the member whose disk changed.
         id: u64,
     },
-    /// The other one's build would make another state of the same log.
+    /// The peer's build would derive a different state from the same log.
     #[error(
-        "member {from} runs another build of Muster, which judges submissions by other rules: have all \
-         members run the newer one; a majority of them goes on without the others"
+        "member {from} runs a different build of Muster, which validates submissions by \
+         different rules: upgrade all members to the newer build; a majority on the same \
+         build continues without the others"
     )]
     OtherRules {
-        /// The number of the member that connected.
+        /// The ID of the connecting member.
         from: u64,
     },
-    /// The number is not one of a member of the group.
+    /// The ID does not belong to a member of the group.
     #[error(
-        "member {0} does not belong to the group, or not any more: `muster coordinator add` takes it in under a new number"
+        "member {0} does not belong to the group or was removed from it: add it under a new \
+         ID with `muster coordinator add`"
     )]
     NoMember(u64),
 }
 
 impl Coordinator {
-    /// The first message of a connection to another member.
+    /// Returns the first message to send on a connection to another member.
     #[must_use]
     pub fn hello_to(&self, to: ReplicaId) -> v1::PeerHello {
         let store_id = self.members.get(to).and_then(|member| member.store_id);
@@ -75,11 +77,11 @@ impl Coordinator {
         }
     }
 
-    /// Checks the first message of another member, and returns what the member says of itself, for
+    /// Validates a peer's first message and returns its announcement, to be passed to
     /// [`Input::PeerHello`](super::Input::PeerHello).
     ///
     /// # Errors
-    /// Why the other one is refused.
+    /// Returns an error if the peer must be refused.
     pub fn admit(&self, hello: v1::PeerHello) -> Result<v1::Member, Stranger> {
         let from = hello.from.unwrap_or_default();
         let Options {
@@ -110,22 +112,22 @@ impl Coordinator {
             return Err(Stranger::OtherDisk { id: id.0 });
         }
         let member = self.members.get(ReplicaId(from.id));
-        // A coordinator that is to join a group knows no member yet.
-        let knows_nobody = self.members.iter().next().is_none();
+        // A coordinator that is joining a group does not know any members yet.
+        let has_no_members = self.members.iter().next().is_none();
         match member {
             Some(member) => match member.store_id {
                 Some(known) if from.store_id != known => Err(Stranger::OtherDisk { id: from.id }),
                 _ => Ok(from),
             },
-            None if knows_nobody => Ok(from),
-            // The entry that adds the other one may not have come here yet.
+            None if has_no_members => Ok(from),
+            // The log entry that adds the peer may not have arrived yet.
             None if from.id > self.members.newest() => Ok(from),
             None => Err(Stranger::NoMember(from.id)),
         }
     }
 }
 
-/// The first bytes of an id, in hex.
+/// Returns the first bytes of an ID in hex.
 fn short(id: &[u8]) -> String {
     hex::encode(&id[..id.len().min(4)])
 }

@@ -7,17 +7,18 @@ use muster_consensus::{Mark, ReplicaId};
 
 use crate::snapshot::Snapshot;
 
-/// How long the log may grow before a snapshot replaces it.
+/// Limits on how large the log may grow before a snapshot replaces it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Thresholds {
-    /// A snapshot is taken when the entries since the last one have so many bytes, and at least as
-    /// many as the last one has: so no more is written for snapshots than for entries, but for the
-    /// limit on entries below.
+    /// A snapshot is taken once the entries since the previous one reach both this size and the
+    /// size of that snapshot. Snapshots therefore cause no more writes than entries do, unless
+    /// `max_log_entries` triggers first.
     pub min_log_bytes: u64,
-    /// Or when there are so many entries, or, where that is more, one for every 4096 bytes of the
-    /// last snapshot: each entry takes time to apply again after a restart.
+    /// A snapshot is also taken after this many entries, because each entry must be replayed after
+    /// a restart. The limit is raised to one entry per 4096 bytes of the previous snapshot if that
+    /// is higher.
     pub max_log_entries: u64,
-    /// How many entries before a snapshot are kept, for members that are a little behind.
+    /// The number of entries kept before a snapshot, for members that lag slightly.
     pub num_kept: u64,
 }
 
@@ -31,32 +32,32 @@ impl Default for Thresholds {
     }
 }
 
-/// The snapshots of one coordinator.
+/// The snapshot bookkeeping of one coordinator.
 #[derive(Debug)]
 pub(super) struct Snapshots {
     pub(super) thresholds: Thresholds,
-    /// The last entry that the newest snapshot covers.
+    /// The last entry covered by the latest snapshot.
     pub(super) mark: Mark,
-    /// The size of its file.
+    /// The file size of the latest snapshot.
     pub(super) num_bytes: u64,
-    /// The bytes of the entries that were applied since.
+    /// The total size of the entries applied since the latest snapshot.
     pub(super) log_bytes: u64,
-    /// Whether the shell is writing a snapshot.
-    pub(super) is_under_way: bool,
-    /// The members that need a newer snapshot than the newest one.
+    /// Whether the IO layer is writing a snapshot.
+    pub(super) is_writing: bool,
+    /// The members for which the latest snapshot is too old.
     pub(super) wanted_by: BTreeSet<ReplicaId>,
-    /// A snapshot that came from another member, and is to become the state.
+    /// A snapshot received from another member that has not been restored yet.
     pub(super) received: Option<Box<Snapshot>>,
 }
 
 impl Snapshots {
-    pub(super) fn behind(mark: Mark, num_bytes: u64) -> Self {
+    pub(super) fn new(mark: Mark, num_bytes: u64) -> Self {
         Self {
             thresholds: Thresholds::default(),
             mark,
             num_bytes,
             log_bytes: 0,
-            is_under_way: false,
+            is_writing: false,
             wanted_by: BTreeSet::new(),
             received: None,
         }
@@ -66,7 +67,7 @@ impl Snapshots {
         self.log_bytes += num_bytes as u64;
     }
 
-    /// Drops the snapshot that was received, since consensus does not restore it.
+    /// Drops a received snapshot that the consensus replica did not accept.
     pub(super) fn forget_received(&mut self) {
         self.received = None;
     }

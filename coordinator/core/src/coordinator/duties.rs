@@ -1,6 +1,7 @@
-//! The commands that the leader proposes: worlds, checkpoints, ends and registrations. Each follows
-//! from the replicated state and from what the leader observes, and is proposed again only when the
-//! last proposal is applied. Which world a job gets is decided by the planner.
+//! Commands that the leader proposes: starting worlds, committing checkpoints, ending jobs and
+//! registering workers. Each is derived from the replicated state and the leader's observations,
+//! and is not proposed again until the previous proposal has been applied. The planner decides
+//! which world a job gets.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -17,8 +18,9 @@ use crate::links::{Link, Session};
 use crate::ranks::WorldWatch;
 
 impl Coordinator {
-    /// Proposes the commands that the state calls for. The planner is asked again only when its
-    /// last commands are applied, since one of them may take the devices that another one needs.
+    /// Proposes the commands that the current state requires. The planner does not run until its
+    /// previous commands have been applied, because two plans could otherwise claim the same
+    /// devices.
     pub(super) fn decide(&mut self, now: Now, outputs: &mut Vec<Output>) {
         self.maintain_group(outputs);
         self.observe(now);
@@ -32,8 +34,8 @@ impl Coordinator {
             return;
         }
         let plan = plan::plan(&self.state, &self.observed, self.timeouts, now.monotonic_ms);
-        // Events that were observed before a decision come before it in the stream. Until they do,
-        // the decisions on their jobs are put off, and made again then.
+        // Events observed before a decision must precede it in the stream. Decisions for jobs with
+        // pending events are deferred, and recomputed once those events are in the log.
         for command in &plan.commands {
             if let Command::StartWorld { job, world, .. } = command {
                 self.observe_missing_ranks(job, world);
@@ -51,7 +53,7 @@ impl Coordinator {
         }
         let names = self.state.open_jobs().map(|(name, _)| name);
         for name in names.filter(|name| !deferred.contains(*name)) {
-            // Before its first world, only a job that waits for more workers to come is watched.
+            // A job without a world is watched only while it waits for more workers to join.
             let gathers = plan.waits.get(name).is_some_and(|wait| wait.gathers);
             if gathers || self.worlds.contains_key(name) {
                 let world = self.worlds.entry(name.clone()).or_default();
@@ -79,15 +81,15 @@ impl Coordinator {
         }
     }
 
-    /// Why a command is refused before it is proposed: because of something that only the leader
-    /// observes, or because the job that it submits makes no sense. The leader understands a job
-    /// once for all replicas, and for its ranks.
+    /// Returns the reason to refuse a command before proposing it, if any: either an observation
+    /// that only the leader has, or an invalid job. Also resolves a submitted job, once for all
+    /// replicas and ranks.
     pub(super) fn refusal_of(&mut self, command: &mut Command, now: Now) -> Option<Refusal> {
         let job = match command {
             Command::AbandonState { job } => job,
             Command::Submit { submission, spec } => {
-                match self.understand(submission, spec.take()) {
-                    Ok(understood) => *spec = Some(understood),
+                match self.resolve_submission(submission, spec.take()) {
+                    Ok(resolved) => *spec = Some(resolved),
                     Err(error) => return Some(Refusal::BadJob(error.to_string())),
                 }
                 return None;
@@ -103,8 +105,7 @@ impl Coordinator {
         is_same.then(|| Refusal::NothingToAbandon(job.clone()))
     }
 
-    /// Ends the duty whose proposal was applied, so that it may be proposed again if it is still
-    /// needed.
+    /// Completes the duty whose proposal was applied, so that it can be proposed again if needed.
     pub(super) fn end_duty(&mut self, proposal: u64, answer: &Answer, outputs: &mut Vec<Output>) {
         let duty = self
             .in_flight
@@ -116,7 +117,7 @@ impl Coordinator {
         let Err(refusal) = answer else { return };
         match duty {
             Duty::Register(session) => self.refuse(session, refusal.to_string(), outputs),
-            // A checkpoint that was refused because it came too late must not be proposed for ever.
+            // A checkpoint that was refused as too late must not be proposed forever.
             Duty::Commit(job) => {
                 if let Some(world) = self.worlds.get_mut(&job) {
                     world.parts.clear();
@@ -126,8 +127,8 @@ impl Coordinator {
         }
     }
 
-    /// Restarts all timeouts where this tick came late: this process was stalled itself, so that
-    /// the silence of others proves nothing.
+    /// Restarts all timeouts if this tick is late. A late tick means that this process was stalled,
+    /// so the silence of other processes is no evidence of failure.
     pub(super) fn reset_timeouts_after_stall(&mut self, now: Now) {
         let last = self.last_tick_ms.replace(now.monotonic_ms);
         let late_ms = last.map_or(0, |last| now.monotonic_ms.saturating_sub(last));
@@ -147,15 +148,15 @@ impl Coordinator {
         }
     }
 
-    /// Updates `observed`, the planner's input: which workers are connected, and what was seen of
-    /// the worlds.
+    /// Updates `observed`, the planner's input, with the connected workers and the observations of
+    /// each world.
     fn observe(&mut self, now: Now) {
-        let is_heard = |last_seen_ms: u64| {
+        let is_responsive = |last_seen_ms: u64| {
             now.monotonic_ms.saturating_sub(last_seen_ms) <= self.timeouts.detect_ms
         };
         let links = self.links.iter().map(|(_, link)| link);
-        let heard = links.filter(|link| is_heard(link.last_seen_ms));
-        let connected: BTreeMap<WorkerName, Incarnation> = heard
+        let responsive = links.filter(|link| is_responsive(link.last_seen_ms));
+        let connected: BTreeMap<WorkerName, Incarnation> = responsive
             .map(|link| (link.worker.clone(), link.node.incarnation))
             .collect();
         for worker in self.state.nodes.keys() {
@@ -171,8 +172,8 @@ impl Coordinator {
             }
         }
         self.observed.connected = connected;
-        // A worker whose new registration is not applied yet may lend fewer devices than the state
-        // says.
+        // A worker whose new registration has not been applied yet may offer fewer devices than the
+        // state shows.
         let is_known = |link: &Link| self.state.nodes.get(&link.worker) == Some(&link.node);
         let links = self.links.iter().map(|(_, link)| link);
         let is_closed = |link: &&Link| link.is_leaving || !link.reads_jobs || !is_known(link);
@@ -204,8 +205,8 @@ impl Coordinator {
         }
     }
 
-    /// Proposes what follows from the reports of the ranks: that a checkpoint is committed or
-    /// rejected, or that a job ends.
+    /// Proposes the commands implied by rank reports: committing or rejecting a checkpoint, or
+    /// ending a job.
     fn propose_from_reports(&mut self, outputs: &mut Vec<Output>) {
         let connected = self.observed.connected.keys();
         let nodes = connected.filter_map(|worker| self.state.nodes.get(worker));
@@ -231,9 +232,9 @@ impl Coordinator {
                 proposals.push((Duty::Commit(name.clone()), command));
             }
             if let Some((history, step, reason)) = &watch.damaged {
-                let is_it = |known: &Manifest| (known.history, known.step) == (*history, *step);
-                if !job.manifests.iter().any(is_it) {
-                    watch.watch.broken = Some(format!("its checkpoint of step {step} is damaged"));
+                let is_match = |known: &Manifest| (known.history, known.step) == (*history, *step);
+                if !job.manifests.iter().any(is_match) {
+                    watch.watch.broken = Some(format!("the checkpoint at step {step} is damaged"));
                 } else if job.manifests.len() == 1 {
                     let failed = only_checkpoint_damaged(*step, reason);
                     watch.failed.get_or_insert(failed);
@@ -262,7 +263,7 @@ impl Coordinator {
                 proposals.push((Duty::End(name.clone()), command));
             }
         }
-        // Events that were observed before a job's end come before it in the stream.
+        // Events observed before a job ends must precede the end in the stream.
         let num_proposals = proposals.len();
         proposals.retain(|(duty, _)| match duty {
             Duty::End(job) => !self.has_pending_observations(job),
@@ -284,22 +285,22 @@ impl Coordinator {
     }
 }
 
-/// The reason for the end of a job whose only checkpoint is damaged. Without the checkpoint, the
-/// job would begin anew.
+/// Returns the failure reason for a job whose only checkpoint is damaged. Rejecting that checkpoint
+/// would restart the job from scratch.
 fn only_checkpoint_damaged(step: Step, reason: &str) -> String {
     format!(
-        "its only checkpoint, of step {step}, is damaged: {reason}; put the file back as it was \
-         written and run the job again, or start over with --fresh"
+        "the job's only checkpoint (step {step}) is damaged: {reason}; restore the original \
+         file and run the job again, or start over with --fresh"
     )
 }
 
-/// The reason why no connected machine can run a job, as one of them gave it; `None` while one may.
+/// Returns the reason reported by one machine if no connected machine can run the job.
 fn unable_everywhere(unable: &BTreeMap<String, String>, hosts: &BTreeSet<&str>) -> Option<String> {
     let is_everywhere = !hosts.is_empty() && hosts.iter().all(|host| unable.contains_key(*host));
     unable.values().next().filter(|_| is_everywhere).cloned()
 }
 
-/// How a job ends according to the reports of its ranks; `None` while it goes on.
+/// Returns the job's outcome according to its ranks' reports, or `None` while it is still running.
 fn outcome_of(job: &Job, watch: &WorldWatch, world: &World) -> Option<Outcome> {
     let reason = match (&watch.failed, watch.end(world.ranks.len())) {
         (Some(message), _) => message.clone(),
@@ -309,12 +310,13 @@ fn outcome_of(job: &Job, watch: &WorldWatch, world: &World) -> Option<Outcome> {
             return Some(outcome);
         }
         (None, None) => {
-            // No rank comes to the end of a step, where a job that is told to stop ends.
+            // A stopping job normally ends at a step boundary, which a world that has not started
+            // never reaches.
             let Phase::Stopping(why) = job.phase else {
                 return None;
             };
             return watch.cannot_have_started(world).then(|| {
-                let reason = "it was stopped before all of its ranks were prepared";
+                let reason = "the job was stopped before all of its ranks were ready";
                 job.rest(why.into(), reason.to_owned())
             });
         }

@@ -1,4 +1,4 @@
-//! How the entries of the log are applied, on every replica in the same way.
+//! Applies log entries to the state, identically on every replica.
 
 use std::sync::Arc;
 
@@ -9,7 +9,7 @@ use muster_proto::convert::{BadMessage, LogEntry};
 
 use super::{Coordinator, Output, PendingReply, Reply, ReplyTo};
 
-/// From so many open jobs on, a submission alone no longer makes the leader decide at once.
+/// With at least this many open jobs, a submission does not trigger an immediate decision.
 const LONG_QUEUE: usize = 100;
 
 impl Coordinator {
@@ -32,7 +32,7 @@ impl Coordinator {
             }
             Err(error) => {
                 let reason =
-                    format!("entry {index} of the log was written by another version: {error}");
+                    format!("log entry {index} was written by an incompatible version: {error}");
                 outputs.push(Output::Broken { reason });
             }
         }
@@ -47,15 +47,15 @@ impl Coordinator {
         if let Command::Submit { submission, spec } = &mut stamped.command
             && spec.is_none()
         {
-            // Commit 1d10ca6 proposed the submission. One that makes no sense is refused when it is
-            // applied.
-            *spec = self.understand(submission, None).ok();
+            // The first release (commit 1d10ca6) proposed submissions unresolved. An invalid one is
+            // refused when it is applied.
+            *spec = self.resolve_submission(submission, None).ok();
         }
         if let Some(id) = stamped.request
             && self.state.answer_to(id).is_some()
         {
-            // The client asked again before its first entry was applied: this one changes nothing,
-            // and no event is published.
+            // The client retried before its first entry was applied. The duplicate changes nothing
+            // and publishes no event.
             let answer = self.state.apply(stamped);
             return self.finish_proposal(request, answer, outputs);
         }
@@ -63,7 +63,7 @@ impl Coordinator {
         if let Some(name) = &name
             && let Err(error) = self.unarchive(name)
         {
-            let reason = format!("job {name} was written by another version: {error}");
+            let reason = format!("job {name} was written by an incompatible version: {error}");
             outputs.push(Output::Broken { reason });
             return;
         }
@@ -73,7 +73,7 @@ impl Coordinator {
         }
     }
 
-    /// Moves a job back into the state if it is in the archive, since a command names it.
+    /// Moves a job that a command refers to from the archive back into the state.
     fn unarchive(&mut self, name: &JobName) -> Result<(), BadMessage> {
         if let Some((job, progress)) = self.archive.take(name, &self.options.understand)? {
             self.state
@@ -83,7 +83,7 @@ impl Coordinator {
         Ok(())
     }
 
-    /// Moves a job from the state to the archive if it is over.
+    /// Moves a job from the state to the archive if it has ended.
     fn archive_if_over(&mut self, name: JobName) {
         if let Some(job) = self.state.take_ended(&name) {
             let progress = self.progress.remove(&name).unwrap_or_default();
@@ -92,10 +92,10 @@ impl Coordinator {
     }
 
     fn change_state(&mut self, stamped: Stamped, request: Option<u64>, outputs: &mut Vec<Output>) {
-        // One more job in a long queue waits for the leader's next decision.
+        // A job added to a long queue waits for the leader's next decision.
         let is_submission = matches!(stamped.command, Command::Submit { .. });
         self.is_changed |= !is_submission || self.state.num_open_jobs() < LONG_QUEUE;
-        // The events of a submission follow from its answer alone.
+        // The events of a submission need only its answer, so the command is not cloned.
         let command = (!is_submission).then(|| stamped.command.clone());
         let last_world = match &command {
             Some(Command::StartWorld { job, .. }) if self.is_leader => {
@@ -127,7 +127,7 @@ impl Coordinator {
         self.finish_proposal(request, answer, outputs);
     }
 
-    /// Tells the client or the duty here whose proposal was applied what came of it.
+    /// Delivers the result of an applied proposal to the local client or duty that made it.
     fn finish_proposal(&mut self, request: Option<u64>, answer: Answer, outputs: &mut Vec<Output>) {
         let Some(proposal) = request else { return };
         self.end_duty(proposal, &answer, outputs);

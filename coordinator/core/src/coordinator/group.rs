@@ -1,6 +1,5 @@
-//! The coordinator as a member of its group: the outputs of the consensus replica, changes of the
-//! leader, and changes of the group. Which members it listens to is in `admission`, snapshots are
-//! in `snapshots`.
+//! The coordinator's role in its consensus group: handling replica outputs, leader changes and
+//! membership changes. See `admission` for which peers are accepted, and `snapshots` for snapshots.
 
 use std::sync::Arc;
 
@@ -15,58 +14,57 @@ use crate::members::{Members, is_everywhere};
 use crate::ranks::WorldWatch;
 use crate::snapshot::Snapshot;
 
-/// How far above the highest number so far a new member's number may be. Numbers only grow, so that
-/// a mistyped large one would leave none for later members.
+/// The maximum gap between the highest member ID so far and a new one. IDs only increase, so a
+/// mistyped large ID could leave none for later members.
 const MAX_SKIPPED: u64 = 1000;
 
 impl Coordinator {
-    /// The status of its consensus replica.
+    /// Returns the status of the consensus replica.
     #[must_use]
     pub fn status(&self) -> Status {
         self.replica.status()
     }
 
-    /// The options that it was started with.
+    /// Returns the options that this coordinator was started with.
     #[must_use]
     pub fn options(&self) -> &Options {
         &self.options
     }
 
-    /// The members of the group, as applied so far.
+    /// Returns the group's members as of the last applied entry.
     #[must_use]
     pub fn members(&self) -> &Members {
         &self.members
     }
 
-    /// The newest term that it has seen.
+    /// Returns the latest term that this coordinator has seen.
     #[must_use]
     pub fn term(&self) -> u64 {
         self.replica.term()
     }
 
-    /// The member that leads, as far as this one knows.
+    /// Returns the current leader, if known.
     #[must_use]
     pub fn leader(&self) -> Option<ReplicaId> {
         self.leader
     }
 
-    /// Takes what a member says of itself when it connects. Answers go to the address that it
-    /// names, since the entry of the log that adds the member may not have come here yet.
+    /// Records a member's announcement when it connects. Replies go to the announced address,
+    /// because the log entry that adds the member may not have arrived yet.
     pub(super) fn peer_announced(&mut self, seen: v1::Member, outputs: &mut Vec<Output>) {
         let id = ReplicaId(seen.id);
         let last = self.announced.get(&id).map(|last| &last.address);
-        let is_news = last != Some(&seen.address);
+        let is_new = last != Some(&seen.address);
         self.announced.insert(id, seen);
-        if is_news {
+        if is_new {
             self.output_members(outputs);
         }
     }
 
-    /// Outputs the members as the log has them, but with the addresses that they announced
-    /// themselves.
+    /// Outputs the members recorded in the log, preferring the addresses that they announced.
     pub(super) fn output_members(&mut self, outputs: &mut Vec<Output>) {
         let mut members = self.members.clone();
-        // A member that was removed stays removed, even if it announces itself again.
+        // A removed member stays removed, even if it announces itself again.
         let me = self.options.id;
         self.announced
             .retain(|id, _| *id == me || members.get(*id).is_some() || id.0 > members.newest());
@@ -91,8 +89,7 @@ impl Coordinator {
         outputs: &mut Vec<Output>,
     ) {
         let change = match change {
-            // An operator who asks a second time, as where an answer was lost, gets the same
-            // number.
+            // A repeated request, for example after a lost reply, gets the same ID.
             Change::AddLearner(ReplicaId(0)) => {
                 let mut members = self.members.iter();
                 let same = members.find(|(_, member)| member.address == address);
@@ -113,43 +110,45 @@ impl Coordinator {
         self.propose_change(request, change, address, outputs);
     }
 
-    /// The answer to a request to add a member, where it needs no change of the group; `None` where
-    /// it does.
+    /// Returns the reply to a request to add a member, or `None` if the request needs a membership
+    /// change.
     fn answer_to_add(&self, id: ReplicaId, address: &str) -> Option<Reply> {
         let newest = self.members.newest();
         if let Some(member) = self.members.get(id)
             && member.address == address
         {
-            // The member was added before, and the answer was lost.
+            // The member was already added, but the reply was lost.
             return Some(Reply::Changed(self.replica.mark().membership.clone()));
         }
         if id.0 <= newest || id.0 > newest.saturating_add(MAX_SKIPPED) {
             let id = id.0;
             let why = match id > newest {
-                true => format!("{id} is far beyond the numbers of the members"),
-                false => format!(
-                    "{id} was the number of a member already, and numbers are not used twice"
-                ),
+                true => format!("ID {id} is far above the existing member IDs"),
+                false => {
+                    format!("ID {id} was already assigned to a member, and IDs are not used twice")
+                }
             };
             return Some(Reply::Refused(format!(
-                "{why}; the next one is {}",
+                "{why}; the next free ID is {}",
                 newest.saturating_add(1)
             )));
         }
         if is_everywhere(address) {
             return Some(Reply::Refused(format!(
-                "{address} is where a member listens, not where others reach it: give its host's address"
+                "{address} is a wildcard listen address that other members cannot connect \
+                 to; specify the address of the member's host"
             )));
         }
-        let nowhere = self
+        let unreachable_member = self
             .members
             .iter()
             .find(|(_, one)| is_everywhere(&one.address));
-        nowhere.map(|(ReplicaId(other), member)| {
+        unreachable_member.map(|(ReplicaId(other), member)| {
             let address = &member.address;
             Reply::Refused(format!(
-                "member {other} is known as {address}, where no other member reaches it; start it again with \
-                 --id {other} --peers {other}=HOST:PORT --moved first"
+                "member {other} is registered as {address}, which other members cannot \
+                 connect to; first restart it with --id {other} --peers {other}=HOST:PORT \
+                 --moved"
             ))
         })
     }
@@ -175,17 +174,17 @@ impl Coordinator {
         self.step_replica(change, outputs);
     }
 
-    /// Proposes what the group's members call for: an entry for each one whose address or disk is
-    /// not as the log has it, and a vote for one that has caught up.
+    /// Proposes membership updates: records each member whose address or disk differs from the log,
+    /// and promotes a learner that has caught up.
     pub(super) fn maintain_group(&mut self, outputs: &mut Vec<Output>) {
-        let is_news = |seen: &&v1::Member| {
+        let is_new = |seen: &&v1::Member| {
             let member = self.members.get(ReplicaId(seen.id));
             member.is_some_and(|member| {
                 let is_unknown = member.store_id.is_none() && seen.store_id.len() == 16;
                 is_unknown || member.address != seen.address
             })
         };
-        let news: Vec<v1::Member> = self.announced.values().filter(is_news).cloned().collect();
+        let news: Vec<v1::Member> = self.announced.values().filter(is_new).cloned().collect();
         for seen in news {
             let duty = Duty::Seen(ReplicaId(seen.id));
             if !self.in_flight.contains_key(&duty) {
@@ -232,7 +231,7 @@ impl Coordinator {
         outputs: &mut Vec<Output>,
     ) {
         if let Some(snapshot) = snapshot {
-            // A second snapshot would replace the one that is about to become the state.
+            // A second snapshot would overwrite the one that is being restored.
             if self.replica.is_restoring() {
                 return;
             }
@@ -251,10 +250,10 @@ impl Coordinator {
     ) {
         let mut from_replica = Vec::new();
         self.replica.handle(input, &mut from_replica);
-        self.take_replica_outputs(from_replica, outputs);
+        self.handle_replica_outputs(from_replica, outputs);
     }
 
-    pub(super) fn take_replica_outputs(
+    pub(super) fn handle_replica_outputs(
         &mut self,
         from_replica: Vec<muster_consensus::Output>,
         outputs: &mut Vec<Output>,
@@ -351,8 +350,8 @@ impl Coordinator {
         }
     }
 
-    /// Takes a change of the leader. A leader that steps down forgets what only a leader knows: the
-    /// workers report it again to the next one.
+    /// Handles a leader change. A leader that steps down discards its leader-only state, and the
+    /// workers report that state again to the next leader.
     fn leader_changed(
         &mut self,
         leader: Option<ReplicaId>,
@@ -379,7 +378,7 @@ impl Coordinator {
         }
         outputs.push(Output::Leads(is_me));
         if is_me {
-            // Nothing was observed of the present worlds yet. They are watched from now on.
+            // A new leader has no observations of the running worlds, so start watching them.
             let running = self.state.open_jobs().filter(|(_, job)| job.has_world());
             let watch = |(name, job): (&JobName, &Arc<Job>)| {
                 (name.clone(), WorldWatch::new(job.generation))

@@ -1,4 +1,4 @@
-//! The inputs and outputs of a coordinator, and its answers to clients.
+//! The coordinator's inputs, outputs and replies to clients.
 
 use muster_cluster::apply::Answer;
 use muster_cluster::command::{Command, RequestId};
@@ -10,212 +10,214 @@ use crate::links::Session;
 use crate::members::Members;
 use crate::snapshot::{Snapshot, Taken};
 
-/// The time of an input, from the shell's clocks.
+/// The time of an input, read from the IO layer's clocks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Now {
-    /// Milliseconds of a clock that never goes back, for timeouts.
+    /// Monotonic time in milliseconds, for timeouts.
     pub monotonic_ms: u64,
-    /// Milliseconds since the epoch, for the times that entries of the log carry.
+    /// Milliseconds since the epoch, for the timestamps of log entries.
     pub wall_ms: u64,
 }
 
-/// The number that the shell gives a client's request, to find the client when the answer comes.
+/// The ID that the IO layer assigns to a client request in order to route the reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ReplyTo(pub u64);
 
-/// Everything that can happen to a coordinator.
+/// An input to the coordinator state machine.
 #[derive(Debug)]
 pub enum Input {
-    /// Time has passed; comes every [`TICK_MS`](super::TICK_MS) milliseconds.
+    /// A timer tick, sent every [`TICK_MS`](super::TICK_MS) milliseconds.
     Tick,
-    /// A client wants a command to be applied.
+    /// A client requests a command.
     Request {
-        /// The request that is answered with an [`Output::Reply`].
+        /// The request to answer with an [`Output::Reply`].
         reply_to: ReplyTo,
-        /// The client's id of the command, under which a repeated one gets the first answer; `None`
-        /// where the client sent none.
+        /// The client's idempotency key, if any. A retry with the same key gets the original
+        /// answer.
         request: Option<RequestId>,
-        /// The command, which is proposed to the log unless it is refused at once.
+        /// The command, which is proposed to the log unless it is refused immediately.
         command: Command,
     },
-    /// A worker opened a stream, and this is its first message.
+    /// The first message on a new worker stream.
     Hello {
         /// The new stream.
         session: Session,
-        /// The worker, and the ranks that it runs.
+        /// The worker and the ranks that it is running.
         hello: v1::WorkerHello,
     },
-    /// A later message of a worker.
+    /// A subsequent message from a worker.
     FromWorker {
-        /// The stream that it came over.
+        /// The stream that the message arrived on.
         session: Session,
-        /// A heartbeat, the report of a rank, or news of a process.
+        /// A heartbeat, a rank's report, or a process status change.
         message: v1::from_worker::Message,
     },
-    /// A worker's stream ended.
+    /// A worker's stream closed.
     WorkerGone {
-        /// The stream that is closed.
+        /// The closed stream.
         session: Session,
     },
     /// Rank 0 of a job's world recorded a step or an evaluation.
     Record(v1::StepRecord),
     /// The writes of an [`Output::Persist`] are durable.
     Persisted {
-        /// The number of the batch that the output named.
+        /// The batch number from that output.
         batch: u64,
     },
-    /// A client wants to read the present state. It is answered with one [`Output::Readable`], or
-    /// with an [`Output::Reply`] that says why it cannot read here.
+    /// A client requests a read of the current state. The response is one [`Output::Readable`], or
+    /// an [`Output::Reply`] that explains why this coordinator cannot serve the read.
     Read {
-        /// The request that is answered.
+        /// The request to answer.
         reply_to: ReplyTo,
     },
-    /// A message of consensus from another member.
+    /// A consensus message from another member.
     Peer {
-        /// The member that sent it.
+        /// The sender.
         from: ReplicaId,
-        /// The bytes of its [`Output::Send`] or [`Output::SendSnapshot`].
+        /// The bytes from the sender's [`Output::Send`] or [`Output::SendSnapshot`].
         bytes: Vec<u8>,
-        /// The snapshot that belongs to an [`Output::SendSnapshot`], which was received and is
-        /// durable; else `None`.
+        /// The snapshot that accompanies an [`Output::SendSnapshot`], already received and durable.
+        /// `None` for other messages.
         snapshot: Option<Box<Snapshot>>,
     },
-    /// A member connected and was admitted; this is what it says of itself.
+    /// The announcement of a member that connected and was admitted.
     PeerHello(v1::Member),
-    /// A member cannot be reached.
+    /// A member is unreachable.
     Unreachable(ReplicaId),
-    /// An [`Output::SendSnapshot`] has succeeded or failed.
+    /// An [`Output::SendSnapshot`] succeeded or failed.
     SnapshotSent {
-        /// The member that the snapshot was sent to.
+        /// The receiver of the snapshot.
         to: ReplicaId,
-        /// Whether the member has the snapshot.
+        /// Whether the snapshot was delivered.
         is_there: bool,
     },
-    /// The snapshot of [`Output::Snapshot`] is durable, and the log begins after it.
+    /// The snapshot from an [`Output::Snapshot`] is durable, and the log starts after it.
     Snapshotted {
-        /// The last entry that it covers.
+        /// The last entry that the snapshot covers.
         mark: Mark,
-        /// The size of its file.
+        /// The size of the snapshot file.
         num_bytes: u64,
     },
-    /// An operator wants to add, promote or remove a member of the group.
+    /// An operator requests that a member be added, promoted or removed.
     Change {
-        /// The request that is answered with an [`Output::Reply`].
+        /// The request to answer with an [`Output::Reply`].
         reply_to: ReplyTo,
-        /// The change, with the number of the member; number 0 adds one under the next free number.
+        /// The change and the member's ID. Adding ID 0 selects the next free ID.
         change: Change,
         /// `host:port` of a new member; empty for other changes.
         address: String,
     },
-    /// Another member is to lead: the one named here, or for `None` the one with most of the log.
+    /// Transfers leadership to the given member or, for `None`, to the member with the most
+    /// complete log.
     Transfer(Option<ReplicaId>),
 }
 
-/// What the shell is to do, in the order of the outputs.
+/// An action for the IO layer. Actions must be performed in order.
 #[derive(Debug)]
 pub enum Output {
-    /// Make this durable, then answer with [`Input::Persisted`].
+    /// Write this data durably, then respond with [`Input::Persisted`].
     Persist {
-        /// The number of this write, for the answer.
+        /// The batch number to include in the response.
         batch: u64,
-        /// Entries to append. The first may replace one in the log, and with it all that follow
-        /// that one.
+        /// Entries to append. If the first one replaces an existing entry, all later entries in the
+        /// log are removed too.
         entries: Vec<Entry>,
-        /// The term, vote and commit index, where they changed.
+        /// The term, vote and commit index, if they changed.
         hard_state: Option<HardState>,
-        /// The snapshot that replaces the whole log before these entries; mostly `None`.
+        /// A snapshot that replaces the entire log before these entries. Usually `None`.
         restore: Option<Mark>,
     },
-    /// Answer a client.
+    /// Reply to a client.
     Reply {
-        /// The request that is answered.
+        /// The request being answered.
         reply_to: ReplyTo,
-        /// The answer.
+        /// The reply.
         reply: Reply,
     },
     /// Send a message to a worker.
     ToWorker {
         /// The worker's stream.
         session: Session,
-        /// An order, or an answer to the worker's hello.
+        /// An order, or the response to the worker's hello.
         message: v1::to_worker::Message,
     },
-    /// Append an event to its job's stream: every replica does, in the same order.
+    /// Append an event to its job's stream. Every replica appends the same events in the same
+    /// order.
     Event {
         /// The event, for clients that follow the job.
         event: Event,
-        /// The same as a line of the job's file of events, with the line break.
+        /// The event as a line of the job's event file, including the newline.
         line: String,
     },
-    /// Acknowledge a record to the rank that sent it: its event is in the log, or never will be.
+    /// Acknowledge a record to the rank that sent it. Its event is either in the log or discarded
+    /// for good.
     Ack(v1::RecordAck),
-    /// Send this to another member; it may be lost, late or doubled.
+    /// Send a message to another member. It may be lost, delayed or duplicated.
     Send {
-        /// The member to send it to.
+        /// The receiver.
         to: ReplicaId,
-        /// The bytes that [`Input::Peer`] takes there.
+        /// The bytes to pass to the receiver's [`Input::Peer`].
         bytes: Vec<u8>,
     },
-    /// Send the snapshot up to `index` to a member, then these bytes, and answer with
+    /// Send a member the snapshot at `index`, followed by `bytes`, then respond with
     /// [`Input::SnapshotSent`].
     SendSnapshot {
-        /// The member to send it to.
+        /// The receiver.
         to: ReplicaId,
         /// The last entry that the snapshot covers.
         index: u64,
-        /// The bytes that [`Input::Peer`] takes there, together with the snapshot.
+        /// The bytes to pass to the receiver's [`Input::Peer`], together with the snapshot.
         bytes: Vec<u8>,
     },
-    /// Make this snapshot durable as the one that the log begins after, and answer with
+    /// Store this snapshot durably as the new start of the log, then respond with
     /// [`Input::Snapshotted`].
     Snapshot(Box<Taken>),
-    /// Remove old entries from the log, which are no longer needed.
+    /// Remove obsolete entries from the log.
     Discard {
         /// The index of the last entry to remove.
         through: u64,
     },
-    /// A snapshot that was received has become the state: put the jobs' streams that came with it
-    /// in place.
+    /// A received snapshot has replaced the state. Install the job event streams that came with it.
     Restored {
         /// The last entry that the snapshot covers.
         mark: Mark,
     },
-    /// The state has every entry that was acknowledged before an [`Input::Read`]: answer it from
-    /// the state.
+    /// Serve an [`Input::Read`] from the state, which includes every entry acknowledged before the
+    /// read.
     Readable {
-        /// The request that is answered.
+        /// The request being answered.
         reply_to: ReplyTo,
     },
-    /// This coordinator leads from now on, or no longer does. One that no longer leads ends the
-    /// streams of its workers and clients.
+    /// This coordinator gained (`true`) or lost (`false`) leadership. On losing it, close all
+    /// worker and client streams.
     Leads(bool),
-    /// The members of the group or their addresses have changed.
+    /// The group's members or their addresses changed.
     Members(Members),
     /// This coordinator was removed from the group.
     Removed,
-    /// The replica cannot go on; the process must stop, and say why.
+    /// The replica cannot continue. The process must report the reason and exit.
     Broken {
-        /// The reason, for the person who reads the log.
+        /// A human-readable reason to log.
         reason: String,
     },
 }
 
-/// The answer to a client or an operator.
+/// A reply to a client or an operator.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Reply {
-    /// The command was applied, or refused.
+    /// The command was applied or refused.
     Applied {
-        /// The effect of the command, or why it was refused.
+        /// The command's effect, or the reason that it was refused.
         answer: Answer,
-        /// For a submission, the position in the job's stream of its first event; else 0.
+        /// For a submission, the position of its first event in the job's stream. Otherwise 0.
         first_event: u64,
     },
-    /// The change of the group is done, and these are its members now.
+    /// The membership change is complete. Contains the new membership.
     Changed(Membership),
-    /// This coordinator does not lead. Another one does, or `None` where no leader is known.
+    /// This coordinator is not the leader. Contains the leader, if known.
     NotLeading(Option<ReplicaId>),
-    /// The request makes no sense; the text says why.
+    /// The request is invalid for the given reason.
     Refused(String),
-    /// The request could not be done now, and may be made again; the text says why.
+    /// The request failed temporarily for the given reason and can be retried.
     Unavailable(String),
 }

@@ -1,4 +1,7 @@
-//! The jobs' streams of events, and the events that applied commands add to them.
+//! Job event streams, and the events that applied commands add to them.
+//!
+//! Replaying the log must reproduce each stream byte for byte, so every string generated here is a
+//! stored format.
 
 use std::sync::Arc;
 
@@ -12,8 +15,8 @@ use super::{Coordinator, Output, seconds_of};
 use crate::goodput::LiveStatus;
 
 impl Coordinator {
-    /// Publishes the events of a command that was applied. `command` is `None` for a submission,
-    /// whose answer says all that its events need.
+    /// Publishes the events of an applied command. `command` is `None` for a submission, whose
+    /// answer contains everything that its events need.
     pub(super) fn publish_events(
         &mut self,
         command: Option<&Command>,
@@ -83,9 +86,9 @@ impl Coordinator {
         }
     }
 
-    /// Appends an event to its job's stream, unless the stream has it already, as where a record
-    /// came twice. Called only while an entry of the log is applied, so that every replica does the
-    /// same.
+    /// Appends an event to its job's stream, unless it is a duplicate, such as a record that
+    /// arrived twice. Call this only while applying a log entry, so that all replicas stay
+    /// identical.
     pub(super) fn publish(&mut self, event: Event, outputs: &mut Vec<Output>) {
         let Ok(job) = JobName::new(&event.job) else {
             return;
@@ -94,14 +97,14 @@ impl Coordinator {
         if progress.has_published(&event) {
             return;
         }
-        progress.take(&event);
+        progress.record(&event);
         let line = line_of(&event);
         progress.num_bytes += line.len() as u64;
         outputs.push(Output::Event { event, line });
     }
 
-    /// The checkpoints that a job goes on from and that no event has told of: they were not
-    /// committed in this log.
+    /// Returns events for the checkpoints that a job resumes from but that were not committed in
+    /// this log, and so have no event yet.
     fn adopted(&self, name: &JobName, job: &Job) -> Vec<(History, What)> {
         let published = self.progress_of(name).map(|progress| &progress.committed);
         let is_published = |manifest: &Manifest| {
@@ -116,7 +119,7 @@ impl Coordinator {
             .collect()
     }
 
-    /// The time of the newest entry, in seconds since the epoch.
+    /// Returns the timestamp of the latest entry in seconds since the epoch.
     fn time_s(&self) -> f64 {
         seconds_of(self.state.stamp_ms)
     }
@@ -154,9 +157,9 @@ impl Coordinator {
     }
 }
 
-/// An event as a line of its job's stream, with the line break.
+/// Serializes an event as a line of its job's stream, including the newline.
 fn line_of(event: &Event) -> String {
-    let mut line = serde_json::to_string(event).expect("every key is text");
+    let mut line = serde_json::to_string(event).expect("all map keys are strings");
     line.push('\n');
     line
 }

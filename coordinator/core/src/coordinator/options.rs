@@ -1,4 +1,4 @@
-//! The identity of a coordinator, and what it is started with.
+//! A coordinator's identity and startup options.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -12,40 +12,39 @@ use crate::archive::Archive;
 use crate::members::Members;
 use crate::snapshot::Snapshot;
 
-/// The election timeout, in ticks: from this to below twice as much. Mostly a new leader follows
-/// one that is gone within half a second.
+/// The minimum election timeout in ticks. The actual timeout is less than twice this value, so
+/// failover usually takes under half a second.
 const ELECTION_TICKS: u32 = 10;
 const HEARTBEAT_TICKS: u32 = 2;
 
 /// The index before a new group's first entry.
 pub const GENESIS_INDEX: u64 = 1;
 
-/// The identity of a coordinator, and what it is started with.
+/// A coordinator's identity and startup options.
 #[derive(Clone)]
 pub struct Options {
-    /// Its number in the group.
+    /// The member ID within the group.
     pub id: ReplicaId,
-    /// Where others reach it, as `host:port`.
+    /// The address at which this coordinator is reachable, as `host:port`.
     pub address: String,
-    /// The id of its disk, drawn at random when the disk was first used.
+    /// The disk ID, generated randomly when the disk was first used.
     pub store_id: [u8; 16],
-    /// The id of its cluster.
+    /// The cluster ID.
     pub cluster_id: [u8; 16],
-    /// The members that founded the group, and where they were reached; empty for one that joined
-    /// it later.
+    /// The founding members and their original addresses. Empty for a member that joined later.
     pub founders: BTreeMap<ReplicaId, String>,
-    /// The addresses of members that have moved since the log named them, as the operator gives
-    /// them.
+    /// Operator-supplied addresses of members that have moved since the log recorded them.
     pub moved: BTreeMap<ReplicaId, String>,
-    /// The folder for checkpoints of jobs that name no folder.
+    /// The checkpoint folder for jobs that do not specify one.
     pub checkpoints: String,
-    /// Understands the jobs that are submitted, since nothing here knows a model.
+    /// Resolves submitted jobs. The caller supplies this function because this crate has no
+    /// knowledge of models.
     pub understand: Understand,
 }
 
 impl fmt::Debug for Options {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // A function has nothing to show.
+        // The function does not implement `Debug`.
         let Self {
             id,
             address,
@@ -73,13 +72,13 @@ impl Options {
         let (seed, _) = self.cluster_id.split_at(8);
         muster_consensus::Options {
             id: self.id,
-            seed: u64::from_le_bytes(seed.try_into().expect("half of 16 bytes")),
+            seed: u64::from_le_bytes(seed.try_into().expect("the slice has 8 bytes")),
             election_ticks: ELECTION_TICKS,
             heartbeat_ticks: HEARTBEAT_TICKS,
         }
     }
 
-    /// What is known of the members before any has connected, this one included.
+    /// Returns the initial announcements: this member's own, and those of members that moved.
     pub(super) fn announced(&self) -> BTreeMap<ReplicaId, v1::Member> {
         let moved = self.moved.iter().map(|(id, address)| {
             let member = v1::Member {
@@ -92,7 +91,7 @@ impl Options {
         moved.chain([(self.id, self.member())]).collect()
     }
 
-    /// This coordinator as it announces itself to other members.
+    /// Returns the announcement that this coordinator sends to other members.
     pub(super) fn member(&self) -> v1::Member {
         v1::Member {
             id: self.id.0,
@@ -101,7 +100,7 @@ impl Options {
         }
     }
 
-    /// The state of a new group before its first entry.
+    /// Returns the state of a new group before its first entry.
     pub(super) fn genesis(&self) -> Snapshot {
         Snapshot {
             cluster_id: self.cluster_id,

@@ -11,39 +11,39 @@ use v1::observation::What as Seen;
 use super::io::ReplyTo;
 use crate::links::Session;
 
-/// The most observations in one entry of the log.
+/// The maximum number of observations in one log entry.
 const MAX_BATCH: usize = 1024;
-/// The most bytes of observations in one entry, far below the limit of consensus on a proposal.
+/// The maximum size of the observations in one entry, well below the consensus proposal limit.
 const MAX_BATCH_BYTES: usize = 1 << 20;
 
-/// The purpose of a proposal that the leader makes by itself. For each purpose only one is on its
-/// way through the log.
+/// The purpose of a proposal that the leader initiates. At most one proposal per purpose is in
+/// flight.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Duty {
-    /// A decision of the planner about this job.
+    /// Apply a planner decision for this job.
     Plan(JobName),
-    /// A checkpoint of this job has all its files.
+    /// Commit a checkpoint of this job whose files are all durable.
     Commit(JobName),
-    /// A checkpoint of this job is damaged.
+    /// Reject a damaged checkpoint of this job.
     Reject(JobName),
-    /// This job is over.
+    /// End this job.
     End(JobName),
-    /// The worker of this stream is not registered, or not as it is now.
+    /// Register the worker on this stream, or update its registration.
     Register(Session),
-    /// A member of the group has caught up, and is to vote.
+    /// Promote a member that has caught up to a voter.
     Promote,
-    /// This member's address or disk is not as the log has it.
+    /// Record this member's address or disk, which differs from the one in the log.
     Seen(ReplicaId),
 }
 
-/// A client that waits for a proposal or a read.
+/// A client waiting for a proposal or a read.
 #[derive(Clone, Debug)]
 pub(super) enum PendingReply {
-    /// For a command to be applied.
+    /// Waiting for a command to be applied.
     Command(ReplyTo),
-    /// To read the present state.
+    /// Waiting to read the current state.
     Read(ReplyTo),
-    /// For a change of the group.
+    /// Waiting for a membership change.
     Change(ReplyTo),
 }
 
@@ -57,11 +57,11 @@ impl PendingReply {
     }
 }
 
-/// The observations that are not in the log yet.
+/// Observations that are not in the log yet.
 #[derive(Debug, Default)]
 pub(super) struct PendingObservations {
     pub(super) waiting: VecDeque<v1::Observation>,
-    /// The number of the proposal that is not applied yet, and its observations.
+    /// The ID and the observations of the proposal in flight.
     pub(super) proposed: Option<(u64, Vec<v1::Observation>)>,
 }
 
@@ -70,10 +70,10 @@ impl PendingObservations {
         *self = Self::default();
     }
 
-    /// A proposal will not be applied: its observations are to be proposed again.
+    /// Requeues the observations of a dropped proposal.
     pub(super) fn dropped(&mut self, proposal: u64) {
-        let is_it = |(known, _): &mut (u64, _)| *known == proposal;
-        if let Some((_, batch)) = self.proposed.take_if(is_it) {
+        let is_match = |(known, _): &mut (u64, _)| *known == proposal;
+        if let Some((_, batch)) = self.proposed.take_if(is_match) {
             for observation in batch.into_iter().rev() {
                 self.waiting.push_front(observation);
             }
@@ -84,8 +84,8 @@ impl PendingObservations {
         self.proposed.take_if(|(known, _)| *known == proposal);
     }
 
-    /// The jobs with an observation that is not in the log yet. Records of steps and evaluations
-    /// count only `with_steps`.
+    /// Returns the jobs that have pending observations. Step and evaluation records count only if
+    /// `with_steps` is set.
     pub(super) fn jobs(&self, with_steps: bool) -> BTreeSet<&str> {
         let proposed = self.proposed.iter().flat_map(|(_, batch)| batch);
         let all = self.waiting.iter().chain(proposed);
@@ -100,7 +100,7 @@ impl PendingObservations {
         .collect()
     }
 
-    /// Takes out as many observations as one entry holds.
+    /// Dequeues as many observations as fit in one entry.
     pub(super) fn batch(&mut self) -> Vec<v1::Observation> {
         let mut num_bytes = 0;
         let sizes = self.waiting.iter().map(v1::Observation::num_bytes);
@@ -114,7 +114,7 @@ impl PendingObservations {
 
     pub(super) fn push(&mut self, what: Seen) {
         let observation = v1::Observation { what: Some(what) };
-        // None of our ranks sends such a long record, and the log could not take it.
+        // The log cannot accept a record this large, and a well-behaved rank never sends one.
         if observation.num_bytes() <= MAX_BATCH_BYTES {
             self.waiting.push_back(observation);
         }

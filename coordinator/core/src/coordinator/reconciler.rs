@@ -1,5 +1,5 @@
-//! The orders that the leader sends to the workers: after every decision, each order that the
-//! replicated state calls for and that has not gone over the worker's present stream.
+//! Orders from the leader to the workers. After every decision, the leader sends each order that
+//! the replicated state requires and that has not been sent on the worker's current stream.
 
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,9 +16,8 @@ use crate::links::SentOrders;
 use crate::ranks::WorldWatch;
 
 impl Coordinator {
-    /// Sends every order that is due and was not sent. Messages whose length grows with the world
-    /// are limited by the send budget: in a large world some ranks get theirs at once, and more
-    /// with each tick.
+    /// Sends every required order that has not been sent yet. Messages that grow with the world
+    /// size are limited by the send budget, so a large world receives them over several ticks.
     pub(super) fn send_missing_orders(&mut self, outputs: &mut Vec<Output>) {
         let send_budget = &mut self.send_budget;
         send_budget.has_backlog = false;
@@ -75,12 +74,12 @@ impl Coordinator {
         self.end_processes(outputs);
     }
 
-    /// Dismisses the ranks that have finished their job, and ends the processes that are part of no
-    /// job. Neither is sent any order after that.
+    /// Dismisses ranks that have finished their job, and terminates processes that belong to no
+    /// job. Neither receives any further orders.
     fn end_processes(&mut self, outputs: &mut Vec<Output>) {
         let mut processes = BTreeMap::new();
-        // By job, the keys of processes that have finished it. Most of these jobs are over, and
-        // each is decoded only once here.
+        // The keys of finished processes, by job. Most of these jobs are archived, so this cache
+        // avoids decoding one more than once.
         let mut last: BTreeMap<JobName, BTreeMap<ProcessId, v1::RankKey>> = BTreeMap::new();
         for (session, link) in self.links.iter_mut() {
             link.sent.retain(|(name, process), _| {
@@ -117,8 +116,8 @@ impl Coordinator {
         self.forget_worlds();
     }
 
-    /// The checkpoints of a job, each with the folder where it is now, since the folder may have
-    /// moved.
+    /// Returns a job's checkpoints, each with its current folder, which may differ from the one it
+    /// was written to.
     pub(crate) fn manifests_of(&self, name: &JobName, job: &Job) -> Vec<v1::Manifest> {
         let options = &self.options;
         let folder = checkpoint_folder(name, job, &options.cluster_id, &options.checkpoints);
@@ -131,7 +130,7 @@ impl Coordinator {
             .collect()
     }
 
-    /// Forgets what was observed of jobs that are over, once no worker is owed an order about them.
+    /// Drops the observations of ended jobs once no worker needs further orders about them.
     fn forget_worlds(&mut self) {
         if self.worlds.len() > self.state.num_open_jobs() {
             let sent = self.links.iter().flat_map(|(_, link)| link.sent.keys());
@@ -144,7 +143,7 @@ impl Coordinator {
     }
 }
 
-/// The processes that are part of a job's world, or wait to be.
+/// Returns the processes of a job's ranks and standbys.
 fn processes_of(job: &Job) -> BTreeSet<ProcessId> {
     let ranks = job.world.iter().flat_map(|world| &world.ranks);
     let ranks = ranks.map(|rank| rank.process);
@@ -156,7 +155,7 @@ fn send(session: Session, messages: Vec<Message>, outputs: &mut Vec<Output>) {
     outputs.extend(messages.into_iter().map(to_worker));
 }
 
-/// By process, the key of the rank that it was in the last world of a job.
+/// Returns the rank key that each process had in the job's last world.
 fn last_keys(name: &JobName, job: &Job) -> BTreeMap<ProcessId, v1::RankKey> {
     let Some(last) = job.ledger.last() else {
         return BTreeMap::new();
@@ -174,22 +173,22 @@ fn last_keys(name: &JobName, job: &Job) -> BTreeMap<ProcessId, v1::RankKey> {
     (0..).zip(&last.ranks).map(key).collect()
 }
 
-/// All facts from which the orders to one job's processes follow. Its methods compare the orders that
-/// are due with those that were sent.
+/// The inputs that determine the orders for one job's processes. The methods compare the required
+/// orders with those already sent.
 struct Reconciler<'a> {
     name: &'a JobName,
     job: &'a Job,
     world: &'a World,
     watch: Option<&'a WorldWatch>,
-    /// Where the ranks listen, or `None` until all do; computed when the first rank is to be told.
+    /// The ranks' addresses, or `None` until all ranks are listening. Computed on first use.
     peers: OnceCell<Option<v1::Peers>>,
-    /// The part that the assignments of all ranks share, and its size in bytes; made for the first
-    /// rank.
+    /// The part of the assignment that all ranks share, and its size in bytes. Computed on first
+    /// use.
     assignment: OnceCell<(v1::Assignment, usize)>,
     closing: Option<&'a Closing>,
-    /// The processes that do not answer, and are to be killed.
+    /// Unresponsive processes that must be killed.
     stuck: BTreeSet<ProcessId>,
-    /// The ranks whose processes have ended.
+    /// The ranks whose processes have exited.
     gone: Vec<RankId>,
     cluster_id: &'a [u8; 16],
     checkpoints: &'a str,
@@ -198,7 +197,7 @@ struct Reconciler<'a> {
 }
 
 impl Reconciler<'_> {
-    /// Adds the orders that a rank lacks to `messages`, and marks them in `sent`.
+    /// Appends a rank's missing orders to `messages` and marks them in `sent`.
     fn orders_to_rank(
         &self,
         rank: u32,
@@ -217,7 +216,7 @@ impl Reconciler<'_> {
                 (assignment, num_bytes)
             });
             if !send_budget.try_spend(*num_bytes) {
-                // A process takes no order of a world before it has the assignment to it.
+                // A process ignores orders for a world until it has been assigned to that world.
                 return;
             }
             sent.assigned = Some(generation);
@@ -255,7 +254,7 @@ impl Reconciler<'_> {
         }
         let committed = self.job.latest_manifest();
         let committed = committed.filter(|manifest| manifest.history == self.world.history);
-        // The lowest rank that is left writes the checkpoint's description.
+        // The lowest surviving rank writes the checkpoint description.
         let describes = (0..rank).all(|before| self.gone.contains(&RankId(before)));
         if let Some(manifest) = committed
             && sent.committed < Some((manifest.step, describes))
@@ -267,7 +266,7 @@ impl Reconciler<'_> {
         }
     }
 
-    /// Adds the orders that a process lacks which waits to enter a world, and marks them in `sent`.
+    /// Appends a standby's missing orders to `messages` and marks them in `sent`.
     fn orders_to_standby(
         &self,
         process: ProcessId,
@@ -299,8 +298,8 @@ impl Reconciler<'_> {
         }
     }
 
-    /// The assignment of rank 0, or that of a process 0 which waits to enter a world. The
-    /// assignments of other ranks and processes differ only in their numbers and the device.
+    /// Builds the assignment for rank 0, or for a standby with process ID 0. The other assignments
+    /// differ only in rank, process ID and device.
     fn assignment(&self, is_rank: bool) -> v1::Assignment {
         let Self {
             job,
@@ -362,7 +361,7 @@ impl Reconciler<'_> {
     }
 }
 
-/// The key by which messages name a rank of a world.
+/// Returns the key that identifies a rank of a world in messages.
 pub(super) fn rank_key(job: &JobName, world: &World, rank: u32, process: ProcessId) -> v1::RankKey {
     v1::RankKey {
         job: job.to_string(),
@@ -380,8 +379,8 @@ fn order(key: &v1::RankKey, order: Order) -> Message {
     })
 }
 
-/// The order to end a process. `is_awaited` is true for a rank of a world that does not answer: the
-/// leader waits for the report of its exit.
+/// Builds the order to terminate a process. `is_awaited` is true for an unresponsive rank, whose
+/// exit report the leader waits for.
 pub(super) fn end_process(job: &JobName, process: ProcessId, is_awaited: bool) -> Message {
     Message::End(v1::EndProcess {
         job: job.to_string(),
@@ -390,7 +389,7 @@ pub(super) fn end_process(job: &JobName, process: ProcessId, is_awaited: bool) -
     })
 }
 
-/// The order that tells a rank that a checkpoint is committed, and which files may not be removed.
+/// Builds the order that notifies a rank of a committed checkpoint and lists the files to keep.
 fn committed_order(job: &Job, manifest: &Manifest) -> v1::CheckpointCommitted {
     let files = job.manifests.iter().flat_map(|manifest| &manifest.files);
     v1::CheckpointCommitted {
@@ -400,7 +399,8 @@ fn committed_order(job: &Job, manifest: &Manifest) -> v1::CheckpointCommitted {
     }
 }
 
-/// The description that is written beside a checkpoint's files. It is the same whenever it is made.
+/// Builds the description that is stored next to a checkpoint's files. The result does not depend
+/// on when it is built.
 fn checkpoint_note(name: &JobName, job: &Job, manifest: &Manifest) -> v1::CheckpointNote {
     let mut worlds = job.ledger.iter().rev();
     let world = worlds.find(|world| world.generation == manifest.generation);
@@ -415,9 +415,8 @@ fn checkpoint_note(name: &JobName, job: &Job, manifest: &Manifest) -> v1::Checkp
     }
 }
 
-/// The folder of a job's checkpoints. Two clusters may use the same parent folder, and each removes
-/// the files that its own manifests no longer name: so the folder's name has the cluster's id in
-/// it.
+/// Returns a job's checkpoint folder. The name includes the cluster ID, because two clusters may
+/// share a parent folder and each deletes the files that its own manifests do not list.
 fn checkpoint_folder(
     name: &JobName,
     job: &Job,
@@ -432,21 +431,21 @@ fn checkpoint_folder(
     format!("{folder}/{name}-{cluster:08x}")
 }
 
-/// The id of the trace that a submission of a job is.
+/// Returns the trace ID of one submission of a job.
 fn trace(cluster_id: &[u8; 16], job: &str, submitted_ms: u64) -> Vec<u8> {
     token(cluster_id, &submitted_ms.to_le_bytes(), job)
 }
 
 impl Coordinator {
-    /// The id of the trace that the newest submission of a job is, as its ranks are told it.
+    /// Returns the trace ID of a job's latest submission, which is also sent to its ranks.
     #[must_use]
     pub fn trace_of(&self, job: &v1::JobView) -> Vec<u8> {
         trace(&self.options.cluster_id, &job.job, job.submitted_ms)
     }
 }
 
-/// The token by which processes of one job know each other, for one purpose. It is no secret, but
-/// keeps apart processes of other worlds, jobs and clusters that connect by mistake.
+/// Derives the token with which a job's processes recognize each other for one purpose. The token
+/// is not secret. It only rejects accidental connections from other worlds, jobs and clusters.
 fn token(cluster_id: &[u8; 16], purpose: &[u8], job: &str) -> Vec<u8> {
     let mut hasher = blake3::Hasher::new();
     hasher.update(cluster_id);

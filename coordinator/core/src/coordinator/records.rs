@@ -1,8 +1,9 @@
-//! How the leader's observations of ranks, and the ranks' own records, become events of the jobs'
-//! streams: through the log, so that every replica has the same events in the same places.
+//! Turns the leader's observations and the ranks' step records into job events. Both go through the
+//! log, so that every replica publishes the same events at the same positions.
 //!
-//! One batch of observations is proposed at a time. That keeps their order, also where a batch is
-//! dropped and proposed again. Observations that come meanwhile go into the next batch.
+//! Only one batch of observations is in flight at a time. This preserves their order even if a
+//! batch is dropped and proposed again. Observations that arrive in the meantime join the next
+//! batch.
 
 use std::collections::BTreeSet;
 
@@ -17,7 +18,7 @@ use super::reconciler::rank_key;
 use super::{Coordinator, Output, seconds};
 
 impl Coordinator {
-    /// Proposes the next batch of observations, unless one is still on its way through the log.
+    /// Proposes the next batch of observations, unless a batch is still in flight.
     pub(super) fn propose_observations(&mut self, outputs: &mut Vec<Output>) {
         if self.observations.proposed.is_none() && !self.observations.waiting.is_empty() {
             let batch = self.observations.batch();
@@ -31,20 +32,19 @@ impl Coordinator {
         }
     }
 
-    /// The jobs whose streams still lack events, other than of steps, that were observed before the
-    /// present decision.
+    /// Returns the jobs with observed but unpublished events, ignoring step records.
     pub(super) fn jobs_with_pending_events(&self) -> BTreeSet<JobName> {
         let jobs = self.observations.jobs(false).into_iter();
         jobs.filter_map(|job| JobName::new(job).ok()).collect()
     }
 
-    /// Whether any observation of a job is not in the log yet, steps included. After the job's end,
-    /// or in another history, it would never become an event.
+    /// Whether a job has any observation that is not in the log yet, including step records. Such
+    /// an observation would be lost if the job ended or started a new history first.
     pub(super) fn has_pending_observations(&self, job: &JobName) -> bool {
         self.observations.jobs(true).contains(job.as_str())
     }
 
-    /// Records that a process is a rank now.
+    /// Records that a process has become a rank.
     pub(super) fn observe_rank(&mut self, key: v1::RankKey, worker: String, pid: u32) {
         let runs = v1::RankRuns {
             time: seconds(self.now),
@@ -90,8 +90,8 @@ impl Coordinator {
         self.observations.push(Seen::Unwritten(unwritten));
     }
 
-    /// Records which processes are the ranks of a new world, of those that run already because the
-    /// world heals another one.
+    /// Records the ranks of a new world whose processes are already running, which happens when it
+    /// recovers from the previous world.
     pub(super) fn observe_ranks(&mut self, job: &JobName, world: &World) {
         let pids = self.worlds.get(job).map(|watch| watch.pids.clone());
         let pids = pids.unwrap_or_default();
@@ -103,9 +103,9 @@ impl Coordinator {
         }
     }
 
-    /// Records the loss of those ranks of a job's world that are missing from the `next` one, which
-    /// is about to be made, and whose loss no event has told of. Once the next world is made, an
-    /// exit of their processes makes no event any more.
+    /// Records a loss for each current rank that is missing from the `next` world and has no loss
+    /// event yet. This must happen before `next` starts, because a later exit of such a process
+    /// produces no event.
     pub(super) fn observe_missing_ranks(&mut self, job: &JobName, next: &World) {
         let world = self.state.jobs.get(job).and_then(|job| job.world.clone());
         let seen = self.worlds.get(job).map(|world| &world.watch);
@@ -120,12 +120,12 @@ impl Coordinator {
         let missing = ranks.filter(|(rank, placement)| {
             !next.has(placement.process)
                 && !seen.closed.contains_key(&RankId(*rank))
-                && !progress.is_some_and(|progress| progress.has_told_loss(*rank))
+                && !progress.is_some_and(|progress| progress.has_published_loss(*rank))
         });
         let missing: Vec<_> = missing
             .map(|(rank, placement)| {
                 let how = seen.gone.get(&RankId(rank)).cloned();
-                let how = how.unwrap_or_else(|| "nothing is heard of it any more".to_owned());
+                let how = how.unwrap_or_else(|| "it stopped responding".to_owned());
                 let key = rank_key(job, &last, rank, placement.process);
                 (key, placement.seat.worker.to_string(), how)
             })
@@ -135,8 +135,8 @@ impl Coordinator {
         }
     }
 
-    /// Applies an entry of observations: those that belong to the present state of their job become
-    /// events.
+    /// Applies a log entry of observations, publishing an event for each one that matches its job's
+    /// current state.
     pub(super) fn apply_records(
         &mut self,
         records: v1::Records,
@@ -146,7 +146,7 @@ impl Coordinator {
         self.state.pass(records.stamp_ms);
         if let Some(proposal) = request {
             self.observations.applied(proposal);
-            // Decisions that waited for these observations may be made now.
+            // Decisions that were waiting for these observations can proceed.
             let is_step = |one: &v1::Observation| matches!(one.what, Some(Seen::Record(_)));
             self.is_changed |= !records.observed.iter().all(is_step) || self.is_deferred;
         }
@@ -235,8 +235,7 @@ impl Coordinator {
         }
     }
 
-    /// Whether an observation of a rank belongs to the state that its job has at this entry of the
-    /// log.
+    /// Whether an observation of a rank matches its job's state at this log entry.
     fn is_current(&self, key: &v1::RankKey, what: &What) -> bool {
         let job = convert::job_name(&key.job).ok();
         let job = job.and_then(|name| self.state.jobs.get(&name));
@@ -248,9 +247,10 @@ impl Coordinator {
         })
     }
 
-    /// Takes a record of rank 0. A record that the stream has already, or that is of an earlier
-    /// history, is acknowledged at once, since its rank keeps it until then.
-    pub(super) fn take_record(&mut self, mut record: v1::StepRecord, outputs: &mut Vec<Output>) {
+    /// Handles a record from rank 0. A record that is already published or belongs to an earlier
+    /// history is acknowledged immediately, because the rank keeps each record until it is
+    /// acknowledged.
+    pub(super) fn handle_record(&mut self, mut record: v1::StepRecord, outputs: &mut Vec<Output>) {
         let Some((job, event)) = self.event_of(&record) else {
             outputs.extend(ack_of(&record).map(Output::Ack));
             return;
@@ -266,7 +266,7 @@ impl Coordinator {
             outputs.extend(ack_of(&record).map(Output::Ack));
             return;
         }
-        // The times that the ranks measured are for the leader alone, and no part of the log.
+        // Per-rank timings are used only by the leader and are not stored in the log.
         if let Some(v1::step_record::Record::Applied(applied)) = &mut record.record {
             applied.paces.clear();
         }
@@ -277,19 +277,19 @@ impl Coordinator {
         if let Some((_, event)) = self.event_of(record) {
             self.publish(event, outputs);
         }
-        // Only the leader has streams to the workers, over which acknowledgements go.
+        // Acknowledgements go over the worker streams, which only the leader has.
         if self.is_leader {
             outputs.extend(ack_of(record).map(Output::Ack));
         }
     }
 
-    /// The event that a record makes, with its job; `None` where the record is not of the job's
-    /// present history.
+    /// Converts a record to an event and returns it with its job. Returns `None` if the record does
+    /// not belong to the job's current history.
     fn event_of(&self, record: &v1::StepRecord) -> Option<(JobName, Event)> {
         let key = record.key.as_ref()?;
         let name = convert::job_name(&key.job).ok()?;
         let job = self.state.jobs.get(&name)?;
-        // Steps that an older world made in the same history count.
+        // Steps run by an earlier world of the same history still count.
         let is_current =
             job.history.0 == key.history && job.generation.0 >= key.generation && job.has_world();
         if !is_current {

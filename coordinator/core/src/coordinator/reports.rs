@@ -1,7 +1,8 @@
-//! What the leader does with the messages of workers: those about the workers themselves, and the
-//! reports of ranks that they pass on. A report from a worker that does not run the rank changes
-//! nothing and is counted. The same is true of one of a world that is no longer the job's newest,
-//! unless it holds for every world of the history, such as that a checkpoint file is durable.
+//! The leader's handling of worker messages, including the rank reports that workers forward.
+//!
+//! A report from a worker that does not run the rank is counted as stale and ignored. So is a
+//! report from an earlier world, unless it holds for the whole history, such as a report that a
+//! checkpoint file is durable.
 
 use muster_cluster::apply::Refusal;
 use muster_cluster::ids::{Generation, History, JobName, ProcessId, RankId, Step, WorkerName};
@@ -17,13 +18,13 @@ use super::{Coordinator, Now, Output, Session};
 use crate::links::Link;
 use crate::ranks::WorldWatch;
 
-/// The longest reason for a death that is kept. It ends with a line that the rank printed, which
+/// The maximum length of a stored exit reason. The reason ends with a line of the rank's log, which
 /// may be long.
 const MAX_REASON_BYTES: usize = 4 << 10;
 
 impl Coordinator {
-    /// Takes the first message of a worker's stream: who the worker is, and which ranks it runs.
-    pub(super) fn welcome(
+    /// Handles the first message on a worker's stream, which identifies the worker and its ranks.
+    pub(super) fn handle_hello(
         &mut self,
         session: Session,
         hello: v1::WorkerHello,
@@ -32,7 +33,7 @@ impl Coordinator {
     ) {
         let parsed = hello
             .worker
-            .ok_or_else(|| "the hello names no worker".to_owned())
+            .ok_or_else(|| "the hello message does not identify a worker".to_owned())
             .and_then(|named| {
                 let worker =
                     convert::worker_name(&named.worker).map_err(|error| error.to_string())?;
@@ -47,7 +48,7 @@ impl Coordinator {
                 return;
             }
         };
-        if let Some(rival) = self.rival_beside(&worker, &node, now) {
+        if let Some(rival) = self.concurrent_rival(&worker, &node, now) {
             let message = refused(rival.refusal(worker.as_str()));
             outputs.push(Output::ToWorker { session, message });
             return;
@@ -63,7 +64,8 @@ impl Coordinator {
             };
             let message = To::Refused(v1::Refused {
                 reason: reason.to_string(),
-                // Where no other worker is connected, this one's clock went back.
+                // If no other worker with this name is connected, this worker's clock moved
+                // backwards.
                 outranked_by: if known.is_none() { newest.0 } else { 0 },
                 ..v1::Refused::default()
             });
@@ -72,8 +74,8 @@ impl Coordinator {
         }
         if let Some(older) = older {
             self.links.remove(older);
-            // Hellos of two streams may come in either order, so the stream that ends may be the
-            // newer one.
+            // The hellos of two streams can arrive in either order, so the stream closed here may
+            // be the newer one.
             let message = To::Refused(v1::Refused {
                 reason: format!("worker {worker} opened another stream"),
                 superseded: true,
@@ -104,7 +106,7 @@ impl Coordinator {
         }
     }
 
-    /// Ends a stream with a reason.
+    /// Closes a stream with a reason.
     pub(super) fn refuse(&mut self, session: Session, reason: String, outputs: &mut Vec<Output>) {
         if self.links.remove(session).is_some() {
             let message = refused(reason);
@@ -112,8 +114,8 @@ impl Coordinator {
         }
     }
 
-    /// Takes a message of a worker, and says whether the leader must decide again because of it.
-    pub(super) fn hear_worker(
+    /// Handles a worker's message. Returns whether it requires a new leader decision.
+    pub(super) fn handle_worker_message(
         &mut self,
         session: Session,
         message: From,
@@ -125,7 +127,7 @@ impl Coordinator {
         };
         link.last_seen_ms = now.monotonic_ms;
         match message {
-            // A hello counts only as the first message of a stream.
+            // A hello is valid only as the first message on a stream.
             From::Hello(_) => return false,
             From::Heartbeat(beat) => {
                 if let Some(machine) = beat.machine {
@@ -174,7 +176,7 @@ impl Coordinator {
                 address: running.address,
                 feed: running.feed,
             };
-            watch.listens(process, ready, role == ProcessRole::Standby);
+            watch.record_ready(process, ready, role == ProcessRole::Standby);
         }
         if let ProcessRole::Rank(rank) = role {
             let key = v1::RankKey {
@@ -213,8 +215,8 @@ impl Coordinator {
             ProcessRole::Rank(rank) => rank,
             ProcessRole::Standby => {
                 match report {
-                    Report::Ready(ready) => watch.listens(process, ready, true),
-                    Report::Following(following) => watch.follows(process, following),
+                    Report::Ready(ready) => watch.record_ready(process, ready, true),
+                    Report::Following(following) => watch.record_following(process, following),
                     Report::Failed(failed) => {
                         self.standby_gone(&job, process, failed.message, now);
                     }
@@ -224,14 +226,14 @@ impl Coordinator {
             }
         };
         match report {
-            Report::Ready(ready) => watch.listens(process, ready, false),
-            // A file counts by its history and step, whichever world its rank was in.
+            Report::Ready(ready) => watch.record_ready(process, ready, false),
+            // A file is identified by its history and step, regardless of the world that wrote it.
             Report::CheckpointPart(part) => {
-                if let Err(disagreement) = watch.take_part(part) {
+                if let Err(disagreement) = watch.record_part(part) {
                     watch.failed.get_or_insert(disagreement);
                 }
             }
-            // A process that failed takes part in no later world of the history either.
+            // A fatal error also applies to later worlds of the same history.
             Report::Failed(failed) => {
                 if watch.failed.is_none() {
                     watch.failed = Some(format!("rank {rank}: {}{workers}", failed.message));
@@ -247,7 +249,7 @@ impl Coordinator {
                 });
             }
             Report::Closed(closed) => {
-                if watch.closes(rank, closed, now.monotonic_ms).is_err() {
+                if watch.record_closed(rank, closed, now.monotonic_ms).is_err() {
                     self.num_stale_reports += 1;
                 }
             }
@@ -268,14 +270,14 @@ impl Coordinator {
             Report::Busy(busy) => {
                 watch.busy.insert(process, (busy, now.monotonic_ms));
             }
-            // The process sent this before it was told that it is a rank.
+            // The process sent this before it learned that it had become a rank.
             Report::Following(_) | Report::CheckpointUnwritten(_) | Report::Unable(_) => {
                 self.num_stale_reports += 1;
             }
         }
     }
 
-    /// Counts a process as gone, since its machine cannot run it, nor another process of the job.
+    /// Marks a process as gone because its machine cannot run any process of this job.
     fn process_cannot_run(
         &mut self,
         job: &JobName,
@@ -300,8 +302,8 @@ impl Coordinator {
         }
     }
 
-    /// The workers of these ranks of a job's world, in brackets for the end of a message; empty for
-    /// no ranks.
+    /// Formats the workers of the given ranks as a parenthesized message suffix. Returns an empty
+    /// string if there are no ranks.
     fn workers_of(&self, job: &JobName, ranks: &[u32]) -> String {
         let world = self.state.jobs.get(job).and_then(|job| job.world.as_ref());
         let place = |rank: &u32| {
@@ -332,7 +334,7 @@ impl Coordinator {
             .rev()
             .find(|line| !line.trim().is_empty());
         let reason = match last_line.filter(|_| exited.signal == 0) {
-            Some(line) => format!("{}; its log ends with: {line}", exited.reason),
+            Some(line) => format!("{}; last log line: {line}", exited.reason),
             None => exited.reason,
         };
         let reason = reason[..reason.floor_char_boundary(MAX_REASON_BYTES)].to_owned();
@@ -348,7 +350,8 @@ impl Coordinator {
                 let exit_code = Some(exited.exit_code).filter(|code| *code > 128);
                 let watch = &mut self.watch(&job).watch;
                 if watch.gone.is_empty() {
-                    // A lost rank explains more than the programs that failed because of it.
+                    // A lost rank is a more likely root cause than the programs that failed after
+                    // losing it.
                     watch.program_failure = ProgramFailure::new(rank, exit_code.unwrap_or(0));
                 }
                 self.rank_gone(&job, &worker, rank, key, reason);
@@ -357,7 +360,7 @@ impl Coordinator {
         }
     }
 
-    /// Notes that a rank of a job's newest world is gone.
+    /// Records that a rank of a job's latest world is gone.
     fn rank_gone(
         &mut self,
         job: &JobName,
@@ -367,10 +370,10 @@ impl Coordinator {
         reason: String,
     ) {
         let watch = &mut self.watch(job).watch;
-        // The contributions that it reported to hold are gone with it.
+        // The contributions that the rank reported holding are lost with it.
         watch.closed.remove(&rank);
-        let is_news = watch.gone.insert(rank, reason.clone()).is_none();
-        if is_news && let Some(job) = self.state.jobs.get(job) {
+        let is_new = watch.gone.insert(rank, reason.clone()).is_none();
+        if is_new && let Some(job) = self.state.jobs.get(job) {
             let key = v1::RankKey {
                 rank: rank.0,
                 generation: job.generation.0,
@@ -380,7 +383,7 @@ impl Coordinator {
         }
     }
 
-    /// Tells a worker to forget a process that is no longer part of any job.
+    /// Orders a worker to forget a process that does not belong to any job.
     fn forget_process(&mut self, session: Session, key: &v1::RankKey, outputs: &mut Vec<Output>) {
         let Ok(name) = convert::job_name(&key.job) else {
             return;
@@ -392,7 +395,7 @@ impl Coordinator {
         }
     }
 
-    /// Notes that a process that waited to enter a world of the job is gone.
+    /// Records that one of a job's standbys is gone.
     fn standby_gone(&mut self, job: &JobName, process: ProcessId, how: String, now: Now) {
         let seats = self.state.jobs.get(job).map(|job| &job.standbys);
         if let Some(seat) = seats.and_then(|seats| seats.get(&process)).cloned() {
@@ -401,7 +404,7 @@ impl Coordinator {
         }
     }
 
-    /// Notes what a record of the present history says of the newest world's progress and speed.
+    /// Updates the latest world's progress and speed from a record of the current history.
     pub(super) fn observe_record(
         &mut self,
         job: &JobName,
@@ -419,14 +422,14 @@ impl Coordinator {
         if let v1::step_record::Record::Applied(applied) = record {
             watch.applied = watch.applied.max(Some(Step(applied.step)));
             if is_newest {
-                paces.take(world, applied, &mut watch.speed);
+                paces.record(world, applied, &mut watch.speed);
             }
         }
     }
 
-    /// The job, the worker and the role of the process that a message is about. `None`, which is
-    /// counted, where the process is not part of the job now, or the stream is not of the worker
-    /// that runs it.
+    /// Returns the job, worker and role of the process that a message refers to. Counts a stale
+    /// report and returns `None` if the process is not part of the job, or if the stream belongs to
+    /// another worker.
     fn role_of(
         &mut self,
         session: Session,
@@ -460,7 +463,7 @@ impl Coordinator {
         (is_here && key.history == job.history.0).then(|| (name, link.worker.clone(), role))
     }
 
-    /// What was observed of a job's newest world; nothing yet where this leader is new.
+    /// Returns the observations of a job's latest world, which start empty on a new leader.
     pub(super) fn watch(&mut self, job: &JobName) -> &mut WorldWatch {
         let generation = self
             .state
@@ -479,16 +482,16 @@ impl Coordinator {
     }
 }
 
-/// The part of a process in its job.
+/// The role of a process in its job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ProcessRole {
-    /// A rank of the newest world.
+    /// A rank of the latest world.
     Rank(RankId),
-    /// A process that waits to enter a world.
+    /// A process waiting to join a world.
     Standby,
 }
 
-/// The message that ends a worker's stream with a reason.
+/// Builds the message that closes a worker's stream with a reason.
 fn refused(reason: String) -> To {
     To::Refused(v1::Refused {
         reason,

@@ -1,19 +1,19 @@
-//! How much a leader sends at once to the ranks of large worlds. Which messages are due is decided
-//! in `reconciler`.
+//! Rate limiting of the leader's messages to large worlds. `reconciler` decides which messages to
+//! send.
 
-/// Limits on the messages between two ticks whose length grows with the world (assignments and
-/// addresses), and on their bytes. A world of ten thousand ranks has its assignments within a
-/// quarter of a second, and neither delays the heartbeats by which the leader stays the leader, nor
-/// fills the memory with messages that wait for their streams.
+/// Per-tick limits on the count and total size of messages that grow with the world size
+/// (assignments and addresses). A world of 10,000 ranks receives its assignments within a quarter
+/// of a second, without delaying the leader's consensus heartbeats or filling memory with queued
+/// messages.
 const MAX_LARGE_PER_TICK: usize = 1_000;
 const MAX_LARGE_BYTES_PER_TICK: usize = 16 << 20;
 
-/// How many long messages, and bytes of them, may still be sent before the next tick.
+/// The number and total size of large messages that may still be sent in the current tick.
 #[derive(Debug)]
 pub(super) struct SendBudget {
     pub(super) num_messages: usize,
     num_bytes: usize,
-    /// Whether a message had to wait when the leader last sent the missing orders.
+    /// Whether a message was held back the last time that the leader sent orders.
     pub(super) has_backlog: bool,
 }
 
@@ -28,7 +28,7 @@ impl Default for SendBudget {
 }
 
 impl SendBudget {
-    /// Starts the next tick's budget. Messages that had to wait are still due.
+    /// Resets the budget for the next tick. The backlog flag is kept.
     pub(super) fn refill(&mut self) {
         *self = Self {
             has_backlog: self.has_backlog,
@@ -36,8 +36,8 @@ impl SendBudget {
         };
     }
 
-    /// Whether a message of so many bytes may be sent now; if so, it is counted. The last message
-    /// before a tick may be longer than the bytes that are left.
+    /// Charges a message of `num_bytes` to the budget, or returns `false` if the budget is
+    /// exhausted. The last message of a tick may exceed the remaining bytes.
     pub(super) fn try_spend(&mut self, num_bytes: usize) -> bool {
         if self.num_messages == 0 || self.num_bytes == 0 {
             self.has_backlog = true;

@@ -1,26 +1,26 @@
-//! When a snapshot of the state is taken, how one that came from another member becomes the state,
-//! and which members are sent one. Its bytes are made in `snapshot`, and the shell keeps its file.
+//! Taking snapshots, sending them to other members, and restoring received ones. The `snapshot`
+//! module defines the encoding, and the IO layer stores the files.
 
 use muster_consensus::{Mark, ReplicaId};
 
 use super::{Coordinator, Output, Thresholds};
 use crate::snapshot::{Snapshot, Taken};
 
-/// At least so many bytes of a snapshot are read in the time that it takes to apply one entry: so
-/// at most half of a start is spent on entries, however large the state is.
+/// A lower bound on the snapshot bytes that can be read in the time needed to apply one entry. It
+/// limits log replay to half of the startup time, regardless of the size of the state.
 const BYTES_PER_ENTRY: u64 = 4096;
 
 impl Coordinator {
-    /// Sets how long the log may grow, in place of [`Thresholds::default`].
+    /// Overrides the log size limits, which default to [`Thresholds::default`].
     #[must_use]
     pub fn with_thresholds(mut self, thresholds: Thresholds) -> Self {
         self.snapshots.thresholds = thresholds;
         self
     }
 
-    /// Sends a member the snapshot that it needs, or notes that it needs a newer one. A snapshot
-    /// from before the member belonged to the group is of no use: raft-rs refuses one whose
-    /// membership lacks the receiver.
+    /// Sends a member the latest snapshot, or records that it needs a newer one. A snapshot taken
+    /// before the member joined is unusable, because raft-rs refuses a snapshot whose membership
+    /// does not include the receiver.
     pub(super) fn send_snapshot(
         &mut self,
         to: ReplicaId,
@@ -36,12 +36,12 @@ impl Coordinator {
         }
     }
 
-    /// Has a snapshot taken when the log has grown enough, or a member needs one.
+    /// Requests a snapshot if the log has grown enough or a member needs one.
     pub(super) fn take_snapshot(&mut self, outputs: &mut Vec<Output>) {
         let wanted_by = std::mem::take(&mut self.snapshots.wanted_by);
         let is_wanted = !wanted_by.is_empty();
         for to in wanted_by {
-            // As if it had been lost on the way: consensus asks for it again a little later.
+            // Report the snapshot as lost, so that the replica requests it again shortly.
             let is_there = false;
             let sent = muster_consensus::Input::SnapshotSent { to, is_there };
             self.step_replica(sent, outputs);
@@ -54,22 +54,22 @@ impl Coordinator {
         let is_due = snapshots.log_bytes >= thresholds.min_log_bytes.max(snapshots.num_bytes)
             || num_entries >= thresholds.max_log_entries.max(max_entries)
             || is_wanted && num_entries > 0;
-        if !is_due || snapshots.is_under_way {
+        if !is_due || snapshots.is_writing {
             return;
         }
-        snapshots.is_under_way = true;
+        snapshots.is_writing = true;
         snapshots.log_bytes = 0;
         outputs.push(Output::Snapshot(Box::new(self.taken())));
     }
 
-    /// The state as applied so far, with the last entry that led to it.
+    /// Returns a snapshot of the state applied so far, with the last entry that it covers.
     #[must_use]
     pub fn taken(&self) -> Taken {
         let (mark, snapshot) = (self.replica.mark().clone(), self.snapshot());
         Taken { mark, snapshot }
     }
 
-    /// The state as applied so far.
+    /// Returns a snapshot of the state applied so far.
     #[must_use]
     pub fn snapshot(&self) -> Snapshot {
         Snapshot {
@@ -83,8 +83,8 @@ impl Coordinator {
     }
 
     pub(super) fn snapshotted(&mut self, mark: Mark, num_bytes: u64, outputs: &mut Vec<Output>) {
-        self.snapshots.is_under_way = false;
-        // A snapshot that was received meanwhile may cover more entries.
+        self.snapshots.is_writing = false;
+        // A snapshot received in the meantime may cover more entries.
         if mark.index > self.snapshots.mark.index {
             (self.snapshots.mark, self.snapshots.num_bytes) = (mark.clone(), num_bytes);
             let snapshotted = muster_consensus::Input::Snapshotted {
@@ -97,7 +97,7 @@ impl Coordinator {
 
     pub(super) fn restore(&mut self, mark: Mark, outputs: &mut Vec<Output>) {
         let Some(snapshot) = self.snapshots.received.take() else {
-            let reason = format!("the snapshot of entry {} did not come", mark.index);
+            let reason = format!("the snapshot of entry {} was not received", mark.index);
             outputs.push(Output::Broken { reason });
             return;
         };

@@ -1,4 +1,5 @@
-//! How a submission becomes a job: by the function that the coordinator was given, since it knows no model itself.
+//! Resolves a submission into a job spec. The coordinator has no knowledge of models, so it calls
+//! the function in its options.
 
 use muster_cluster::command::Submission;
 use muster_cluster::job::{Error, JobSpec};
@@ -6,28 +7,28 @@ use muster_cluster::job::{Error, JobSpec};
 use super::Coordinator;
 
 impl Coordinator {
-    /// Understands a submission, unless `spec` is the job that it was understood as already. Where another job
-    /// is there under the name, the submission is understood beside that one: the same text may then mean what
-    /// it meant when that job began. A fresh start takes no such account.
+    /// Resolves a submission, or reuses `spec` if it is already resolved. If a different job exists
+    /// under the same name, the submission is resolved against that job, so that the same job file
+    /// keeps the meaning it had when that job started. A fresh start ignores the existing job.
     ///
     /// # Errors
-    /// What is wrong with the submission, for the person who made it.
-    pub(super) fn understand(
+    /// Returns a user-facing error if the submission is invalid.
+    pub(super) fn resolve_submission(
         &self,
         submission: &Submission,
         spec: Option<Box<JobSpec>>,
     ) -> Result<Box<JobSpec>, Error> {
-        let understand = &self.options.understand;
+        let resolve_job = &self.options.understand;
         let spec = match spec {
             Some(spec) => spec,
-            None => Box::new(understand(submission, None)?),
+            None => Box::new(resolve_job(submission, None)?),
         };
         let known = (!submission.fresh).then(|| self.job(&spec.name));
         let other = known
             .flatten()
             .filter(|known| known.spec.work.table != spec.work.table);
         match other {
-            Some(known) => understand(submission, Some(&known.spec)).map(Box::new),
+            Some(known) => resolve_job(submission, Some(&known.spec)).map(Box::new),
             None => Ok(spec),
         }
     }

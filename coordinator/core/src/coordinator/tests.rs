@@ -1,10 +1,11 @@
-//! A leader with two workers: its orders, the events that it publishes, and what either side sends
-//! again after a restart.
+//! Tests of a leader with two workers: its orders, its events, and the messages that each side
+//! resends after a restart.
 
 mod audits;
 mod bench;
 mod checkpoints;
 mod devices;
+mod exits;
 mod following;
 mod joining;
 mod late;
@@ -28,7 +29,7 @@ use bench::{Bench, address_of, closed, feed_of, part, pid_of, submission, submit
 
 const JOB: &str = "digits-mlp";
 
-/// A job that runs on workers a and b, with the ranks of its first world.
+/// Starts a job on workers a and b, and returns the ranks of its first world.
 fn running() -> (Bench, [(Session, v1::RankKey); 2]) {
     let mut bench = Bench::new();
     let (a, b) = (
@@ -36,7 +37,7 @@ fn running() -> (Bench, [(Session, v1::RankKey); 2]) {
         bench.hello("b", 1, Vec::new()),
     );
     bench.request(1, submit());
-    // The job takes four workers, and gathers for a while.
+    // The job can use four workers, so it waits briefly for more to join.
     bench.pass(3_000, &[a, b]);
     let ranks = world_on(&mut bench, [a, b]);
     (bench, ranks)
@@ -79,12 +80,12 @@ fn exited(key: &v1::RankKey, reason: &str) -> From {
     })
 }
 
-/// Has all ranks die at once, and returns the assignments to the world that starts from the last
+/// Kills all ranks at once, and returns the assignments for the world that restarts from the last
 /// checkpoint.
 fn all_die(bench: &mut Bench, ranks: &[(Session, v1::RankKey)]) -> Vec<(Session, v1::Assignment)> {
     for (session, key) in ranks {
         bench.sent_to(*session);
-        bench.say(*session, exited(key, "exit code 1"));
+        bench.send(*session, exited(key, "exit code 1"));
     }
     let sessions: Vec<Session> = ranks.iter().map(|(session, _)| *session).collect();
     bench.pass(3_000, &sessions);
@@ -95,7 +96,7 @@ fn all_die(bench: &mut Bench, ranks: &[(Session, v1::RankKey)]) -> Vec<(Session,
 }
 
 #[test]
-fn a_job_runs_from_its_submission_to_the_dismissal_of_its_ranks() {
+fn job_runs_from_submission_to_dismissal_of_its_ranks() {
     let (mut bench, ranks) = running();
     let addresses: Vec<String> = ranks.iter().map(|(_, key)| address_of(key)).collect();
     let peers = convert::peers(addresses.iter().map(String::as_str));
@@ -115,7 +116,7 @@ fn a_job_runs_from_its_submission_to_the_dismissal_of_its_ranks() {
             panic!("{sent:?}");
         };
         assert_eq!((committed.step, &committed.keep), (2, &keep));
-        // Only rank 0 writes the checkpoint's description.
+        // Only rank 0 writes the checkpoint description.
         let note = committed.note.as_ref();
         let described = note.and_then(|note| note.manifest.as_ref());
         let described = described.map(|manifest| manifest.step);
@@ -147,16 +148,16 @@ fn a_job_runs_from_its_submission_to_the_dismissal_of_its_ranks() {
 }
 
 #[test]
-fn a_rank_that_dies_is_replaced_in_the_same_history() {
+fn failed_rank_is_replaced_in_the_same_history() {
     let (mut bench, ranks) = running();
     let [(a, rank_a), (b, rank_b)] = &ranks;
     bench.step(rank_a, 1);
     bench.sent_to(*a);
     bench.sent_to(*b);
-    bench.say(*b, exited(rank_b, "signal 9"));
-    // The survivor is asked at once what it holds, and a process is started for the dead one.
+    bench.send(*b, exited(rank_b, "signal 9"));
+    // The survivor is immediately asked what it holds, and a replacement process is started.
     let [Order::Close(_)] = &orders(bench.sent_to(*a))[..] else {
-        panic!("the world is to be closed")
+        panic!("expected an order to close the world")
     };
     let messages = bench.sent_to(*b);
     let [To::Assignment(standby), follow] = &messages[..] else {
@@ -183,7 +184,7 @@ fn a_rank_that_dies_is_replaced_in_the_same_history() {
             assignment.history,
             assignment.first_step,
         );
-        assert_eq!(got, (2, 1, 1), "it goes on where it was");
+        assert_eq!(got, (2, 1, 1), "the job resumes at the same step");
         assert_eq!((assignment.rank, assignment.process), (rank, process));
         assert!(assignment.source.is_none(), "no checkpoint is read");
         let finish = assignment.finish.as_ref().unwrap();
@@ -191,7 +192,7 @@ fn a_rank_that_dies_is_replaced_in_the_same_history() {
         assert_eq!(
             finish.parts[1].heal_from,
             [0],
-            "the new one takes the state over"
+            "the new rank receives the state from rank 0"
         );
         assert!(finish.parts[1].heal_state);
     }
@@ -204,24 +205,24 @@ fn a_rank_that_dies_is_replaced_in_the_same_history() {
         _ => None,
     });
     assert_eq!(lost, Some((1, "b".to_owned(), "signal 9".to_owned())));
-    // A late report of the dead rank changes nothing, and is counted.
+    // A late report from the failed rank is counted and ignored.
     bench.report(*b, rank_b, done(2, false));
     assert_eq!(bench.coordinator.num_stale_reports(), 1);
     assert_eq!(bench.acks.len(), 1);
 }
 
 #[test]
-fn records_of_the_world_before_still_count_and_are_told_once() {
+fn records_from_the_previous_world_are_published_once() {
     let (mut bench, ranks) = running();
     let [(a, rank_a), (b, rank_b)] = &ranks;
     bench.step(rank_a, 1);
-    bench.say(*b, exited(rank_b, "signal 9"));
+    bench.send(*b, exited(rank_b, "signal 9"));
     bench.report(*a, rank_a, closed(Some(2), &[], "rank 1 is gone"));
     let standby = bench.assigned(*b).unwrap();
     bench.ready(*b, &standby.key());
     let next = bench.assigned(*a).unwrap().key();
     let kinds = bench.kinds();
-    // Rank 0 sent the record of step 2 before the world was closed, and sends it again.
+    // Rank 0 sent the record of step 2 before the world closed, and then resends it.
     bench.step(rank_a, 2);
     bench.step(&next, 2);
     bench.step(&next, 3);
@@ -230,7 +231,7 @@ fn records_of_the_world_before_still_count_and_are_told_once() {
 }
 
 #[test]
-fn a_job_falls_back_when_nobody_is_left_who_has_its_state() {
+fn job_falls_back_when_no_rank_has_its_state() {
     let (mut bench, ranks) = running();
     bench.step(&ranks[0].1, 1);
     for (session, new) in all_die(&mut bench, &ranks) {
@@ -242,7 +243,7 @@ fn a_job_falls_back_when_nobody_is_left_who_has_its_state() {
         );
         assert!(new.finish.is_none() && new.process > 2);
     }
-    // Late records and reports of the old world change nothing.
+    // Late records and reports from the old world are ignored.
     let num_events = bench.events.len();
     bench.step(&ranks[0].1, 2);
     bench.report(ranks[0].0, &ranks[0].1, done(2, false));
@@ -251,12 +252,12 @@ fn a_job_falls_back_when_nobody_is_left_who_has_its_state() {
     assert_eq!(
         bench.acks.len(),
         2,
-        "a stale record is acknowledged, so that nobody keeps it"
+        "a stale record is acknowledged so that the rank can drop it"
     );
 }
 
 #[test]
-fn a_restarted_coordinator_goes_on_with_the_world_that_runs() {
+fn restarted_coordinator_keeps_the_running_world() {
     let (mut bench, ranks) = running();
     bench.step(&ranks[0].1, 1);
     bench.checkpoint(&ranks, 1);
@@ -265,7 +266,7 @@ fn a_restarted_coordinator_goes_on_with_the_world_that_runs() {
     assert_eq!(
         bench.kinds(),
         kinds,
-        "the replay of the log tells nothing twice"
+        "replaying the log publishes no duplicate events"
     );
     let mut sessions = Vec::new();
     for (_, key) in &ranks {
@@ -278,7 +279,7 @@ fn a_restarted_coordinator_goes_on_with_the_world_that_runs() {
         let worker = if key.rank == 0 { "a" } else { "b" };
         sessions.push(bench.hello(worker, 1, vec![running]));
     }
-    // A record that was not acknowledged comes again, and the next one follows.
+    // An unacknowledged record is resent, followed by the next one.
     bench.step(&ranks[0].1, 1);
     bench.step(&ranks[0].1, 2);
     assert_eq!(bench.kinds()[kinds.len()..], ["step"]);
@@ -299,7 +300,7 @@ fn a_restarted_coordinator_goes_on_with_the_world_that_runs() {
 }
 
 #[test]
-fn orders_beyond_the_budget_of_one_tick_are_sent_with_the_next_one() {
+fn orders_over_the_budget_are_sent_on_the_next_tick() {
     let (mut bench, sessions) = {
         let mut bench = Bench::new();
         let sessions = ["a", "b"].map(|worker| bench.hello(worker, 1, Vec::new()));
@@ -336,7 +337,7 @@ fn ranks_that_disagree_on_their_state_fail_the_job() {
 }
 
 #[test]
-fn a_job_that_is_told_to_stop_rests_and_goes_on_when_it_is_submitted_again() {
+fn stopped_job_resumes_when_resubmitted() {
     let (mut bench, ranks) = running();
     let stop = Command::Stop {
         job: JobName::new(JOB).unwrap(),
@@ -368,7 +369,7 @@ fn a_job_that_is_told_to_stop_rests_and_goes_on_when_it_is_submitted_again() {
 }
 
 #[test]
-fn a_request_that_is_made_again_gets_the_first_answer() {
+fn retried_request_gets_the_original_answer() {
     let mut bench = Bench::new();
     let first = bench.request(1, submit());
     assert_eq!(bench.request(1, submit()), first);
@@ -381,7 +382,7 @@ fn a_request_that_is_made_again_gets_the_first_answer() {
 }
 
 #[test]
-fn a_request_that_is_made_again_before_its_answer_is_told_once() {
+fn request_retried_before_its_answer_publishes_one_event() {
     let mut bench = Bench::new();
     let stop = Command::Stop {
         job: JobName::new(JOB).unwrap(),
@@ -404,7 +405,7 @@ fn a_request_that_is_made_again_before_its_answer_is_told_once() {
 }
 
 #[test]
-fn of_two_streams_of_one_worker_the_first_ends_alone() {
+fn second_stream_of_a_worker_supersedes_the_first() {
     let mut bench = Bench::new();
     let [first, second] = [(); 2].map(|()| bench.hello("a", 1, Vec::new()));
     let refused: Vec<bool> = [first, second]
@@ -415,11 +416,15 @@ fn of_two_streams_of_one_worker_the_first_ends_alone() {
             _ => None,
         })
         .collect();
-    assert_eq!(refused, [true], "the worker at its other end comes back");
+    assert_eq!(
+        refused,
+        [true],
+        "only one stream is closed, and its worker may reconnect"
+    );
 }
 
 #[test]
-fn of_two_workers_with_one_name_the_older_is_refused() {
+fn older_of_two_workers_with_the_same_name_is_refused() {
     let mut bench = Bench::new();
     let new = bench.hello("a", 2, Vec::new());
     let old = bench.hello("a", 1, Vec::new());
@@ -435,20 +440,20 @@ fn of_two_workers_with_one_name_the_older_is_refused() {
             .iter()
             .all(|message| !matches!(message, To::Refused(_)))
     );
-    let stranger = v1::WorkerHello {
+    let anonymous = v1::WorkerHello {
         reads_job_spec: true,
         worker: None,
         ranks: Vec::new(),
     };
     bench.input(Input::Hello {
         session: Session(77),
-        hello: stranger,
+        hello: anonymous,
     });
     assert!(matches!(bench.sent_to(Session(77))[..], [To::Refused(_)]));
 }
 
 #[test]
-fn a_leader_that_begins_between_close_and_the_next_world_makes_it() {
+fn new_leader_completes_a_recovery_in_progress() {
     let (mut bench, ranks) = running();
     bench.step(&ranks[0].1, 1);
     let mut bench = bench.restart();
@@ -462,7 +467,7 @@ fn a_leader_that_begins_between_close_and_the_next_world_makes_it() {
         };
         sessions.push(bench.hello(worker, 1, vec![running]));
     }
-    // The workers repeat the reports that the leader before had from their ranks.
+    // The workers resend the rank reports that the previous leader had received.
     bench.report(
         sessions[0],
         &ranks[0].1,
@@ -472,7 +477,7 @@ fn a_leader_that_begins_between_close_and_the_next_world_makes_it() {
         orders(bench.sent_to(sessions[1]))
             .iter()
             .any(|order| matches!(order, Order::Close(_))),
-        "the other one is asked"
+        "the other rank is ordered to close"
     );
     bench.report(
         sessions[1],
@@ -487,9 +492,9 @@ fn a_leader_that_begins_between_close_and_the_next_world_makes_it() {
         });
         let assigned = assigned.unwrap();
         assert_eq!((assigned.generation, assigned.first_step), (2, 1));
-        let behind = &assigned.finish.as_ref().unwrap().parts[1];
+        let lagging = &assigned.finish.as_ref().unwrap().parts[1];
         assert_eq!(
-            (&behind.heal_from[..], behind.heal_state),
+            (&lagging.heal_from[..], lagging.heal_state),
             (&[0][..], false)
         );
         assert!(matches!(orders(messages)[..], [.., Order::Peers(_)]));

@@ -1,8 +1,8 @@
-//! Jobs given by their events, with sums that were worked out by hand.
+//! Goodput tests on scripted events, with expected totals calculated independently.
 
 use super::*;
 
-/// An event of history `history` at `time`, in seconds.
+/// Builds an event in `history` at `time` seconds.
 fn at(time: f64, history: u64, what: What) -> Event {
     Event {
         time,
@@ -29,8 +29,8 @@ fn world(generation: u64, world_size: u32, from_step: u64) -> What {
     }
 }
 
-/// A step that took a second, `meeting_s` of it before it could begin, and `waits` of it, in
-/// milliseconds, for samples and for a snapshot.
+/// Builds a one-second step, of which `meeting_s` is spent waiting for the other ranks to start.
+/// `waits` holds the milliseconds spent waiting for data and for a checkpoint.
 fn step(generation: u64, step: u64, meeting_s: f64, waits: (f64, f64)) -> What {
     What::Step {
         step,
@@ -72,7 +72,7 @@ fn checkpoint(step: u64) -> What {
 fn tally(events: &[Event]) -> Goodput {
     let mut goodput = Goodput::default();
     for event in events {
-        goodput.take(event);
+        goodput.record(event);
     }
     goodput
 }
@@ -88,28 +88,28 @@ fn now(now_s: f64) -> LiveStatus {
 #[track_caller]
 fn assert_parts(time: RankTime, expected: [f64; 6]) {
     for ((name, found), expected) in time.parts().into_iter().zip(expected) {
-        // Sums of a few binary fractions of seconds and of milliseconds.
+        // The tolerance covers rounding in sums of a few second and millisecond values.
         assert!((found - expected).abs() < 1e-9, "{name}: {time:#?}");
     }
 }
 
 #[test]
-fn a_job_without_a_world_counts_the_ranks_that_it_needs() {
+fn queued_job_counts_its_minimum_ranks() {
     let queued = tally(&[at(10.0, 1, submitted())]);
     assert_parts(queued.rank_time(now(13.0)), [0.0, 0.0, 0.0, 0.0, 0.0, 6.0]);
 }
 
 #[test]
-fn every_second_of_an_undisturbed_job_is_in_one_part() {
+fn every_second_of_a_failure_free_job_is_in_exactly_one_category() {
     let mut events = vec![
         at(0.0, 1, submitted()),
         at(2.0, 1, world(1, 4, 0)),
-        // Rank 0 began at 4 s, and met the others for a quarter of a second.
+        // Rank 0 starts at 4 s and waits a quarter of a second for the others.
         at(5.0, 1, step(1, 1, 0.25, (100.0, 0.0))),
         at(6.0, 1, step(1, 2, 0.0, (0.0, 500.0))),
     ];
     let so_far = tally(&events).rank_time(now(6.5));
-    // The step that runs is useful as far as is known.
+    // The step in progress is assumed to be useful.
     assert_parts(
         so_far,
         [4.0 * (0.65 + 0.5 + 0.5), 0.0, 4.0 * 2.25, 2.0, 0.4, 8.0],
@@ -121,30 +121,31 @@ fn every_second_of_an_undisturbed_job_is_in_one_part() {
     events.extend([at(7.0, 1, evaluated), at(7.5, 1, checkpoint(2))]);
     let mut ended = tally(&events);
     ended.finish(8.0, "completed", 2);
-    // The evaluation lasts until 7 s; from then on the job waits for its last checkpoint.
+    // The evaluation lasts until 7 s. After that, the job waits for its last checkpoint.
     let time = ended.rank_time(now(1000.0));
     assert_parts(time, [4.0 * 2.15, 0.0, 9.0, 2.0 + 4.0, 0.4, 8.0]);
     assert!((time.total_s() - (8.0 + 4.0 * 6.0)).abs() < 1e-9);
     assert!((time.goodput() - 8.6 / 32.0).abs() < 1e-9);
 }
 
-fn healed() -> Vec<Event> {
+fn recovered_job() -> Vec<Event> {
     vec![
         at(0.0, 1, submitted()),
         at(0.0, 1, world(1, 4, 0)),
         at(1.0, 1, step(1, 1, 0.0, (0.0, 0.0))),
         at(2.25, 1, lost()),
         at(2.5, 1, world(2, 3, 2)),
-        // The record of the last step before the loss comes late.
+        // The record of the last step before the loss arrives late.
         at(2.0, 1, step(1, 2, 0.0, (0.0, 0.0))),
         at(4.0, 1, step(2, 3, 0.5, (0.0, 0.0))),
     ]
 }
 
 #[test]
-fn a_loss_costs_the_wait_for_the_next_world_and_the_healing_in_it() {
-    let time = tally(&healed()).rank_time(now(4.0));
-    // Two steps and a quarter of the interrupted one of four ranks; half a step of three.
+fn rank_loss_costs_the_wait_for_the_next_world_and_its_recovery() {
+    let time = tally(&recovered_job()).rank_time(now(4.0));
+    // Four ranks run two steps and a quarter of the interrupted one, then three ranks run half a
+    // step.
     let useful = 4.0 * 2.25 + 3.0 * 0.5;
     let healing = 3.0 * (0.5 + 0.5);
     assert_parts(time, [useful, healing, 4.0 * 0.25, 0.0, 0.0, 0.0]);
@@ -152,16 +153,16 @@ fn a_loss_costs_the_wait_for_the_next_world_and_the_healing_in_it() {
 }
 
 #[test]
-fn events_in_another_order_give_the_same_times() {
-    let mut events = healed();
+fn event_order_does_not_affect_the_totals() {
+    let mut events = recovered_job();
     let late = events.remove(5);
     events.insert(3, late);
-    let (one, other) = (tally(&events), tally(&healed()));
+    let (one, other) = (tally(&events), tally(&recovered_job()));
     assert_eq!(one.rank_time(now(4.0)), other.rank_time(now(4.0)));
 }
 
 #[test]
-fn steps_that_a_fallback_voids_are_healing() {
+fn steps_discarded_by_a_fallback_count_as_recovery() {
     let mut events = vec![
         at(0.0, 1, submitted()),
         at(0.0, 1, world(1, 2, 0)),
@@ -173,17 +174,18 @@ fn steps_that_a_fallback_voids_are_healing() {
         at(6.0, 2, step(2, 2, 0.0, (0.0, 0.0))),
     ];
     let time = tally(&events).rank_time(now(6.0));
-    // Step 2 and half a step after it are void; the new processes need two seconds.
+    // Step 2 and the following half step are discarded. The new processes take two seconds to
+    // start.
     assert_parts(time, [4.0, 3.0, 2.0 * 0.5 + 2.0 * 2.0, 0.0, 0.0, 0.0]);
-    // The checkpoint of step 1 turns out damaged, and all is run again.
+    // The checkpoint at step 1 turns out to be damaged, so all steps are run again.
     events.push(at(6.0, 3, world(3, 2, 0)));
     let time = tally(&events).rank_time(now(6.0));
     assert_parts(time, [0.0, 3.0 + 4.0, 5.0, 0.0, 0.0, 0.0]);
 }
 
 #[test]
-fn a_world_that_is_closed_makes_no_steps() {
-    let events = healed()[..3].to_vec();
+fn closed_world_accrues_no_useful_time() {
+    let events = recovered_job()[..3].to_vec();
     let status = LiveStatus {
         closed_s: Some(1.5),
         ..now(4.0)
@@ -193,28 +195,29 @@ fn a_world_that_is_closed_makes_no_steps() {
 }
 
 #[test]
-fn a_failed_job_keeps_only_what_is_in_its_checkpoint() {
-    let mut events = healed();
+fn failed_job_counts_only_checkpointed_steps_as_useful() {
+    let mut events = recovered_job();
     events.push(at(4.0, 1, checkpoint(1)));
     let mut failed = tally(&events);
     failed.finish(5.0, "failed", 1);
     let time = failed.rank_time(now(9.0));
-    // All time of steps 2 and 3 is void, healing included; a quarter of the interrupted step stays.
+    // Steps 2 and 3 are discarded, including their recovery time. A quarter of the interrupted step
+    // remains useful.
     let healing = 4.0 + 3.0 * 0.5 + 3.0 * 1.0;
     assert_parts(time, [4.0 * 1.25, healing, 4.0 * 0.25 + 3.0, 0.0, 0.0, 0.0]);
 }
 
 #[test]
-fn a_new_submission_starts_from_zero() {
-    let mut goodput = tally(&healed());
-    goodput.take(&at(20.0, 4, submitted()));
+fn new_submission_starts_from_zero() {
+    let mut goodput = tally(&recovered_job());
+    goodput.record(&at(20.0, 4, submitted()));
     assert_parts(goodput.rank_time(now(21.0)), [0.0, 0.0, 0.0, 0.0, 0.0, 2.0]);
 }
 
 #[test]
-fn a_clock_that_says_nonsense_breaks_nothing() {
+fn invalid_timestamps_do_not_produce_negative_times() {
     for odd in [f64::NAN, f64::INFINITY, f64::NEG_INFINITY, -1e300] {
-        let mut events = healed();
+        let mut events = recovered_job();
         let mut wrong = step(2, 4, 0.0, (odd, odd));
         if let What::Step { wall_ms, .. } = &mut wrong {
             *wall_ms = odd;

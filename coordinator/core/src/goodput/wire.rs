@@ -1,11 +1,11 @@
-//! The times of a submission as a snapshot has them.
+//! Conversion of goodput accounting to and from its snapshot message.
 
 use muster_proto::v1;
 
 use super::{End, Goodput, WorldTime};
 
 impl Goodput {
-    /// The times as their message in a snapshot.
+    /// Converts the accounting to its snapshot message.
     pub(crate) fn to_wire(&self) -> v1::Books {
         let times = |times: &std::collections::BTreeMap<u64, super::RankTime>| {
             let times = times.iter();
@@ -18,11 +18,11 @@ impl Goodput {
             settled: times(&self.settled),
             void_s: self.void_s,
             ended_s: self.end.map(|end| end.at_s),
-            rests: self.end.is_some_and(|end| end.rests),
+            rests: self.end.is_some_and(|end| end.is_clean),
         }
     }
 
-    /// The times from their message in a snapshot.
+    /// Restores the accounting from its snapshot message.
     pub(crate) fn of_wire(books: v1::Books) -> Self {
         let times = |times: std::collections::BTreeMap<u64, v1::RankTime>| {
             let times = times.into_iter();
@@ -36,7 +36,7 @@ impl Goodput {
             void_s: books.void_s,
             end: books.ended_s.map(|at_s| End {
                 at_s,
-                rests: books.rests,
+                is_clean: books.rests,
             }),
         }
     }
@@ -48,7 +48,7 @@ impl WorldTime {
             generation: self.generation,
             history: self.history,
             size: self.size,
-            heals: self.heals,
+            heals: self.recovers,
             made_s: self.made_s,
             begun_s: self.begun_s,
             last_s: self.last_s,
@@ -64,7 +64,7 @@ impl WorldTime {
             generation: world.generation,
             history: world.history,
             size: world.size,
-            heals: world.heals,
+            recovers: world.heals,
             made_s: world.made_s,
             begun_s: world.begun_s,
             last_s: world.last_s,

@@ -1,19 +1,19 @@
-//! Ranks that have different results of one shard: what becomes of the worker that is wrong, and of
-//! a job where nobody can tell which one is.
+//! Tests of ranks that compute different results for the same shard, both when the faulty worker
+//! can be identified and when it cannot.
 
 use super::*;
 
-/// The report of a rank that closed its world because `suspect` computes wrongly.
+/// Builds the report of a rank that closed its world because `suspect` computed a wrong result.
 fn accuses(suspect: u32, holds: &[v1::Shards]) -> Report {
-    let reason = format!("what rank {suspect} computes is not what the others do");
-    let Report::Closed(mut said) = closed(Some(1), &[], &reason) else {
-        unreachable!("that is what it is")
+    let reason = format!("the results of rank {suspect} differ from those of the other ranks");
+    let Report::Closed(mut report) = closed(Some(1), &[], &reason) else {
+        unreachable!("`closed` returns `Report::Closed`")
     };
-    said.suspects = vec![suspect];
-    if let Some(holdings) = &mut said.holdings {
+    report.suspects = vec![suspect];
+    if let Some(holdings) = &mut report.holdings {
         holdings.shards = holds.to_vec();
     }
-    Report::Closed(said)
+    Report::Closed(report)
 }
 
 fn distrusted(bench: &Bench) -> Vec<(String, String)> {
@@ -23,7 +23,7 @@ fn distrusted(bench: &Bench) -> Vec<(String, String)> {
 }
 
 #[test]
-fn a_worker_that_computes_wrongly_is_told_of_once_and_used_no_more_by_any_leader() {
+fn faulty_worker_is_reported_once_and_stays_excluded_after_a_restart() {
     let (mut bench, [(a, rank_a), (b, rank_b)]) = running();
     bench.step(&rank_a, 1);
     let (first, second) = (
@@ -31,19 +31,20 @@ fn a_worker_that_computes_wrongly_is_told_of_once_and_used_no_more_by_any_leader
         v1::Shards { start: 4, end: 8 },
     );
     bench.report(a, &rank_a, accuses(1, &[first]));
-    // The wrong rank has seen the same hashes, and says the same of itself.
+    // The faulty rank saw the same hashes, so it also reports itself.
     bench.report(b, &rank_b, accuses(1, &[second]));
     let expected = [(
         "b".to_owned(),
-        "rank 0: what rank 1 computes is not what the others do".to_owned(),
+        "rank 0: the results of rank 1 differ from those of the other ranks".to_owned(),
     )];
     assert_eq!(distrusted(&bench), expected);
     let is_distrust = |kind: &&String| *kind == "distrusted";
     assert_eq!(bench.kinds().iter().filter(is_distrust).count(), 1);
     let why = bench.coordinator.job_view(JOB).unwrap().reason;
     assert!(why.contains("1 of at least 2 are there"), "{why}");
-    // The device of b is free once its rank is ended, and still the next process is another worker's.
-    bench.say(b, exited(&rank_b, "signal 9"));
+    // The device on b is free once its rank exits, but the replacement still starts on another
+    // worker.
+    bench.send(b, exited(&rank_b, "signal 9"));
     bench.sent_to(b);
     let c = bench.hello("c", 1, Vec::new());
     bench.pass(50, &[a, b, c]);
@@ -51,9 +52,9 @@ fn a_worker_that_computes_wrongly_is_told_of_once_and_used_no_more_by_any_leader
     assert!(bench.assigned(b).is_none());
 
     let mut bench = bench.restart();
-    assert_eq!(distrusted(&bench), expected, "the log has it");
+    assert_eq!(distrusted(&bench), expected, "the exclusion is in the log");
     assert_eq!(bench.kinds().iter().filter(is_distrust).count(), 1);
-    // A new submission trusts all again.
+    // A new submission trusts all workers again.
     let why = StopWhy::Cancelled;
     let job = muster_cluster::ids::JobName::new(JOB).unwrap();
     bench.request(2, Command::Stop { job, why });
@@ -61,7 +62,7 @@ fn a_worker_that_computes_wrongly_is_told_of_once_and_used_no_more_by_any_leader
     let b = bench.hello("b", 2, Vec::new());
     bench.pass(50, &[a, b]);
     let state = bench.coordinator.job_view(JOB).unwrap().state;
-    assert_eq!(state, "cancelled", "both came back as new processes");
+    assert_eq!(state, "cancelled", "both workers restarted");
     bench.request(3, submit());
     assert_eq!(distrusted(&bench), []);
     bench.pass(3_000, &[a, b]);
@@ -69,7 +70,7 @@ fn a_worker_that_computes_wrongly_is_told_of_once_and_used_no_more_by_any_leader
 }
 
 #[test]
-fn where_nobody_can_tell_who_is_wrong_the_job_ends_and_names_the_workers_of_both() {
+fn unattributable_mismatch_fails_the_job_and_names_both_workers() {
     let (mut bench, [(a, rank_a), _]) = running();
     bench.step(&rank_a, 1);
     let failed = v1::Failed {

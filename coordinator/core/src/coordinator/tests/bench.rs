@@ -1,5 +1,5 @@
-//! The test bench: a coordinator whose disk is a vector, and whose workers' messages are written by
-//! the tests. There are no tests here.
+//! The test harness: a coordinator with an in-memory log, whose worker messages are scripted by the
+//! tests.
 
 use std::fmt::Display;
 use std::path::PathBuf;
@@ -18,7 +18,7 @@ use v1::from_worker::Message as From;
 use v1::rank_report::Report;
 use v1::to_worker::Message as To;
 
-/// The only member of its group.
+/// Returns the options for the only member of a group.
 pub(super) fn options() -> Options {
     let address = "127.0.0.1:4600".to_owned();
     Options {
@@ -29,11 +29,11 @@ pub(super) fn options() -> Options {
         founders: BTreeMap::from([(ReplicaId(1), address)]),
         moved: BTreeMap::new(),
         checkpoints: "/checkpoints".to_owned(),
-        understand: Arc::new(understand),
+        understand: Arc::new(resolve_job),
     }
 }
 
-/// A coordinator with its disk and its clock.
+/// A coordinator with a simulated disk and clock.
 pub(super) struct Bench {
     pub(super) coordinator: Coordinator,
     pub(super) now: Now,
@@ -81,8 +81,8 @@ impl Bench {
         bench
     }
 
-    /// A coordinator that starts with these entries in its log.
-    pub(super) fn behind(entries: Vec<LogEntry>) -> Self {
+    /// Starts a coordinator with these entries in its log.
+    pub(super) fn with_log(entries: Vec<LogEntry>) -> Self {
         let now = Self::new().now;
         let entry = |(index, entry): (u64, LogEntry)| Entry {
             index,
@@ -99,12 +99,12 @@ impl Bench {
         Self::start(now, log, Some(hard_state))
     }
 
-    /// The process ends, and another one starts from the same disk.
+    /// Restarts the coordinator from the same disk.
     pub(super) fn restart(self) -> Self {
         Self::start(self.now, self.log, Some(self.hard_state))
     }
 
-    /// Does what the outputs ask for, until there are no more.
+    /// Executes outputs until none remain.
     fn execute(&mut self, mut outputs: Vec<Output>) {
         while !outputs.is_empty() {
             let mut next = Vec::new();
@@ -135,7 +135,9 @@ impl Bench {
                     | Output::Discard { .. }
                     | Output::Restored { .. }
                     | Output::Readable { .. }
-                    | Output::Removed => panic!("{output:?} in a group of one"),
+                    | Output::Removed => {
+                        panic!("unexpected output in a single-member group: {output:?}")
+                    }
                     Output::Broken { reason } => panic!("{reason}"),
                 }
             }
@@ -153,14 +155,13 @@ impl Bench {
         self.execute(outputs);
     }
 
-    /// Lets time pass, with ticks that are on time and heartbeats of the workers on the `alive`
-    /// streams.
+    /// Advances time with regular ticks, sending heartbeats on the `alive` streams.
     pub(super) fn pass(&mut self, ms: u64, alive: &[Session]) {
         for _ in 0..ms / TICK_MS {
             self.now.monotonic_ms += TICK_MS;
             self.now.wall_ms += TICK_MS;
             for session in alive {
-                self.say(*session, From::Heartbeat(v1::Heartbeat::default()));
+                self.send(*session, From::Heartbeat(v1::Heartbeat::default()));
             }
             self.input(Input::Tick);
         }
@@ -182,20 +183,20 @@ impl Bench {
         incarnation: u64,
         ranks: Vec<v1::RunningRank>,
     ) -> Session {
-        self.greet(worker, incarnation, ranks, Vec::new())
+        self.send_hello(worker, incarnation, ranks, Vec::new())
     }
 
-    /// The hello of a worker that has GPUs beside its slot.
+    /// Connects a worker that has GPUs in addition to its CPU slot.
     pub(super) fn hello_with(
         &mut self,
         worker: &str,
         incarnation: u64,
         gpus: Vec<v1::Gpu>,
     ) -> Session {
-        self.greet(worker, incarnation, Vec::new(), gpus)
+        self.send_hello(worker, incarnation, Vec::new(), gpus)
     }
 
-    fn greet(
+    fn send_hello(
         &mut self,
         worker: &str,
         incarnation: u64,
@@ -221,7 +222,7 @@ impl Bench {
         session
     }
 
-    pub(super) fn say(&mut self, session: Session, message: From) {
+    pub(super) fn send(&mut self, session: Session, message: From) {
         self.input(Input::FromWorker { session, message });
     }
 
@@ -230,12 +231,12 @@ impl Bench {
             key: Some(key.clone()),
             report: Some(report),
         };
-        self.say(session, From::Report(report));
+        self.send(session, From::Report(report));
     }
 
-    /// Reports that a rank runs and listens.
+    /// Reports that a rank has started and is listening.
     pub(super) fn ready(&mut self, session: Session, key: &v1::RankKey) {
-        self.say(
+        self.send(
             session,
             From::Started(v1::RankStarted {
                 key: Some(key.clone()),
@@ -260,7 +261,7 @@ impl Bench {
         }));
     }
 
-    /// Reports both files of a checkpoint, each from one of two ranks.
+    /// Reports the two files of a checkpoint, one from each rank.
     pub(super) fn checkpoint(&mut self, ranks: &[(Session, v1::RankKey)], step: u64) {
         for (file, (session, key)) in ["optimizer", "params"].iter().zip(ranks.iter().cycle()) {
             let part = part(step, file, "arena");
@@ -268,7 +269,7 @@ impl Bench {
         }
     }
 
-    /// The messages that were sent over this stream since the last call.
+    /// Drains the messages sent on this stream.
     pub(super) fn sent_to(&mut self, session: Session) -> Vec<To> {
         let (mine, rest) = std::mem::take(&mut self.sent)
             .into_iter()
@@ -279,7 +280,7 @@ impl Bench {
             .collect()
     }
 
-    /// The newest assignment that was sent over this stream since the last call.
+    /// Drains the messages sent on this stream and returns the latest assignment.
     pub(super) fn assigned(&mut self, session: Session) -> Option<v1::Assignment> {
         self.sent_to(session)
             .into_iter()
@@ -290,7 +291,7 @@ impl Bench {
             })
     }
 
-    /// The kinds of all events so far, in order.
+    /// Returns the kinds of all events so far, in order.
     pub(super) fn kinds(&self) -> Vec<String> {
         let kind = |event: &Event| {
             serde_json::to_value(event).unwrap()["event"]
@@ -302,7 +303,7 @@ impl Bench {
     }
 }
 
-/// The number that the operating system of the bench gives a process.
+/// Returns the simulated OS process ID of a process.
 pub(super) fn pid_of(key: &v1::RankKey) -> u32 {
     100 + u32::try_from(key.process).unwrap()
 }
@@ -339,7 +340,7 @@ pub(super) fn part(step: u64, file: &str, arena: &str) -> v1::CheckpointPart {
     }
 }
 
-/// The report of a rank that closed its world at this step, and holds no contributions to it.
+/// Builds the report of a rank that closed its world at `step` and holds no contributions to it.
 pub(super) fn closed(step: Option<u64>, lost: &[u32], reason: &str) -> Report {
     Report::Closed(v1::Closed {
         lost: lost.to_vec(),
@@ -353,7 +354,7 @@ pub(super) fn closed(step: Option<u64>, lost: &[u32], reason: &str) -> Report {
     })
 }
 
-/// A job that needs at least two workers.
+/// Returns the submission of a job that needs at least two workers.
 pub(super) fn submission() -> Submission {
     let draft = r#"
 name = "digits-mlp"
@@ -373,14 +374,14 @@ device = "cpu"
     }
 }
 
-/// Submits that job.
+/// Returns the command that submits [`submission`].
 pub(super) fn submit() -> Command {
     Command::submit(submission())
 }
 
-/// Understands a text that has a key on each line. Where the text does not say how the data is read, a job reads
-/// it as the `known` one does.
-pub(super) fn understand(
+/// Resolves a job file with one key per line. If the file does not set `data.reading`, the value is
+/// inherited from the `known` job.
+pub(super) fn resolve_job(
     submission: &Submission,
     known: Option<&JobSpec>,
 ) -> Result<JobSpec, Error> {

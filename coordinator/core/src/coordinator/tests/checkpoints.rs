@@ -1,8 +1,8 @@
-//! Checkpoints that turn out not to be usable.
+//! Tests of damaged, unreadable and unwritable checkpoints.
 
 use super::*;
 
-/// The ranks of a world say that the checkpoint which it starts from is damaged.
+/// Makes every rank of a world report that its starting checkpoint is damaged.
 fn damaged(bench: &mut Bench, world: &[(Session, v1::Assignment)]) {
     for (session, assignment) in world {
         let source = assignment.source.as_ref().unwrap();
@@ -18,11 +18,11 @@ fn damaged(bench: &mut Bench, world: &[(Session, v1::Assignment)]) {
 
 fn num_of(bench: &Bench, kind: &str) -> usize {
     let kinds = bench.kinds();
-    kinds.iter().filter(|told| *told == kind).count()
+    kinds.iter().filter(|other| *other == kind).count()
 }
 
 #[test]
-fn a_damaged_checkpoint_is_rejected_and_the_one_before_it_is_used() {
+fn damaged_checkpoint_is_rejected_and_the_previous_one_is_used() {
     let (mut bench, ranks) = running();
     bench.checkpoint(&ranks, 1);
     bench.checkpoint(&ranks, 2);
@@ -35,7 +35,7 @@ fn a_damaged_checkpoint_is_rejected_and_the_one_before_it_is_used() {
 }
 
 #[test]
-fn a_job_whose_only_checkpoint_is_damaged_fails_and_goes_on_from_it_when_it_is_whole_again() {
+fn job_with_its_only_checkpoint_damaged_fails_and_resumes_after_repair() {
     let (mut bench, ranks) = running();
     bench.checkpoint(&ranks, 1);
     bench.checkpoint(&ranks, 2);
@@ -48,21 +48,21 @@ fn a_job_whose_only_checkpoint_is_damaged_fails_and_goes_on_from_it_when_it_is_w
     bench.pass(3_000, &sessions);
     let view = bench.coordinator.job_view(JOB).unwrap();
     assert_eq!((view.state.as_str(), view.step), ("failed", 1));
-    for word in [
-        "only checkpoint, of step 1",
-        "1.params is damaged",
-        "--fresh",
-    ] {
+    for word in ["only checkpoint (step 1)", "1.params is damaged", "--fresh"] {
         assert!(view.reason.contains(word), "{}", view.reason);
     }
-    assert_eq!(num_of(&bench, "damaged"), 1, "the last one still counts");
+    assert_eq!(
+        num_of(&bench, "damaged"),
+        1,
+        "the last checkpoint is not rejected"
+    );
     bench.request(4, submit());
     bench.pass(3_000, &sessions);
     assert_eq!(bench.assigned(sessions[0]).unwrap().first_step, 1);
 }
 
 #[test]
-fn a_checkpoint_that_no_rank_can_read_fails_the_job_in_the_end_and_still_counts() {
+fn unreadable_checkpoint_eventually_fails_the_job_but_is_kept() {
     let (mut bench, ranks) = running();
     bench.step(&ranks[0].1, 1);
     bench.checkpoint(&ranks, 1);
@@ -83,7 +83,7 @@ fn a_checkpoint_that_no_rank_can_read_fails_the_job_in_the_end_and_still_counts(
             log_tail: "error: could not read checkpoint file 1.params\n".to_owned(),
             ..v1::RankExited::default()
         };
-        bench.say(*session, From::Exited(exited));
+        bench.send(*session, From::Exited(exited));
     }
     let view = bench.coordinator.job_view(JOB).unwrap();
     assert_eq!((view.state.as_str(), view.step), ("failed", 1));
@@ -95,31 +95,31 @@ fn a_checkpoint_that_no_rank_can_read_fails_the_job_in_the_end_and_still_counts(
 }
 
 #[test]
-fn a_checkpoint_that_a_rank_cannot_write_is_told_and_the_job_goes_on_to_the_next_one() {
+fn unwritable_checkpoint_is_reported_and_the_job_continues() {
     let (mut bench, ranks) = running();
     let (session, key) = &ranks[1];
     let unwritten = v1::CheckpointUnwritten {
         step: 1,
-        reason: "no room".to_owned(),
+        reason: "disk full".to_owned(),
         out_of_space: true,
     };
     bench.report(*session, key, Report::CheckpointUnwritten(unwritten));
-    let told = bench.events.last().map(|event| event.what.clone());
+    let event = bench.events.last().map(|event| event.what.clone());
     let expected = What::Unwritten {
         step: 1,
         rank: 1,
         worker: "b".to_owned(),
-        reason: "no room".to_owned(),
+        reason: "disk full".to_owned(),
         out_of_space: true,
     };
-    assert_eq!(told, Some(expected));
+    assert_eq!(event, Some(expected));
     bench.checkpoint(&ranks, 2);
     let view = bench.coordinator.job_view(JOB).unwrap();
     assert_eq!((view.state.as_str(), view.manifests.len()), ("running", 1));
 }
 
 #[test]
-fn two_files_of_the_same_content_count_as_one() {
+fn two_files_with_the_same_content_count_as_one() {
     let (mut bench, ranks) = running();
     let (session, key) = ranks[0].clone();
     for (file, expected) in [("params-0a", 0), ("params-0b", 0), ("optimizer-0c", 1)] {

@@ -1,8 +1,8 @@
-//! Ranks on GPUs: the device in a rank's assignment, and the devices that people are shown.
+//! Tests of ranks on GPUs: the device in a rank's assignment, and the devices shown in views.
 
 use super::*;
 
-/// A worker with two GPUs of one model.
+/// Returns two GPUs of the same model.
 fn gpus() -> Vec<v1::Gpu> {
     let gpu = |index: u32| v1::Gpu {
         index,
@@ -26,18 +26,18 @@ fn on_gpus() -> Command {
 }
 
 #[test]
-fn a_rank_is_told_its_gpu_and_the_class_of_that() {
+fn assignment_contains_the_gpu_and_its_numerics_class() {
     let mut bench = Bench::new();
     let plain = bench.hello("a", 1, Vec::new());
     let session = bench.hello_with("b", 1, gpus());
     bench.request(1, on_gpus());
     bench.pass(3_000, &[plain, session]);
-    let told = bench.sent_to(session);
-    let assignments = told.iter().filter_map(|message| match message {
+    let sent = bench.sent_to(session);
+    let assignments = sent.iter().filter_map(|message| match message {
         To::Assignment(assignment) => Some(assignment),
         _ => None,
     });
-    let told: Vec<_> = assignments
+    let sent: Vec<_> = assignments
         .map(|assignment| {
             let class = assignment.class.clone().unwrap();
             (assignment.rank, assignment.cuda, class.gpu)
@@ -45,9 +45,9 @@ fn a_rank_is_told_its_gpu_and_the_class_of_that() {
         .collect();
     let class = "NVIDIA H200, driver 580".to_owned();
     assert_eq!(
-        told,
+        sent,
         [(0, Some(0), class.clone()), (1, Some(1), class)],
-        "both ranks are on b, whose GPUs they are told"
+        "both ranks are assigned to the GPUs of worker b"
     );
     assert_eq!(bench.assigned(plain), None);
 
@@ -55,7 +55,7 @@ fn a_rank_is_told_its_gpu_and_the_class_of_that() {
     assert_eq!(
         (nodes[1].num_busy, nodes[1].num_devices),
         (0, 1),
-        "slots are free"
+        "the CPU slot is free"
     );
     let jobs: Vec<&str> = nodes[1].gpus.iter().map(|gpu| gpu.job.as_str()).collect();
     assert_eq!(jobs, [JOB, JOB]);
@@ -66,7 +66,7 @@ fn a_rank_is_told_its_gpu_and_the_class_of_that() {
 }
 
 #[test]
-fn a_job_for_gpus_waits_with_a_reason_until_a_worker_lends_some() {
+fn gpu_job_waits_with_a_reason_until_a_worker_offers_gpus() {
     let mut bench = Bench::new();
     let plain = bench.hello("a", 1, Vec::new());
     bench.request(1, on_gpus());
@@ -85,7 +85,7 @@ fn a_job_for_gpus_waits_with_a_reason_until_a_worker_lends_some() {
 }
 
 #[test]
-fn a_snapshot_keeps_what_a_worker_lends_and_who_has_it() {
+fn snapshot_preserves_gpus_and_their_allocation() {
     let mut bench = Bench::new();
     let session = bench.hello_with("b", 1, gpus());
     bench.request(1, on_gpus());

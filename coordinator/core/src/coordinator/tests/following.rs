@@ -1,12 +1,12 @@
-//! A process that waits to enter a world: which processes it is told to follow, when it enters, and
-//! what people see of it meanwhile.
+//! Tests of standbys: which processes they follow, when they join a world, and how they appear in
+//! views until then.
 
 use super::*;
 
 fn following(step: Option<u64>, reached: &[u64], unreached: Option<u64>) -> Report {
     let unreached = unreached.map(|process| v1::Unreached {
         process,
-        reason: "it does not answer".to_owned(),
+        reason: "no response".to_owned(),
     });
     Report::Following(v1::Following {
         step,
@@ -30,7 +30,7 @@ fn numbers(feeds: &[v1::Feed]) -> Vec<u64> {
 }
 
 #[test]
-fn a_process_enters_when_it_follows_and_reaches_every_rank_and_people_see_why_not_before() {
+fn standby_joins_once_it_follows_and_reaches_every_rank() {
     let (mut bench, [(a, rank_a), (b, _)]) = running();
     bench.step(&rank_a, 1);
     let c = bench.hello("c", 1, Vec::new());
@@ -41,34 +41,31 @@ fn a_process_enters_when_it_follows_and_reaches_every_rank_and_people_see_why_no
         _ => None,
     });
     let standby = standby.unwrap();
-    let told = follow(messages).unwrap();
-    assert_eq!((numbers(&told.ranks), told.others), (vec![1, 2], vec![]));
-    assert_eq!(told.ranks[1].address, feed_of(2));
+    let order = follow(messages).unwrap();
+    assert_eq!((numbers(&order.ranks), order.others), (vec![1, 2], vec![]));
+    assert_eq!(order.ranks[1].address, feed_of(2));
     bench.ready(c, &standby);
     bench.report(c, &standby, following(None, &[1], Some(2)));
     let view = bench.coordinator.job_view(JOB).unwrap().standbys;
     let shown = (view[0].state.as_str(), view[0].reason.as_str());
-    assert_eq!(
-        shown,
-        ("takes the state", "does not reach b: it does not answer")
-    );
+    assert_eq!(shown, ("takes the state", "cannot reach b: no response"));
     assert_eq!((view[0].bytes_taken, view[0].bytes_total), (12, 48));
-    // It follows, but a rank of the world would wait for it in vain.
+    // The standby is following, but must not join because one rank could not connect to it.
     bench.report(c, &standby, following(Some(1), &[1], Some(2)));
     bench.pass(50, &[a, b, c]);
     let is_pause = |order: &Order| matches!(order, Order::Pause(_));
     assert!(!orders(bench.sent_to(a)).iter().any(is_pause));
-    // A process that starts later is told of the one before, and connects to it.
+    // A later standby is ordered to connect to the earlier one.
     let d = bench.hello("d", 1, Vec::new());
     bench.pass(50, &[a, b, c, d]);
-    let told = follow(bench.sent_to(d)).unwrap();
+    let order = follow(bench.sent_to(d)).unwrap();
     assert_eq!(
-        (numbers(&told.ranks), numbers(&told.others)),
+        (numbers(&order.ranks), numbers(&order.others)),
         (vec![1, 2], vec![3])
     );
     bench.report(c, &standby, following(Some(1), &[1, 2], None));
     let [Order::Pause(pause)] = &orders(bench.sent_to(a))[..] else {
-        panic!("the world is to close behind a step")
+        panic!("expected an order to pause after the current step")
     };
     assert_eq!(pause.reason, "a rank on c enters");
     let view = bench.coordinator.job_view(JOB).unwrap().standbys;
@@ -79,7 +76,7 @@ fn a_process_enters_when_it_follows_and_reaches_every_rank_and_people_see_why_no
 }
 
 #[test]
-fn a_new_leader_orders_to_follow_again_and_learns_again_who_does() {
+fn new_leader_resends_follow_orders_and_relearns_standby_progress() {
     let (mut bench, [(a, rank_a), (b, rank_b)]) = running();
     bench.step(&rank_a, 1);
     let c = bench.hello("c", 1, Vec::new());
@@ -97,8 +94,8 @@ fn a_new_leader_orders_to_follow_again_and_learns_again_who_does() {
     let b = bench.hello("b", 1, vec![runs(&rank_b)]);
     let c = bench.hello("c", 1, vec![runs(&standby)]);
     bench.pass(50, &[a, b, c]);
-    let told = follow(bench.sent_to(c)).unwrap();
-    assert_eq!(numbers(&told.ranks), [1, 2]);
+    let order = follow(bench.sent_to(c)).unwrap();
+    assert_eq!(numbers(&order.ranks), [1, 2]);
     bench.report(c, &standby, following(Some(1), &[1, 2], None));
     let is_pause = |order: &Order| matches!(order, Order::Pause(_));
     assert!(orders(bench.sent_to(a)).iter().any(is_pause));

@@ -1,5 +1,5 @@
-//! A second coordinator joins the first: the addresses and the snapshot that it needs before it has
-//! any entry of the log.
+//! Tests of a second coordinator joining the first, including the addresses and the snapshot that
+//! it needs before it has any log entries.
 
 use std::collections::VecDeque;
 
@@ -27,10 +27,10 @@ fn options(id: ReplicaId, founders: impl IntoIterator<Item = ReplicaId>) -> Opti
     }
 }
 
-/// Two coordinators whose disks are fast and whose network loses nothing.
+/// Two coordinators with instant disks and a lossless network.
 struct Pair {
     all: BTreeMap<ReplicaId, Coordinator>,
-    /// By coordinator, the members whose addresses it knows.
+    /// The members whose addresses each coordinator knows.
     known: BTreeMap<ReplicaId, Members>,
     snapshots: BTreeMap<u64, Snapshot>,
     replies: Vec<Reply>,
@@ -98,8 +98,8 @@ impl Pair {
         }
     }
 
-    /// The inputs that a message leads to at its receiver; none where the sender does not know its
-    /// address.
+    /// Returns the inputs that a message produces at its receiver, or none if the sender does not
+    /// know the receiver's address.
     fn peer(
         &self,
         from: ReplicaId,
@@ -130,7 +130,7 @@ impl Pair {
 }
 
 #[test]
-fn a_member_that_knows_nobody_gets_the_state_from_the_leader_of_a_young_group() {
+fn new_member_receives_the_state_from_the_leader_of_a_new_group() {
     let mut pair = Pair::new();
     let change = Input::Change {
         reply_to: ReplyTo(1),
@@ -145,11 +145,11 @@ fn a_member_that_knows_nobody_gets_the_state_from_the_leader_of_a_young_group() 
     assert!(status.membership.voters.contains(&JOINER), "{status:?}");
     assert_eq!(status.applied, pair.all[&JOINER].status().applied);
     let [one, other] = [LEADER, JOINER].map(|id| pair.all[&id].snapshot().encode());
-    assert!(one == other, "both have the same state");
+    assert!(one == other, "both members have the same state");
 }
 
 #[test]
-fn a_member_is_added_once_and_where_others_reach_it() {
+fn member_is_added_once_and_only_with_a_valid_id_and_address() {
     let mut pair = Pair::new();
     let mut add = |id, address: &str| {
         let change = Input::Change {
@@ -159,39 +159,39 @@ fn a_member_is_added_once_and_where_others_reach_it() {
         };
         pair.replies.clear();
         pair.input(LEADER, change);
-        pair.replies.pop().expect("an answer")
+        pair.replies.pop().expect("the request is answered")
     };
     for (id, address, words) in [
-        (1, "10.0.0.9:4600", "not used twice; the next one is 2"),
-        (u64::MAX, "10.0.0.9:4600", "far beyond"),
-        (2, "0.0.0.0:4600", "not where others reach it"),
-        (2, "[::]:4600", "not where others reach it"),
+        (1, "10.0.0.9:4600", "not used twice; the next free ID is 2"),
+        (u64::MAX, "10.0.0.9:4600", "far above"),
+        (2, "0.0.0.0:4600", "is a wildcard listen address"),
+        (2, "[::]:4600", "is a wildcard listen address"),
     ] {
         match add(id, address) {
             Reply::Refused(reason) => assert!(reason.contains(words), "{reason}"),
             other => panic!("{address}: {other:?}"),
         }
     }
-    // Asked again, as where an answer was lost.
+    // Repeat the request, as a client would after a lost reply.
     let [first, again] = [(); 2].map(|()| add(0, &address(JOINER)));
     let Reply::Changed(membership) = &first else {
         panic!("{first:?}");
     };
     assert!(membership.learners.contains(&JOINER), "{membership:?}");
-    assert_eq!(again, first, "the next number was taken for this address");
+    assert_eq!(again, first, "the same address gets the same ID");
     assert_eq!(add(2, &address(JOINER)), first);
 }
 
 #[test]
-fn a_member_that_would_come_to_another_state_is_not_listened_to() {
+fn member_with_different_rules_is_refused() {
     let pair = Pair::new();
     let mut hello = pair.all[&JOINER].hello_to(LEADER);
     assert!(pair.all[&LEADER].admit(hello.clone()).is_ok());
-    // The first released build sends no rules, which reads as 0.
+    // The first release does not send the `rules` field, which decodes as 0.
     hello.rules = 0;
     let refusal = pair.all[&LEADER].admit(hello).unwrap_err();
     assert!(
-        refusal.to_string().contains("runs another build"),
+        refusal.to_string().contains("runs a different build"),
         "{refusal}"
     );
 }

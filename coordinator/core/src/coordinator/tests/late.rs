@@ -1,19 +1,19 @@
-//! Messages that come after their world is over and still count, and worlds that never begin or do
-//! not answer.
+//! Tests of messages that still count after their world has ended, and of worlds that never start
+//! or stop responding.
 
 use super::*;
 
 #[test]
-fn a_rank_that_cannot_go_on_says_so_for_every_world_of_its_history() {
+fn fatal_error_from_an_earlier_world_fails_the_job() {
     let (mut bench, ranks) = running();
     let [(a, rank_a), (b, rank_b)] = ranks;
     bench.step(&rank_a, 1);
-    bench.say(b, exited(&rank_b, "signal 9"));
+    bench.send(b, exited(&rank_b, "signal 9"));
     bench.report(a, &rank_a, closed(Some(1), &[1], "rank 1 is gone"));
     let standby = bench.assigned(b).unwrap().key();
     bench.ready(b, &standby);
     assert_eq!(bench.assigned(a).unwrap().generation, 2);
-    // The rank sent this before it had the new assignment.
+    // The rank sent this before it received the new assignment.
     let failed = v1::Failed {
         message: "the data has changed".to_owned(),
         ..v1::Failed::default()
@@ -25,11 +25,11 @@ fn a_rank_that_cannot_go_on_says_so_for_every_world_of_its_history() {
 }
 
 #[test]
-fn the_end_of_a_process_that_no_job_has_is_taken_note_of() {
+fn exit_of_a_process_without_a_job_is_acknowledged() {
     let (mut bench, ranks) = running();
     let [(a, rank_a), (b, rank_b)] = ranks;
     bench.step(&rank_a, 1);
-    // The machine of rank 1 is silent; the others go on without it.
+    // The machine of rank 1 goes silent, and the job continues without it.
     bench.report(a, &rank_a, closed(Some(1), &[1], "lost rank 1"));
     bench.input(Input::WorkerGone { session: b });
     let c = bench.hello("c", 1, Vec::new());
@@ -37,15 +37,19 @@ fn the_end_of_a_process_that_no_job_has_is_taken_note_of() {
     let standby = bench.assigned(c).unwrap().key();
     bench.ready(c, &standby);
     assert_eq!(bench.assigned(a).unwrap().generation, 2);
-    // Worker b comes back as the same process, and reports an exit that nobody waits for.
+    // Worker b reconnects without restarting, and reports an exit that the leader is not waiting
+    // for.
     let b = bench.hello("b", 1, Vec::new());
     bench.sent_to(b);
-    bench.say(b, exited(&rank_b, "signal 9"));
-    assert!(is_ended(&bench.sent_to(b)), "it need not tell it again");
+    bench.send(b, exited(&rank_b, "signal 9"));
+    assert!(
+        is_ended(&bench.sent_to(b)),
+        "the worker can stop reporting the exit"
+    );
 }
 
 #[test]
-fn a_job_whose_ranks_are_not_prepared_stops_at_once() {
+fn job_stops_immediately_if_its_ranks_are_not_ready() {
     let mut bench = Bench::new();
     let a = bench.hello("a", 1, Vec::new());
     let b = bench.hello("b", 1, Vec::new());
@@ -57,7 +61,7 @@ fn a_job_whose_ranks_are_not_prepared_stops_at_once() {
             key: Some(key.clone()),
             pid: pid_of(key),
         };
-        bench.say(session, From::Started(started));
+        bench.send(session, From::Started(started));
     }
     bench.ready(a, &rank_a);
     let stop = Command::Stop {
@@ -70,13 +74,13 @@ fn a_job_whose_ranks_are_not_prepared_stops_at_once() {
 }
 
 #[test]
-fn a_rank_that_does_not_answer_is_killed_where_the_others_are_too_few() {
+fn unresponsive_rank_is_killed_if_too_few_others_remain() {
     let (mut bench, ranks) = running();
     let [(a, rank_a), (b, rank_b)] = ranks;
     bench.step(&rank_a, 1);
     bench.sent_to(b);
     bench.report(a, &rank_a, closed(Some(1), &[1], "lost rank 1"));
-    assert!(!is_ended(&bench.sent_to(b)), "it may answer yet");
+    assert!(!is_ended(&bench.sent_to(b)), "the rank may still respond");
     bench.pass(2_500, &[a, b]);
     let ends = bench
         .sent_to(b)
@@ -86,9 +90,9 @@ fn a_rank_that_does_not_answer_is_killed_where_the_others_are_too_few() {
             _ => None,
         });
     assert_eq!(ends.collect::<Vec<_>>(), [(rank_b.process, true)]);
-    bench.say(b, exited(&rank_b, "signal 9"));
+    bench.send(b, exited(&rank_b, "signal 9"));
     let standby = bench.assigned(b).unwrap();
-    assert_eq!(standby.generation, 0, "another one is started in its place");
+    assert_eq!(standby.generation, 0, "a replacement is started");
     bench.ready(b, &standby.key());
     assert_eq!(bench.assigned(b).unwrap().generation, 2);
 }

@@ -1,4 +1,4 @@
-//! Workers of different machines that have one name.
+//! Tests of workers on different machines that use the same name.
 
 use super::*;
 
@@ -23,36 +23,39 @@ fn hello(bench: &mut Bench, session: Session, worker: v1::RegisterWorker) {
 }
 
 #[test]
-fn a_name_is_free_once_its_worker_can_no_longer_come_back_by_itself() {
+fn name_is_released_after_the_reconnect_window() {
     let (mut bench, first) = (Bench::new(), Session(1));
     hello(&mut bench, first, named_a(1, "10.0.0.1"));
     let has_rival = |bench: &Bench, host: &str| {
         let other = named_a(2, host);
         bench.coordinator.rival_of(&other, bench.now).is_some()
     };
-    // Its machine is missed by now, and may only have been busy.
+    // The worker misses its heartbeats, but its machine may just be busy.
     bench.pass(5_000, &[]);
     assert!(has_rival(&bench, "10.0.0.2"));
     bench.input(Input::WorkerGone { session: first });
     bench.pass(4_000, &[]);
     assert!(has_rival(&bench, "10.0.0.2"));
-    assert!(!has_rival(&bench, "10.0.0.1"), "it was started anew there");
+    assert!(
+        !has_rival(&bench, "10.0.0.1"),
+        "the same host means a restart"
+    );
     bench.pass(2_000, &[]);
     assert!(!has_rival(&bench, "10.0.0.2"));
 }
 
 #[test]
-fn of_two_that_say_hello_at_the_same_moment_the_first_is_taken() {
+fn first_of_two_simultaneous_registrations_wins() {
     let mut bench = Bench::new();
     let [first, second] = [Session(1), Session(2)];
     hello(&mut bench, first, named_a(1, "10.0.0.1"));
     hello(&mut bench, second, named_a(2, "10.0.0.2"));
-    let told = bench.sent_to(second);
-    let [To::Refused(refused)] = &told[..] else {
-        panic!("{told:?}");
+    let sent = bench.sent_to(second);
+    let [To::Refused(refused)] = &sent[..] else {
+        panic!("{sent:?}");
     };
     assert!(
-        refused.reason.contains("runs already, at 10.0.0.1"),
+        refused.reason.contains("is already running at 10.0.0.1"),
         "{refused:?}"
     );
     let first = bench.sent_to(first);

@@ -1,9 +1,10 @@
-//! Silence proves no death, whether a worker is silent or the coordinator itself was stalled.
+//! Tests that silence alone is not treated as a failure, whether a worker is silent or the
+//! coordinator was stalled.
 
 use super::*;
 
 #[test]
-fn a_silent_worker_is_left_out_only_when_a_peer_closed_the_world() {
+fn silent_worker_is_dropped_only_after_a_peer_closes_the_world() {
     let (mut bench, ranks) = running();
     let [(a, rank_a), _] = ranks;
     bench.pass(20_000, &[a]);
@@ -11,13 +12,13 @@ fn a_silent_worker_is_left_out_only_when_a_peer_closed_the_world() {
     assert_eq!(
         bench.coordinator.job_view(JOB).unwrap().generation,
         1,
-        "silence proves nothing"
+        "silence alone does not end the world"
     );
-    let reason = "lost rank 1: nothing came from it for too long";
+    let reason = "lost rank 1: timed out";
     bench.report(a, &rank_a, closed(Some(4), &[1], reason));
     let wait = bench.coordinator.job_view(JOB).unwrap().reason;
     assert!(wait.contains("1 of at least 2 are there"), "{wait}");
-    // Its worker comes back as a new process, and a new rank takes the state over.
+    // The worker restarts, and a new rank receives the state.
     let b = bench.hello("b", 2, Vec::new());
     bench.pass(3_000, &[a, b]);
     let standby = bench.assigned(b).unwrap();
@@ -25,7 +26,8 @@ fn a_silent_worker_is_left_out_only_when_a_peer_closed_the_world() {
     bench.ready(b, &standby.key());
     let assigned = bench.assigned(b).unwrap();
     assert_eq!((assigned.generation, assigned.first_step), (2, 4));
-    // No exit was seen, and yet an event tells of the loss: once, and not again by the next leader.
+    // The loss is published even though no exit was observed, and the next leader does not repeat
+    // it.
     let lost = |bench: &Bench| -> Vec<(u32, String)> {
         let events = bench.events.iter();
         let lost = events.filter_map(|event| match &event.what {
@@ -39,7 +41,7 @@ fn a_silent_worker_is_left_out_only_when_a_peer_closed_the_world() {
 }
 
 #[test]
-fn a_coordinator_that_was_held_up_blames_nobody() {
+fn stalled_coordinator_does_not_time_out_workers() {
     let (mut bench, ranks) = running();
     let [(a, rank_a), (b, rank_b)] = ranks;
     bench.now.monotonic_ms += 60_000;
@@ -51,7 +53,7 @@ fn a_coordinator_that_was_held_up_blames_nobody() {
         view.reason.contains("waits for what rank 1 on b holds"),
         "{view:?}"
     );
-    // Worker b is heard again in time, and all ranks go on.
+    // Worker b responds in time, so all ranks continue.
     bench.report(b, &rank_b, closed(Some(4), &[0], "lost rank 0"));
     let assigned = bench.assigned(b).unwrap();
     assert_eq!((assigned.generation, assigned.process), (2, 2));

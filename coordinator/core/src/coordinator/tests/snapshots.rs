@@ -1,5 +1,5 @@
-//! Snapshots: the whole replicated state comes back from their bytes, also from those that commit 1d10ca6
-//! wrote.
+//! Tests that snapshots restore the entire replicated state, including snapshots written by the
+//! first release (commit 1d10ca6).
 
 use muster_cluster::command::Submission;
 use muster_cluster::ids::Step;
@@ -7,7 +7,8 @@ use muster_cluster::ids::Step;
 use super::*;
 use crate::Snapshot;
 
-/// A cluster with steps, checkpoints, deaths, a drain, a refusal and a job that is over.
+/// Builds a cluster with steps, checkpoints, rank failures, a drain, a refused request and an ended
+/// job.
 fn eventful() -> Bench {
     let (mut bench, ranks) = running();
     bench.step(&ranks[0].1, 1);
@@ -50,7 +51,7 @@ fn decode(bytes: &[u8]) -> Snapshot {
     Snapshot::decode(bytes, &bench::options().understand).unwrap()
 }
 
-/// A job that is over, and how far it came.
+/// Returns an archived job and its progress.
 fn archived(snapshot: &Snapshot, name: &JobName) -> JobAndProgress {
     let job = snapshot.archive.get(name, &bench::options().understand);
     job.unwrap().unwrap()
@@ -61,7 +62,7 @@ fn worker(name: &str) -> WorkerName {
 }
 
 #[test]
-fn a_snapshot_comes_back_as_it_was() {
+fn snapshot_round_trips() {
     let bench = eventful();
     let bytes = bench.coordinator.snapshot().encode();
     let back = decode(&bytes);
@@ -80,9 +81,9 @@ fn a_snapshot_comes_back_as_it_was() {
 }
 
 #[test]
-fn a_snapshot_of_the_first_released_build_is_still_read() {
+fn snapshot_from_the_first_release_is_readable() {
     let recorded = read(include_bytes!("../../../testdata/snapshot-2.bin"));
-    // It has each job as its text.
+    // This snapshot stores each job as text.
     let table = &recorded.state.jobs[&JobName::new(JOB).unwrap()]
         .spec
         .work
@@ -91,7 +92,7 @@ fn a_snapshot_of_the_first_released_build_is_still_read() {
 }
 
 #[test]
-fn a_snapshot_with_jobs_as_tables_is_still_read() {
+fn snapshot_with_jobs_as_tables_is_readable() {
     let recorded = read(include_bytes!("../../../testdata/snapshot-2-tables.bin"));
     let made = eventful();
     let made = made.coordinator.state();
@@ -99,7 +100,7 @@ fn a_snapshot_with_jobs_as_tables_is_still_read() {
     assert_eq!(recorded.state.jobs[&name].spec, made.jobs[&name].spec);
 }
 
-/// Reads a recorded snapshot of what [`eventful`] leads to.
+/// Decodes and checks a recorded snapshot of the state that [`eventful`] builds.
 fn read(bytes: &[u8]) -> Snapshot {
     let recorded = decode(bytes);
     let name = JobName::new(JOB).unwrap();
@@ -120,7 +121,7 @@ fn read(bytes: &[u8]) -> Snapshot {
 }
 
 #[test]
-fn a_job_that_is_over_is_shown_and_goes_on_as_if_it_had_stayed() {
+fn archived_job_can_be_viewed_and_resubmitted() {
     let mut bench = Bench::new();
     bench.request(1, submit());
     bench.request(2, cancel(JOB));
@@ -138,7 +139,7 @@ fn a_job_that_is_over_is_shown_and_goes_on_as_if_it_had_stayed() {
         ..
     } = bench.request(3, cancel(JOB))
     else {
-        panic!("it has ended");
+        panic!("cancelling an ended job must be refused");
     };
     assert!(refusal.to_string().contains("cancelled"), "{refusal}");
     let Reply::Applied {
@@ -146,7 +147,7 @@ fn a_job_that_is_over_is_shown_and_goes_on_as_if_it_had_stayed() {
         first_event,
     } = bench.request(4, submit())
     else {
-        panic!("it goes on");
+        panic!("the resubmission must be accepted");
     };
     let from = Step(0);
     let job = name.clone();
@@ -157,7 +158,7 @@ fn a_job_that_is_over_is_shown_and_goes_on_as_if_it_had_stayed() {
 }
 
 #[test]
-fn a_coordinator_goes_on_from_a_snapshot_as_from_the_log() {
+fn restoring_a_snapshot_matches_replaying_the_log() {
     let bench = eventful();
     let view = bench.coordinator.job_view(JOB).unwrap();
     let taken = bench.coordinator.taken();

@@ -1,4 +1,5 @@
-//! How submissions are understood: once for all replicas, and beside the job that is there under their name.
+//! Tests that a submission is resolved once for all replicas, and against any existing job with the
+//! same name.
 
 use muster_cluster::command::Submission;
 
@@ -13,7 +14,7 @@ fn cancel() -> Command {
     Command::Stop { job: name(), why }
 }
 
-/// How the job reads its data, by the table that its ranks are given.
+/// Returns the `data.reading` value in the table that the job's ranks receive.
 fn reading(bench: &Bench) -> Option<String> {
     let job = bench.coordinator.job(&name()).unwrap();
     let reading = job.spec.work.table.get("data.reading");
@@ -21,7 +22,7 @@ fn reading(bench: &Bench) -> Option<String> {
 }
 
 #[test]
-fn the_same_text_means_what_it_meant_before_unless_the_job_starts_over() {
+fn resubmitted_job_file_keeps_its_meaning_unless_fresh() {
     let mut bench = Bench::new();
     let plain = submission();
     let with_reading = Submission {
@@ -38,8 +39,8 @@ fn the_same_text_means_what_it_meant_before_unless_the_job_starts_over() {
         (fresh, None),
     ];
     for (request, (submission, expected)) in (1..).step_by(2).zip(submissions) {
-        // The shell has understood the submission already, and knows of no other job.
-        let spec = Some(Box::new(bench::understand(&submission, None).unwrap()));
+        // The IO layer has already resolved the submission, without knowledge of existing jobs.
+        let spec = Some(Box::new(bench::resolve_job(&submission, None).unwrap()));
         bench.request(request, Command::Submit { submission, spec });
         assert_eq!(reading(&bench).as_deref(), expected);
         bench.request(request + 1, cancel());
@@ -47,7 +48,7 @@ fn the_same_text_means_what_it_meant_before_unless_the_job_starts_over() {
 }
 
 #[test]
-fn a_submission_that_is_no_job_is_refused_with_the_reason() {
+fn invalid_submission_is_refused_with_a_reason() {
     let mut bench = Bench::new();
     let command = Command::submit(Submission::default());
     let Reply::Applied {
@@ -55,7 +56,7 @@ fn a_submission_that_is_no_job_is_refused_with_the_reason() {
         ..
     } = bench.request(1, command)
     else {
-        panic!("it has no name");
+        panic!("a job without a name must be refused");
     };
     assert!(
         refusal.to_string().contains("the submitted job"),
@@ -65,7 +66,7 @@ fn a_submission_that_is_no_job_is_refused_with_the_reason() {
 }
 
 #[test]
-fn the_text_of_a_job_is_not_in_the_log() {
+fn job_file_text_is_not_stored_in_the_log() {
     let mut bench = Bench::new();
     bench.request(1, submit());
     let section = b"[workers]";
@@ -77,7 +78,7 @@ fn the_text_of_a_job_is_not_in_the_log() {
 }
 
 #[test]
-fn a_worker_of_an_older_build_is_given_no_process_before_it_is_started_anew() {
+fn worker_on_an_older_build_gets_no_ranks_until_restarted() {
     let (mut bench, old) = (Bench::new(), Session(50));
     let a = bench.hello("a", 1, Vec::new());
     let worker = v1::RegisterWorker {
@@ -105,11 +106,11 @@ fn a_worker_of_an_older_build_is_given_no_process_before_it_is_started_anew() {
 }
 
 #[test]
-fn an_entry_without_a_spec_leads_to_the_same_state() {
+fn entry_without_a_spec_produces_the_same_state() {
     let submission = submission();
-    let spec = Some(Box::new(bench::understand(&submission, None).unwrap()));
-    let understood = Command::Submit { submission, spec };
-    let state_behind = |submission: Command, last: Command| {
+    let spec = Some(Box::new(bench::resolve_job(&submission, None).unwrap()));
+    let resolved = Command::Submit { submission, spec };
+    let state_after = |submission: Command, last: Command| {
         let command = |command| {
             LogEntry::Command(Stamped {
                 stamp_ms: 5,
@@ -117,7 +118,7 @@ fn an_entry_without_a_spec_leads_to_the_same_state() {
                 command,
             })
         };
-        let bench = Bench::behind(vec![command(submission), command(last)]);
+        let bench = Bench::with_log(vec![command(submission), command(last)]);
         assert!(bench.coordinator.job(&name()).is_some());
         bench.coordinator.snapshot().encode()
     };
@@ -126,7 +127,7 @@ fn an_entry_without_a_spec_leads_to_the_same_state() {
         why: StopWhy::Cancelled,
     };
     for last in [unknown, cancel()] {
-        let before = state_behind(submit(), last.clone());
-        assert_eq!(before, state_behind(understood.clone(), last));
+        let before = state_after(submit(), last.clone());
+        assert_eq!(before, state_after(resolved.clone(), last));
     }
 }

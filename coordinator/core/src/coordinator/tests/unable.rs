@@ -1,8 +1,9 @@
-//! Machines that cannot run a job: the job ends as soon as this is certain, with one message.
+//! Tests of machines that cannot run a job. The job fails with a single message as soon as that is
+//! certain.
 
 use super::*;
 
-const MEMORY: &str = "worker a may use 560 MB, and its ranks reached it";
+const MEMORY: &str = "the ranks on worker a reached its memory limit of 560 MB";
 
 fn unable(why: &str) -> Report {
     Report::Unable(v1::Unable {
@@ -10,7 +11,7 @@ fn unable(why: &str) -> Report {
     })
 }
 
-/// A rank was killed, and would be killed again.
+/// Builds the exit report of a rank that was killed and would be killed again on this machine.
 fn killed(key: &v1::RankKey) -> From {
     From::Exited(v1::RankExited {
         key: Some(key.clone()),
@@ -27,19 +28,19 @@ fn state(bench: &Bench) -> (String, String) {
 
 fn num_worlds(bench: &Bench) -> usize {
     let kinds = bench.kinds();
-    kinds.iter().filter(|told| *told == "generation").count()
+    kinds.iter().filter(|kind| *kind == "generation").count()
 }
 
 #[test]
-fn a_job_that_no_machine_can_begin_ends_with_its_first_world_and_one_message() {
+fn job_that_no_machine_can_start_fails_in_its_first_world() {
     let (mut bench, ranks) = running();
-    let why = "/checkpoints is not there";
+    let why = "/checkpoints does not exist";
     for (session, key) in &ranks {
         bench.report(*session, key, unable(why));
     }
     let expected = ("failed".to_owned(), why.to_owned());
     assert_eq!((state(&bench), num_worlds(&bench)), (expected, 1));
-    // A person mended the folder.
+    // The user fixes the folder.
     bench.request(4, submit());
     bench.pass(3_000, &[ranks[0].0, ranks[1].0]);
     assert_eq!(
@@ -49,36 +50,36 @@ fn a_job_that_no_machine_can_begin_ends_with_its_first_world_and_one_message() {
 }
 
 #[test]
-fn a_rank_that_has_the_state_goes_on_alone_where_there_is_no_room_for_another() {
+fn rank_with_the_state_survives_when_no_replacement_fits_in_memory() {
     let (mut bench, ranks) = running();
     let [(a, of_a), (b, of_b)] = &ranks;
-    bench.say(*b, killed(of_b));
+    bench.send(*b, killed(of_b));
     bench.report(*a, of_a, closed(Some(0), &[1], "rank 1 is lost"));
     bench.pass(3_000, &[*a, *b]);
-    let told = bench.events.iter().find_map(|event| match &event.what {
+    let reason = bench.events.iter().find_map(|event| match &event.what {
         What::Lost { reason, .. } => Some(reason.clone()),
         _ => None,
     });
-    assert_eq!(told.as_deref(), Some(MEMORY));
+    assert_eq!(reason.as_deref(), Some(MEMORY));
     let view = bench.coordinator.job_view(JOB).unwrap();
-    // No process is started on the machine where one was killed.
+    // No process is started on the machine where the rank was killed.
     assert!(view.standbys.is_empty(), "{:?}", view.standbys);
     assert_eq!(view.state, "running", "{}", view.reason);
-    bench.say(*a, killed(of_a));
+    bench.send(*a, killed(of_a));
     let expected = ("failed".to_owned(), MEMORY.to_owned());
     assert_eq!(state(&bench), expected);
 }
 
 #[test]
-fn a_machine_whose_worker_was_started_anew_is_tried_again() {
+fn machine_is_retried_after_its_worker_restarts() {
     let (mut bench, ranks) = running();
     let [(a, of_a), (b, of_b)] = &ranks;
-    bench.report(*b, of_b, unable("/checkpoints is not there"));
+    bench.report(*b, of_b, unable("/checkpoints does not exist"));
     bench.report(*a, of_a, closed(Some(0), &[1], "rank 1 is lost"));
     bench.pass(3_000, &[*a, *b]);
     let standbys = |bench: &Bench| bench.coordinator.job_view(JOB).unwrap().standbys;
     assert!(standbys(&bench).is_empty());
-    // A person mounted the folder.
+    // The user mounts the folder.
     let b = bench.hello("b", 2, Vec::new());
     bench.pass(100, &[*a, b]);
     let on: Vec<String> = standbys(&bench).into_iter().map(|one| one.worker).collect();
@@ -86,14 +87,14 @@ fn a_machine_whose_worker_was_started_anew_is_tried_again() {
 }
 
 #[test]
-fn a_machine_without_room_for_one_that_joins_is_tried_twice() {
+fn machine_without_memory_for_a_joining_rank_is_tried_twice() {
     let (mut bench, [(a, rank_a), (b, _)]) = running();
     bench.step(&rank_a, 1);
     let c = bench.hello("c", 1, Vec::new());
     for _ in 0..2 {
         bench.pass(3_000, &[a, b, c]);
         let joiner = bench.assigned(c).unwrap().key();
-        bench.say(c, killed(&joiner));
+        bench.send(c, killed(&joiner));
     }
     bench.pass(60_000, &[a, b, c]);
     assert!(bench.assigned(c).is_none());
@@ -101,12 +102,12 @@ fn a_machine_without_room_for_one_that_joins_is_tried_twice() {
 }
 
 #[test]
-fn a_rank_that_is_killed_behind_its_steps_is_replaced_once() {
+fn rank_killed_after_running_steps_is_replaced_once() {
     let (mut bench, ranks) = running();
     bench.step(&ranks[0].1, 1);
     bench.checkpoint(&ranks, 1);
     for (session, key) in &ranks {
-        bench.say(*session, killed(key));
+        bench.send(*session, killed(key));
     }
     bench.pass(3_000, &[ranks[0].0, ranks[1].0]);
     assert_eq!(
