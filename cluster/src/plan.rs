@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::command::Command;
-use crate::ids::{Incarnation, JobName, ProcessId, Step, WorkerName};
+use crate::ids::{JobName, ProcessId, Step};
 use crate::state::{ClusterState, Job, Outcome, Phase};
 
 mod balance;
@@ -13,6 +13,7 @@ mod distrust;
 mod finish;
 mod heal;
 mod next_world;
+mod observed;
 mod observed_world;
 mod pace;
 mod place;
@@ -21,81 +22,26 @@ mod rank_status;
 mod reservations;
 mod segments;
 mod standby;
+mod timeouts;
+mod verdict;
 
+pub use observed::Observed;
 pub use observed_world::{Closed, Failures, ObservedWorld, Standby, Suspect};
 pub use pace::{Activity, Pace, Slow, Speed, slow};
+pub use poison::MAX_POISONED_WORLDS;
+pub use timeouts::Timeouts;
+pub use verdict::{Closing, Wait};
 
 pub(crate) use segments::initial as initial_holders;
 
-use heal::Verdict;
+use next_world::last_failure;
 use place::{WorldRequest, place};
 use rank_status::RunningJob;
 use reservations::Reservations;
+use verdict::Verdict;
 
 /// Worlds in a row that may end without having applied a step.
 pub const MAX_FRUITLESS_WORLDS: u32 = 5;
-
-/// A job ends when so many worlds in a row lost ranks with the same shard of the same step to compute.
-pub const MAX_POISONED_WORLDS: u32 = 5;
-
-/// The leader's observations, which Raft does not replicate: every new leader makes its own.
-#[derive(Clone, Debug, Default)]
-pub struct Observed {
-    /// The workers that have an open stream to the leader, with the incarnation they announced.
-    pub connected: BTreeMap<WorkerName, Incarnation>,
-    /// The workers without an open stream, and since when the leader misses them.
-    pub silent_since_ms: BTreeMap<WorkerName, u64>,
-    /// The workers that are given no process now: they wait for their ranks to leave, or register again.
-    pub leaving: BTreeSet<WorkerName>,
-    /// The observations of each job's newest world.
-    pub worlds: BTreeMap<JobName, ObservedWorld>,
-}
-
-/// How long the leader waits before it acts.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Timeouts {
-    /// A worker that is silent for longer, and whose rank a peer misses, is lost.
-    pub detect_ms: u64,
-    /// How long a job waits for `workers.max` when `workers.min` are there.
-    pub gather_ms: u64,
-    /// A worker that is silent for longer is lost with its ranks, though no peer misses them.
-    pub fallback_after_ms: u64,
-}
-
-impl Timeouts {
-    /// How often a worker sends a heartbeat: a few times before the leader misses it.
-    #[must_use]
-    pub fn heartbeat_ms(self) -> u64 {
-        (self.detect_ms / 4).max(1)
-    }
-
-    /// How long a rank waits in a collective for a peer that is connected and sends nothing, as one
-    /// does that still computes; a step takes `step_us` microseconds. Peers that are silent or gone
-    /// are noticed otherwise.
-    #[must_use]
-    pub fn collective_timeout_ms(self, step_us: u32) -> u64 {
-        let steps_ms = u64::from(step_us) / 1000 * 20;
-        self.detect_ms.saturating_mul(600).max(steps_ms)
-    }
-
-    /// How long a rank whose worker is connected may take to report what it holds of a closed
-    /// world: it ends an update first, which takes it `updating_us` microseconds.
-    #[must_use]
-    pub fn answer_ms(self, updating_us: u32) -> u64 {
-        let updates_ms = u64::from(updating_us) / 1000 * 4;
-        self.detect_ms.saturating_mul(2).saturating_add(updates_ms)
-    }
-}
-
-impl Default for Timeouts {
-    fn default() -> Self {
-        Self {
-            detect_ms: 1_000,
-            gather_ms: 2_000,
-            fallback_after_ms: 600_000,
-        }
-    }
-}
 
 /// The leader's decisions for all jobs.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -111,31 +57,6 @@ pub struct Plan {
     pub stuck: BTreeMap<JobName, BTreeSet<ProcessId>>,
     /// The jobs whose shards should be divided otherwise, if that stays so.
     pub uneven: BTreeSet<JobName>,
-}
-
-/// A world is to be closed.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Closing {
-    /// At once, since the world cannot go on; with the reason.
-    Now(String),
-    /// Behind the step that runs, since the next world is to have other ranks or shards; with the
-    /// reason.
-    BehindStep(String),
-}
-
-/// Why a job has no world yet.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Wait {
-    /// Whether there are enough workers, and the job only hopes for more.
-    pub gathers: bool,
-    /// The reason, in one sentence.
-    pub why: String,
-}
-
-impl std::fmt::Display for Wait {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(&self.why)
-    }
 }
 
 /// Decides for every job.
@@ -336,14 +257,6 @@ fn end_of(job: &Job, observed_world: Option<&ObservedWorld>, why: &str) -> Optio
         };
         job.failed(reason, observed_world.and_then(|seen| seen.program_failure))
     })
-}
-
-/// Why a program failed for good: for what its last world did, after so many starts in a row.
-fn last_failure(why: &str, num_worlds: u32) -> String {
-    match num_worlds {
-        1 => why.to_owned(),
-        num => format!("{why} (the last of {num} starts)"),
-    }
 }
 
 #[cfg(test)]

@@ -4,7 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use super::{Observed, Timeouts};
+use super::observed::Observed;
+use super::timeouts::Timeouts;
 use crate::device::{Device, DeviceSpec, NumericsClass};
 use crate::ids::WorkerName;
 use crate::state::{ClusterState, Job, Node, Seat};

@@ -2,7 +2,7 @@
 //! shards into it, and which state each rank is given before. Which ranks are in that world is
 //! decided elsewhere.
 
-use super::Closed;
+use super::observed_world::Closed;
 use crate::ids::{RankId, Step};
 use crate::job::JobSpec;
 use crate::state::{Finish, Heal, Part};

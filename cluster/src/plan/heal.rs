@@ -10,32 +10,12 @@
 //!                                  ------------------------------------------> FallBack
 //! ```
 
-use std::collections::BTreeSet;
-
 use super::next_world::{NextWorld, Survivor, survivors};
 use super::rank_status::{RankStatus, RunningJob};
-use super::{Closing, balance, finish, poison, segments};
-use crate::command::Command;
-use crate::ids::{ProcessId, Step};
-use crate::state::{Phase, Poison, ProgramFailure, World};
-
-/// The decision about a running world.
-pub(super) enum Verdict {
-    Lives,
-    /// The world is to be closed; and, once that is done, why the job waits.
-    Close(Closing, Option<String>),
-    /// The world is closed, and the ranks that have its state are too few for the next one.
-    Wait {
-        closing: Closing,
-        why: String,
-        /// The processes of missed ranks whose workers are connected, and can end them.
-        stuck: BTreeSet<ProcessId>,
-    },
-    /// A world that goes on where it is, or the end of the job.
-    Heal(Command),
-    /// Why no rank can go on, and the shards that are suspected to kill ranks.
-    FallBack(String, Option<Poison>),
-}
+use super::verdict::{Closing, Verdict, closing};
+use super::{balance, finish, poison, segments};
+use crate::ids::Step;
+use crate::state::{Phase, ProgramFailure, World};
 
 /// Decides what becomes of the world of `running`.
 pub(super) fn judge(running: &RunningJob<'_>) -> Verdict {
@@ -144,21 +124,6 @@ fn why_broken(statuses: &[RankStatus<'_>], failure: Option<ProgramFailure>) -> O
         first.map(|closed| closed.why.clone())
     };
     gone.or_else(missed).or_else(failed).or_else(closed)
-}
-
-/// How the ranks that have not closed yet are to do so: behind the step, if all others closed that
-/// way.
-pub(super) fn closing(statuses: &[RankStatus<'_>], reason: String) -> Closing {
-    let is_quiet = |status: &RankStatus<'_>| match status {
-        RankStatus::Closed(closed) => closed.paused,
-        RankStatus::Alive | RankStatus::Silent => true,
-        RankStatus::Gone(_) | RankStatus::Missed(_) => false,
-    };
-    if statuses.iter().all(is_quiet) {
-        Closing::BehindStep(reason)
-    } else {
-        Closing::Now(reason)
-    }
 }
 
 /// Why a world that lives is to be followed by one with other ranks or another division of shards,

@@ -4,10 +4,11 @@
 use std::collections::BTreeSet;
 
 use super::finish::{finish, holdings, kept};
-use super::heal::{Verdict, closing};
+use super::observed_world::Closed;
 use super::rank_status::{RankStatus, RunningJob};
 use super::segments::{self, RankSegments};
-use super::{Closed, balance, last_failure, poison};
+use super::verdict::{Verdict, closing};
+use super::{balance, poison};
 use crate::command::Command;
 use crate::ids::{ProcessId, RankId, Step};
 use crate::job::spec::Redundancy;
@@ -439,5 +440,14 @@ impl<'a> NextWorld<'a> {
             why,
             stuck: stuck.map(|(placement, _)| placement.process).collect(),
         }
+    }
+}
+
+/// Returns the reason why a program failed permanently: the failure of its last world, with the
+/// number of consecutive attempts.
+pub(super) fn last_failure(why: &str, num_worlds: u32) -> String {
+    match num_worlds {
+        1 => why.to_owned(),
+        num => format!("{why} (the last of {num} starts)"),
     }
 }

@@ -3,7 +3,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Speed, Timeouts};
+use super::pace::Speed;
+use super::timeouts::Timeouts;
 use crate::ids::{Generation, Incarnation, ProcessId, RankId, Step, WorkerName};
 use crate::state::{Heal, Placement, ProgramFailure, Seat, World};
 use crate::tree::Run;

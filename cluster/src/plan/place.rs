@@ -5,8 +5,11 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use super::devices::{self, Devices, Kind, Pool};
+use super::observed_world::ObservedWorld;
 use super::reservations::QueuePosition;
-use super::{ObservedWorld, Timeouts, Wait, segments};
+use super::segments;
+use super::timeouts::Timeouts;
+use super::verdict::Wait;
 use crate::command::Command;
 use crate::device::{Device, NumericsClass};
 use crate::ids::{JobName, ProcessId, WorkerName};

@@ -1,11 +1,15 @@
 //! Finds out whether the same shard of the same step kills rank after rank. Deaths at random mostly
 //! hit ranks that had other shards to compute, or shards that a survivor has computed since.
 
+use super::observed_world::ObservedWorld;
 use super::rank_status::{RankStatus, RunningJob};
-use super::{MAX_POISONED_WORLDS, ObservedWorld};
 use crate::ids::Step;
 use crate::state::{Job, Outcome, Poison, World};
 use crate::tree::{self, Run};
+
+/// A job fails after this many consecutive worlds have lost a rank that was assigned the same shard
+/// of the same step.
+pub const MAX_POISONED_WORLDS: u32 = 5;
 
 /// The shards that are suspected to kill, once `world` has lost ranks at `step`, if any are. `held`
 /// are those that its survivors have computed of the step, and live. A fallback to an older step

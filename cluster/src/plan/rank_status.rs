@@ -3,7 +3,10 @@
 
 use std::collections::BTreeSet;
 
-use super::{Closed, Observed, ObservedWorld, Standby, Timeouts, distrust};
+use super::distrust;
+use super::observed::Observed;
+use super::observed_world::{Closed, ObservedWorld, Standby};
+use super::timeouts::Timeouts;
 use crate::ids::{JobName, ProcessId, RankId, WorkerName};
 use crate::state::{ClusterState, Job, Placement, ProgramFailure, Seat, World};
 

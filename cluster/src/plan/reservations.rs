@@ -6,7 +6,8 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use super::devices::{Devices, Kind, Pool};
-use super::{Observed, Timeouts};
+use super::observed::Observed;
+use super::timeouts::Timeouts;
 use crate::command::Command;
 use crate::ids::{JobName, WorkerName};
 use crate::state::{ClusterState, Job, Node, Placement};

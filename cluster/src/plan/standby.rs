@@ -5,8 +5,9 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::devices::{Devices, Kind, is_local};
+use super::distrust;
+use super::observed_world::{ObservedWorld, Standby};
 use super::rank_status::{RankStatus, RunningJob};
-use super::{ObservedWorld, Standby, distrust};
 use crate::command::Command;
 use crate::device::{Device, DeviceSpec, NumericsClass};
 use crate::ids::{ProcessId, RankId, WorkerName};

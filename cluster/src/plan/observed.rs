@@ -1,0 +1,20 @@
+//! The leader's observations of workers and worlds: the planner's input that is not replicated.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::observed_world::ObservedWorld;
+use crate::ids::{Incarnation, JobName, WorkerName};
+
+/// The leader's observations. Raft does not replicate them, so every new leader rebuilds them.
+#[derive(Clone, Debug, Default)]
+pub struct Observed {
+    /// The workers that have an open stream to the leader, with the incarnation they announced.
+    pub connected: BTreeMap<WorkerName, Incarnation>,
+    /// The workers without an open stream, with the time at which the leader lost contact.
+    pub silent_since_ms: BTreeMap<WorkerName, u64>,
+    /// The workers that get no new processes, because they are waiting for their ranks to leave or
+    /// are registering again.
+    pub leaving: BTreeSet<WorkerName>,
+    /// The observations of each job's newest world.
+    pub worlds: BTreeMap<JobName, ObservedWorld>,
+}

@@ -1,0 +1,66 @@
+//! The planner's decisions about a single job: keep running, close the world, wait, recover or fall
+//! back to a checkpoint.
+
+use std::collections::BTreeSet;
+
+use super::rank_status::RankStatus;
+use crate::command::Command;
+use crate::ids::ProcessId;
+use crate::state::Poison;
+
+/// The decision about a running world.
+pub(super) enum Verdict {
+    Lives,
+    /// The world must close. The string is the reason why the job waits once it has closed.
+    Close(Closing, Option<String>),
+    /// The world is closed, and too few ranks have its state to form the next one.
+    Wait {
+        closing: Closing,
+        why: String,
+        /// The processes of unresponsive ranks whose workers are connected and can kill them.
+        stuck: BTreeSet<ProcessId>,
+    },
+    /// A command that starts a world at the current step, or that ends the job.
+    Heal(Command),
+    /// No rank can continue. Contains the reason and the shards suspected of crashing ranks.
+    FallBack(String, Option<Poison>),
+}
+
+/// An order to close a world, with the reason.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Closing {
+    /// Close immediately, because the world cannot continue.
+    Now(String),
+    /// Close after the current step, because the next world has different ranks or shards.
+    BehindStep(String),
+}
+
+/// The reason why a job has no world yet.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Wait {
+    /// Whether the job has enough workers and is only waiting briefly for more.
+    pub gathers: bool,
+    /// The reason, in one sentence.
+    pub why: String,
+}
+
+impl std::fmt::Display for Wait {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(&self.why)
+    }
+}
+
+/// Decides how the remaining ranks close the world: after the step if all others closed that way,
+/// and immediately otherwise.
+pub(super) fn closing(statuses: &[RankStatus<'_>], reason: String) -> Closing {
+    let is_orderly = |status: &RankStatus<'_>| match status {
+        RankStatus::Closed(closed) => closed.paused,
+        RankStatus::Alive | RankStatus::Silent => true,
+        RankStatus::Gone(_) | RankStatus::Missed(_) => false,
+    };
+    if statuses.iter().all(is_orderly) {
+        Closing::BehindStep(reason)
+    } else {
+        Closing::Now(reason)
+    }
+}
