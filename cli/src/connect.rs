@@ -10,7 +10,7 @@ use muster_client::{Client, Options};
 
 use crate::arguments::DEFAULT_PORT;
 use crate::failure::Failure;
-use crate::output::eprint_line;
+use crate::render::output::eprint_line;
 
 const TIMEOUT_S: u64 = 10;
 

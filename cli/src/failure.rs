@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use muster_client::Error;
 use muster_cluster::{error_chain, job};
 
-use crate::output::eprint_line;
+use crate::render::output::eprint_line;
 
 /// Why a command failed.
 #[derive(Debug)]
@@ -105,6 +105,15 @@ impl From<Error> for Failure {
     }
 }
 
+/// The exit code for the state in which a job ended.
+pub(crate) fn exit_code_of(state: &str) -> ExitCode {
+    match state {
+        "completed" => ExitCode::SUCCESS,
+        "interrupted" => ExitCode::from(INTERRUPTED),
+        _ => ExitCode::FAILURE,
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -119,5 +128,14 @@ mod tests {
         assert_eq!(Failure::from(error).exit(), ExitCode::from(2));
         let error = Error::StreamRefused("no job is named \"a\"".to_owned());
         assert_eq!(Failure::from(error).exit(), ExitCode::from(1));
+    }
+
+    #[test]
+    fn only_a_completed_job_is_a_success() {
+        assert_eq!(exit_code_of("completed"), ExitCode::SUCCESS);
+        assert_eq!(exit_code_of("interrupted"), ExitCode::from(130));
+        for state in ["failed", "cancelled", "", "a state of a later version"] {
+            assert_eq!(exit_code_of(state), ExitCode::from(1), "{state:?}");
+        }
     }
 }

@@ -14,8 +14,8 @@ use muster_job::{JobFile, PreparedJob, model_at_path, read_text};
 use muster_proto::v1;
 
 use crate::failure::Failure;
-use crate::output::eprint_line;
-use crate::runs::Places;
+use crate::places::Places;
+use crate::render::output::eprint_line;
 pub(crate) use name::unclaimed;
 
 /// The options about a job that both `train` and `submit` take.

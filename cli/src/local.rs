@@ -1,10 +1,19 @@
 //! A cluster on this machine: coordinators and workers as children of one command, which ends them
 //! all with itself. The commands that use such a cluster are elsewhere.
 
+pub(crate) mod allocation;
+pub(crate) mod child_run;
+pub(crate) mod local_job;
 mod lock;
+pub(crate) mod memory_limit;
+mod output;
+pub(crate) mod past_runs;
+mod previous_run;
 mod restart_backoff;
+mod run;
 pub(crate) mod signals;
 mod supervisor;
+pub(crate) mod tasks;
 
 use std::net::{IpAddr, SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};

@@ -9,7 +9,7 @@ use std::path::Path;
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-use crate::failure::Failure;
+use crate::failure::{Failure, Outcome};
 
 /// The program that this process runs. The kernel keeps it, also when an upgrade has replaced or
 /// removed its file: children of another build would compute other bits, and are refused.
@@ -105,6 +105,15 @@ fn is_reachable(address: IpAddr) -> bool {
 /// 32 hex digits that nobody can guess.
 pub(crate) fn secret() -> Result<String, Failure> {
     Ok(hex::encode(muster_client::random_id()?))
+}
+
+/// Runs an asynchronous command on a new runtime.
+pub(crate) fn block_on(command: impl Future<Output = Outcome>) -> Outcome {
+    let runtime = tokio::runtime::Runtime::new()?;
+    let outcome = runtime.block_on(command);
+    // A thread that blocks on standard input must not hold the process.
+    runtime.shutdown_background();
+    outcome
 }
 
 #[cfg(test)]

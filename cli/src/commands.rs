@@ -1,0 +1,143 @@
+//! The list of subcommands and their dispatch. The implementations are grouped by area.
+
+mod cluster;
+mod jobs;
+mod model;
+mod observe;
+mod train;
+
+use std::process::ExitCode;
+
+use clap::{CommandFactory as _, Parser, Subcommand};
+
+use self::cluster::{chaos, daemons, doctor, drain, nodes, up};
+use self::jobs::{cancel, job, ledger, ps, scale, show, submit, wait};
+use self::observe::{compare, dashboard, logs, metrics, plot, runs, stacks, top};
+use self::train::{data, init, plan, run};
+use crate::failure::Outcome;
+use crate::render::output;
+use crate::startup::block_on;
+
+/// Distributed training that never loses a step.
+///
+/// `muster init DATA` writes a job, `muster train JOB.toml` trains it on this machine, and `muster predict JOB DATA`
+/// uses its model. For a cluster, start `muster coordinator` once,
+/// `muster worker --join ADDRESS` on every machine, and then `muster submit JOB.toml`.
+#[derive(Debug, Parser)]
+#[command(version, max_term_width = 100)]
+pub(crate) struct Arguments {
+    #[command(subcommand)]
+    pub(crate) command: Command,
+}
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum Command {
+    Init(init::Init),
+    Train(train::Train),
+    Predict(model::Predict),
+    Evaluate(model::Evaluate),
+    Sample(model::Sample),
+    Export(model::Export),
+    Plan(plan::Plan),
+    Run(run::Run),
+    Up(up::Up),
+    Dashboard(dashboard::Page),
+    Coordinator(daemons::CoordinatorCommand),
+    Worker(daemons::Worker),
+    #[command(hide = true)]
+    Rank(daemons::Rank),
+    /// Keep the program of a rank; started by ranks
+    #[command(hide = true)]
+    Keep,
+    Submit(submit::Submit),
+    Ps(ps::Ps),
+    Show(show::Show),
+    Logs(logs::Logs),
+    Stacks(stacks::Stacks),
+    Metrics(metrics::Metrics),
+    Runs(runs::Runs),
+    Compare(compare::Compare),
+    Plot(plot::Plot),
+    Cancel(cancel::Cancel),
+    Wait(wait::Wait),
+    Scale(scale::Scale),
+    Drain(drain::Drain),
+    Job(job::Job),
+    Ledger(ledger::Ledger),
+    Chaos(chaos::Chaos),
+    Nodes(nodes::Nodes),
+    Top(top::Top),
+    Data(data::Data),
+    Doctor(doctor::Doctor),
+    #[cfg(feature = "cuda")]
+    #[command(hide = true)]
+    NcclRank(doctor::nccl::NcclRank),
+    /// Print what a job file may say, with defaults
+    JobReference {
+        /// For a job that runs a program
+        #[arg(long)]
+        program: bool,
+    },
+    /// Print a completion script for a shell
+    Completions {
+        /// For which shell.
+        shell: clap_complete::Shell,
+    },
+}
+
+pub(crate) fn run(command: Command) -> Outcome {
+    match command {
+        Command::Rank(rank) => return Ok(rank.run()),
+        Command::Keep => return Ok(muster_program::keeper::keep()),
+        Command::Init(init) => return init.run(),
+        Command::Predict(predict) => return predict.run(),
+        Command::Evaluate(evaluate) => return evaluate.run(),
+        Command::Sample(sample) => return sample.run(),
+        Command::Export(export) => return export.run(),
+        Command::Data(data) => return data.run(),
+        Command::Plan(plan) => return plan.run(),
+        Command::JobReference { program } => {
+            let schema = match program {
+                true => muster_program::jobs::schema(),
+                false => muster_models::schema(),
+            };
+            output::print_lines([schema.reference()]);
+        }
+        Command::Completions { shell } => {
+            let mut script = Vec::new();
+            clap_complete::generate(shell, &mut Arguments::command(), "muster", &mut script);
+            output::print_lines([String::from_utf8_lossy(&script).into_owned()]);
+        }
+        Command::Train(train) => return block_on(train.run()),
+        Command::Run(run) => return block_on(run.run()),
+        Command::Up(up) => return block_on(up.run()),
+        Command::Dashboard(page) => return block_on(page.run()),
+        Command::Coordinator(coordinator) => return block_on(coordinator.run()),
+        Command::Worker(worker) => return block_on(worker.run()),
+        Command::Submit(submit) => return block_on(submit.run()),
+        Command::Ps(ps) => return block_on(ps.run()),
+        Command::Show(show) => return block_on(show.run()),
+        Command::Logs(logs) => return block_on(logs.run()),
+        Command::Stacks(stacks) => return block_on(stacks.run()),
+        Command::Metrics(metrics) => return block_on(metrics.run()),
+        Command::Runs(runs) => return block_on(runs.run()),
+        Command::Plot(plot) => return block_on(plot.run()),
+        Command::Compare(compare) => return block_on(compare.run()),
+        Command::Cancel(cancel) => return block_on(cancel.run()),
+        Command::Wait(wait) => return block_on(wait.run()),
+        Command::Scale(scale) => return block_on(scale.run()),
+        Command::Drain(drain) => return block_on(drain.run()),
+        Command::Job(job) => return block_on(job.run()),
+        Command::Ledger(ledger) => return block_on(ledger.run()),
+        Command::Chaos(chaos) => return block_on(chaos.run()),
+        Command::Nodes(nodes) => return block_on(nodes.run()),
+        Command::Top(top) => return block_on(top.run()),
+        Command::Doctor(doctor) => return block_on(doctor.run()),
+        #[cfg(feature = "cuda")]
+        Command::NcclRank(rank) => return rank.run(),
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,9 @@
+//! Commands that start, operate and test a cluster.
+
+pub(crate) mod chaos;
+pub(crate) mod daemons;
+pub(crate) mod doctor;
+pub(crate) mod drain;
+mod group;
+pub(crate) mod nodes;
+pub(crate) mod up;

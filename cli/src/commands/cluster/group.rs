@@ -1,0 +1,366 @@
+//! `muster coordinator status`, `add`, `remove`, `transfer`, `backup` and `restore`: the commands
+//! that manage a group.
+
+use std::net::{Ipv4Addr, SocketAddr};
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::time::{Duration, SystemTime};
+
+use clap::{Args, Subcommand};
+use muster_client::group::{GroupStatus, ask_member};
+use muster_client::json;
+use muster_cluster::error_chain;
+use muster_proto::v1;
+use v1::change_group_request::Change;
+
+use crate::arguments::{DEFAULT_PORT, member, peers};
+use crate::connect::ClusterArguments;
+use crate::failure::{Failure, Outcome};
+use crate::render::output::print_lines;
+
+/// The exit code of `status` where a member does not answer or nobody leads.
+const UNHEALTHY: u8 = 3;
+
+/// The commands that manage a group of coordinators.
+#[derive(Debug, Subcommand)]
+pub(crate) enum GroupCommand {
+    Status(Status),
+    Add(Add),
+    Remove(Remove),
+    Transfer(Transfer),
+    TestHooks(TestHooks),
+    Backup(Backup),
+    Restore(Restore),
+}
+
+impl GroupCommand {
+    pub(crate) async fn run(self) -> Outcome {
+        match self {
+            GroupCommand::Status(status) => status.run().await,
+            GroupCommand::Add(add) => add.run().await,
+            GroupCommand::Remove(remove) => remove.run().await,
+            GroupCommand::Transfer(transfer) => transfer.run().await,
+            GroupCommand::TestHooks(test) => test.run().await,
+            GroupCommand::Backup(backup) => backup.run().await,
+            GroupCommand::Restore(restore) => restore.run(),
+        }
+    }
+}
+
+/// Show the members of a group: who leads, how far each is, and how its disk does
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Example: muster coordinator status --coordinator 10.0.0.1:4600
+
+Exit code: 0 all members answer and one leads, 2 no member answers, 3 one does not answer or nobody leads.")]
+pub(crate) struct Status {
+    #[command(flatten)]
+    to: ClusterArguments,
+    /// Print one JSON object
+    #[arg(long)]
+    json: bool,
+}
+
+/// Take a member into the group; it votes once it has caught up
+#[derive(Debug, Args)]
+#[command(after_help = "Example: muster coordinator add 10.0.0.4:4600
+then, on that machine: muster coordinator --id 4 --listen 10.0.0.4:4600 --data FOLDER --join 10.0.0.1:4600")]
+pub(crate) struct Add {
+    /// Where the new member will be reached
+    #[arg(value_name = "HOST:PORT")]
+    address: String,
+    /// Its number, which no member had before [default: the next one]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
+    id: Option<u64>,
+    #[command(flatten)]
+    to: ClusterArguments,
+}
+
+/// Take a member out of the group, such as one whose disk is lost
+#[derive(Debug, Args)]
+#[command(after_help = "Example: muster coordinator remove 3")]
+pub(crate) struct Remove {
+    /// Its number
+    #[arg(value_name = "N")]
+    id: u64,
+    #[command(flatten)]
+    to: ClusterArguments,
+}
+
+/// Have every hook told that it is tried, and say what came of it
+#[derive(Debug, Args)]
+#[command(after_help = "Exit code: 0 all took it, 1 one failed.")]
+pub(crate) struct TestHooks {
+    #[command(flatten)]
+    to: ClusterArguments,
+}
+
+impl TestHooks {
+    async fn run(self) -> Outcome {
+        let failures = self.to.client_for_lasting_cluster()?.test_hooks().await?;
+        if failures.is_empty() {
+            let what = "the coordinator that leads has no hooks; `muster coordinator --hook` gives it some";
+            return Err(Failure::bad_input(what));
+        }
+        print_lines(failures.iter().map(|(hook, why)| match why.as_str() {
+            "" => format!("ok    {hook}"),
+            why => format!("FAIL  {hook}: {why}"),
+        }));
+        match failures.values().all(String::is_empty) {
+            true => Ok(ExitCode::SUCCESS),
+            false => Ok(ExitCode::FAILURE),
+        }
+    }
+}
+
+/// Have another member lead
+#[derive(Debug, Args)]
+#[command(after_help = "Example: muster coordinator transfer 2")]
+pub(crate) struct Transfer {
+    /// Its number [default: the member that is furthest]
+    #[arg(value_name = "N")]
+    id: Option<u64>,
+    #[command(flatten)]
+    to: ClusterArguments,
+}
+
+/// Write all that a group knows into a folder: jobs, worlds, checkpoints' manifests, events
+#[derive(Debug, Args)]
+#[command(after_help = "Example: muster coordinator backup /backup/2026-11-25
+
+The files of checkpoints are not in it: they are where jobs keep them.")]
+pub(crate) struct Backup {
+    /// An empty folder, or one that is made
+    #[arg(value_name = "DIR")]
+    folder: PathBuf,
+    #[command(flatten)]
+    to: ClusterArguments,
+}
+
+/// Make the data folder of a coordinator whose group begins with a backup
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples: muster coordinator restore /backup/2026-11-25 --data /var/lib/muster
+          muster coordinator restore /backup/2026-11-25 --data /var/lib/muster --id 1 \\
+              --peers 1=10.0.0.1:4600,2=10.0.0.2:4600,3=10.0.0.3:4600
+
+Every member of a group is made from the same backup, and is then started as usual. The old group must not \
+run any more: both would lead the same workers.")]
+pub(crate) struct Restore {
+    /// What `muster coordinator backup` wrote
+    #[arg(value_name = "DIR")]
+    backup: PathBuf,
+    /// The data folder to make; empty, or not there
+    #[arg(long, value_name = "FOLDER")]
+    data: PathBuf,
+    /// Its number in the group [default: 1]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
+    id: Option<u64>,
+    /// All members of the group, this one included
+    #[arg(long, value_name = "N=HOST:PORT", value_delimiter = ',', value_parser = member)]
+    peers: Vec<(u64, String)>,
+}
+
+impl Backup {
+    async fn run(self) -> Outcome {
+        let pieces = self.to.client()?.backup().await?;
+        let understand = muster_job::resolver();
+        let written = muster_coordinator::receive_backup(pieces, &self.folder, &understand).await;
+        let index = written.map_err(|error| failure(&error))?;
+        let folder = self.folder.display();
+        print_message(format!("{folder} holds all through entry {index}"))
+    }
+}
+
+impl Restore {
+    fn run(self) -> Outcome {
+        let group = muster_coordinator::Group {
+            id: self.id,
+            peers: peers(self.peers)?,
+            join: Vec::new(),
+            have_moved: false,
+        };
+        let listens = SocketAddr::from((Ipv4Addr::LOCALHOST, DEFAULT_PORT));
+        let (backup, data) = (&self.backup, &self.data);
+        let restored =
+            muster_coordinator::restore(backup, data, &group, listens, &muster_job::resolver());
+        let num_jobs = restored.map_err(|error| failure(&error))?;
+        let data = self.data.display();
+        print_message(format!(
+            "{data} begins with {num_jobs} jobs; start it: muster coordinator --data {data}"
+        ))
+    }
+}
+
+fn failure(error: &muster_coordinator::BackupError) -> Failure {
+    let text = error_chain(error);
+    match error.is_bad_input() {
+        true => Failure::bad_input(text),
+        false => Failure::failed(text),
+    }
+}
+
+impl Status {
+    async fn run(self) -> Outcome {
+        let status = GroupStatus::ask(&self.to.client()?).await?;
+        let code = if status.is_healthy() { 0 } else { UNHEALTHY }.into();
+        if self.json {
+            print_lines([json::group(&status).to_string()]);
+            return Ok(code);
+        }
+        let mut lines = vec![headline(&status)];
+        for (member, answer) in &status.members {
+            lines.extend(member_lines(&status, member, answer.as_ref()));
+        }
+        print_lines(lines);
+        Ok(code)
+    }
+}
+
+fn headline(status: &GroupStatus) -> String {
+    let best = status.best_answer();
+    let cluster = status.cluster_id();
+    let leader = match status.leader_id() {
+        Some(leader) if status.leader.is_some() => format!("member {leader} leads"),
+        Some(leader) => format!("member {leader} is said to lead, and does not answer"),
+        None => "nobody leads".to_owned(),
+    };
+    format!(
+        "cluster {}: {leader}, term {}, {} entries committed",
+        &cluster[..8.min(cluster.len())],
+        best.term,
+        best.committed
+    )
+}
+
+fn member_lines(
+    status: &GroupStatus,
+    member: &v1::MemberView,
+    answer: Option<&v1::GroupReply>,
+) -> Vec<String> {
+    let v1::MemberView {
+        id, address, kind, ..
+    } = member;
+    let lag = status
+        .lag(*id, answer)
+        .map_or_else(|| "lag unknown".to_owned(), |lag| format!("{lag} behind"));
+    let Some(answer) = answer else {
+        return vec![format!(
+            "member {id}  {address}  {kind}  does not answer  {lag}"
+        )];
+    };
+    let seen = status.seen_by_leader(*id);
+    let state = if seen.and_then(|member| member.needs_snapshot) == Some(true) {
+        "  is sent a snapshot"
+    } else {
+        ""
+    };
+    let snapshot = match answer.snapshot_bytes {
+        0 => "no snapshot yet".to_owned(),
+        bytes => format!(
+            "snapshot of entry {}, {} s old, {}",
+            answer.snapshot_index,
+            answer.snapshot_age_ms / 1000,
+            size(bytes)
+        ),
+    };
+    let mut lines = vec![
+        format!(
+            "member {id}  {address}  {}  term {}  {lag}{state}",
+            answer.role, answer.term
+        ),
+        format!(
+            "    log {}..{}, committed {}, applied {}; {snapshot}",
+            answer.first_index, answer.last_index, answer.committed, answer.applied
+        ),
+        format!(
+            "    disk {} used, {} free; {} syncs of {} us; pid {}, version {}",
+            size(answer.disk_used_bytes),
+            size(answer.disk_free_bytes),
+            answer.num_syncs,
+            answer.sync_us,
+            answer.pid,
+            answer.version
+        ),
+    ];
+    if !answer.elected_why.is_empty() {
+        let since = Duration::from_millis(answer.elected_ms);
+        let at = SystemTime::UNIX_EPOCH + since;
+        let ago = at.elapsed().unwrap_or_default().as_secs();
+        lines.push(format!(
+            "    last election {ago} s ago: {}",
+            answer.elected_why
+        ));
+    }
+    lines
+}
+
+impl Add {
+    async fn run(self) -> Outcome {
+        let client = self.to.client()?;
+        // The client chooses the number, so that a repeated call does not add another member.
+        let id = match self.id {
+            Some(id) => id,
+            None => client.group().await?.newest_member + 1,
+        };
+        let address = self.address;
+        let add = Change::Add(v1::AddMember { id, address });
+        print_message(client.change_group(add).await?)
+    }
+}
+
+impl Remove {
+    async fn run(self) -> Outcome {
+        let client = self.to.client()?;
+        let before = client.group().await?;
+        let error = match client.change_group(Change::Remove(self.id)).await {
+            Ok(message) => return print_message(message),
+            Err(error) => error,
+        };
+        // The answer may be lost, as where the removed member led: the group's present members
+        // decide.
+        let others = before.members.iter().filter(|member| member.id != self.id);
+        let others: Vec<_> = others
+            .map(|member| tokio::spawn(ask_member(member.address.clone())))
+            .collect();
+        for answer in others {
+            let answer = answer.await.unwrap_or_default();
+            if answer.is_some_and(|group| is_removed(self.id, &before, &group)) {
+                return print_message(format!(
+                    "member {} does not belong to the group any more",
+                    self.id
+                ));
+            }
+        }
+        Err(error.into())
+    }
+}
+
+/// Whether this number was a member's before, at least once, and is none's now.
+fn is_removed(id: u64, before: &v1::GroupReply, now: &v1::GroupReply) -> bool {
+    let was_one = id <= before.newest_member;
+    let is_newer = now.committed >= before.committed;
+    was_one && is_newer && now.members.iter().all(|member| member.id != id)
+}
+
+impl Transfer {
+    async fn run(self) -> Outcome {
+        let to = self.id.unwrap_or_default();
+        print_message(self.to.client()?.transfer(to).await?)
+    }
+}
+
+fn print_message(message: String) -> Outcome {
+    print_lines([message]);
+    Ok(ExitCode::SUCCESS)
+}
+
+/// A size in words.
+fn size(bytes: u64) -> String {
+    match bytes {
+        0..0x400 => format!("{bytes} B"),
+        0x400..0x10_0000 => format!("{} KiB", bytes >> 10),
+        0x10_0000..0x4000_0000 => format!("{} MiB", bytes >> 20),
+        _ => format!("{} GiB", bytes >> 30),
+    }
+}

@@ -1,0 +1,34 @@
+//! `muster nodes`: lists the workers of a cluster.
+
+use std::process::ExitCode;
+
+use clap::Args;
+use muster_client::json;
+
+use crate::connect::ReadArguments;
+use crate::failure::Outcome;
+use crate::render::output::print_lines;
+use crate::render::show;
+
+/// List the workers
+#[derive(Debug, Args)]
+#[command(after_help = "Example: muster nodes --json")]
+pub(crate) struct Nodes {
+    #[command(flatten)]
+    at: ReadArguments,
+    /// Print one JSON object a line
+    #[arg(long)]
+    json: bool,
+}
+
+impl Nodes {
+    pub(crate) async fn run(self) -> Outcome {
+        let nodes = self.at.client()?.nodes().await?.nodes;
+        if self.json {
+            print_lines(nodes.iter().map(|node| json::node(node).to_string()));
+        } else {
+            print_lines([show::nodes(&nodes)]);
+        }
+        Ok(ExitCode::SUCCESS)
+    }
+}

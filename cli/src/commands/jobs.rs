@@ -1,0 +1,10 @@
+//! Commands that submit, inspect and control the jobs of a cluster.
+
+pub(crate) mod cancel;
+pub(crate) mod job;
+pub(crate) mod ledger;
+pub(crate) mod ps;
+pub(crate) mod scale;
+pub(crate) mod show;
+pub(crate) mod submit;
+pub(crate) mod wait;

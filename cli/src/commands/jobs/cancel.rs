@@ -1,0 +1,38 @@
+//! `muster cancel`: stops a job after saving a checkpoint.
+
+use std::process::ExitCode;
+
+use clap::Args;
+use muster_proto::v1;
+
+use crate::connect::ClusterArguments;
+use crate::failure::Outcome;
+use crate::render::output::print_lines;
+
+/// End a job at the next step boundary, behind a checkpoint
+#[derive(Debug, Args)]
+#[command(
+    after_help = "Example: muster cancel digits; the same submission goes on from the checkpoint."
+)]
+pub(crate) struct Cancel {
+    /// The job's name
+    job: String,
+    #[command(flatten)]
+    to: ClusterArguments,
+    /// Print the answer as JSON
+    #[arg(long)]
+    json: bool,
+}
+
+impl Cancel {
+    pub(crate) async fn run(self) -> Outcome {
+        let client = self.to.client_for_job(&self.job)?;
+        let reply = client.stop(&self.job, v1::StopWhy::Cancelled).await?;
+        print_lines([if self.json {
+            serde_json::json!({ "job": self.job, "message": reply.message }).to_string()
+        } else {
+            reply.message
+        }]);
+        Ok(ExitCode::SUCCESS)
+    }
+}

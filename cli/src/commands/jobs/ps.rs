@@ -1,0 +1,60 @@
+//! `muster ps`: lists jobs.
+
+use std::process::ExitCode;
+
+use clap::Args;
+use muster_client::json;
+use muster_proto::v1;
+
+use crate::connect::ReadArguments;
+use crate::failure::Outcome;
+use crate::local::past_runs;
+use crate::render::output::{eprint_line, print_lines};
+use crate::render::show;
+
+/// List the jobs, and why each that waits does so
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Running jobs come first, then waiting ones in the order in which they are served, then those that are over, \
+the newest first.
+
+Example: muster ps --coordinator 10.0.0.1:4600,10.0.0.2:4600")]
+pub(crate) struct Ps {
+    #[command(flatten)]
+    at: ReadArguments,
+    /// Print one JSON object a line
+    #[arg(long)]
+    json: bool,
+}
+
+impl Ps {
+    pub(crate) async fn run(self) -> Outcome {
+        if self.at.finds_no_cluster() {
+            let runs = past_runs::find(None);
+            if !runs.is_empty() {
+                eprint_line(
+                    "no cluster of yours runs on this machine; these are runs of `muster train`",
+                );
+                self.print(&runs);
+                return Ok(ExitCode::SUCCESS);
+            }
+        }
+        let client = self.at.client()?;
+        let mut jobs = if self.json {
+            client.whole_jobs().await?
+        } else {
+            client.jobs().await?
+        };
+        show::sort(&mut jobs);
+        self.print(&jobs);
+        Ok(ExitCode::SUCCESS)
+    }
+
+    fn print(&self, jobs: &[v1::JobView]) {
+        if self.json {
+            print_lines(jobs.iter().map(|job| json::job(job).to_string()));
+        } else {
+            print_lines([show::jobs(jobs)]);
+        }
+    }
+}

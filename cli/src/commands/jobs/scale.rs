@@ -1,0 +1,47 @@
+//! `muster scale`: resizes a running job at a step boundary, without losing a step.
+
+use std::process::ExitCode;
+
+use clap::Args;
+
+use crate::connect::ClusterArguments;
+use crate::failure::Outcome;
+use crate::render::output::print_lines;
+
+/// Change how many ranks a job may have, while it runs
+#[derive(Debug, Args)]
+#[command(
+    after_help = "Ranks enter and leave at a step boundary; no step is lost, and the bits stay the \
+                  same.\n\nExample: muster scale digits 4"
+)]
+pub(crate) struct Scale {
+    /// The job's name
+    job: String,
+    /// The most ranks from now on; workers.min of the job file to its logical_shards
+    #[arg(value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
+    max: u32,
+    #[command(flatten)]
+    to: ClusterArguments,
+    /// Print the answer as JSON
+    #[arg(long)]
+    json: bool,
+}
+
+impl Scale {
+    pub(crate) async fn run(self) -> Outcome {
+        let client = self.to.client_for_job(&self.job)?;
+        let reply = client.scale(&self.job, self.max).await?;
+        print_lines([if self.json {
+            serde_json::json!({
+                "job": self.job,
+                "workers": { "min": reply.workers_min, "max": reply.workers_max },
+                "world_size": reply.world_size,
+                "message": reply.message,
+            })
+            .to_string()
+        } else {
+            reply.message
+        }]);
+        Ok(ExitCode::SUCCESS)
+    }
+}

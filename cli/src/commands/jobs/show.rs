@@ -1,0 +1,71 @@
+//! `muster show`: prints the details of one job.
+
+use std::process::ExitCode;
+
+use clap::Args;
+use muster_client::json;
+
+use crate::connect::ReadArguments;
+use crate::failure::Outcome;
+use crate::local::past_runs;
+use crate::render::output::{eprint_line, print_lines};
+use crate::render::{plot, show};
+use crate::steps::Steps;
+
+/// Show one job: its ranks, checkpoints and worlds
+#[derive(Debug, Args)]
+#[command(after_help = "Examples: muster show digits; muster show digits --plot")]
+pub(crate) struct Show {
+    /// The job's name
+    job: String,
+    #[command(flatten)]
+    at: ReadArguments,
+    /// Print one JSON object
+    #[arg(long)]
+    json: bool,
+    /// Draw the loss over the steps instead, with that of held-out samples
+    #[arg(long, conflicts_with = "json")]
+    plot: bool,
+}
+
+impl Show {
+    pub(crate) async fn run(self) -> Outcome {
+        if self.plot {
+            let steps = Steps::of(&self.job, &self.at, None).await?;
+            let curves = ["loss", "held_out_loss"].map(|name| (name.to_owned(), steps.curve(name)));
+            let drawn = curves.into_iter().filter(|(_, points)| !points.is_empty());
+            print_lines([plot::plot(&drawn.collect::<Vec<_>>())]);
+            return Ok(ExitCode::SUCCESS);
+        }
+        let past = || {
+            past_runs::find(None)
+                .into_iter()
+                .find(|run| run.job == self.job)
+        };
+        let found = match self.at.finds_no_cluster() {
+            true => None,
+            false => Some(self.at.client_for_job(&self.job)?.job(&self.job).await),
+        };
+        let job = match (found, past()) {
+            (Some(Ok(job)), _) => job,
+            (_, Some(run)) => {
+                eprint_line(
+                    "a run of `muster train` on this machine, which is over; --plot draws its curves",
+                );
+                print_lines([match self.json {
+                    true => json::job(&run).to_string(),
+                    false => show::jobs(&[run]),
+                }]);
+                return Ok(ExitCode::SUCCESS);
+            }
+            (Some(Err(error)), None) => return Err(error.into()),
+            (None, None) => return Err(past_runs::unknown(&self.job)),
+        };
+        print_lines([if self.json {
+            json::job(&job).to_string()
+        } else {
+            show::job(&job)
+        }]);
+        Ok(ExitCode::SUCCESS)
+    }
+}

@@ -1,0 +1,74 @@
+//! `muster submit`: submits a job, or every job of a sweep, to a cluster.
+
+use std::path::Path;
+use std::process::ExitCode;
+
+use clap::Args;
+use muster_client::json;
+use muster_proto::v1;
+
+use crate::commands::train::sweep;
+use crate::connect::ClusterArguments;
+use crate::failure::{Failure, Outcome};
+use crate::jobfile::{JobArguments, JobRequest, prepare};
+use crate::render::output::print_lines;
+
+/// Submit a job to a cluster
+#[derive(Debug, Args)]
+#[command(
+    after_help = "Example: muster submit examples/digits/job.toml --coordinator 10.0.0.1:4600 --set train.seed=7"
+)]
+pub(crate) struct Submit {
+    #[command(flatten)]
+    job: JobArguments,
+    #[command(flatten)]
+    to: ClusterArguments,
+    /// Print the answer as JSON
+    #[arg(long)]
+    json: bool,
+}
+
+impl Submit {
+    pub(crate) async fn run(mut self) -> Outcome {
+        self.job.places.at = self.to.clone().into();
+        if !sweep::is_sweep(&self.job) {
+            return self.submit(&prepare(&self.job, |_| Ok(None))?).await;
+        }
+        let (_, jobs) = sweep::variants(&self.job, Path::new(""))?;
+        for (number, job) in jobs.iter().enumerate() {
+            // Exit code 2 would say that nothing was changed.
+            self.submit(&job.prepared).await.map_err(|failure| {
+                if number > 0 {
+                    Failure::failed(failure.text)
+                } else {
+                    failure
+                }
+            })?;
+        }
+        Ok(ExitCode::SUCCESS)
+    }
+
+    async fn submit(&self, prepared: &JobRequest) -> Outcome {
+        let client = self.to.client_for_lasting_cluster()?;
+        let reply = client.submit(prepared.submit()).await?;
+        let status = json::submitted(reply.status());
+        let (job, step) = (&reply.job, reply.step);
+        if self.json {
+            print_lines([
+                serde_json::json!({ "job": job, "status": status, "step": step }).to_string(),
+            ]);
+            return Ok(ExitCode::SUCCESS);
+        }
+        print_lines([match reply.status() {
+            v1::SubmitStatus::Resumed => format!("job {job} goes on from step {step}"),
+            v1::SubmitStatus::AlreadyFinished => {
+                format!("job {job} finished before, at step {step}; --fresh starts over")
+            }
+            v1::SubmitStatus::AlreadyRunning => format!("job {job} is running already"),
+            v1::SubmitStatus::Queued | v1::SubmitStatus::Unspecified => {
+                format!("job {job} is queued")
+            }
+        }]);
+        Ok(ExitCode::SUCCESS)
+    }
+}

@@ -1,0 +1,168 @@
+//! `muster evaluate`: in this process, or as the ranks of a program that is this command once more.
+
+mod report;
+
+use std::fs;
+use std::num::NonZero;
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+
+use clap::Args;
+use muster_inference::Model;
+use muster_inference::evaluate::{Evaluation, Samples, Share, evaluate};
+
+use super::ModelArguments;
+use crate::arguments::{at_least_one, state_folder};
+use crate::failure::{Failure, INTERRUPTED, Outcome};
+use crate::local::Signals;
+use crate::local::child_run::ChildRun;
+use crate::render::output::print_lines;
+
+/// Show how right a model is: by class, what it confuses, and the rows that it is most wrong about
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples: muster evaluate iris
+          muster evaluate model.safetensors test.csv --workers 8 --hosts b,c,d")]
+pub(crate) struct Evaluate {
+    #[command(flatten)]
+    model: ModelArguments,
+    /// A table with classes, or a text [default: the samples that the job held out]
+    data: Option<PathBuf>,
+    /// DATA is the file that the model learnt from: use the samples that were held out
+    #[arg(long)]
+    held_out: bool,
+    /// How many of the wrong rows are shown
+    #[arg(long, value_name = "N", default_value_t = 10)]
+    worst: usize,
+    /// Spread the samples over so many ranks, for the same numbers [default: the threads of this process]
+    #[arg(long, value_name = "N", value_parser = at_least_one::<NonZero<u16>>)]
+    workers: Option<NonZero<u16>>,
+    /// Other machines for these ranks, as with `muster train`
+    #[arg(long, value_name = "HOST", value_delimiter = ',', requires = "workers")]
+    hosts: Vec<String>,
+    /// Print one JSON object
+    #[arg(long)]
+    json: bool,
+    /// Be one of the ranks, and leave the result in this folder
+    #[arg(long, hide = true, requires = "workers")]
+    share_in: Option<PathBuf>,
+}
+
+impl Evaluate {
+    pub(crate) fn run(self) -> Outcome {
+        let model = self.model.open()?;
+        let samples = match (&self.data, model.card().settings.get("data.source")) {
+            (Some(path), _) if self.held_out => Samples::HeldOut(path),
+            (Some(path), _) => Samples::All(path),
+            (None, Some(source)) => Samples::HeldOut(Path::new(source)),
+            (None, None) => {
+                return Err(Failure::bad_input(
+                    "an exported model does not know where its data is; name a file, \
+                         with --held-out if it learnt from that one",
+                ));
+            }
+        };
+        let num_ranks = self.workers.map_or(1, |number| number.get().into());
+        let of_rank = |rank| {
+            evaluate(&model, samples, Share { rank, num_ranks }, self.worst).map_err(Failure::from)
+        };
+        if let Some(folder) = &self.share_in {
+            let rank = std::env::var("RANK")
+                .ok()
+                .and_then(|rank| rank.parse().ok())
+                .unwrap_or(0);
+            // A fault of the data is a result: no other try would mend it.
+            let share = of_rank(rank).map_err(|failure| failure.text);
+            fs::write(
+                folder.join(rank.to_string()),
+                serde_json::json!(share).to_string(),
+            )?;
+            return Ok(ExitCode::SUCCESS);
+        }
+        match num_ranks {
+            1 => self.report(&model, samples, vec![of_rank(0)?]),
+            _ => crate::startup::block_on(self.on_ranks(&model, samples, num_ranks)),
+        }
+    }
+
+    async fn on_ranks(&self, model: &Model, samples: Samples<'_>, num_ranks: usize) -> Outcome {
+        let (mut signals, state) = (
+            Signals::new()?,
+            state_folder(self.model.places.state.as_deref())?,
+        );
+        fs::create_dir_all(&state)?;
+        let folder = tempfile::Builder::new()
+            .prefix("evaluate-")
+            .tempdir_in(&state)?;
+        // All ranks have the same parameters, though their job may go on.
+        let file = folder.path().join("model.safetensors");
+        model.export(&file, false)?;
+        let (Samples::HeldOut(data) | Samples::All(data)) = samples;
+        let mut command = ChildRun::command("run")?;
+        command
+            .args([
+                "--name=evaluate",
+                &format!("--nproc={num_ranks}"),
+                "--state",
+            ])
+            .arg(folder.path());
+        command.args(self.hosts.iter().map(|host| format!("--hosts={host}")));
+        command
+            .arg("--")
+            .arg(std::env::current_exe()?)
+            .arg("evaluate")
+            .args([file, std::path::absolute(data)?]);
+        command.args(matches!(samples, Samples::HeldOut(_)).then_some("--held-out"));
+        command.args([
+            format!("--workers={num_ranks}"),
+            format!("--worst={}", self.worst),
+        ]);
+        command.arg(format!(
+            "--threads={}",
+            self.model.threads.map_or(1, NonZero::get)
+        ));
+        command.arg("--share-in").arg(folder.path());
+        let end = ChildRun::start(command)?
+            .end(async {
+                signals.next().await;
+            })
+            .await;
+        match end.state.as_str() {
+            "completed" => {}
+            "interrupted" => return Ok(ExitCode::from(INTERRUPTED)),
+            _ => return Err(Failure::failed(format!("the ranks failed: {}", end.reason))),
+        }
+        let read = |rank: usize| {
+            let bytes = fs::read(folder.path().join(rank.to_string()))?;
+            let share: Result<Evaluation, String> =
+                serde_json::from_slice(&bytes).map_err(std::io::Error::from)?;
+            share.map_err(Failure::bad_input)
+        };
+        self.report(
+            model,
+            samples,
+            (0..num_ranks).map(read).collect::<Result<_, _>>()?,
+        )
+    }
+
+    fn report(&self, model: &Model, samples: Samples<'_>, shares: Vec<Evaluation>) -> Outcome {
+        let (evaluation, card) = (Evaluation::of_shares(shares, self.worst), model.card());
+        if evaluation.num_samples == 0 {
+            let (Samples::HeldOut(path) | Samples::All(path)) = samples;
+            let expected = if card.vocabulary.is_some() {
+                "more tokens than model.context"
+            } else {
+                "rows with their classes"
+            };
+            return Err(Failure::bad_input(format!(
+                "{}: there is nothing to evaluate; expected {expected}",
+                path.display()
+            )));
+        }
+        print_lines([match self.json {
+            true => report::json(card, &evaluation).to_string(),
+            false => report::text(card, &evaluation, matches!(samples, Samples::HeldOut(_))),
+        }]);
+        Ok(ExitCode::SUCCESS)
+    }
+}

@@ -1,0 +1,131 @@
+//! `muster sample`.
+
+use std::ffi::OsString;
+use std::io::Write as _;
+use std::num::NonZero;
+
+use clap::Args;
+use muster_inference::Error;
+use muster_inference::sample::{Drawing, Writer};
+
+use super::{ModelArguments, ended};
+use crate::arguments::at_least_one;
+use crate::failure::{Failure, Outcome};
+use crate::render::output::Results;
+
+/// Have a language model go on with a text
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples: muster sample letters --prompt 'And God said' --temperature 0.8 --top-k 40
+          muster sample gpt2 --ids 464,3290 --tokens 20")]
+pub(crate) struct Sample {
+    #[command(flatten)]
+    model: ModelArguments,
+    /// The beginning, whose bytes are tokens [default: a line break]
+    #[arg(long, value_name = "TEXT", allow_hyphen_values = true)]
+    prompt: Option<OsString>,
+    /// The beginning as a tokenizer's ids; ids are printed, too
+    #[arg(
+        long,
+        value_name = "ID,...",
+        value_delimiter = ',',
+        conflicts_with = "prompt"
+    )]
+    ids: Vec<u32>,
+    /// How many tokens to write
+    #[arg(long, short = 'n', value_name = "N", default_value_t = 200)]
+    tokens: u64,
+    /// Below 1 likely tokens get likelier; 0 takes the likeliest
+    #[arg(long, value_name = "T", default_value_t = 1.0, value_parser = temperature, allow_negative_numbers = true)]
+    temperature: f64,
+    /// Draw among so many of the likeliest tokens
+    #[arg(long, value_name = "K", value_parser = at_least_one::<NonZero<usize>>)]
+    top_k: Option<NonZero<usize>>,
+    /// Draw among the likeliest tokens that have this probability together
+    #[arg(long, value_name = "P", default_value_t = 1.0, value_parser = share)]
+    top_p: f64,
+    /// The same seed gives the same text
+    #[arg(long, value_name = "N", default_value_t = 0)]
+    seed: u64,
+    /// Print each new token with its probability, one JSON object a line
+    #[arg(long)]
+    json: bool,
+}
+
+fn temperature(text: &str) -> Result<f64, &'static str> {
+    text.parse()
+        .ok()
+        .filter(|value| (0.0..f64::INFINITY).contains(value))
+        .ok_or("expected a number of at least 0")
+}
+
+fn share(text: &str) -> Result<f64, &'static str> {
+    text.parse()
+        .ok()
+        .filter(|value| *value > 0.0 && *value <= 1.0)
+        .ok_or("expected a number above 0 and at most 1")
+}
+
+impl Sample {
+    pub(crate) fn run(self) -> Outcome {
+        let model = self.model.open()?;
+        let text = self
+            .prompt
+            .as_ref()
+            .map_or(&[][..], |text| text.as_encoded_bytes());
+        let mut prompt = self.ids.clone();
+        if prompt.is_empty() {
+            if let Some(size @ 257..) = model.card().vocabulary.filter(|_| !model.is_of_bytes()) {
+                return Err(Failure::bad_input(format!(
+                    "the model's vocabulary is {size} ids of a tokenizer, and no bytes; \
+                         give the prompt as such ids, e.g. --ids 464,3290"
+                )));
+            }
+            prompt.extend(
+                if text.is_empty() { b"\n" } else { text }
+                    .iter()
+                    .copied()
+                    .map(u32::from),
+            );
+        }
+        let drawing = Drawing {
+            temperature: self.temperature,
+            top_k: self.top_k.map_or(usize::MAX, NonZero::get),
+            top_p: self.top_p,
+            seed: self.seed,
+        };
+        ended(self.write(text, Writer::new(&model, &prompt, drawing)?))
+    }
+
+    fn write(&self, text: &[u8], mut writer: Writer<'_>) -> Result<(), Error> {
+        let mut out = Results::new();
+        if !self.json {
+            out.write_all(text)?;
+            write!(
+                out,
+                "{}",
+                self.ids
+                    .iter()
+                    .map(u32::to_string)
+                    .collect::<Vec<_>>()
+                    .join(",")
+            )?;
+        }
+        for _ in 0..self.tokens {
+            let (token, probability) = writer.write()?;
+            match u8::try_from(token) {
+                _ if self.json => writeln!(
+                    out,
+                    r#"{{"token": {token}, "probability": {probability:?}}}"#
+                )?,
+                Ok(byte) if self.ids.is_empty() => out.write_all(&[byte])?,
+                _ => write!(out, ",{token}")?,
+            }
+            out.flush()?;
+        }
+        if !self.json {
+            writeln!(out)?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,78 @@
+//! `muster logs`: prints a job's events and the output of its ranks.
+
+mod merged_log;
+
+use std::process::ExitCode;
+
+use clap::Args;
+use muster_client::json;
+use muster_proto::v1;
+
+use crate::connect::ClusterArguments;
+use crate::failure::Outcome;
+use crate::render::output::print_lines;
+use crate::render::show;
+
+/// Print what happens to a job, as `muster train` does, and what its ranks print
+#[derive(Debug, Args)]
+#[command(
+    after_help = "Lines of ranks begin with their world and rank, such as [g1 rank 0]; --rank prints only \
+                  those of one.\n\nExamples: muster logs digits --follow; muster logs digits --rank 0; \
+                  muster logs digits --events"
+)]
+pub(crate) struct Logs {
+    /// The job's name
+    job: String,
+    #[command(flatten)]
+    to: ClusterArguments,
+    /// Stay, and print what comes
+    #[arg(long, short)]
+    follow: bool,
+    /// Only the output of this rank
+    #[arg(long, conflicts_with = "events")]
+    rank: Option<u32>,
+    /// The job's events instead, one JSON object a line
+    #[arg(long)]
+    events: bool,
+    /// Print only what ranks printed, one JSON object a line
+    #[arg(long)]
+    json: bool,
+}
+
+impl Logs {
+    pub(crate) async fn run(self) -> Outcome {
+        let client = self.to.client_for_job(&self.job)?;
+        if self.rank.is_none() && !self.events && !self.json {
+            let print = |line| print_lines([line]);
+            merged_log::print_log(&client, &self.job, self.follow, print).await?;
+            return Ok(ExitCode::SUCCESS);
+        }
+        if self.events {
+            let mut events = client.events(&self.job, 0, self.follow);
+            while let Some(record) = events.next().await? {
+                if !print_lines([record.json]) {
+                    break;
+                }
+            }
+            return Ok(ExitCode::SUCCESS);
+        }
+        let request = v1::LogsRequest {
+            job: self.job.clone(),
+            rank: self.rank,
+            follow: self.follow,
+            from: 0,
+        };
+        let mut lines = client.logs(request);
+        while let Some(line) = lines.next().await? {
+            let text = if self.json {
+                json::log(&line).to_string()
+            } else {
+                show::log(&line)
+            };
+            if !print_lines([text]) {
+                break;
+            }
+        }
+        Ok(ExitCode::SUCCESS)
+    }
+}

@@ -1,0 +1,148 @@
+//! The merged log of a job: its events, in the lines of `muster train`, and the output of its
+//! ranks, from two streams of a coordinator. Records that exist already are merged by time, new
+//! ones are printed as they come.
+
+use muster_client::{Client, Error, json};
+use muster_proto::v1;
+use tokio::sync::mpsc;
+
+use crate::failure::Failure;
+use crate::render::report::EventFormatter;
+use crate::render::show;
+
+/// New records that are buffered for printing; with more, the streams wait.
+const MAX_BUFFERED: usize = 256;
+
+enum Record {
+    Event(v1::EventRecord),
+    /// One line of a rank's output.
+    Line(v1::LogRecord),
+}
+
+struct MergedLog<'a> {
+    client: &'a Client,
+    job: &'a str,
+    formatter: EventFormatter,
+    /// The sequence number of the first event that is not printed yet.
+    next_event: u64,
+    /// The same for the lines of ranks.
+    next_line: u64,
+}
+
+/// Prints all records of a job so far, and, where `follow` is set, those that come. `print` returns
+/// false when nobody reads any more.
+pub(super) async fn print_log(
+    client: &Client,
+    job: &str,
+    follow: bool,
+    mut print: impl FnMut(String) -> bool,
+) -> Result<(), Failure> {
+    let mut log = MergedLog {
+        client,
+        job,
+        formatter: EventFormatter::default(),
+        next_event: 0,
+        next_line: 0,
+    };
+    if !log.print_known(&mut print).await? || !follow {
+        return Ok(());
+    }
+    let mut records = log.follow();
+    while let Some(record) = records.recv().await {
+        if !log.print_record(record?, &mut print) {
+            break;
+        }
+    }
+    Ok(())
+}
+
+impl MergedLog<'_> {
+    fn logs_request(&self, follow: bool) -> v1::LogsRequest {
+        v1::LogsRequest {
+            job: self.job.to_owned(),
+            rank: None,
+            follow,
+            from: self.next_line,
+        }
+    }
+
+    /// Prints the records that exist, by time; returns false when nobody reads any more.
+    async fn print_known(
+        &mut self,
+        print: &mut impl FnMut(String) -> bool,
+    ) -> Result<bool, Failure> {
+        let mut events = self.client.events(self.job, 0, false);
+        let mut logs = self.client.logs(self.logs_request(false));
+        let (mut event, mut line) = (events.next().await?, logs.next().await?);
+        loop {
+            let time = event.as_ref().map(time_of);
+            let is_line_first = match (&line, time) {
+                (Some(line), Some(time)) => line.time < time,
+                (line, _) => line.is_some(),
+            };
+            let record = if is_line_first {
+                let next = logs.next().await?;
+                std::mem::replace(&mut line, next).map(Record::Line)
+            } else {
+                let next = events.next().await?;
+                std::mem::replace(&mut event, next).map(Record::Event)
+            };
+            let Some(record) = record else {
+                return Ok(true);
+            };
+            if !self.print_record(record, print) {
+                return Ok(false);
+            }
+        }
+    }
+
+    /// The records from now on. Each stream is read by a task of its own, since a read must not be
+    /// cancelled when the other stream has a record first.
+    fn follow(&self) -> mpsc::Receiver<Result<Record, Error>> {
+        let (sender, receiver) = mpsc::channel(MAX_BUFFERED);
+        let mut events = self.client.events(self.job, self.next_event, true);
+        let mut logs = self.client.logs(self.logs_request(true));
+        let event_sender = sender.clone();
+        tokio::spawn(async move {
+            while let Some(record) = events.next().await.transpose() {
+                let is_last = record.is_err();
+                let sent = event_sender.send(record.map(Record::Event)).await;
+                if is_last || sent.is_err() {
+                    return;
+                }
+            }
+        });
+        tokio::spawn(async move {
+            while let Some(record) = logs.next().await.transpose() {
+                let is_last = record.is_err();
+                let sent = sender.send(record.map(Record::Line)).await;
+                if is_last || sent.is_err() {
+                    return;
+                }
+            }
+        });
+        receiver
+    }
+
+    /// Prints one record; returns false when nobody reads any more.
+    fn print_record(&mut self, record: Record, print: &mut impl FnMut(String) -> bool) -> bool {
+        let lines = match record {
+            Record::Line(line) => {
+                self.next_line = line.seq + 1;
+                vec![show::log(&line)]
+            }
+            Record::Event(record) => {
+                self.next_event = record.seq + 1;
+                let event = json::event(&record);
+                event.map_or_else(Vec::new, |event| self.formatter.lines(&event))
+            }
+        };
+        lines.into_iter().all(print)
+    }
+}
+
+/// The time of an event, in seconds since the epoch; 0 for one that only a later build knows, which
+/// prints nothing.
+fn time_of(record: &v1::EventRecord) -> f64 {
+    json::event(record).map_or(0.0, |event| event.time)
+}

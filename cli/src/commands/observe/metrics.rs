@@ -1,0 +1,124 @@
+//! `muster metrics`: the numbers of jobs' steps, for other programs.
+
+mod parquet;
+mod tensorboard;
+
+use std::fs::File;
+use std::io::{self, BufWriter, Write};
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+
+use clap::Args;
+use muster_data::csv_cell;
+
+use crate::connect::ReadArguments;
+use crate::failure::{Failure, Outcome};
+use crate::render::output::eprint_line;
+use crate::steps::Steps;
+
+/// Write the numbers of jobs' steps as a table, or for TensorBoard
+#[derive(Debug, Args)]
+#[command(after_help = "\
+A row is a step that counts, with what was evaluated behind it. Runs of `muster train` that are over have theirs, too.
+
+Examples: muster metrics digits > digits.csv
+          muster metrics digits digits-2 --parquet runs.parquet
+          muster metrics digits --tensorboard runs; tensorboard --logdir runs")]
+pub(crate) struct Metrics {
+    /// The jobs' names
+    #[arg(value_name = "JOB", required = true)]
+    jobs: Vec<String>,
+    #[command(flatten)]
+    at: ReadArguments,
+    /// Write a Parquet file instead of CSV to standard output
+    #[arg(long, value_name = "FILE", conflicts_with = "tensorboard")]
+    parquet: Option<PathBuf>,
+    /// Write event files of TensorBoard, in a folder for each job
+    #[arg(long, value_name = "FOLDER")]
+    tensorboard: Option<PathBuf>,
+}
+
+impl Metrics {
+    pub(crate) async fn run(self) -> Outcome {
+        let mut jobs = Vec::new();
+        for job in &self.jobs {
+            jobs.push(Steps::of(job, &self.at, None).await?);
+        }
+        let unwritten = |path: &Path| {
+            let path = path.display().to_string();
+            move |error: io::Error| Failure::failed(format!("{path}: cannot be written: {error}"))
+        };
+        if let Some(folder) = &self.tensorboard {
+            for steps in &jobs {
+                let path = folder.join(&steps.job);
+                tensorboard::write(&path, steps).map_err(unwritten(&path))?;
+            }
+            eprint_line(&format!("tensorboard --logdir {}", folder.display()));
+        } else if let Some(path) = &self.parquet {
+            let file = File::create(path).map_err(unwritten(path))?;
+            parquet::write(BufWriter::new(file), &jobs).map_err(unwritten(path))?;
+        } else {
+            match write_csv(BufWriter::new(io::stdout().lock()), &jobs) {
+                // Who reads may have read enough.
+                Err(error) if error.kind() != io::ErrorKind::BrokenPipe => {
+                    return Err(unwritten(Path::new("standard output"))(error));
+                }
+                _ => {}
+            }
+        }
+        Ok(ExitCode::SUCCESS)
+    }
+}
+
+/// The names of all numbers of these jobs, in the order in which they came.
+pub(crate) fn names(jobs: &[Steps]) -> Vec<&str> {
+    let mut names: Vec<&str> = Vec::new();
+    for name in jobs.iter().flat_map(|steps| &steps.names) {
+        if !names.contains(&name.as_str()) {
+            names.push(name);
+        }
+    }
+    names
+}
+
+fn write_csv(mut to: impl Write, jobs: &[Steps]) -> io::Result<()> {
+    let names = names(jobs);
+    let head: Vec<String> = names.iter().map(|name| csv_cell(name)).collect();
+    let fixed = ["job", "step", "time"].map(str::to_owned);
+    writeln!(to, "{}", [&fixed[..], &head].concat().join(","))?;
+    for steps in jobs {
+        let places: Vec<Option<usize>> = names.iter().map(|name| steps.place(name)).collect();
+        for row in &steps.rows {
+            write!(to, "{},{},{}", steps.job, row.step, row.time)?;
+            for place in &places {
+                match place
+                    .map(|place| row.value(place))
+                    .filter(|value| !value.is_nan())
+                {
+                    Some(value) => write!(to, ",{value}")?,
+                    None => write!(to, ",")?,
+                }
+            }
+            writeln!(to)?;
+        }
+    }
+    to.flush()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn jobs_with_other_numbers_share_a_table() {
+        let mut digits = Steps::new("digits");
+        digits.put(1, 10.5, "loss", 0.5);
+        digits.put(2, 11.5, "loss", f64::NAN);
+        let mut other = Steps::new("other");
+        other.put(1, 1.0, "a, \"b\"", 2.0);
+        let mut text = Vec::new();
+        write_csv(&mut text, &[digits, other]).unwrap();
+        let expected = "job,step,time,loss,\"a, \"\"b\"\"\"\ndigits,1,10.5,0.5,\ndigits,2,11.5,,\nother,1,1,,2\n";
+        assert_eq!(String::from_utf8(text).unwrap(), expected);
+    }
+}

@@ -1,0 +1,225 @@
+//! A table as a Parquet file of the simplest kind, which every reader takes: one row group, columns without compression and
+//! without levels, where NaN is a number that is not there. The footer is written in Thrift's compact protocol
+//! (`parquet.thrift` of apache/parquet-format has its fields).
+
+use std::io::{self, Write};
+
+use super::names;
+use crate::steps::Steps;
+
+/// Physical types of columns.
+const INT64: i64 = 2;
+const DOUBLE: i64 = 5;
+const BYTE_ARRAY: i64 = 6;
+
+/// The encoding of values one behind the other.
+const PLAIN: i64 = 0;
+
+/// A column that has been written.
+struct Column {
+    name: String,
+    kind: i64,
+    at: u64,
+    num_bytes: u64,
+}
+
+pub(super) fn write(mut to: impl Write, jobs: &[Steps]) -> io::Result<()> {
+    let num_rows: usize = jobs.iter().map(|steps| steps.rows.len()).sum();
+    let rows = || {
+        jobs.iter()
+            .flat_map(|steps| steps.rows.iter().map(move |row| (steps, row)))
+    };
+    let mut columns = Vec::new();
+    let mut at = 4;
+    to.write_all(b"PAR1")?;
+    let mut add = |name: &str, kind: i64, values: Vec<u8>| {
+        let head = page_header(num_rows, values.len());
+        to.write_all(&head)?;
+        to.write_all(&values)?;
+        let num_bytes = (head.len() + values.len()) as u64;
+        columns.push(Column {
+            name: name.to_owned(),
+            kind,
+            at,
+            num_bytes,
+        });
+        at += num_bytes;
+        io::Result::Ok(())
+    };
+    let texts = rows().flat_map(|(steps, _)| {
+        let length = u32::try_from(steps.job.len())
+            .unwrap_or_default()
+            .to_le_bytes();
+        length.into_iter().chain(steps.job.bytes())
+    });
+    add("job", BYTE_ARRAY, texts.collect())?;
+    let numbers = rows().flat_map(|(_, row)| row.step.to_le_bytes());
+    add("step", INT64, numbers.collect())?;
+    add(
+        "time",
+        DOUBLE,
+        rows().flat_map(|(_, row)| row.time.to_le_bytes()).collect(),
+    )?;
+    for name in names(jobs) {
+        let values = rows().flat_map(|(steps, row)| {
+            let value = steps.place(name).map_or(f64::NAN, |place| row.value(place));
+            value.to_le_bytes()
+        });
+        add(name, DOUBLE, values.collect())?;
+    }
+    let footer = footer(&columns, num_rows);
+    to.write_all(&footer)?;
+    to.write_all(
+        &u32::try_from(footer.len())
+            .map_err(io::Error::other)?
+            .to_le_bytes(),
+    )?;
+    to.write_all(b"PAR1")?;
+    to.flush()
+}
+
+/// A struct of Thrift's compact protocol.
+#[derive(Default)]
+struct Struct {
+    bytes: Vec<u8>,
+    last: u8,
+}
+
+fn varint(bytes: &mut Vec<u8>, mut number: u64) {
+    while number >= 0x80 {
+        bytes.push(number.to_le_bytes()[0] | 0x80);
+        number >>= 7;
+    }
+    bytes.push(number.to_le_bytes()[0]);
+}
+
+fn zigzag(number: i64) -> u64 {
+    ((number << 1) ^ (number >> 63)).cast_unsigned()
+}
+
+impl Struct {
+    /// The head of a field: how far it is from the one before, and its type.
+    fn field(&mut self, id: u8, kind: u8) -> &mut Vec<u8> {
+        self.bytes.push((id - self.last) << 4 | kind);
+        self.last = id;
+        &mut self.bytes
+    }
+
+    fn i32(mut self, id: u8, number: i64) -> Self {
+        varint(self.field(id, 5), zigzag(number));
+        self
+    }
+
+    fn i64(mut self, id: u8, number: u64) -> Self {
+        varint(self.field(id, 6), zigzag(number.cast_signed()));
+        self
+    }
+
+    fn text(mut self, id: u8, text: &str) -> Self {
+        push_text(self.field(id, 8), text);
+        self
+    }
+
+    fn inner(mut self, id: u8, inner: Self) -> Self {
+        self.field(id, 12).extend(inner.end());
+        self
+    }
+
+    /// A list of elements of one type, each encoded.
+    fn list(mut self, id: u8, kind: u8, elements: Vec<Vec<u8>>) -> Self {
+        let bytes = self.field(id, 9);
+        match u8::try_from(elements.len()) {
+            Ok(number @ 0..15) => bytes.push(number << 4 | kind),
+            _ => {
+                bytes.push(0xf0 | kind);
+                varint(bytes, elements.len() as u64);
+            }
+        }
+        bytes.extend(elements.into_iter().flatten());
+        self
+    }
+
+    fn end(mut self) -> Vec<u8> {
+        self.bytes.push(0);
+        self.bytes
+    }
+}
+
+fn push_text(bytes: &mut Vec<u8>, text: &str) {
+    varint(bytes, text.len() as u64);
+    bytes.extend(text.bytes());
+}
+
+fn encoded(number: i64) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    varint(&mut bytes, zigzag(number));
+    bytes
+}
+
+fn whole(number: usize) -> i64 {
+    i64::try_from(number).unwrap_or(i64::MAX)
+}
+
+/// `PageHeader` with a `DataPageHeader`.
+fn page_header(num_rows: usize, num_bytes: usize) -> Vec<u8> {
+    const RLE: i64 = 3;
+    let page = Struct::default()
+        .i32(1, whole(num_rows))
+        .i32(2, PLAIN)
+        .i32(3, RLE)
+        .i32(4, RLE);
+    let header = Struct::default()
+        .i32(1, 0)
+        .i32(2, whole(num_bytes))
+        .i32(3, whole(num_bytes));
+    header.inner(5, page).end()
+}
+
+/// `FileMetaData`.
+fn footer(columns: &[Column], num_rows: usize) -> Vec<u8> {
+    const STRUCT: u8 = 12;
+    let root = Struct::default()
+        .text(4, "muster")
+        .i32(5, whole(columns.len()))
+        .end();
+    let fields = columns.iter().map(|column| {
+        let field = Struct::default()
+            .i32(1, column.kind)
+            .i32(3, 0)
+            .text(4, &column.name);
+        // Bytes are a text in UTF-8.
+        let is_text = column.kind == BYTE_ARRAY;
+        if is_text {
+            field.i32(6, 0).end()
+        } else {
+            field.end()
+        }
+    });
+    let chunks = columns.iter().map(|column| {
+        let mut path = Vec::new();
+        push_text(&mut path, &column.name);
+        let facts = Struct::default()
+            .i32(1, column.kind)
+            .list(2, 5, vec![encoded(PLAIN)])
+            .list(3, 8, vec![path])
+            .i32(4, 0)
+            .i64(5, num_rows as u64)
+            .i64(6, column.num_bytes)
+            .i64(7, column.num_bytes)
+            .i64(9, column.at);
+        Struct::default().i64(2, column.at).inner(3, facts).end()
+    });
+    let num_bytes = columns.iter().map(|column| column.num_bytes).sum();
+    let group = Struct::default()
+        .list(1, STRUCT, chunks.collect())
+        .i64(2, num_bytes)
+        .i64(3, num_rows as u64)
+        .end();
+    Struct::default()
+        .i32(1, 1)
+        .list(2, STRUCT, [root].into_iter().chain(fields).collect())
+        .i64(3, num_rows as u64)
+        .list(4, STRUCT, vec![group])
+        .text(6, "muster")
+        .end()
+}

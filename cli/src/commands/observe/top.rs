@@ -1,0 +1,421 @@
+//! `muster top`: a cluster in a terminal, as it is now.
+
+use std::io::IsTerminal as _;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use clap::Args;
+use muster_client::Client;
+use muster_dashboard::overview::Overview;
+use ratatui::Frame;
+use ratatui::crossterm::event::{self, Event, KeyCode, KeyModifiers};
+use ratatui::layout::{Constraint, Layout, Rect};
+use ratatui::style::{Color, Style, Stylize as _};
+use ratatui::symbols::Marker;
+use ratatui::text::{Line, Span};
+use ratatui::widgets::{Axis, Cell, Chart, Dataset, GraphType, Paragraph, Row, Table, TableState};
+use serde_json::Value;
+use tokio::sync::mpsc;
+
+use crate::commands::observe::watched::Watched;
+use crate::connect::ClusterArguments;
+use crate::failure::{Failure, Outcome};
+
+/// A cluster as it is now, in this terminal
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Arrow keys choose a job, Enter shows its curves, Esc goes back, q leaves. `muster ps` and `muster nodes` print the same \
+for scripts.")]
+pub(crate) struct Top {
+    #[command(flatten)]
+    to: ClusterArguments,
+}
+
+impl Top {
+    pub(crate) async fn run(self) -> Outcome {
+        if !std::io::stdout().is_terminal() {
+            let what =
+                "top needs a terminal; `muster ps` and `muster nodes` print the same for scripts";
+            return Err(Failure::bad_input(what));
+        }
+        let client = self.to.client()?;
+        // Whether there is a cluster is told before the screen is taken.
+        client.nodes().await?;
+        let mut terminal = ratatui::try_init()?;
+        let outcome = show(&mut terminal, &client).await;
+        ratatui::restore();
+        outcome
+    }
+}
+
+/// What the terminal sends, from a thread that waits for it.
+fn keys() -> mpsc::Receiver<Event> {
+    let (sender, receiver) = mpsc::channel(16);
+    std::thread::spawn(move || {
+        while let Ok(event) = event::read() {
+            if sender.blocking_send(event).is_err() {
+                return;
+            }
+        }
+    });
+    receiver
+}
+
+async fn show(terminal: &mut ratatui::DefaultTerminal, client: &Client) -> Outcome {
+    let overview = Overview::of(client.clone());
+    let (mut newest, mut keys) = (overview.subscribe(), keys());
+    let mut screen = Screen::default();
+    let mut ticks = tokio::time::interval(Duration::from_millis(500));
+    loop {
+        terminal.draw(|frame| screen.draw(frame))?;
+        tokio::select! {
+            event = keys.recv() => match event {
+                Some(Event::Key(key)) if key.is_press() => {
+                    let is_interrupt = key.code == KeyCode::Char('c') && key.modifiers.contains(KeyModifiers::CONTROL);
+                    if is_interrupt || screen.press(key.code, client) {
+                        return Ok(ExitCode::SUCCESS);
+                    }
+                }
+                Some(_) => {}
+                None => return Ok(ExitCode::SUCCESS),
+            },
+            Ok(()) = newest.changed() => {
+                let now = serde_json::from_str(&newest.borrow_and_update().whole).unwrap_or_default();
+                screen.update(now);
+            }
+            // For the curves.
+            _ = ticks.tick() => {}
+        }
+    }
+}
+
+/// What is shown.
+#[derive(Debug, Default)]
+struct Screen {
+    cluster: Value,
+    /// Those that go on first, then the newest.
+    jobs: Vec<Value>,
+    chosen: TableState,
+    /// The job that is open, by its name.
+    open: Option<(String, Watched)>,
+}
+
+fn text(value: &Value) -> String {
+    value.as_str().unwrap_or_default().to_owned()
+}
+
+fn whole(value: &Value) -> u64 {
+    value.as_u64().unwrap_or_default()
+}
+
+fn rows<'a>(value: &'a Value, name: &str) -> &'a [Value] {
+    value[name]
+        .as_array()
+        .map(Vec::as_slice)
+        .unwrap_or_default()
+}
+
+/// A state in the colour that it has everywhere.
+fn state(state: &str) -> Cell<'static> {
+    let color = match state {
+        "running" | "completed" | "connected" | "leader" | "follower" => Color::Green,
+        "failed" | "gone" => Color::Red,
+        _ => Color::Yellow,
+    };
+    Cell::from(state.to_owned()).style(Style::new().fg(color))
+}
+
+impl Screen {
+    fn update(&mut self, cluster: Value) {
+        if cluster["error"].is_string() {
+            // While nobody leads, jobs and workers are those of before.
+            self.cluster["error"] = cluster["error"].clone();
+            if cluster["group"].is_object() {
+                self.cluster["group"] = cluster["group"].clone();
+            }
+            return;
+        }
+        self.jobs = rows(&cluster, "jobs").to_vec();
+        let place = |job: &Value| {
+            ["running", "queued"]
+                .iter()
+                .position(|state| job["state"] == **state)
+                .unwrap_or(2)
+        };
+        self.jobs
+            .sort_by_key(|job| (place(job), std::cmp::Reverse(whole(&job["submitted_ms"]))));
+        self.cluster = cluster;
+        if self.chosen.selected().is_none() && !self.jobs.is_empty() {
+            self.chosen.select(Some(0));
+        }
+    }
+
+    /// Does what a key says; `true` where that is the end.
+    fn press(&mut self, key: KeyCode, client: &Client) -> bool {
+        match key {
+            KeyCode::Char('q') => return true,
+            KeyCode::Esc | KeyCode::Left | KeyCode::Backspace if self.open.is_some() => {
+                self.open = None;
+            }
+            KeyCode::Esc => return true,
+            KeyCode::Down | KeyCode::Char('j') => self.chosen.select_next(),
+            KeyCode::Up | KeyCode::Char('k') => self.chosen.select_previous(),
+            KeyCode::Enter | KeyCode::Right => {
+                let chosen = self.chosen.selected().and_then(|at| self.jobs.get(at));
+                self.open = chosen.map(|job| {
+                    let name = text(&job["job"]);
+                    (name.clone(), Watched::of(client.clone(), name))
+                });
+            }
+            _ => {}
+        }
+        false
+    }
+
+    fn draw(&mut self, frame: &mut Frame<'_>) {
+        let parts = [
+            Constraint::Length(2),
+            Constraint::Min(4),
+            Constraint::Length(1),
+        ];
+        let [top, middle, bottom] = Layout::vertical(parts).areas(frame.area());
+        frame.render_widget(Paragraph::new(self.headline()), top);
+        let keys = if self.open.is_some() {
+            self.draw_job(frame, middle);
+            "Esc back  q quit"
+        } else {
+            self.draw_cluster(frame, middle);
+            "↑↓ choose  Enter open  q quit"
+        };
+        frame.render_widget(Line::from(keys).dim(), bottom);
+    }
+
+    fn headline(&self) -> Line<'static> {
+        if let Some(error) = self.cluster["error"].as_str() {
+            return Line::from(error.to_owned()).red();
+        }
+        let (workers, members) = (
+            rows(&self.cluster, "workers"),
+            rows(&self.cluster["group"], "members"),
+        );
+        let count = |state: &str| self.jobs.iter().filter(|job| job["state"] == state).count();
+        let sum = |name: &str| {
+            workers
+                .iter()
+                .map(|worker| whole(&worker[name]))
+                .sum::<u64>()
+        };
+        let connected = workers
+            .iter()
+            .filter(|worker| worker["connected"] == true)
+            .count();
+        let answering = members
+            .iter()
+            .filter(|member| member["answers"] == true)
+            .count();
+        let part = |name: &str, number: usize, all: usize| {
+            let text = format!("  {name} {number}/{all}");
+            if number < all {
+                Span::from(text).red()
+            } else {
+                Span::from(text)
+            }
+        };
+        Line::from(vec![
+            Span::from("muster").bold(),
+            Span::from(format!(
+                "  {} running  {} queued",
+                count("running"),
+                count("queued")
+            )),
+            Span::from(format!("  devices {}/{}", sum("busy"), sum("devices"))),
+            part("workers", connected, workers.len()),
+            part("coordinators", answering, members.len()),
+        ])
+    }
+
+    fn draw_cluster(&mut self, frame: &mut Frame<'_>, area: Rect) {
+        let num_workers = u16::try_from(rows(&self.cluster, "workers").len()).unwrap_or(u16::MAX);
+        let for_workers = num_workers.saturating_add(1).min(area.height / 2);
+        let [above, below] =
+            Layout::vertical([Constraint::Min(3), Constraint::Length(for_workers)]).areas(area);
+        let lines = self.jobs.iter().map(|job| {
+            let steps = match whole(&job["total_steps"]) {
+                0 => String::new(),
+                total => format!("{}/{total}", whole(&job["step"])),
+            };
+            let loss = job["loss"].as_f64().filter(|loss| *loss != 0.0);
+            Row::new(vec![
+                Cell::from(text(&job["job"])),
+                state(&text(&job["state"])),
+                Cell::from(steps),
+                Cell::from(format!(
+                    "{}/{}",
+                    whole(&job["world_size"]),
+                    whole(&job["workers"]["max"])
+                )),
+                Cell::from(loss.map(|loss| format!("{loss:.4}")).unwrap_or_default()),
+                Cell::from(text(&job["reason"])),
+            ])
+        });
+        let widths = [
+            Constraint::Length(20),
+            Constraint::Length(11),
+            Constraint::Length(13),
+            Constraint::Length(7),
+            Constraint::Length(9),
+            Constraint::Fill(1),
+        ];
+        let table = Table::new(lines, widths)
+            .header(Row::new(["JOB", "STATE", "STEPS", "RANKS", "LOSS", "WHY"]).dim())
+            .row_highlight_style(Style::new().reversed());
+        frame.render_stateful_widget(table, above, &mut self.chosen);
+        let workers = rows(&self.cluster, "workers").iter().map(|worker| {
+            let heard = match (worker["connected"] == true, worker["draining"] == true) {
+                (false, _) => "gone",
+                (true, true) => "draining",
+                (true, false) => "connected",
+            };
+            let jobs: Vec<String> = rows(worker, "jobs").iter().map(text).collect();
+            Row::new(vec![
+                Cell::from(text(&worker["worker"])),
+                state(heard),
+                Cell::from(format!(
+                    "{}/{}",
+                    whole(&worker["busy"]),
+                    whole(&worker["devices"])
+                )),
+                Cell::from(jobs.join(", ")),
+            ])
+        });
+        let widths = [
+            Constraint::Length(20),
+            Constraint::Length(11),
+            Constraint::Length(13),
+            Constraint::Fill(1),
+        ];
+        let table = Table::new(workers, widths)
+            .header(Row::new(["WORKER", "STATE", "IN USE", "JOBS"]).dim());
+        frame.render_widget(table, below);
+    }
+
+    fn draw_job(&self, frame: &mut Frame<'_>, area: Rect) {
+        let Some((name, watched)) = &self.open else {
+            return;
+        };
+        let job = self
+            .jobs
+            .iter()
+            .find(|job| job["job"] == **name)
+            .cloned()
+            .unwrap_or_default();
+        let curves = watched.curves();
+        let points = |name: &str| -> Vec<(f64, f64)> {
+            let points = curves.points(name).iter();
+            points
+                .map(|(step, value)| (*step as f64, f64::from(*value)))
+                .collect()
+        };
+        let parts = [
+            Constraint::Length(1),
+            Constraint::Min(6),
+            Constraint::Length(6.min(area.height / 3)),
+        ];
+        let [facts, chart, events] = Layout::vertical(parts).areas(area);
+        let speed = curves
+            .points("samples/s")
+            .last()
+            .map_or(0.0, |(_, speed)| *speed);
+        let (step, total) = (whole(&job["step"]), whole(&job["total_steps"]));
+        let of_job = format!(
+            "{name}   {}   step {step} of {total}   {} ranks   {speed:.0} samples/s",
+            text(&job["state"]),
+            whole(&job["world_size"])
+        );
+        frame.render_widget(Line::from(of_job).bold(), facts);
+
+        let both = [("loss", Color::Cyan), ("held-out loss", Color::Yellow)];
+        let both = both.map(|(name, color)| (name, color, points(name)));
+        let all = || both.iter().flat_map(|(.., points)| points);
+        let most = all().map(|(_, loss)| *loss).fold(0.0, f64::max);
+        let last = all().map(|(step, _)| *step).fold(1.0, f64::max);
+        let sets =
+            both.iter()
+                .filter(|(.., points)| !points.is_empty())
+                .map(|(name, color, points)| {
+                    let set = Dataset::default().name(*name).marker(Marker::Braille);
+                    set.graph_type(GraphType::Line)
+                        .style(Style::new().fg(*color))
+                        .data(points)
+                });
+        let axis = |end: f64, label: String| {
+            let labels = ["0".to_owned(), label];
+            Axis::default()
+                .bounds([0.0, end])
+                .labels(labels)
+                .style(Style::new().dim())
+        };
+        let plot = Chart::new(sets.collect())
+            .x_axis(axis(last, format!("{last:.0}")))
+            .y_axis(axis(most.max(f64::MIN_POSITIVE), format!("{most:.3}")));
+        frame.render_widget(plot, chart);
+
+        let marks = curves.marks().iter().rev().take(usize::from(events.height));
+        let lines: Vec<Line<'_>> = marks
+            .map(|mark| {
+                let line = Line::from(format!("step {}: {}", mark.step, mark.text));
+                if mark.kind == "lost" {
+                    line.red()
+                } else {
+                    line.dim()
+                }
+            })
+            .collect();
+        frame.render_widget(Paragraph::new(lines), events);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use ratatui::Terminal;
+    use ratatui::backend::TestBackend;
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_cluster_fits_a_terminal_of_80_by_24() {
+        let job = |name: &str, state: &str, submitted_ms: u64| {
+            json!({
+                "job": name, "state": state, "step": 40, "total_steps": 100, "world_size": 2, "workers": { "max": 2 },
+                "loss": 0.25, "submitted_ms": submitted_ms, "reason": "\u{1b}[31m needs 8 devices",
+            })
+        };
+        let worker = json!({ "worker": "worker-0", "connected": true, "busy": 2, "devices": 2, "jobs": ["digits"] });
+        let gone = json!({ "worker": "worker-1", "connected": false, "busy": 0, "devices": 2, "jobs": [] });
+        let mut screen = Screen::default();
+        screen.update(json!({
+            "jobs": [job("old", "completed", 1), job("waits", "queued", 2), job("digits", "running", 1)],
+            "workers": [worker, gone],
+            "group": { "members": [{ "answers": true }] },
+        }));
+        let mut terminal = Terminal::new(TestBackend::new(80, 24)).unwrap();
+        terminal.draw(|frame| screen.draw(frame)).unwrap();
+        let shown = terminal.backend().to_string();
+        let lines: Vec<&str> = shown
+            .lines()
+            .map(|line| line.trim_matches('"').trim_end())
+            .collect();
+        assert_eq!(
+            lines[0],
+            "muster  1 running  1 queued  devices 2/4  workers 1/2  coordinators 1/1"
+        );
+        assert_eq!(
+            lines[3],
+            "digits               running     40/100        2/2     0.2500    [31m needs 8 de"
+        );
+        assert!(lines[4].starts_with("waits"), "{shown}");
+        assert_eq!(lines[22], "worker-1             gone        0/2");
+        assert_eq!(lines[23], "↑↓ choose  Enter open  q quit");
+    }
+}

@@ -1,0 +1,123 @@
+//! Tests of command-line parsing.
+
+use super::*;
+
+#[test]
+fn the_command_line_contradicts_itself_nowhere() {
+    Arguments::command().debug_assert();
+}
+
+/// The command that a command line stands for, or the exit code of its refusal.
+fn parse(line: &str) -> Result<Command, i32> {
+    let words = std::iter::once("muster").chain(line.split_whitespace());
+    Arguments::try_parse_from(words)
+        .map(|arguments| arguments.command)
+        .map_err(|error| error.exit_code())
+}
+
+#[test]
+fn every_command_of_the_help_is_understood() {
+    for line in [
+        "train job.toml",
+        "train job.toml --workers 2 --set a.b=1 --set c=d --fresh --state s --threads 1 --json",
+        "run -- python train.py --lr 1",
+        "run --nproc 4 --max-restarts 9 --ranks 0,1 python -m a.b",
+        "run --nproc 1:4 --name a --threads 2 --preload torch,numpy -- ./a",
+        "keep",
+        "coordinator --data d --listen 127.0.0.1:0 --checkpoints c --tree --ready-json",
+        "worker --join a:1,b:2 --name n --devices 2 --host 10.0.0.1 --state s --threads 2 --tree",
+        "rank",
+        "rank --probe",
+        "submit job.toml --coordinator a:1 --set a=b --json --timeout 3",
+        "ps --json --stale",
+        "show digits --coordinator a:1,b:2 --json --stale",
+        "show digits --plot",
+        "stacks digits --coordinator a:1",
+        "metrics a b --parquet c --stale",
+        "metrics a --tensorboard b",
+        "compare a b --metric accuracy",
+        "logs digits --follow --rank 1 --json",
+        "logs digits -f --events",
+        "cancel digits --json",
+        "wait digits --json",
+        "nodes --json --stale",
+        "data rows.csv --format csv --set data.label=a --json",
+        "doctor",
+        "doctor --json --state s --coordinator a:1,b:2 --peer c:3 --peer d:4",
+        "worker --join a:1 --gpus none",
+        "worker --join a:1 --gpus 0,2",
+        "scale digits 4 --coordinator a:1 --json",
+        "drain a --json --wait",
+        "drain a --undo",
+        "chaos digits --kill-every 2s",
+        "chaos digits --kill-every 500ms --what rank,worker,coordinator --for 2m --kills 3 --json",
+        "chaos digits --kill-every 1m --pause --seed 7 --coordinator a:1",
+        "job abandon-state digits --coordinator a:1 --json",
+        "ledger digits --json --stale",
+        "ledger digits --verify --coordinator a:1",
+        "completions bash",
+        "job-reference",
+        "job-reference --program",
+    ] {
+        assert!(parse(line).is_ok(), "{line}");
+    }
+}
+
+#[test]
+fn a_command_line_that_makes_no_sense_is_bad_input() {
+    for line in [
+        "",
+        "tarin job.toml",
+        "train",
+        "train job.toml --workers 0",
+        "run",
+        "run --nproc 0 -- a",
+        "run --nproc 4:2 -- a",
+        "run --nproc many -- a",
+        "train job.toml --workers -1",
+        "train job.toml --threads 0",
+        "coordinator --data d --listen somewhere",
+        "worker",
+        "worker --join a:1 --devices 0",
+        "worker --join a:1 --gpus some",
+        "worker --join a:1 --gpus 1,1",
+        "logs digits --rank 0 --events",
+        "ps --timeout soon",
+        "cancel digits --stale",
+        "scale digits",
+        "scale digits 0",
+        "scale digits -1",
+        "chaos digits",
+        "chaos digits --kill-every 0s",
+        "chaos digits --kill-every 2s --kills 0",
+        "chaos digits --kill-every 2s --what machine",
+        "drain",
+        "sample a --temperature nan",
+        "sample a --top-p 0",
+        "plot --svg a b",
+        "sample a --prompt b --ids 1",
+        "drain a --undo --wait",
+        "job",
+        "job abandon-state",
+        "completions cobol",
+    ] {
+        assert_eq!(parse(line).map(|_| ()), Err(2), "{line:?}");
+    }
+}
+
+#[test]
+fn coordinators_are_told_apart_at_commas() {
+    let Ok(Command::Worker(worker)) = parse("worker --join a:1,b:2 --join c:3") else {
+        panic!("a worker");
+    };
+    assert_eq!(worker.join, ["a:1", "b:2", "c:3"]);
+}
+
+#[test]
+fn ranks_are_not_for_people() {
+    let help = Arguments::command().render_help().to_string();
+    assert!(
+        !help.contains("  rank") && help.contains("  train"),
+        "{help}"
+    );
+}

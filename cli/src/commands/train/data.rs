@@ -1,0 +1,200 @@
+//! `muster data`: shows what a data file holds, and the section of a job file for it.
+
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+
+use clap::Args;
+use clap::builder::PossibleValuesParser;
+use muster_cluster::job::key::Default as KeyDefault;
+use muster_cluster::job::{JobDraft, Override};
+use muster_data::look::{self, Found, Role};
+use muster_data::{FORMATS, Format};
+use serde_json::json;
+
+use crate::failure::Outcome;
+use crate::render::output::print_lines;
+use crate::render::show;
+
+/// Show what a data file holds, without training: columns, classes, what is missing, and what a job file
+/// says of it
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples: muster data iris.csv
+          muster data titanic.csv --set data.label=Survived --set data.missing=mean")]
+pub(crate) struct Data {
+    /// A table, a text or a file of tokens; may be packed by gzip, zstd, bzip2 or zip
+    file: PathBuf,
+    /// What to take it for [default: what it looks like]
+    #[arg(long, value_name = "FORMAT", value_parser = PossibleValuesParser::new(FORMATS.map(|one| one.name)))]
+    format: Option<String>,
+    /// A key of the section data of a job file, such as data.label=species; may be repeated
+    #[arg(long, value_name = "KEY=VALUE")]
+    set: Vec<String>,
+    /// Print one JSON object
+    #[arg(long)]
+    json: bool,
+}
+
+impl Data {
+    pub(crate) fn run(self) -> Outcome {
+        let format = match &self.format {
+            Some(name) => name.as_str(),
+            None => look::format_of(&self.file)?.name,
+        };
+        let mut set = vec![Override::found("data.format", format)];
+        for text in &self.set {
+            set.push(Override::parse(text)?);
+        }
+        let draft = JobDraft::parse(muster_models::schema(), "", "--set", "data", &set)?;
+        let hints = muster_data::spec::hints(&draft)?;
+        // --set may name the format, too.
+        let format = hints.format;
+        let found = look::find(&self.file, &hints)?;
+        let section = section(&self.file, format, &self.set, &found);
+        if self.json {
+            print_lines([as_json(&found, format, &section).to_string()]);
+        } else {
+            print_lines([as_text(&self.file, &found, &section)]);
+        }
+        Ok(if found.fault.is_some() {
+            ExitCode::from(2)
+        } else {
+            ExitCode::SUCCESS
+        })
+    }
+}
+
+/// The section `data` of a job file for this data: as short as possible.
+fn section(file: &Path, format: &Format, set: &[String], found: &Found) -> String {
+    let name = file.file_name().unwrap_or_default().to_string_lossy();
+    let text = |text: &str| serde_json::Value::from(text).to_string();
+    let given = set
+        .iter()
+        .filter_map(|text| text.trim().strip_prefix("data.")?.split_once('='));
+    let given = given.map(|(key, value)| (key.trim(), value.trim()));
+    // The first lines say these two, and no key may stand there twice.
+    let given: Vec<(&str, &str)> = given
+        .filter(|(key, _)| !matches!(*key, "source" | "format"))
+        .collect();
+    let is_given = |key: &str| given.iter().any(|(other, _)| *other == key);
+    let mut lines = vec!["[data]".to_owned(), format!("source = {}", text(&name))];
+    // A job that names no format has the first one.
+    if format != FORMATS[0] {
+        lines.push(format!("format = {}", text(format.name)));
+    }
+    let needs_vocabulary = format
+        .keys
+        .iter()
+        .any(|key| key.name == "vocabulary" && matches!(key.default, KeyDefault::Required(_)));
+    if needs_vocabulary && !is_given("vocabulary") {
+        lines.push(format!("vocabulary = {}", found.num_classes));
+    }
+    if let (Some(label), false) = (label_of(found), is_given("label")) {
+        lines.push(format!("label = {label}"));
+    }
+    for (key, value) in given {
+        let is_toml = value.starts_with(['"', '['])
+            || value.parse::<f64>().is_ok()
+            || ["true", "false"].contains(&value);
+        let value = if is_toml {
+            value.to_owned()
+        } else {
+            text(value)
+        };
+        lines.push(format!("{key} = {value}"));
+    }
+    lines.join("\n")
+}
+
+/// The column with the classes, as a job file names it.
+pub(crate) fn label_of(found: &Found) -> Option<String> {
+    let (number, label) = (1..)
+        .zip(&found.columns)
+        .find(|(_, column)| column.role == Role::Label)?;
+    // A job file reads a number, `first` and `last` as a place, not as a name.
+    let name = label.name.as_str();
+    let is_place = name.parse::<f64>().is_ok() || ["first", "last"].contains(&name);
+    Some(if is_place { json!(number) } else { json!(name) }.to_string())
+}
+
+fn as_text(file: &Path, found: &Found, section: &str) -> String {
+    let mut parts = vec![format!(
+        "{}: {}",
+        file.display().to_string().escape_debug(),
+        found.summary
+    )];
+    if !found.columns.is_empty() {
+        const MOST: usize = 60;
+        let rows = found.columns.iter().take(MOST).map(|column| {
+            let missing = if column.missing == 0 {
+                String::new()
+            } else {
+                column.missing.to_string()
+            };
+            let name = column.name.escape_debug().to_string();
+            vec![
+                name,
+                column.role.words().to_owned(),
+                missing,
+                column.values.clone(),
+            ]
+        });
+        let rows: Vec<Vec<String>> = rows.collect();
+        let mut table = show::table(&["COLUMN", "USE", "MISSING", "VALUES"], &rows)
+            .trim_end()
+            .to_owned();
+        if found.columns.len() > MOST {
+            table.push_str(&format!(
+                "\n... and {} more columns",
+                found.columns.len() - MOST
+            ));
+        }
+        parts.push(table);
+        let rows = found.classes.iter().take(MOST);
+        let rows: Vec<Vec<String>> = rows
+            .map(|(name, rows)| vec![name.escape_debug().to_string(), rows.to_string()])
+            .collect();
+        let mut table = show::table(&["CLASS", "ROWS"], &rows).trim_end().to_owned();
+        if found.classes.len() > MOST {
+            table.push_str(&format!(
+                "\n... and {} more classes",
+                found.classes.len() - MOST
+            ));
+        }
+        parts.push(table);
+    }
+    parts.extend(
+        found
+            .warnings
+            .iter()
+            .map(|warning| format!("warning: {warning}")),
+    );
+    if let Some((line, fault)) = &found.fault {
+        let place = if *line == 0 {
+            String::new()
+        } else {
+            format!("line {line}: ")
+        };
+        parts.push(format!(
+            "A job cannot learn from it like this: {place}{fault}"
+        ));
+    } else {
+        parts.push(format!("In a job file:\n\n{section}"));
+    }
+    parts.join("\n\n")
+}
+
+fn as_json(found: &Found, format: &Format, section: &str) -> serde_json::Value {
+    json!({
+        "format": format.name,
+        "summary": found.summary,
+        "number": found.number,
+        "num_features": found.num_features,
+        "num_classes": found.num_classes,
+        "columns": found.columns,
+        "classes": found.classes.iter().map(|(name, rows)| json!({"name": name, "rows": rows})).collect::<Vec<_>>(),
+        "warnings": found.warnings,
+        "fault": found.fault.as_ref().map(|(line, fault)| json!({"line": line, "text": fault})),
+        "job": section,
+    })
+}

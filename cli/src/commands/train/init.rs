@@ -1,0 +1,104 @@
+//! `muster init`: writes a job file for a data file, once it is known to train.
+
+mod draft;
+
+use std::fs::File;
+use std::io::{ErrorKind, Write as _};
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+
+use clap::Args;
+use clap::builder::PossibleValuesParser;
+use muster_data::look::format_of;
+use muster_models::FAMILIES;
+
+use crate::failure::{Failure, Outcome};
+use crate::jobfile::{JobArguments, prepare_text};
+use crate::render::output::{eprint_line, plain, print_lines};
+
+/// Write a job file for a data file, with what was seen in it
+#[derive(Debug, Args)]
+#[command(
+    after_help = "Example: muster init iris.csv; muster train iris.toml; muster predict iris new.csv"
+)]
+pub(crate) struct Init {
+    /// A table, a text or a file of tokens
+    data: PathBuf,
+    /// The job file, after which the job is called [default: as the data file, with .toml, in this folder]
+    #[arg(long, short, value_name = "JOB.toml")]
+    output: Option<PathBuf>,
+    /// The column with the classes, by name or number [default: found in the file]
+    #[arg(long, value_name = "COLUMN")]
+    label: Option<String>,
+    /// What is trained [default: mlp; cnn for pictures, gpt for texts]
+    #[arg(long, value_parser = PossibleValuesParser::new(FAMILIES.iter().map(|family| family.name())))]
+    family: Option<String>,
+}
+
+impl Init {
+    pub(crate) fn run(self) -> Outcome {
+        let name = name_of(self.output.as_ref().unwrap_or(&self.data));
+        let file = self
+            .output
+            .clone()
+            .unwrap_or_else(|| format!("{name}.toml").into());
+        let source = match file.parent() == Some(Path::new("")) {
+            true => self.data.clone(),
+            false => std::path::absolute(&self.data)?,
+        };
+        let wanted = draft::Wanted {
+            name: &name,
+            data: &self.data,
+            source: &source.to_string_lossy(),
+            label: self.label.as_deref(),
+            family: self.family.as_deref(),
+        };
+        let (text, usage) = match format_of(&self.data)? {
+            format if format.is_tokens() => (wanted.of_tokens(format)?, format!("sample {name}")),
+            format => (wanted.of_table(format)?, format!("predict {name} NEW.csv")),
+        };
+        let job = JobArguments {
+            file,
+            ..JobArguments::default()
+        };
+        let prepared = prepare_text(&text, &job, Path::new(""), |_| Ok(None))?;
+        let shown = plain(&job.file.to_string_lossy());
+        match File::create_new(&job.file).and_then(|mut file| file.write_all(text.as_bytes())) {
+            Ok(()) => {}
+            Err(error) if error.kind() == ErrorKind::AlreadyExists => {
+                return Err(Failure::bad_input(format!(
+                    "{shown} is there already; remove it, or name another file with --output"
+                )));
+            }
+            Err(error) => {
+                return Err(Failure::bad_input(format!(
+                    "{shown}: {error}; name another file with --output"
+                )));
+            }
+        }
+        prepared
+            .job
+            .remarks
+            .iter()
+            .for_each(|remark| eprint_line(remark));
+        print_lines([format!(
+            "wrote {shown}, which says what was chosen and why. Next:\n  muster train {shown}\n  muster {usage}"
+        )]);
+        Ok(ExitCode::SUCCESS)
+    }
+}
+
+/// A file's name up to its first point, as far as a job may be called so.
+fn name_of(file: &Path) -> String {
+    let name = file.file_prefix().unwrap_or_default().to_string_lossy();
+    let words = name.split(|letter: char| !letter.is_ascii_alphanumeric() && letter != '_');
+    match words
+        .filter(|word| !word.is_empty())
+        .collect::<Vec<_>>()
+        .join("-")
+        .trim_start_matches(['-', '_'])
+    {
+        "" => "job".to_owned(),
+        name => format!("{name:.40}"),
+    }
+}

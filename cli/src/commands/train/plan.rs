@@ -1,0 +1,296 @@
+//! `muster plan`: asks the planner what the ranks of a job would ask it, for ranks that a person describes.
+
+use std::num::NonZero;
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+use clap::Args;
+use muster_cluster::job::spec::{DeviceSpec, Partition, Redundancy, WorkersSpec};
+use muster_cluster::partition::{
+    self, Candidate, Choice, Link, Model, Room, Setting, Timings, bytes, seconds,
+};
+use muster_worker::memory::Memory;
+use serde_json::{Value, json};
+
+use crate::arguments::at_least_one;
+use crate::failure::{Failure, Outcome};
+use crate::jobfile::{JobArguments, prepare};
+use crate::render::output::{eprint_line, print_lines};
+use crate::render::show::table;
+
+/// That of a message in a local network.
+const LATENCY_S: f64 = 1e-4;
+
+/// Show how a job's model would be divided over ranks, with memory and time; trains nothing
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples: muster plan examples/gpt2/job.toml
+          muster plan job.toml --workers 8 --memory 16GB --link 1Gbit
+
+Times are those of this machine's processors, on which one layer of each kind is tried. Without --memory the ranks \
+share this machine, as under `muster train`.
+
+Exit code: 0 the model fits, 1 it does not, 2 the input is wrong.")]
+pub(crate) struct Plan {
+    /// The job file
+    #[arg(value_name = "JOB.toml")]
+    file: PathBuf,
+    /// Replace a value of the job file, such as workers.partition=stages; may be repeated
+    #[arg(long, value_name = "KEY=VALUE")]
+    set: Vec<String>,
+    /// How many ranks [default: one per processor, within the job's range]
+    #[arg(long, value_name = "N", value_parser = at_least_one::<NonZero<u32>>)]
+    workers: Option<NonZero<u32>>,
+    /// The memory of each rank's machine, such as 16GB
+    #[arg(long, value_name = "SIZE", value_parser = size)]
+    memory: Option<u64>,
+    /// The memory of each rank's GPU, for ranks on GPUs
+    #[arg(long, value_name = "SIZE", value_parser = size)]
+    gpu_memory: Option<u64>,
+    /// What a link between two ranks carries in a second, such as 1Gbit or 125MB
+    #[arg(long, value_name = "SIZE", value_parser = size, default_value = "10Gbit")]
+    link: u64,
+    /// How many threads each computes with [default: its share of the processors]
+    #[arg(long, value_name = "N", value_parser = at_least_one::<NonZero<u16>>)]
+    threads: Option<NonZero<u16>>,
+    /// Print a line of JSON for each partition, the best one first
+    #[arg(long)]
+    json: bool,
+}
+
+impl Plan {
+    pub(crate) fn run(self) -> Outcome {
+        let processors =
+            std::thread::available_parallelism().map_or(1, |number| number.get() as u32);
+        let job = JobArguments {
+            file: self.file,
+            set: self.set,
+            ..JobArguments::default()
+        };
+        let prepared = prepare(&job, |workers| {
+            Ok(Some(self.workers.map_or(
+                processors.clamp(workers.min, workers.max),
+                NonZero::get,
+            )))
+        })?;
+        let refused = |why: &str| Err(Failure::bad_input(format!("{}: {why}", job.file.display())));
+        let spec = &prepared.job.spec;
+        if prepared.job.is_program() {
+            return refused(
+                "each rank of a program has all of its state, so there is nothing to plan",
+            );
+        }
+        if matches!(spec.workers.device, DeviceSpec::Cuda(_)) && self.gpu_memory.is_none() {
+            return refused(
+                "the job runs on GPUs; say how large they are, such as --gpu-memory 24GB",
+            );
+        }
+        let workers = divided(spec.workers);
+        if workers != spec.workers {
+            eprint_line(&format!(
+                "as the job is written, each rank has the whole model, in about {}; with workers.partition = \"auto\":",
+                bytes(muster_models::rank_bytes(spec))
+            ));
+        }
+
+        let free = Memory::of_this_process()
+            .available_bytes
+            .unwrap_or(u64::MAX);
+        let num_sharing = if self.memory.is_some() {
+            1
+        } else {
+            workers.max
+        };
+        let threads = self
+            .threads
+            .map_or((processors / num_sharing).max(1), |threads| {
+                threads.get().into()
+            });
+        let is_timed = |model: &Model| self.gpu_memory.is_none() && can_be_tried(model, free);
+        let (model, timings) = muster_job::costs(spec, threads as usize, is_timed)?;
+        let room = Room {
+            host_bytes: self.memory.unwrap_or(free / u64::from(num_sharing)),
+            device_bytes: self.gpu_memory,
+        };
+        let mut setting =
+            Setting::of_equals(workers.max, room, spec.num_shards, workers.redundancy)
+                .expect("invariant: a job has a shard for each rank");
+        setting.link = Link {
+            latency_s: LATENCY_S,
+            bytes_per_s: self.link as f64,
+        };
+        for rank in &mut setting.ranks {
+            rank.crowd =
+                (f64::from(num_sharing) / f64::from((processors / threads).max(1))).max(1.0);
+        }
+        let is_timed = timings.is_some();
+        let timings = timings.unwrap_or_else(|| Timings::by_size(&model));
+        let choice = partition::choose(&model, &timings, &setting, workers.partition);
+        let planned = Planned {
+            model: &model,
+            setting: &setting,
+            choice,
+            is_timed,
+        };
+        match self.json {
+            true => print_lines(
+                planned
+                    .candidates()
+                    .map(|one| planned.json(one).to_string()),
+            ),
+            false => print_lines([planned.text()]),
+        };
+        partition::shortage(&model, &setting, &workers)
+            .map_or(Ok(ExitCode::SUCCESS), |why| Err(Failure::failed(why)))
+    }
+}
+
+/// What a job says of its workers, with `partition = "auto"` where its model is whole.
+fn divided(mut workers: WorkersSpec) -> WorkersSpec {
+    if !workers.partition.is_divided() {
+        workers.partition = Partition::Auto;
+    }
+    if !workers.redundancy.is_shared() {
+        workers.redundancy = Redundancy::Shadow;
+    }
+    workers
+}
+
+/// Whether each section can be computed in half of the memory that is free.
+fn can_be_tried(model: &Model, free_bytes: u64) -> bool {
+    model.sections.iter().all(|section| {
+        let activations = section.kept_bytes + section.recorded_bytes + section.passing_bytes;
+        3 * (section.parameter_bytes + model.tied_bytes) + activations < free_bytes / 2
+    })
+}
+
+struct Planned<'a> {
+    model: &'a Model,
+    setting: &'a Setting,
+    choice: Choice,
+    is_timed: bool,
+}
+
+impl Planned<'_> {
+    fn candidates(&self) -> impl Iterator<Item = &Candidate> {
+        std::iter::once(&self.choice.best).chain(&self.choice.others)
+    }
+
+    fn text(&self) -> String {
+        let memory = |host: u64, device: u64| match device {
+            0 => bytes(host),
+            _ => format!("{}, and {} of a GPU", bytes(host), bytes(device)),
+        };
+        let (model, best, room) = (self.model, &self.choice.best, self.setting.least_room());
+        let mut text = format!(
+            "parameters: {}; ranks: {}, each with {}; links: {}/s\n\n",
+            bytes(model.parameter_bytes()),
+            self.setting.ranks.len(),
+            memory(room.host_bytes, room.device_bytes.unwrap_or_default()),
+            bytes(self.setting.link.bytes_per_s as u64),
+        );
+        let candidates = self.candidates().map(|one| {
+            let most = |part: fn(&partition::Need) -> u64| {
+                one.needs.iter().map(part).max().unwrap_or_default()
+            };
+            vec![
+                one.arrangement.to_string(),
+                if self.is_timed {
+                    seconds(one.step_s)
+                } else {
+                    "not measured".to_owned()
+                },
+                memory(most(|need| need.host_bytes), most(|need| need.device_bytes)),
+                format!("{:.0} %", 100.0 * one.fill),
+            ]
+        });
+        text += &table(
+            &["PARTITION", "A STEP", "FULLEST RANK", "OF ITS MEMORY"],
+            &candidates.collect::<Vec<_>>(),
+        );
+        if best.fits() {
+            let ranks = best.arrangement.fields.iter().zip(&best.needs).enumerate();
+            let ranks = ranks.map(|(rank, (field, need))| {
+                vec![
+                    rank.to_string(),
+                    model.names(&field.sections),
+                    field.shards.to_string(),
+                    memory(need.host_bytes, need.device_bytes),
+                    if need.waits_for_checkpoints {
+                        "between steps"
+                    } else {
+                        "beside steps"
+                    }
+                    .to_owned(),
+                ]
+            });
+            let ranks = table(
+                &["RANK", "SECTIONS", "SHARDS", "NEEDS", "CHECKPOINTS"],
+                &ranks.collect::<Vec<_>>(),
+            );
+            text += &format!("\n\nas {}:\n{ranks}", best.arrangement);
+        }
+        text
+    }
+
+    fn json(&self, candidate: &Candidate) -> Value {
+        let ranks = candidate.arrangement.fields.iter().zip(&candidate.needs).map(|(field, need)| {
+            json!({
+                "sections": self.model.names(&field.sections), "shards": [field.shards.start, field.shards.end],
+                "need_bytes": need.host_bytes, "gpu_need_bytes": need.device_bytes,
+            })
+        });
+        json!({
+            "name": candidate.arrangement.to_string(), "fits": candidate.fits(),
+            "step_ms": self.is_timed.then_some(candidate.step_s * 1e3), "ranks": ranks.collect::<Vec<_>>(),
+        })
+    }
+}
+
+/// The bytes of a size such as `16GB`, `1.5 GiB` or `10Gbit/s`.
+fn size(text: &str) -> Result<u64, String> {
+    let text = text.trim().trim_end_matches("/s");
+    let (number, unit) = text.split_at(text.find(char::is_alphabetic).unwrap_or(text.len()));
+    let factor = unit.split_at_checked(1).and_then(|(prefix, rest)| {
+        let power = 1 + "KMGT".find(&prefix.to_uppercase())? as i32;
+        match rest {
+            "" | "B" => Some(1000f64.powi(power)),
+            "i" | "iB" => Some(1024f64.powi(power)),
+            "bit" | "bps" => Some(1000f64.powi(power) / 8.0),
+            _ => None,
+        }
+    });
+    let size = number
+        .trim()
+        .parse::<f64>()
+        .ok()
+        .zip(factor)
+        .map(|(number, factor)| number * factor);
+    let size = size
+        .filter(|size| (1e3..=1e15).contains(size))
+        .map(|size| size as u64);
+    size.ok_or_else(|| {
+        "expected a size from 1kB to 1000TB with its unit, such as 16GB, 512MiB or 10Gbit"
+            .to_owned()
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn sizes_are_read_as_people_write_them() {
+        for (text, bytes) in [
+            ("16GB", 16_000_000_000),
+            ("1.5 GiB", 3 << 29),
+            ("1Gbit/s", 125_000_000),
+            ("2m", 2_000_000),
+        ] {
+            assert_eq!(size(text), Ok(bytes), "{text}");
+        }
+        for text in ["", "16", "GB", "-1GB", "0GB", "1Gb", "NaN", "1é", "9999TB"] {
+            assert!(size(text).is_err(), "{text}");
+        }
+    }
+}

@@ -1,0 +1,161 @@
+//! What the ranks of a program print, as it comes: on standard output, behind the number of the rank. Errors are kept,
+//! since they are far above the end of a run that failed.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use muster_client::Client;
+use muster_program::last_words::without_rank;
+use muster_proto::v1;
+use tokio::task::JoinHandle;
+
+use crate::render::output::{eprint_line, print_lines};
+
+/// The most lines of an error that are told again.
+const MAX_LINES: usize = 100;
+
+/// How the traceback of a Python program begins.
+const TRACEBACK: &str = "Traceback (most recent call last)";
+
+/// A failed job. Both fields are set if its program caused the failure.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct JobFailure {
+    pub(super) rank: Option<u32>,
+    pub(super) exit_code: Option<u8>,
+}
+
+/// The output of a job's ranks.
+pub(super) struct Output {
+    lines: Arc<Mutex<Lines>>,
+    follower: Option<(JoinHandle<()>, Client, String)>,
+}
+
+#[derive(Debug, Default)]
+struct Lines {
+    has_many_ranks: bool,
+    /// Only these ranks are shown; empty: all.
+    shown: Vec<u32>,
+    /// The number of the next line.
+    next: u64,
+    /// The newest world that had an error.
+    world: u64,
+    /// The first error of each of its ranks.
+    errors: BTreeMap<u32, Traceback>,
+}
+
+#[derive(Debug, Default)]
+struct Traceback {
+    lines: Vec<String>,
+    /// Whether its last line was seen.
+    is_whole: bool,
+}
+
+impl Output {
+    pub(super) fn new(has_many_ranks: bool, shown: Vec<u32>) -> Self {
+        let lines = Lines {
+            has_many_ranks,
+            shown,
+            ..Lines::default()
+        };
+        Self {
+            lines: Arc::new(Mutex::new(lines)),
+            follower: None,
+        }
+    }
+
+    /// Passes over what an earlier run has printed, and prints what comes.
+    pub(super) async fn follow(&mut self, client: &Client, job: &str) {
+        if self.follower.is_some() {
+            return;
+        }
+        let mut known = client.logs(request(job, 0, false));
+        // A job that is new has none.
+        while let Ok(Some(line)) = known.next().await {
+            lock(&self.lines).next = line.seq + 1;
+        }
+        let mut coming = client.logs(request(job, lock(&self.lines).next, true));
+        let lines = Arc::clone(&self.lines);
+        let task = tokio::spawn(async move {
+            while let Ok(Some(line)) = coming.next().await {
+                lock(&lines).print(&line);
+            }
+        });
+        self.follower = Some((task, client.clone(), job.to_owned()));
+    }
+
+    /// Prints the remaining output. If a job with several ranks failed, repeats the traceback of
+    /// the rank that failed first, or else of the lowest rank: others may only report a lost peer.
+    pub(super) async fn finish(mut self, failure: Option<JobFailure>) {
+        let Some((task, client, job)) = self.follower.take() else {
+            return;
+        };
+        // It ends at a wait: no line is taken and not printed.
+        task.abort();
+        let _ = task.await;
+        let mut rest = client.logs(request(&job, lock(&self.lines).next, false));
+        while let Ok(Some(line)) = rest.next().await {
+            lock(&self.lines).print(&line);
+        }
+        let lines = lock(&self.lines);
+        let Some(failure) = failure.filter(|_| lines.has_many_ranks) else {
+            return;
+        };
+        let named = failure
+            .rank
+            .and_then(|rank| lines.errors.get_key_value(&rank));
+        if let Some((rank, error)) = named.or_else(|| lines.errors.first_key_value()) {
+            eprint_line(&format!("the error of rank {rank}:"));
+            error.lines.iter().for_each(|line| eprint_line(line));
+        }
+    }
+}
+
+fn request(job: &str, from: u64, follow: bool) -> v1::LogsRequest {
+    v1::LogsRequest {
+        job: job.to_owned(),
+        rank: None,
+        follow,
+        from,
+    }
+}
+
+fn lock(lines: &Mutex<Lines>) -> MutexGuard<'_, Lines> {
+    lines.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl Lines {
+    fn print(&mut self, line: &v1::LogRecord) {
+        self.next = line.seq + 1;
+        self.note_error(line);
+        if !self.shown.is_empty() && !self.shown.contains(&line.rank) {
+            return;
+        }
+        let text = match self.has_many_ranks {
+            true => format!("[{}] {}", line.rank, line.text),
+            false => line.text.clone(),
+        };
+        print_lines([text]);
+    }
+
+    fn note_error(&mut self, line: &v1::LogRecord) {
+        let text = without_rank(&line.text);
+        if line.generation > self.world && text.starts_with(TRACEBACK) {
+            self.world = line.generation;
+            self.errors.clear();
+        }
+        if line.generation != self.world {
+            return;
+        }
+        if text.starts_with(TRACEBACK) {
+            self.errors.entry(line.rank).or_default();
+        }
+        if let Some(error) = self.errors.get_mut(&line.rank)
+            && !error.is_whole
+            && error.lines.len() < MAX_LINES
+        {
+            error.lines.push(text.to_owned());
+            let is_last = !text.is_empty() && !text.starts_with(' ');
+            error.is_whole = is_last && error.lines.len() > 1;
+        }
+    }
+}

@@ -1,0 +1,102 @@
+//! What Slurm says of a step, srun(1): which task this is, and where the first one is.
+
+use super::task::{Task, ports};
+
+/// This process's task, by the variables of its environment; `None` where it is alone.
+///
+/// # Errors
+/// Where they make no sense; the text says which.
+pub(super) fn task(variable: &dyn Fn(&str) -> Option<String>) -> Result<Option<Task>, String> {
+    let number = |name: &str| {
+        let Some(text) = variable(name) else {
+            return Ok(None);
+        };
+        let number = text.parse::<u32>();
+        let number = number.map_err(|_| format!("{name} is {text:?}; Slurm sets it to a number"));
+        number.map(Some)
+    };
+    let Some(num_tasks) = number("SLURM_STEP_NUM_TASKS")?.filter(|tasks| *tasks > 1) else {
+        return Ok(None);
+    };
+    let job = number("SLURM_JOB_ID")?.unwrap_or_default();
+    let step = number("SLURM_STEP_ID")?.unwrap_or_default();
+    let nodes = variable("SLURM_STEP_NODELIST").unwrap_or_default();
+    let first = first_host(&nodes);
+    // A machine may have no address by its name in Slurm. Where the batch script runs `srun`, that is the first one.
+    let launched_from = variable("SLURM_LAUNCH_NODE_IPADDR");
+    Ok(Some(Task {
+        number: number("SLURM_PROCID")?.ok_or("SLURM_PROCID is missing; srun sets it")?,
+        num_tasks,
+        number_here: number("SLURM_LOCALID")?.unwrap_or_default(),
+        step: format!("{job}.{step}"),
+        hosts: first.into_iter().chain(launched_from).collect(),
+        ports: ports(u64::from(job) * 31 + u64::from(step)),
+    }))
+}
+
+/// The first host of a list such as `gpu[07-12,20],login`.
+fn first_host(list: &str) -> Option<String> {
+    let mut host = String::new();
+    let mut rest = list;
+    while let Some(at) = rest.find(['[', ',']) {
+        host.push_str(&rest[..at]);
+        if rest[at..].starts_with(',') {
+            return Some(host);
+        }
+        let numbers = &rest[at + 1..];
+        let end = numbers.find(']')?;
+        host.push_str(numbers[..end].split(['-', ',']).next()?);
+        rest = &numbers[end + 1..];
+    }
+    host.push_str(rest);
+    (!host.is_empty()).then_some(host)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_first_host_of_a_list_is_found() {
+        for (list, first) in [
+            ("n1", Some("n1")),
+            ("gpu[07-12,20],login", Some("gpu07")),
+            ("a-1,a-2", Some("a-1")),
+            ("rack[2,4]node[3-9]x", Some("rack2node3x")),
+            ("", None),
+            ("broken[1", None),
+        ] {
+            assert_eq!(first_host(list).as_deref(), first, "{list}");
+        }
+    }
+
+    #[test]
+    fn only_a_step_of_several_tasks_is_one_run() {
+        let of = |variables: &[(&str, &str)]| {
+            task(&|name| {
+                let found = variables.iter().find(|(known, _)| *known == name);
+                found.map(|(_, value)| (*value).to_owned())
+            })
+        };
+        assert_eq!(of(&[]), Ok(None));
+        // A batch script has these, and is no step of several tasks.
+        assert_eq!(
+            of(&[("SLURM_NTASKS", "3"), ("SLURM_PROCID", "0")]),
+            Ok(None)
+        );
+        let step = [
+            ("SLURM_STEP_NUM_TASKS", "3"),
+            ("SLURM_PROCID", "1"),
+            ("SLURM_JOB_ID", "4000000000"),
+            ("SLURM_STEP_ID", "0"),
+            ("SLURM_STEP_NODELIST", "n[1-3]"),
+            ("SLURM_LAUNCH_NODE_IPADDR", "10.0.0.1"),
+        ];
+        let task = of(&step).unwrap().unwrap();
+        assert_eq!((task.number, task.num_tasks), (1, 3));
+        assert_eq!(task.hosts, ["n1", "10.0.0.1"]);
+        assert_eq!((task.ports[0], task.ports.len()), (20_000, 8));
+        let wrong = of(&[step[0], ("SLURM_PROCID", "x")]).unwrap_err();
+        assert_eq!(wrong, "SLURM_PROCID is \"x\"; Slurm sets it to a number");
+    }
+}

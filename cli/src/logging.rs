@@ -1,0 +1,98 @@
+//! Logging to stderr, and the `MUSTER_LOG` filter.
+
+use std::io::IsTerminal as _;
+
+use tracing_subscriber::filter::LevelFilter;
+use tracing_subscriber::layer::SubscriberExt as _;
+use tracing_subscriber::util::SubscriberInitExt as _;
+use tracing_subscriber::{EnvFilter, Layer as _};
+
+use crate::failure::Failure;
+
+/// Sets up logging: daemons log from INFO on, the other commands from WARN. `MUSTER_LOG` overrides
+/// that by a filter such as `debug` or `muster_worker=trace`.
+pub(crate) fn log_to_stderr(is_daemon: bool) -> Result<(), Failure> {
+    let default = if is_daemon { "info" } else { "warn" };
+    let asked = std::env::var_os("MUSTER_LOG").filter(|text| !text.is_empty());
+    let asked = asked.map(|text| text.to_string_lossy().into_owned());
+    let asked = asked.as_deref().unwrap_or(default);
+    let mut filter = log_filter(asked)?;
+    // The compiler logs each kernel again after each of its passes: tens of megabytes a rank on a
+    // GPU.
+    if filter.max_level_hint() >= Some(LevelFilter::INFO)
+        && !asked.contains(KERNEL_COMPILER)
+        && let Ok(quiet) = format!("{KERNEL_COMPILER}=warn").parse()
+    {
+        filter = filter.add_directive(quiet);
+    }
+    // The store calls the torn tail that a killed process leaves a corruption; the coordinator
+    // itself reports real damage.
+    if !asked.contains(STORE)
+        && let Ok(quiet) = format!("{STORE}=off").parse()
+    {
+        filter = filter.add_directive(quiet);
+    }
+    let to_stderr = tracing_subscriber::fmt::layer()
+        .with_writer(std::io::stderr)
+        .with_ansi(std::io::stderr().is_terminal())
+        // A line that cannot be written is lost: a complaint about it would go there too, and
+        // panic.
+        .log_internal_errors(false)
+        .with_filter(filter);
+    tracing_subscriber::registry()
+        .with(muster_telemetry::logs())
+        .with(to_stderr)
+        .init();
+    Ok(())
+}
+
+/// The log target of the compiler of GPU kernels.
+const KERNEL_COMPILER: &str = "pliron";
+
+/// The log target of the store under a coordinator's log.
+const STORE: &str = "raft_engine";
+
+/// Parses the filter in `MUSTER_LOG`. A word alone must be a level: a misspelt one would otherwise
+/// be taken for a module, and silence all others.
+fn log_filter(text: &str) -> Result<EnvFilter, Failure> {
+    const LEVELS: [&str; 6] = ["off", "error", "warn", "info", "debug", "trace"];
+    let bad = |what: String| {
+        Failure::bad_input(format!(
+            "MUSTER_LOG: {what}; expected a level ({}), or parts with levels such as \
+             `info,muster_worker=trace`",
+            LEVELS.join(", ")
+        ))
+    };
+    let is_level = |word: &str| LEVELS.contains(&word.to_ascii_lowercase().as_str());
+    let mut words = text.split(',').map(str::trim);
+    if let Some(word) = words.find(|word| !word.contains(['=', '[']) && !is_level(word)) {
+        return Err(bad(format!("{word:?} is no level")));
+    }
+    EnvFilter::try_new(text).map_err(|error| bad(format!("{text:?}: {error}")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_log_filter_is_understood_or_refused_with_what_was_expected() {
+        for text in [
+            "debug",
+            "INFO",
+            "warn,muster_worker=trace",
+            "muster[step]=debug",
+            "off",
+        ] {
+            assert!(log_filter(text).is_ok(), "{text}");
+        }
+        for text in ["verbose", "info,verbos", "muster=loud", "info,", "a=b=c"] {
+            let failure = log_filter(text).expect_err(text);
+            assert!(
+                failure.text.contains("expected a level"),
+                "{}",
+                failure.text
+            );
+        }
+    }
+}

@@ -1,0 +1,7 @@
+//! Terminal output: tables, plots and progress reports.
+
+pub(crate) mod output;
+pub(crate) mod plot;
+pub(crate) mod report;
+pub(crate) mod run_table;
+pub(crate) mod show;

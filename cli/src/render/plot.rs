@@ -1,0 +1,152 @@
+//! Curves as text, for a terminal; `svg` has them as a picture.
+
+pub(crate) mod svg;
+
+use std::io::IsTerminal as _;
+
+use ratatui::buffer::Buffer;
+use ratatui::layout::{Constraint, Rect};
+use ratatui::style::{Color, Style};
+use ratatui::symbols::Marker;
+use ratatui::widgets::{Axis, Chart, Dataset, GraphType, Widget as _};
+
+/// The size of a plot where nobody says another.
+const SIZE: (u16, u16) = (80, 18);
+
+/// Curves are told apart by these; where there are no colours, by their symbols.
+const LOOKS: [(Color, Marker); 5] = [
+    (Color::Cyan, Marker::Braille),
+    (Color::Yellow, Marker::Dot),
+    (Color::Green, Marker::Custom('x')),
+    (Color::Magenta, Marker::Custom('o')),
+    (Color::Red, Marker::Custom('+')),
+];
+
+/// A name with its points.
+pub(crate) type Curve = (String, Vec<(f64, f64)>);
+
+/// Curves over steps, as wide as the terminal. Standard output that is none gets no colours.
+pub(crate) fn plot(curves: &[Curve]) -> String {
+    let is_terminal = std::io::stdout().is_terminal();
+    let size = is_terminal
+        .then(|| ratatui::crossterm::terminal::size().ok())
+        .flatten();
+    let width = size.map_or(SIZE.0, |(width, _)| width.clamp(40, 160));
+    let is_colored = is_terminal && std::env::var_os("NO_COLOR").is_none();
+    draw(curves, (width, SIZE.1), is_colored)
+}
+
+fn draw(curves: &[Curve], (width, height): (u16, u16), is_colored: bool) -> String {
+    let looks = LOOKS.iter().cycle();
+    let sets = curves
+        .iter()
+        .zip(looks)
+        .map(|((name, points), (color, marker))| {
+            let (marker, name) = match (is_colored, marker) {
+                (true, _) | (_, Marker::Braille) => (Marker::Braille, name.clone()),
+                (false, Marker::Custom(symbol)) => (*marker, format!("{symbol} {name}")),
+                (false, _) => (*marker, format!("• {name}")),
+            };
+            let set = Dataset::default().name(name).data(points).marker(marker);
+            set.graph_type(GraphType::Line)
+                .style(Style::new().fg(*color))
+        });
+    let Some([[first, last], [least, most]]) = bounds(curves) else {
+        return "no step has been made yet".to_owned();
+    };
+    let area = Rect::new(0, 0, width, height);
+    let mut buffer = Buffer::empty(area);
+    Chart::new(sets.collect())
+        .x_axis(
+            Axis::default()
+                .bounds([first, last])
+                .labels([format!("{first:.0}"), format!("{last:.0}")]),
+        )
+        .y_axis(
+            Axis::default()
+                .bounds([least, most])
+                .labels([number(least), number(most)]),
+        )
+        .hidden_legend_constraints((Constraint::Ratio(2, 3), Constraint::Ratio(2, 3)))
+        .render(area, &mut buffer);
+    text(&buffer, is_colored)
+}
+
+/// The ranges of the steps and of the values; `None` without a point.
+fn bounds(curves: &[Curve]) -> Option<[[f64; 2]; 2]> {
+    let range = |of: fn(&(f64, f64)) -> f64| {
+        let values = || curves.iter().flat_map(|(_, points)| points).map(of);
+        let (least, most) = (values().reduce(f64::min)?, values().reduce(f64::max)?);
+        // One value has no range.
+        let margin = if least < most {
+            0.0
+        } else {
+            0.1 * least.abs().max(0.1)
+        };
+        Some([least - margin, most + margin])
+    };
+    Some([range(|point| point.0)?, range(|point| point.1)?])
+}
+
+/// A number in a few digits, however small.
+pub(crate) fn number(value: f64) -> String {
+    match value.abs() {
+        0.001..10_000.0 => format!("{value:.4}"),
+        0.0 => "0".to_owned(),
+        _ => format!("{value:.2e}"),
+    }
+}
+
+fn text(buffer: &Buffer, is_colored: bool) -> String {
+    let code = |color: Color| match color {
+        Color::Red => 31,
+        Color::Green => 32,
+        Color::Yellow => 33,
+        Color::Magenta => 35,
+        Color::Cyan => 36,
+        _ => 0,
+    };
+    let mut lines = Vec::new();
+    for y in 0..buffer.area.height {
+        let (mut line, mut last) = (String::new(), 0);
+        for x in 0..buffer.area.width {
+            let cell = &buffer[(x, y)];
+            let now = code(cell.fg);
+            if is_colored && now != last {
+                line.push_str(&format!("\x1b[{now}m"));
+                last = now;
+            }
+            line.push_str(cell.symbol());
+        }
+        let end = if last == 0 { "" } else { "\x1b[0m" };
+        lines.push(line.trim_end().to_owned() + end);
+    }
+    lines.join("\n")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn curves_fit_where_they_are_drawn_and_are_told_apart_without_colours() {
+        let falls = (0..100).map(|step| (f64::from(step), 1.0 / f64::from(step + 1)));
+        let curves = [
+            ("a".to_owned(), falls.collect::<Vec<_>>()),
+            ("b".to_owned(), vec![(0.0, 0.5), (99.0, 0.5)]),
+        ];
+        let drawn = draw(&curves, (60, 12), false);
+        let lines: Vec<&str> = drawn.lines().collect();
+        assert_eq!(lines.len(), 12);
+        assert!(
+            lines.iter().all(|line| line.chars().count() <= 60),
+            "{drawn}"
+        );
+        assert!(drawn.contains('•') && drawn.contains("1.0000"), "{drawn}");
+        assert!(!drawn.contains('\x1b'));
+        assert!(draw(&curves, (60, 12), true).contains("\x1b[36m"));
+        assert_eq!(draw(&[], (60, 12), true), "no step has been made yet");
+        let one = [("a".to_owned(), vec![(1.0, 2.0)])];
+        assert!(draw(&one, (60, 12), false).contains("2.2"));
+    }
+}

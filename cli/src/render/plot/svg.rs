@@ -1,0 +1,130 @@
+//! Curves as a picture.
+
+use super::{Curve, bounds};
+use crate::render::output::plain;
+
+/// The edges of the curves' area, from the lowest value to the highest.
+const ACROSS: [f64; 2] = [70.0, 770.0];
+const UP: [f64; 2] = [380.0, 20.0];
+const COLORS: [&str; 7] = [
+    "#0072b2", "#d55e00", "#009e73", "#cc79a7", "#e69f00", "#56b4e9", "#000000",
+];
+const DASHES: [&str; 3] = ["none", "6 3", "2 2"];
+
+pub(crate) fn draw(curves: &[Curve]) -> String {
+    let [steps, values] = bounds(curves).unwrap_or([[0.0, 1.0]; 2]);
+    let place = |value: f64, [least, most]: [f64; 2], [from, to]: [f64; 2]| {
+        from + (to - from) * (value - least) / (most - least)
+    };
+    let ([left, right], [bottom, top], height) = (ACROSS, UP, 440 + 20 * curves.len());
+    let text = |x: f64, y: f64, anchor: &str, text: &str| {
+        let text = plain(text)
+            .replace('&', "&amp;")
+            .replace('<', "&lt;")
+            .replace('>', "&gt;");
+        format!(r#"<text x="{x:.1}" y="{y:.1}" dy="4" text-anchor="{anchor}">{text}</text>"#)
+    };
+    let mut parts = vec![
+        format!(
+            r#"<svg xmlns="http://www.w3.org/2000/svg" width="800" height="{height}" viewBox="0 0 800 {height}" font-family="sans-serif" font-size="13">"#
+        ),
+        r#"<rect width="100%" height="100%" fill="white"/>"#.to_owned(),
+        format!(r#"<path d="M{left} {top}V{bottom}H{right}" fill="none" stroke="gray"/>"#),
+        text((left + right) / 2.0, bottom + 36.0, "middle", "step"),
+    ];
+    for (step, label) in ticks(steps) {
+        parts.push(text(
+            place(step, steps, ACROSS),
+            bottom + 16.0,
+            "middle",
+            &label,
+        ));
+    }
+    for (value, label) in ticks(values) {
+        let y = place(value, values, UP);
+        parts.push(format!(
+            r#"<path d="M{left} {y:.1}H{right}" stroke="gainsboro"/>"#
+        ));
+        parts.push(text(left - 8.0, y, "end", &label));
+    }
+    for (number, (name, points)) in curves.iter().enumerate() {
+        let (color, dashes) = (
+            COLORS[number % COLORS.len()],
+            DASHES[number / COLORS.len() % DASHES.len()],
+        );
+        let look = format!(
+            r#"fill="none" stroke="{color}" stroke-dasharray="{dashes}" stroke-linecap="round""#
+        );
+        let line = extremes(points).map(|(step, value)| {
+            format!(
+                "{:.1},{:.1}",
+                place(step, steps, ACROSS),
+                place(value, values, UP)
+            )
+        });
+        let (line, width) = (
+            line.collect::<Vec<_>>().join(" "),
+            if points.len() == 1 { 8.0 } else { 1.5 },
+        );
+        parts.push(format!(
+            r#"<polyline points="{line}" stroke-width="{width}" {look}/>"#
+        ));
+        let y = bottom + 60.0 + 20.0 * number as f64;
+        parts.push(format!(
+            r#"<path d="M{left} {y}h24" stroke-width="2" {look}/>"#
+        ));
+        parts.push(text(left + 32.0, y, "start", name));
+    }
+    parts.join("\n") + "\n</svg>"
+}
+
+/// The lowest and the highest point of each pixel across: a spike stays, however long the run.
+fn extremes(points: &[(f64, f64)]) -> impl Iterator<Item = (f64, f64)> {
+    points
+        .chunks(
+            points
+                .len()
+                .div_ceil((ACROSS[1] - ACROSS[0]) as usize)
+                .max(1),
+        )
+        .flat_map(|part| {
+            let order = |one: &&(f64, f64), other: &&(f64, f64)| one.1.total_cmp(&other.1);
+            [part.iter().min_by(order), part.iter().max_by(order)]
+                .into_iter()
+                .flatten()
+                .copied()
+        })
+}
+
+/// A few round numbers in a range, with their labels.
+fn ticks([least, most]: [f64; 2]) -> impl Iterator<Item = (f64, String)> {
+    let rough = (most - least) / 8.0;
+    let power = 10_f64.powf(rough.log10().floor());
+    let gap = [1.0, 2.0, 5.0]
+        .map(|factor| factor * power)
+        .into_iter()
+        .find(|gap| *gap >= rough)
+        .unwrap_or(10.0 * power);
+    let digits = (-gap.log10().floor()).max(0.0) as usize;
+    let all = (0..10).map(move |number| ((least / gap).ceil() + f64::from(number)) * gap);
+    all.filter(move |value| *value <= most)
+        .map(move |value| match format!("{value:.digits$}") {
+            label if label.len() > 8 => (value, format!("{value:.2e}")),
+            label => (value, label),
+        })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_long_run_is_a_small_picture_with_its_spike_and_a_name_stays_text() {
+        let points = (0..=100_000).map(|step| (f64::from(step), f64::from(step == 50_000)));
+        let drawn = draw(&[("<b>&".to_owned(), points.collect())]);
+        assert!(drawn.len() < 30_000);
+        for part in ["420.0,20.0", ">&lt;b&gt;&amp;<", ">0.6<", ">80000<"] {
+            assert!(drawn.contains(part), "{part}");
+        }
+    }
+}
