@@ -231,7 +231,7 @@ impl WorldWatch {
     /// Records that a rank closed the world, and which parts of the job's state it holds.
     ///
     /// # Errors
-    /// Returns an error if the report is malformed. The rank is then not marked as closed.
+    /// Returns an error if the report is malformed. Nothing is recorded in that case.
     pub fn record_closed(
         &mut self,
         rank: RankId,
@@ -239,8 +239,7 @@ impl WorldWatch {
         now_ms: u64,
     ) -> Result<(), BadMessage> {
         let holdings = closed.holdings.unwrap_or_default();
-        self.watch
-            .record_program_exit(rank, closed.program_exit_code);
+        let program_exit_code = closed.program_exit_code;
         // The reason for a pause applies to the whole world, so it does not name the rank.
         let why = if closed.paused {
             closed.reason
@@ -259,6 +258,7 @@ impl WorldWatch {
             kept: convert::runs(holdings.kept)?,
             is_whole: !holdings.partial,
         };
+        self.watch.record_program_exit(rank, program_exit_code);
         self.watch.closing_since_ms.get_or_insert(now_ms);
         self.watch.closed.insert(rank, closed);
         Ok(())
