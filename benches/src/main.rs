@@ -21,8 +21,9 @@ mod overhead;
 mod peers;
 mod run;
 
-use std::path::PathBuf;
 use std::process::ExitCode;
+
+use crate::run::muster;
 
 const USAGE: &str = "usage: cargo run --release -p muster-bench -- overhead [ROUNDS=5] \
 | faults [STEPS=200] [\"0.3 s\" | \"2 s\"] | pause [KILLS=50] \
@@ -82,18 +83,4 @@ fn measure(arguments: &[&str]) -> Option<Result<String, String>> {
         }
         _ => return None,
     })
-}
-
-/// Returns the path of the `muster` binary, which must be in the same directory as this one.
-fn muster() -> Result<PathBuf, String> {
-    let bench_exe = std::env::current_exe().map_err(|error| error.to_string())?;
-    let muster = bench_exe.with_file_name("muster");
-    if muster.exists() {
-        Ok(muster)
-    } else {
-        Err(format!(
-            "{} does not exist; build it first: cargo build --release -p muster",
-            muster.display()
-        ))
-    }
 }

@@ -7,14 +7,14 @@ mod steps;
 use std::process::{Command, Stdio};
 
 pub(crate) use self::reductions::{RANK, rank};
-use crate::run::median;
+use crate::run::{median, muster};
 
 /// The directory with the benchmark programs for the other frameworks.
 const FOLDER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/peers");
 
 /// Returns both tables, or only the one named `only`. Returns `None` if that name is unknown.
 pub(crate) fn run(num_rounds: usize, only: Option<&str>) -> Option<Result<String, String>> {
-    let steps = || steps::run(&crate::muster()?, num_rounds);
+    let steps = || steps::run(&muster()?, num_rounds);
     match only {
         None => Some(
             reductions::run(num_rounds).and_then(|first| Ok(format!("{first}\n\n{}", steps()?))),

@@ -176,3 +176,17 @@ pub(crate) fn median(values: impl Iterator<Item = f64>) -> f64 {
     values.sort_by(f64::total_cmp);
     values.get(values.len() / 2).copied().unwrap_or(f64::NAN)
 }
+
+/// Returns the path of the `muster` binary, which must be in the same directory as this one.
+pub(crate) fn muster() -> Result<PathBuf, String> {
+    let bench_exe = std::env::current_exe().map_err(|error| error.to_string())?;
+    let muster = bench_exe.with_file_name("muster");
+    if muster.exists() {
+        Ok(muster)
+    } else {
+        Err(format!(
+            "{} does not exist; build it first: cargo build --release -p muster",
+            muster.display()
+        ))
+    }
+}

@@ -1,16 +1,13 @@
-//! Which crate may import which: compares the tables of `ARCHITECTURE.md` with the manifests.
+//! Checks the allowed imports: compares the tables of `ARCHITECTURE.md` with the manifests.
 
-#![allow(
-    clippy::unwrap_used,
-    reason = "a test that cannot go on fails, and says where"
-)]
+#![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use cargo_metadata::{Dependency, DependencyKind, MetadataCommand, Package};
 
-/// The crates that decide and do not act. Their tests keep away from quarantined dependencies, too.
+/// The crates without IO. Even their tests must not use the isolated dependencies.
 const PURE: [&str; 5] = [
     "cluster",
     "consensus",
@@ -19,10 +16,10 @@ const PURE: [&str; 5] = [
     "rank-engine",
 ];
 
-/// The rows of the table under `heading`'s section whose first column is named `first`.
+/// Returns the rows of the import table whose first column is named `first`.
 fn table(text: &str, first: &str) -> BTreeMap<String, BTreeSet<String>> {
     let (_, section) = text
-        .split_once("\n## Who may import whom\n")
+        .split_once("\n## Allowed imports\n")
         .expect("ARCHITECTURE.md has the section");
     let section = section.split("\n## ").next().unwrap_or_default();
     let head = format!("| {first} |");
@@ -34,9 +31,7 @@ fn table(text: &str, first: &str) -> BTreeMap<String, BTreeSet<String>> {
     let cells = |row: &str| -> (String, BTreeSet<String>) {
         let mut cells = row.trim_matches('|').split('|').map(str::trim);
         let (name, list) = (cells.next().unwrap(), cells.next().unwrap());
-        let list = list
-            .split(", ")
-            .filter(|one| !["nothing of ours", "nobody yet"].contains(one));
+        let list = list.split(", ").filter(|one| *one != "none");
         (name.to_owned(), list.map(str::to_owned).collect())
     };
     rows.map(cells).collect()
@@ -57,7 +52,7 @@ fn packages() -> Vec<Package> {
     command.exec().expect("run `cargo metadata`").packages
 }
 
-/// The name of one of our crates in the table; `None` for others' crates.
+/// Returns the name of a workspace crate in the table, or `None` for a third-party crate.
 fn short(package: &str) -> Option<&str> {
     if package == "muster" {
         Some("cli")
@@ -71,7 +66,7 @@ fn is_linked(dependency: &Dependency) -> bool {
 }
 
 #[test]
-fn our_crates_import_each_other_as_the_table_says() {
+fn workspace_imports_match_the_table() {
     let allowed = table(&architecture(), "crate");
     let packages = packages();
     let ours: BTreeMap<String, BTreeSet<String>> = packages
@@ -92,19 +87,19 @@ fn our_crates_import_each_other_as_the_table_says() {
     let (rows, crates): (Vec<_>, Vec<_>) = (allowed.keys().collect(), ours.keys().collect());
     assert_eq!(rows, crates, "the table has a row for each crate");
     for (name, imports) in &ours {
-        let beyond: Vec<_> = imports.difference(&allowed[name]).collect();
+        let forbidden: Vec<_> = imports.difference(&allowed[name]).collect();
         assert!(
-            beyond.is_empty(),
-            "{name} imports {beyond:?}; the table of ARCHITECTURE.md allows {:?}",
+            forbidden.is_empty(),
+            "{name} imports {forbidden:?}; the table of ARCHITECTURE.md allows {:?}",
             allowed[name]
         );
     }
 }
 
 #[test]
-fn awkward_dependencies_stay_in_their_quarantine() {
-    let quarantines = table(&architecture(), "dependency");
-    let known: Vec<_> = quarantines.keys().map(String::as_str).collect();
+fn isolated_dependencies_are_imported_only_where_allowed() {
+    let isolated = table(&architecture(), "dependency");
+    let known: Vec<_> = isolated.keys().map(String::as_str).collect();
     assert_eq!(
         known,
         [
@@ -122,7 +117,7 @@ fn awkward_dependencies_stay_in_their_quarantine() {
             .expect("our packages are named muster-*")
             .to_owned();
         for dependency in &package.dependencies {
-            let Some((guarded, _)) = quarantines.get_key_value(&dependency.name) else {
+            let Some((guarded, _)) = isolated.get_key_value(&dependency.name) else {
                 continue;
             };
             if is_linked(dependency) || PURE.contains(&name.as_str()) {
@@ -130,11 +125,11 @@ fn awkward_dependencies_stay_in_their_quarantine() {
             }
         }
     }
-    for (dependency, allowed) in &quarantines {
+    for (dependency, allowed) in &isolated {
         let found = importers
             .get(dependency.as_str())
             .cloned()
             .unwrap_or_default();
-        assert_eq!(&found, allowed, "who imports {dependency}");
+        assert_eq!(&found, allowed, "the importers of {dependency}");
     }
 }

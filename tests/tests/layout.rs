@@ -1,0 +1,228 @@
+//! Checks that no import cycle among a crate's source files has more than three files, except
+//! for the listed registries.
+//!
+//! A file imports another if its non-test code names an item that the other file defines.
+//! Re-exports are resolved to the defining file, and `mod` declarations do not count.
+
+#![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+
+use cargo_metadata::MetadataCommand;
+use syn::visit::{self, Visit};
+use syn::{Attribute, Item, UseTree, Visibility};
+
+const MAX_CYCLE_FILES: usize = 3;
+
+/// Files that list implementations, each of which names the list's type.
+const REGISTRIES: [&str; 1] = ["ml/data/src/formats.rs"];
+
+/// A path such as `crate::plan::Wait`, or a module's position in its crate.
+type Segments = Vec<String>;
+
+#[derive(Default)]
+struct Module {
+    file: PathBuf,
+    children: Vec<String>,
+    /// The target of each name that a `use` item introduces.
+    aliases: BTreeMap<String, Segments>,
+    /// The paths that the code names. A re-export counts only if the code uses its name.
+    paths: Vec<Segments>,
+}
+
+fn is_test_only(attributes: &[Attribute]) -> bool {
+    let conditions = attributes.iter().filter(|one| one.path().is_ident("cfg"));
+    conditions
+        .filter_map(|one| one.meta.require_list().ok())
+        .any(|list| {
+            list.tokens.to_string() == "test" || list.tokens.to_string().starts_with("all (test")
+        })
+}
+
+impl Module {
+    fn add_use(&mut self, tree: &UseTree, mut path: Segments, is_reexport: bool) {
+        let (target, name) = match tree {
+            UseTree::Path(inner) => {
+                path.push(inner.ident.to_string());
+                return self.add_use(&inner.tree, path, is_reexport);
+            }
+            UseTree::Group(group) => {
+                for tree in &group.items {
+                    self.add_use(tree, path.clone(), is_reexport);
+                }
+                return;
+            }
+            UseTree::Glob(_) => ("*".to_owned(), None),
+            UseTree::Name(name) => (name.ident.to_string(), None),
+            UseTree::Rename(rename) => (rename.ident.to_string(), Some(rename.rename.to_string())),
+        };
+        if target != "self" {
+            path.push(target);
+        }
+        if !is_reexport {
+            self.paths.push(path.clone());
+        }
+        let name = name.unwrap_or_else(|| path.last().unwrap().clone());
+        self.aliases.insert(name, path);
+    }
+}
+
+impl Visit<'_> for Module {
+    fn visit_item(&mut self, item: &Item) {
+        match item {
+            Item::Mod(syn::ItemMod { attrs, .. })
+            | Item::Use(syn::ItemUse { attrs, .. })
+            | Item::Fn(syn::ItemFn { attrs, .. })
+            | Item::Impl(syn::ItemImpl { attrs, .. })
+                if is_test_only(attrs) => {}
+            Item::Mod(module) if module.content.is_none() => {
+                self.children.push(module.ident.to_string())
+            }
+            Item::Use(item) => {
+                let is_reexport = !matches!(item.vis, Visibility::Inherited);
+                self.add_use(&item.tree, Vec::new(), is_reexport);
+            }
+            _ => visit::visit_item(self, item),
+        }
+    }
+
+    fn visit_visibility(&mut self, _: &Visibility) {}
+
+    fn visit_path(&mut self, path: &syn::Path) {
+        self.paths.push(
+            path.segments
+                .iter()
+                .map(|one| one.ident.to_string())
+                .collect(),
+        );
+        visit::visit_path(self, path);
+    }
+}
+
+/// The modules of one crate.
+struct Crate(BTreeMap<Segments, Module>);
+
+impl Crate {
+    fn read(root: &Path) -> Self {
+        let mut modules = BTreeMap::new();
+        let mut pending = vec![(Vec::new(), root.to_owned())];
+        while let Some((position, file)) = pending.pop() {
+            let mut module = Module::default();
+            module.visit_file(&syn::parse_file(&std::fs::read_to_string(&file).unwrap()).unwrap());
+            for child in &module.children {
+                let position = [&position[..], std::slice::from_ref(child)].concat();
+                let file = root.with_file_name(format!("{}.rs", position.join("/")));
+                // A module with a `#[path]` attribute is elsewhere.
+                if file.exists() {
+                    pending.push((position, file));
+                }
+            }
+            modules.insert(position, Module { file, ..module });
+        }
+        Self(modules)
+    }
+
+    /// Returns the module that defines the item at `path`, or `None` if the path is a module or
+    /// leaves the crate.
+    fn resolve(&self, from: &[String], path: &[String]) -> Option<Segments> {
+        let mut position = from.to_vec();
+        for (index, segment) in path.iter().enumerate() {
+            let child = [&position[..], std::slice::from_ref(segment)].concat();
+            let alias = self.0[&position].aliases.get(segment);
+            match (segment.as_str(), alias) {
+                ("crate", _) => position.clear(),
+                ("super", _) => drop(position.pop()),
+                ("self", _) => {}
+                _ if self.0.contains_key(&child) => position = child,
+                (_, Some(alias)) if alias[0] != *segment => {
+                    return self.resolve(&position, &[alias, &path[index + 1..]].concat());
+                }
+                _ => return (index > 0).then_some(position),
+            }
+        }
+        None
+    }
+
+    /// Returns the sets of files that all import each other, directly or indirectly.
+    fn cycles(&self) -> BTreeSet<Vec<&Path>> {
+        let imports = |(from, module): (&Segments, &Module)| {
+            let targets = module
+                .paths
+                .iter()
+                .filter_map(|path| self.resolve(from, path));
+            (from.clone(), targets.collect::<BTreeSet<_>>())
+        };
+        let mut reach: BTreeMap<_, _> = self.0.iter().map(imports).collect();
+        // Warshall's transitive closure.
+        for via in self.0.keys() {
+            let further = reach[via].clone();
+            for targets in reach.values_mut().filter(|targets| targets.contains(via)) {
+                targets.extend(further.iter().cloned());
+            }
+        }
+        let cycle = |(from, targets): (&Segments, &BTreeSet<Segments>)| {
+            let members = targets.iter().filter(|to| reach[*to].contains(from));
+            members
+                .map(|to| self.0[to].file.as_path())
+                .collect::<Vec<_>>()
+        };
+        reach
+            .iter()
+            .map(cycle)
+            .filter(|files| files.len() > 1)
+            .collect()
+    }
+}
+
+#[test]
+fn import_cycles_are_small() {
+    let manifest = Path::new(env!("CARGO_MANIFEST_DIR")).join("../Cargo.toml");
+    let mut command = MetadataCommand::new();
+    command
+        .manifest_path(manifest)
+        .no_deps()
+        .other_options(["--offline".to_owned()]);
+    let packages = command.exec().unwrap().packages;
+    let targets = packages.iter().flat_map(|package| &package.targets);
+    let mut large = Vec::new();
+    for target in targets.filter(|target| target.is_lib() || target.is_bin()) {
+        for files in Crate::read(target.src_path.as_std_path()).cycles() {
+            let is_registry = |registry: &&str| {
+                // Only the list and its direct members may take part.
+                let members = Path::new(registry).with_extension("");
+                let belongs = |file: &&Path| {
+                    file.ends_with(registry) || file.parent().unwrap().ends_with(&members)
+                };
+                files.iter().all(belongs)
+            };
+            if files.len() > MAX_CYCLE_FILES && !REGISTRIES.iter().any(is_registry) {
+                large.push(format!("{files:#?}"));
+            }
+        }
+    }
+    assert!(
+        large.is_empty(),
+        "move the items that these files share into a leaf module:\n{}",
+        large.join("\n")
+    );
+}
+
+#[test]
+fn cycle_through_a_reexport_is_found() {
+    let folder = tempfile::tempdir().unwrap();
+    for (name, text) in [
+        ("lib.rs", "mod a; mod b; mod c; pub use b::B;"),
+        ("a.rs", "use crate::B; pub struct A(B);"),
+        (
+            "b.rs",
+            "pub struct B(Box<super::a::A>); #[cfg(test)] use crate::c::C;",
+        ),
+        ("c.rs", "use crate::a; pub struct C(a::A);"),
+    ] {
+        std::fs::write(folder.path().join(name), text).unwrap();
+    }
+    let expected = ["a.rs", "b.rs"].map(|name| folder.path().join(name));
+    let found = Crate::read(&folder.path().join("lib.rs"));
+    assert_eq!(Vec::from_iter(found.cycles()), [expected]);
+}
