@@ -1,4 +1,4 @@
-//! The requests of clients, which are sent again until a coordinator answers.
+//! Simulated clients, which retry each request until a coordinator answers.
 
 use muster_cluster::apply::Effect;
 use muster_cluster::command::Command;
@@ -10,14 +10,14 @@ use super::cluster::Sim;
 use super::faults::Profile;
 use super::job;
 use super::model::{CHECKPOINT_EVERY, CHECKPOINT_KEEP, NUM_SHARDS, PATIENCE, TOTAL_STEPS};
-use super::net::{MS, Node, SECOND, Timer, seat_place};
+use super::net::{MS, Node, SECOND, Timer, seat_host};
 use super::worker::name;
 
-/// The number of the clients' place among the hosts that can be cut off.
+/// The host number of the clients, used to cut their network links.
 pub(super) const CLIENTS: u32 = 2_000;
 
 pub(super) fn job_name() -> JobName {
-    JobName::new("sim").expect("a name")
+    JobName::new("sim").expect("the job name is valid")
 }
 
 fn submission(profile: &Profile) -> Command {
@@ -28,7 +28,7 @@ fn submission(profile: &Profile) -> Command {
         .stages()
         .map(|stages| format!("stages = {stages}"))
         .unwrap_or_default();
-    let patience = if profile.ends_early {
+    let patience = if profile.stops_early {
         &format!("\npatience = {PATIENCE}")
     } else {
         ""
@@ -54,18 +54,18 @@ fn submission(profile: &Profile) -> Command {
     Command::submit(job::submission(&text))
 }
 
-/// A client's request that is not answered yet.
+/// A client request that has not been answered yet.
 #[derive(Debug)]
 pub(super) struct PendingRequest {
     command: Command,
-    /// The seat of the coordinator that is asked next.
+    /// The seat (address slot) of the coordinator to try next.
     seat: u32,
     num_answers: u32,
 }
 
 impl Sim {
     fn request(&mut self, command: Command) {
-        // A client that changes its mind does not repeat its older request.
+        // A new request cancels the retries of an older one that it supersedes.
         self.requests
             .retain(|_, older| match (&older.command, &command) {
                 (Command::Drain { worker: one, .. }, Command::Drain { worker: other, .. }) => {
@@ -76,7 +76,7 @@ impl Sim {
             });
         self.num_requests += 1;
         self.env.log(format_args!(
-            "-- ask {}: {}",
+            "-- request {}: {}",
             self.num_requests,
             brief(&command)
         ));
@@ -92,7 +92,7 @@ impl Sim {
             .timer_between(Node::Outside, (MS, 10 * MS), timer);
     }
 
-    /// Sends a request to the next coordinator, under the same number.
+    /// Sends a request to the next coordinator. Retries reuse the request number.
     pub(super) fn ask(&mut self, number: u64) {
         let seats = self.control.seats();
         let Some(pending) = self.requests.get_mut(&number) else {
@@ -105,7 +105,7 @@ impl Sim {
         self.env
             .net
             .timer(Node::Outside, SECOND, Timer::Ask(number));
-        let is_cut = self.env.net.is_cut([CLIENTS, seat_place(seat)]);
+        let is_cut = self.env.net.is_cut([CLIENTS, seat_host(seat)]);
         let node = self.env.at(seat).filter(|_| !is_cut);
         if let Some(node @ Node::Coordinator { id, .. }) = node
             && !self.env.net.is_paused(node)
@@ -133,7 +133,7 @@ impl Sim {
             return;
         };
         pending.num_answers += 1;
-        // Some answers are lost, and the client asks again.
+        // Drop some replies so that the client has to retry.
         let is_lost = self.control.is_group() && self.control.rng.chance(10);
         if is_lost && pending.num_answers < 3 {
             return;
@@ -149,8 +149,8 @@ impl Sim {
                     | Effect::AlreadyRunning { .. }
                     | Effect::AlreadyFinished { .. })
             ) {
-                let violation = format!("the submission was answered with {answer:?}");
-                self.env.oracle.blame(violation);
+                let violation = format!("unexpected reply to the submission: {answer:?}");
+                self.env.oracle.add_violation(violation);
             }
         }
     }
@@ -166,7 +166,7 @@ impl Sim {
     }
 
     pub(super) fn drain(&mut self, host: u32, drains: bool) {
-        let worker = WorkerName::new(&name(host)).expect("a name");
+        let worker = WorkerName::new(&name(host)).expect("the worker name is valid");
         self.request(Command::Drain { worker, drains });
     }
 

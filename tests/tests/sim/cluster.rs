@@ -1,5 +1,5 @@
-//! The whole cluster on one thread: its processes, the loop of events, and the checks at the end.
-//! Faults are in `faults`, requests of clients in `clients`.
+//! The simulated cluster: its processes, the event loop and the final checks, all on one thread.
+//! Fault injection is in `faults`, and client requests are in `clients`.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,15 +21,15 @@ use super::rank::Rank;
 use super::rng::Rng;
 use super::worker::Worker;
 
-/// How long a cluster may take to finish its job after the last fault; and where parameters are divided, so that ranks
-/// talk in each section of each step.
-const CALM: Time = 30 * SECOND;
-const CALM_DIVIDED: Time = 90 * SECOND;
+/// Time allowed for the job to complete after the last fault. A partitioned model gets longer,
+/// because its ranks communicate in every section of every step.
+const COMPLETION_TIMEOUT: Time = 30 * SECOND;
+const PARTITIONED_COMPLETION_TIMEOUT: Time = 90 * SECOND;
 
-/// How long the processes of a finished job may take to end.
-const END: Time = 15 * SECOND;
+/// Time allowed for the processes of a finished job to exit.
+const SHUTDOWN_TIMEOUT: Time = 15 * SECOND;
 
-/// The most events of a run; no seed comes near this number.
+/// The maximum number of events in a run. No seed comes close to it.
 const MAX_EVENTS: u64 = 3_000_000;
 
 pub(super) struct Sim {
@@ -38,51 +38,55 @@ pub(super) struct Sim {
     pub(super) profile: Profile,
     pub(super) control: ControlPlane,
     pub(super) workers: BTreeMap<u32, Worker>,
-    /// By host: how often its worker was started, and how many devices it has.
+    /// For each host, the number of times its worker was started and its device count.
     lives: BTreeMap<u32, (u64, u32)>,
     pub(super) ranks: BTreeMap<u32, Rank>,
-    /// Processes whose machine vanished: nothing refuses what is sent to them.
+    /// Processes whose machine crashed. Connections to them hang instead of being refused.
     pub(super) vanished: BTreeSet<Node>,
     pub(super) requests: BTreeMap<u64, PendingRequest>,
     pub(super) num_requests: u64,
     pub(super) armed: Vec<Armed>,
-    pub(super) calm_since: Option<Time>,
+    pub(super) faults_stopped_at: Option<Time>,
     pub(super) completed_at: Option<Time>,
-    /// The index of the last entry whose state was checked.
+    /// The index of the last log entry after which the state was checked.
     observed: u64,
-    /// By coordinator: the index up to which its state was compared with that of others.
+    /// For each coordinator, the log index up to which its state was compared with the others'.
     checked: BTreeMap<u64, u64>,
     pub(super) is_submitting: bool,
     committed: Option<u64>,
 }
 
-/// How a run ended.
+/// The outcome of a run.
 #[derive(Debug)]
 pub(crate) struct Report {
     pub(crate) violation: Option<String>,
-    /// The log; where there was a violation, also the state of all processes at the end.
+    /// The log, followed by the final state of every process if an invariant was violated.
     pub(crate) log: Vec<String>,
     pub(crate) counts: Counts,
     pub(crate) took: Time,
     pub(crate) num_events: u64,
 }
 
-/// Runs a seed to its end.
+/// Runs the simulation for one seed to completion.
 ///
-/// `size` is the number of coordinators; the seed draws it where it is not given.
+/// `size` is the number of coordinators. If it is `None`, it is derived from the seed.
 pub(crate) fn run(seed: u64, size: Option<u64>, bug: PlantedBug, is_logged: bool) -> Report {
     let mut sim = Sim::new(seed, size, bug, is_logged);
     let mut num_events = 0;
     while sim.env.oracle.violation().is_none() && !sim.is_finished() {
         num_events += 1;
         let Some((node, event)) = sim.env.net.next() else {
-            sim.env.oracle.blame("nothing happens any more".to_owned());
+            sim.env
+                .oracle
+                .add_violation("the event queue is empty".to_owned());
             break;
         };
         sim.dispatch(node, event);
-        sim.after();
+        sim.process_effects();
         if num_events > MAX_EVENTS {
-            sim.env.oracle.blame("it never ends".to_owned());
+            sim.env
+                .oracle
+                .add_violation("the run exceeded the event limit".to_owned());
         }
         sim.check_time();
     }
@@ -92,9 +96,9 @@ pub(crate) fn run(seed: u64, size: Option<u64>, bug: PlantedBug, is_logged: bool
 impl Sim {
     fn new(seed: u64, size: Option<u64>, bug: PlantedBug, is_logged: bool) -> Self {
         let mut rng = Rng::new(seed ^ 0xfa17);
-        let mut profile = Profile::of(&mut rng, bug.is_of_segments());
-        let may_be_divided = profile.redundancy != "full" && bug == PlantedBug::Nothing;
-        if may_be_divided && !seed.is_multiple_of(3) || bug == PlantedBug::ForgetSums {
+        let mut profile = Profile::of(&mut rng, bug.needs_segments());
+        let may_partition = profile.redundancy != "full" && bug == PlantedBug::Nothing;
+        if may_partition && !seed.is_multiple_of(3) || bug == PlantedBug::ForgetSums {
             profile.partition = match seed / 3 % 5 {
                 0 => Partition::Segments,
                 1 => Partition::Auto,
@@ -103,7 +107,7 @@ impl Sim {
                 _ => Partition::Stages(Some(4)),
             };
         }
-        profile.ends_early = seed % 4 == 3 && bug == PlantedBug::Nothing;
+        profile.stops_early = seed % 4 == 3 && bug == PlantedBug::Nothing;
         let control = ControlPlane::of(seed, size);
         let env = Env {
             net: Net::new(seed),
@@ -116,7 +120,7 @@ impl Sim {
             exits: Vec::new(),
             num_pids: 0,
             listening: BTreeMap::new(),
-            dark: BTreeSet::new(),
+            powered_off: BTreeSet::new(),
             log: is_logged.then(Vec::new),
         };
         let mut sim = Self {
@@ -131,7 +135,7 @@ impl Sim {
             requests: BTreeMap::new(),
             num_requests: 0,
             armed: Vec::new(),
-            calm_since: None,
+            faults_stopped_at: None,
             completed_at: None,
             observed: 0,
             checked: BTreeMap::new(),
@@ -140,15 +144,17 @@ impl Sim {
         };
         let profile = format!("{:?} {:?}", sim.profile, sim.control);
         sim.env.log(format_args!("{profile}"));
-        sim.found();
+        sim.bootstrap();
         for _ in 0..sim.profile.num_workers {
             sim.add_worker();
         }
         sim.submit();
         let first = sim.profile.first_fault;
-        sim.env.net.timer(Node::Outside, first, Timer::Disturb);
-        let calm = sim.profile.calm_after;
-        sim.env.net.timer(Node::Outside, calm, Timer::Calm);
+        sim.env.net.timer(Node::Outside, first, Timer::InjectFault);
+        let duration = sim.profile.fault_duration;
+        sim.env
+            .net
+            .timer(Node::Outside, duration, Timer::StopFaults);
         sim
     }
 
@@ -174,7 +180,7 @@ impl Sim {
         }
     }
 
-    /// Kills a worker's process; its ranks notice.
+    /// Kills a worker process. Its ranks see their connections close.
     pub(super) fn kill_worker(&mut self, host: u32, down: Time) {
         if let Some(worker) = self.workers.remove(&host) {
             self.env
@@ -185,7 +191,7 @@ impl Sim {
         }
     }
 
-    /// Makes a machine vanish with its processes, without a word to others.
+    /// Crashes a machine with all its processes. Peers are not notified.
     pub(super) fn crash_host(&mut self, host: u32, down: Time) {
         let Some(worker) = self.workers.remove(&host) else {
             return;
@@ -200,7 +206,7 @@ impl Sim {
         }
         for rank in pids.iter().filter_map(|pid| self.ranks.remove(pid)) {
             let process = ProcessId(rank.key.process);
-            self.env.oracle.segments.dies(process);
+            self.env.oracle.segments.record_exit(process);
         }
         let timer = Timer::Restart(worker.node());
         self.env.net.timer(Node::Outside, down, timer);
@@ -211,13 +217,13 @@ impl Sim {
         ranks.map(|rank| rank.pid).collect()
     }
 
-    pub(super) fn end_rank(&mut self, pid: u32, reason: &str) {
+    pub(super) fn terminate_rank(&mut self, pid: u32, reason: &str) {
         let Some(rank) = self.ranks.remove(&pid) else {
             return;
         };
-        self.env.log(format_args!("-- p{pid} ends: {reason}"));
+        self.env.log(format_args!("-- p{pid} exits: {reason}"));
         let process = ProcessId(rank.key.process);
-        self.env.oracle.segments.dies(process);
+        self.env.oracle.segments.record_exit(process);
         self.env.net.die(Node::Rank { pid });
         let worker = self.workers.get(&rank.host);
         if let Some(worker) = worker.filter(|worker| worker.life == rank.life) {
@@ -255,7 +261,7 @@ impl Sim {
         }
     }
 
-    /// Refuses a connection to a process that does not run, as its machine does unless it has vanished.
+    /// Refuses a connection to a process that is not running, unless its machine has crashed.
     fn refuse(&mut self, node: Node, event: &Event) {
         if let Event::Message { stream, message } = event
             && !self.vanished.contains(&node)
@@ -275,8 +281,8 @@ impl Sim {
     fn outside(&mut self, event: Event) {
         let Event::Timer(timer) = event else { return };
         match timer {
-            Timer::Disturb => self.disturb(),
-            Timer::Calm => self.calm(),
+            Timer::InjectFault => self.inject_next_fault(),
+            Timer::StopFaults => self.stop_faults(),
             Timer::Resume(node) => {
                 self.env.log(format_args!("-- resume {node:?}"));
                 self.env.net.resume(node);
@@ -284,25 +290,25 @@ impl Sim {
             Timer::Restart(Node::Coordinator { id, .. }) => self.start_coordinator(id),
             Timer::Restart(Node::Worker { host, .. }) => self.start_worker(host),
             Timer::Ask(number) => self.ask(number),
-            Timer::Kill(Node::Rank { pid }) => self.end_rank(pid, "signal 9"),
+            Timer::Kill(Node::Rank { pid }) => self.terminate_rank(pid, "signal 9"),
             Timer::Later(Later::Submit) => self.submit(),
             Timer::Later(Later::Undrain(host)) => self.drain(host, false),
             Timer::Later(Later::Rescale) => self.scale(self.profile.max),
-            Timer::DisturbGroup => self.disturb_group(),
+            Timer::InjectGroupFault => self.inject_next_group_fault(),
             Timer::Operate => self.operate(),
             Timer::Read => self.read(),
             _ => {}
         }
     }
 
-    /// Carries out what follows at once from the last event.
-    fn after(&mut self) {
+    /// Applies the immediate consequences of the last event.
+    fn process_effects(&mut self) {
         for spawn in std::mem::take(&mut self.env.spawns) {
             let rank = Rank::new(spawn.pid, spawn.host, spawn.life, spawn.key, &mut self.env);
             self.ranks.insert(spawn.pid, rank);
         }
         for (pid, reason) in std::mem::take(&mut self.env.exits) {
-            self.end_rank(pid, &reason);
+            self.terminate_rank(pid, &reason);
         }
         for (point, node) in std::mem::take(&mut self.env.points) {
             self.reached(point, node);
@@ -318,12 +324,12 @@ impl Sim {
         self.control.leader()?.machine.job(&job_name())
     }
 
-    /// Checks a coordinator's state, if no coordinator had applied that much before.
+    /// Checks a coordinator's state if it has applied more entries than any coordinator before.
     pub(super) fn observe(&mut self, id: u64) {
         let Some(host) = self.control.host(id) else {
             return;
         };
-        // A job changes by entries alone, and one that is over is decoded by each look at it.
+        // Only log entries change a job, and inspecting a finished job decodes it each time.
         let applied = host.applied();
         if self.checked.insert(id, applied) == Some(applied) {
             return;
@@ -362,7 +368,7 @@ impl Sim {
         }
     }
 
-    /// Notices the end of the job, by the leader's state.
+    /// Detects from the leader's state that the job has ended.
     fn check_end(&mut self) {
         if self.completed_at.is_some() {
             return;
@@ -376,7 +382,7 @@ impl Sim {
             Some(OutcomeKind::Completed) => {
                 self.completed_at = Some(self.env.net.now);
                 self.check_segments();
-                self.calm();
+                self.stop_faults();
             }
             Some(_) if !self.is_submitting => {
                 self.is_submitting = true;
@@ -388,7 +394,7 @@ impl Sim {
         }
     }
 
-    /// Checks at the end of the job that every rank has the segments that it is to keep.
+    /// Checks that every rank holds its assigned segments when the job completes.
     fn check_segments(&mut self) {
         let Some(world) = self.env.oracle.last_world().cloned() else {
             return;
@@ -401,19 +407,19 @@ impl Sim {
             let oracle = &mut self.env.oracle;
             let violation = oracle.segments.check_end(process, rank.segments(), &world);
             if let Some(violation) = violation {
-                oracle.blame(violation);
+                oracle.add_violation(violation);
             }
         }
     }
 
-    /// Ends all faults, and undoes drains and scalings.
-    fn calm(&mut self) {
-        if self.calm_since.is_some() {
+    /// Stops injecting faults, and reverts all drain and scale requests.
+    fn stop_faults(&mut self) {
+        if self.faults_stopped_at.is_some() {
             return;
         }
-        self.env.log(format_args!("-- calm"));
-        self.calm_group();
-        self.calm_since = Some(self.env.net.now);
+        self.env.log(format_args!("-- faults stop"));
+        self.stop_group_faults();
+        self.faults_stopped_at = Some(self.env.net.now);
         self.armed.clear();
         for host in self.lives.keys().copied().collect::<Vec<_>>() {
             self.drain(host, false);
@@ -428,27 +434,32 @@ impl Sim {
 
     fn check_time(&mut self) {
         let now = self.env.net.now;
-        let Some(calm) = self.calm_since else { return };
-        let length = match self.profile.partition {
-            Partition::Whole => CALM,
-            _ => CALM_DIVIDED,
+        let Some(stopped_at) = self.faults_stopped_at else {
+            return;
         };
-        if self.completed_at.is_none() && now > calm + length {
+        let length = match self.profile.partition {
+            Partition::Whole => COMPLETION_TIMEOUT,
+            _ => PARTITIONED_COMPLETION_TIMEOUT,
+        };
+        if self.completed_at.is_none() && now > stopped_at + length {
             let waits = self.job().map(|job| job.phase.clone());
-            self.env.oracle.blame(format!(
-                "the job is not completed {} s after the last fault: {waits:?}",
+            self.env.oracle.add_violation(format!(
+                "the job has not completed {} s after the last fault: {waits:?}",
                 length / SECOND
             ));
         }
-        if self.completed_at.is_some_and(|at| now > at.max(calm) + END) {
+        if self
+            .completed_at
+            .is_some_and(|at| now > at.max(stopped_at) + SHUTDOWN_TIMEOUT)
+        {
             let left = self.ranks.keys().collect::<Vec<_>>();
             let asked = self.requests.keys().collect::<Vec<_>>();
             let group = self.control.view();
             let violation = format!(
-                "the job is over, and its processes {left:?} are not, or requests {asked:?} are not \
-                 answered, or the group is not healthy: {group}"
+                "the job has completed, but processes {left:?} are still running, requests \
+                 {asked:?} are unanswered, or the coordinator group is unhealthy: {group}"
             );
-            self.env.oracle.blame(violation);
+            self.env.oracle.add_violation(violation);
         }
     }
 

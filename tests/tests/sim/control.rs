@@ -1,5 +1,7 @@
-//! The coordinators of a run: which there are, which one leads, how they start and end. The
-//! operator who replaces them is in `operator`, their faults are in `faults`.
+//! The simulated control plane: its members, its leader, and starting and stopping coordinators.
+//! Member replacement is in `operator`, and coordinator faults are in `faults`.
+//!
+//! A seat is a machine with a fixed address on which one coordinator can run.
 
 use std::collections::BTreeMap;
 
@@ -17,19 +19,19 @@ use operator::Replacement;
 mod faults;
 mod operator;
 
-/// The time between two reads that must be current.
+/// The range of the interval between linearizable reads.
 const READ_PAUSE: (Time, Time) = (50 * MS, 600 * MS);
 
-/// The numbers of reads are above this one, those of requests below.
+/// Reads are numbered above this value, and client requests below it.
 const FIRST_READ: u64 = 1 << 32;
 
-/// One member: it runs, or is down with its disk, or is down without one.
+/// A group member, which is running, down with its disk intact, or down without a disk.
 #[derive(Debug)]
 struct Member {
     seat: u32,
     host: Option<Host>,
     disk: Option<Disk>,
-    /// The seats of all members when this one moved, which it is told at each start since.
+    /// The seats of all members at the time this one moved. Passed to it on every later start.
     moved: BTreeMap<u64, u32>,
 }
 
@@ -49,15 +51,15 @@ pub(super) struct ControlPlane {
     num_lives: u64,
     num_disks: u64,
     replacement: Option<Replacement>,
-    /// The number of the last read.
+    /// The number of the most recent read.
     last_read: u64,
-    /// The first read after the last fault, and whether that or a later one was answered.
-    first_calm_read: Option<u64>,
+    /// The first read after the last fault. `has_read` is set once it or a later one is answered.
+    first_read_after_faults: Option<u64>,
     has_read: bool,
 }
 
 impl ControlPlane {
-    /// The group and the kinds of faults of a seed.
+    /// Derives the group size and the fault types from a seed.
     pub(super) fn of(seed: u64, size: Option<u64>) -> Self {
         let mut rng = Rng::new(seed ^ 0x6e0_f001);
         let drawn = match rng.below(100) {
@@ -97,7 +99,7 @@ impl ControlPlane {
             first_fault: rng.between(200 * MS, 2_000 * MS),
             datagram_faults: DatagramFaults {
                 lost: rarely(&mut rng, 25),
-                doubled: rarely(&mut rng, 20),
+                duplicated: rarely(&mut rng, 20),
                 late: rarely(&mut rng, 20),
             },
             armed: Vec::new(),
@@ -106,7 +108,7 @@ impl ControlPlane {
             num_disks: 0,
             replacement: None,
             last_read: FIRST_READ,
-            first_calm_read: None,
+            first_read_after_faults: None,
             has_read: false,
             rng,
         }
@@ -117,7 +119,7 @@ impl ControlPlane {
         self.size > 1
     }
 
-    /// All seats, whether or not a coordinator is there.
+    /// Returns all seats, including the empty ones.
     pub(super) fn seats(&self) -> Vec<u32> {
         self.seats.clone()
     }
@@ -139,7 +141,7 @@ impl ControlPlane {
         self.members.get_mut(&id)?.host.as_mut()
     }
 
-    /// The leader. For a while there may be another one, of an older term.
+    /// Returns the leader with the highest term. A stale leader may coexist with it briefly.
     pub(super) fn leader(&self) -> Option<&Host> {
         let leaders = self.hosts().filter(|host| host.machine.is_leader());
         leaders.max_by_key(|host| host.machine.status().term)
@@ -156,7 +158,7 @@ impl ControlPlane {
         Disk::new(store_id, founders)
     }
 
-    /// Each member in a line.
+    /// Describes the members for the log, one per line.
     pub(super) fn view(&self) -> String {
         let members = self.members.iter().map(|(id, member)| {
             let Some(host) = &member.host else {
@@ -183,8 +185,8 @@ impl ControlPlane {
 }
 
 impl Sim {
-    /// The coordinators start for the first time.
-    pub(super) fn found(&mut self) {
+    /// Starts the founding coordinators for the first time.
+    pub(super) fn bootstrap(&mut self) {
         let ids: Vec<u64> = (1..=self.control.size).collect();
         for (id, seat) in ids.iter().zip(self.control.seats()) {
             let disk = self.control.new_disk(ids.clone());
@@ -204,7 +206,7 @@ impl Sim {
             let first = self.control.first_fault;
             self.env
                 .net
-                .timer(Node::Outside, first, Timer::DisturbGroup);
+                .timer(Node::Outside, first, Timer::InjectGroupFault);
         }
         self.env.net.timer(Node::Outside, READ_PAUSE.1, Timer::Read);
     }
@@ -219,7 +221,7 @@ impl Sim {
         };
         self.control.num_lives += 1;
         let names = [id, self.control.num_lives];
-        self.env.dark.remove(&member.seat);
+        self.env.powered_off.remove(&member.seat);
         let node = Node::Coordinator {
             id,
             life: self.control.num_lives,
@@ -236,12 +238,12 @@ impl Sim {
         member.host = Some(host);
     }
 
-    /// Ends a coordinator's process, and returns its disk.
+    /// Stops a coordinator's process and returns its disk.
     fn stop_coordinator(&mut self, id: u64) -> Option<(Node, Disk)> {
         let member = self.control.members.get_mut(&id)?;
         let host = member.host.take()?;
         let node = host.node();
-        self.env.log(format_args!("-- {node:?} is no more"));
+        self.env.log(format_args!("-- {node:?} is down"));
         self.env.listening.remove(&member.seat);
         Some((node, host.die(&mut self.env)))
     }
@@ -253,17 +255,17 @@ impl Sim {
         }
     }
 
-    /// Makes a coordinator's machine vanish, without a word to others.
+    /// Crashes a coordinator's machine. Peers are not notified.
     fn crash_coordinator(&mut self, id: u64, down: Time) {
         if let Some((node, disk)) = self.stop_coordinator(id) {
             self.env.net.vanish(node);
             self.vanished.insert(node);
-            self.env.dark.extend(self.control.seat_of(id));
+            self.env.powered_off.extend(self.control.seat_of(id));
             self.restart_later(id, node, disk, down);
         }
     }
 
-    /// Keeps the disk of a coordinator, and schedules its restart.
+    /// Saves a coordinator's disk and schedules its restart.
     fn restart_later(&mut self, id: u64, node: Node, disk: Disk, down: Time) {
         self.env.oracle.counts.restarts += 1;
         if let Some(member) = self.control.members.get_mut(&id) {
@@ -273,15 +275,15 @@ impl Sim {
         self.env.net.timer(Node::Outside, down, timer);
     }
 
-    /// Moves a coordinator that is down to another seat, where it will start again.
+    /// Moves a stopped coordinator to another seat, where it will restart.
     fn move_coordinator(&mut self, id: u64, seat: u32) {
         if let Some(member) = self.control.members.get_mut(&id) {
             self.env.log(format_args!(
                 "-- {id} moves from seat {} to {seat}",
                 member.seat
             ));
-            self.env.dark.remove(&member.seat);
-            self.env.oracle.counts.resettled += 1;
+            self.env.powered_off.remove(&member.seat);
+            self.env.oracle.counts.relocations += 1;
             member.seat = seat;
         }
         let members = self.control.members.iter();
@@ -291,13 +293,13 @@ impl Sim {
         }
     }
 
-    /// Loses a coordinator's disk. A new member takes its place, since the old number must not vote
+    /// Destroys a coordinator's disk. A new member replaces it, because the old id must never vote
     /// again.
     fn lose_disk(&mut self, id: u64, down: Time) {
         let Some((node, _)) = self.stop_coordinator(id) else {
             return;
         };
-        self.env.log(format_args!("-- the disk of {id} is lost"));
+        self.env.log(format_args!("-- member {id} loses its disk"));
         self.env.oracle.counts.lost_disks += 1;
         self.env.net.die(node);
         if self.env.bug == PlantedBug::ComeBackEmpty {
@@ -317,7 +319,7 @@ impl Sim {
         }
     }
 
-    /// Begins a read that must be current, mostly at the leader.
+    /// Starts a linearizable read, usually on the leader.
     pub(super) fn read(&mut self) {
         self.env
             .net
@@ -328,8 +330,8 @@ impl Sim {
         let id = leader.filter(|_| self.control.rng.chance(70)).or(any);
         self.control.last_read += 1;
         let number = self.control.last_read;
-        if self.calm_since.is_some() {
-            self.control.first_calm_read.get_or_insert(number);
+        if self.faults_stopped_at.is_some() {
+            self.control.first_read_after_faults.get_or_insert(number);
         }
         if let Some(host) = id.and_then(|id| self.control.host_mut(id)) {
             let node = host.node();
@@ -344,7 +346,7 @@ impl Sim {
         }
     }
 
-    /// Handles the answers and the ends of coordinators.
+    /// Processes the replies and exits of all coordinators.
     pub(super) fn after_coordinators(&mut self) {
         for id in self.control.members.keys().copied().collect::<Vec<_>>() {
             let Some(host) = self.control.host_mut(id) else {
@@ -359,7 +361,7 @@ impl Sim {
                     .replicas
                     .read_answered(read.0, &host.machine);
             }
-            if let Some(first) = self.control.first_calm_read {
+            if let Some(first) = self.control.first_read_after_faults {
                 self.control.has_read |= readable.iter().any(|read| read.0 >= first);
             }
             for (reply_to, reply) in replies {
@@ -368,27 +370,29 @@ impl Sim {
                 }
             }
             if let Some(end) = end {
-                self.ended_itself(id, &end);
+                self.handle_exit(id, &end);
             }
         }
         self.env.oracle.gather();
     }
 
-    /// Checks that a coordinator that ended by itself does not belong to the group any more.
-    fn ended_itself(&mut self, id: u64, end: &End) {
+    /// Checks that a coordinator that exited voluntarily has been removed from the group.
+    fn handle_exit(&mut self, id: u64, end: &End) {
         let leader = self.control.leader();
         let is_member =
             leader.is_none_or(|host| host.machine.status().membership.has(ReplicaId(id)));
         let replaced = self.control.replacement.map(|replacement| replacement.old);
         if is_member && replaced != Some(id) {
-            self.env.oracle.blame(format!("member {id} ended: {end:?}"));
+            self.env
+                .oracle
+                .add_violation(format!("member {id} exited unexpectedly: {end:?}"));
         }
-        // Its machine starts it again, until the operator takes it away.
+        // Its machine keeps restarting it until the operator decommissions it.
         self.kill_coordinator(id, SECOND);
     }
 
-    /// Ends all faults of coordinators.
-    pub(super) fn calm_group(&mut self) {
+    /// Clears all coordinator faults.
+    pub(super) fn stop_group_faults(&mut self) {
         self.control.armed.clear();
         self.env.net.datagram_faults = DatagramFaults::default();
         for member in self.control.members.values_mut() {
@@ -398,8 +402,8 @@ impl Sim {
         }
     }
 
-    /// Whether all members run and have applied the same entries, and a read was answered after the
-    /// last fault.
+    /// Whether all members are running and have applied the same entries, and a read has been
+    /// answered since the last fault.
     pub(super) fn is_group_healthy(&self) -> bool {
         let Some(leader) = self.control.leader() else {
             return false;
@@ -407,14 +411,14 @@ impl Sim {
         let membership = leader.machine.status().membership;
         let newest = self.env.oracle.replicas.newest();
         let num_events = self.env.oracle.replicas.num_events();
-        // The log has the address and the disk's id of each member.
+        // The log must contain the address and store id of every member.
         let is_known = |id: &ReplicaId| {
             let member = leader.machine.members().get(*id);
             member.is_some_and(|member| {
                 member.store_id.is_some() && seat_of(&member.address) == self.control.seat_of(id.0)
             })
         };
-        let is_level = |id: &ReplicaId| {
+        let is_caught_up = |id: &ReplicaId| {
             self.control
                 .host(id.0)
                 .is_some_and(|host| host.applied() == newest && host.events().len() == num_events)
@@ -422,7 +426,7 @@ impl Sim {
         self.control.replacement.is_none()
             && membership.voters.len() as u64 == self.control.size
             && membership.learners.is_empty()
-            && membership.voters.iter().all(is_level)
+            && membership.voters.iter().all(is_caught_up)
             && membership.voters.iter().all(is_known)
             && self.control.members.len() as u64 == self.control.size
             && self.control.has_read

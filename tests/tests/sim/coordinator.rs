@@ -1,6 +1,6 @@
-//! The model of a coordinator's process around the product's machine of a coordinator: its disk,
-//! its clock and its streams; see `coordinator/src/{driver,event_files,workers}.rs`. Its exchange
-//! with other members is in `peers`.
+//! A simulated coordinator process: the real state machine with a simulated disk, clock and
+//! streams. It models `coordinator/src/{driver,event_files,workers}.rs`. Communication with other
+//! members is in `peers`.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -23,24 +23,24 @@ mod planted_bugs;
 pub(crate) use disk::{Disk, Line, Write};
 use peers::Peers;
 
-/// Why a process ends by itself.
+/// The reason for which a coordinator exits voluntarily.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum End {
-    /// The group removed the member.
+    /// The member was removed from the group.
     Removed,
-    /// Another member says that this one must not go on, for this reason.
+    /// Another member permanently rejected this one, for the given reason.
     Refused(String),
 }
 
-/// The settings of all coordinators of a run.
+/// Settings shared by all coordinators of a run.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Settings {
     pub(crate) thresholds: Thresholds,
-    /// How far a coordinator's clock may be ahead of the true time.
+    /// The maximum amount by which a coordinator's clock runs ahead of simulated time.
     pub(crate) max_skew_ms: u64,
 }
 
-/// A snapshot on its way to the disk.
+/// A snapshot that is being written to disk.
 #[derive(Debug)]
 struct UnwrittenSnapshot {
     mark: Mark,
@@ -57,35 +57,35 @@ pub(crate) struct Host {
     began: Time,
     skew_ms: u64,
     pub(crate) disk: Disk,
-    /// Writes on their way to the disk, and how many of them the sync under way covers.
+    /// Pending disk writes. The sync in progress covers the first `num_syncing` of them.
     writes: VecDeque<Write>,
     num_syncing: usize,
-    /// Until when its disk is slow.
+    /// The time until which the disk is slow.
     pub(crate) slow_until: Time,
     snapshots: VecDeque<UnwrittenSnapshot>,
-    /// By index: the sizes of the snapshots behind which the log is to begin.
+    /// The sizes, by log index, of the snapshots that are about to become the start of the log.
     sizes: BTreeMap<u64, u64>,
     sessions: BTreeMap<Session, StreamId>,
     num_sessions: u64,
     subscribers: BTreeSet<StreamId>,
     peers: Peers,
-    /// The log as it was written, durable or not.
+    /// The log as written, including entries that are not durable yet.
     written: Written,
-    /// The index of the last entry that was applied.
+    /// The index of the last applied entry.
     applied: u64,
-    /// Answers to clients that the simulation has not taken yet.
+    /// Client replies that the simulator has not collected yet.
     pub(crate) replies: Vec<(ReplyTo, Reply)>,
-    /// Reads that may be answered now.
+    /// Reads that are ready to be answered.
     pub(crate) readable: Vec<ReplyTo>,
     pub(crate) end: Option<End>,
 }
 
-/// The address of a seat.
+/// Returns the address of a seat.
 pub(crate) fn address(seat: u32) -> String {
     format!("10.0.0.{seat}:4600")
 }
 
-/// The seat of an address.
+/// Returns the seat that has the given address.
 pub(crate) fn seat_of(address: &str) -> Option<u32> {
     let seat = address.strip_prefix("10.0.0.")?.strip_suffix(":4600")?;
     seat.parse().ok()
@@ -113,19 +113,19 @@ impl Host {
             founders: founders.collect(),
             moved: moved.collect(),
             checkpoints: "/checkpoints".to_owned(),
-            understand: job::understand(),
+            understand: job::resolver(),
         };
         let mut disk = disk;
         let recovered = disk.recover();
         let snapshot = disk.snapshot().unwrap_or_else(|reason| {
             env.oracle
-                .blame(format!("member {id} cannot start: {reason}"));
+                .add_violation(format!("member {id} cannot start: {reason}"));
             None
         });
         let num_bytes = snapshot.as_ref().map_or(0, peers::num_event_bytes);
         if let Err(reason) = disk.install(recovered.start.index, num_bytes) {
             env.oracle
-                .blame(format!("member {id} cannot start: {reason}"));
+                .add_violation(format!("member {id} cannot start: {reason}"));
         }
         let (written, applied) = (Written::of(&recovered.entries), recovered.start.index);
         let mut outputs = Vec::new();
@@ -159,10 +159,10 @@ impl Host {
             end: None,
         };
         env.log(format_args!(
-            "coordinator {id}.{life} starts behind {applied}"
+            "coordinator {id}.{life} starts after entry {applied}"
         ));
         env.net.timer(host.node(), 0, Timer::Tick);
-        host.carry_out(outputs, env);
+        host.execute(outputs, env);
         host
     }
 
@@ -171,11 +171,11 @@ impl Host {
         Node::Coordinator { id, life }
     }
 
-    /// Ends the process. Some of the writes that were on their way to the disk are durable.
+    /// Kills the process and returns its disk. A random prefix of the pending writes survives.
     pub(crate) fn die(mut self, env: &mut Env) -> Disk {
         let num_writes = env.net.rng.below(self.writes.len() as u64 + 1);
         let num_new = (self.disk.events.len() - self.disk.num_durable) as u64;
-        // A group of one draws no number here, so that old seeds stay the same runs.
+        // A single-member group skips this random draw, so that recorded seeds stay reproducible.
         let num_kept = if num_new > 0 && self.disk.founders.len() != 1 {
             env.net.rng.below(num_new + 1)
         } else {
@@ -194,12 +194,12 @@ impl Host {
         }
     }
 
-    /// The job's events, in their order.
+    /// Returns the job's events in order.
     pub(crate) fn events(&self) -> &[Line] {
         &self.disk.events
     }
 
-    /// The index of the last entry that was applied.
+    /// Returns the index of the last applied entry.
     pub(crate) fn applied(&self) -> u64 {
         self.applied
     }
@@ -240,7 +240,7 @@ impl Host {
         sessions.find(|(_, one)| **one == stream).map(|one| *one.0)
     }
 
-    /// The writes of a sync are durable.
+    /// Completes a sync, making the writes that it covers durable.
     fn synced(&mut self, env: &mut Env) {
         let num_synced = std::mem::take(&mut self.num_syncing);
         for write in self.writes.drain(..num_synced).collect::<Vec<_>>() {
@@ -260,7 +260,7 @@ impl Host {
 
     fn message(&mut self, stream: StreamId, message: Message, env: &mut Env) {
         match message {
-            // The shell refuses a worker's streams while its machine does not lead.
+            // The IO layer refuses worker streams unless this coordinator is the leader.
             Message::FromWorker(From::Hello(_)) | Message::Subscribe
                 if !self.machine.is_leader() =>
             {
@@ -289,7 +289,7 @@ impl Host {
         }
     }
 
-    /// Refuses a worker's stream, and names the leader: this coordinator does not lead.
+    /// Refuses a worker's stream because this coordinator is not the leader, and names the leader.
     fn refuse(&mut self, stream: StreamId, env: &mut Env) {
         let leader = self.machine.leader().and_then(|id| self.peers.seat_of(id));
         let leader = leader.filter(|seat| *seat != self.seat);
@@ -298,7 +298,7 @@ impl Host {
         env.net.close(self.node(), stream);
     }
 
-    /// Takes a client's request.
+    /// Handles a client request.
     pub(crate) fn ask(&mut self, number: u64, command: Command, env: &mut Env) {
         let input = Input::Request {
             reply_to: ReplyTo(number),
@@ -308,13 +308,13 @@ impl Host {
         self.input(input, env);
     }
 
-    /// Begins a read that must be current.
+    /// Starts a linearizable read.
     pub(crate) fn read(&mut self, number: u64, env: &mut Env) {
         let reply_to = ReplyTo(number);
         self.input(Input::Read { reply_to }, env);
     }
 
-    /// Takes an operator's request for a change of the group.
+    /// Handles an operator's membership change request.
     pub(crate) fn change(&mut self, change: Change, seat: Option<u32>, env: &mut Env) {
         let change = Input::Change {
             reply_to: ReplyTo(0),
@@ -335,10 +335,10 @@ impl Host {
         let mut outputs = Vec::new();
         let now = self.now(env);
         self.machine.handle(input, now, &mut outputs);
-        self.carry_out(outputs, env);
+        self.execute(outputs, env);
     }
 
-    fn carry_out(&mut self, outputs: Vec<Output>, env: &mut Env) {
+    fn execute(&mut self, outputs: Vec<Output>, env: &mut Env) {
         for output in outputs {
             match output {
                 Output::Persist {
@@ -368,7 +368,7 @@ impl Host {
                 Output::Readable { reply_to } => self.readable.push(reply_to),
                 Output::ToWorker { session, message } => self.order(session, message, env),
                 Output::Event { event, line } => {
-                    env.log(format_args!("{} tells {:?}", self.id, event.what));
+                    env.log(format_args!("{} emits {:?}", self.id, event.what));
                     env.oracle
                         .replicas
                         .check_event(self.id, self.disk.events.len(), &line);
@@ -400,7 +400,7 @@ impl Host {
                 Output::Broken { reason } => {
                     let id = self.id;
                     env.oracle
-                        .blame(format!("coordinator {id} is broken: {reason}"));
+                        .add_violation(format!("coordinator {id} is broken: {reason}"));
                 }
             }
         }
@@ -422,9 +422,9 @@ impl Host {
         }
     }
 
-    /// Handles a change of the lead: a coordinator that leads no more ends its workers' streams.
+    /// Handles a leadership change. A coordinator that loses leadership closes its worker streams.
     fn leads(&mut self, leads: bool, env: &mut Env) {
-        env.log(format_args!("{:?} leads: {leads}", self.node()));
+        env.log(format_args!("{:?} is leader: {leads}", self.node()));
         if leads {
             env.point(Point::Elected, self.node());
             return;
@@ -438,7 +438,7 @@ impl Host {
 
     fn write_snapshot(&mut self, Taken { mark, snapshot }: Taken, env: &mut Env) {
         env.log(format_args!(
-            "{} takes a snapshot of {}",
+            "{} takes a snapshot at entry {}",
             self.id, mark.index
         ));
         env.oracle.counts.snapshots += 1;
@@ -454,7 +454,7 @@ impl Host {
 
     fn restored(&mut self, mark: &Mark, env: &mut Env) {
         env.log(format_args!(
-            "{} is at the snapshot of {}",
+            "{} restored the snapshot at entry {}",
             self.id, mark.index
         ));
         env.oracle.counts.restores += 1;
@@ -462,8 +462,8 @@ impl Host {
         let num_bytes = peers::num_event_bytes(&self.machine.snapshot());
         if let Err(reason) = self.disk.install(mark.index, num_bytes) {
             let id = self.id;
-            env.oracle.blame(format!(
-                "member {id} cannot go on from {}: {reason}",
+            env.oracle.add_violation(format!(
+                "member {id} cannot resume from entry {}: {reason}",
                 mark.index
             ));
         }
@@ -473,7 +473,7 @@ impl Host {
         env.oracle.replicas.restored(&self.machine, mark.index);
     }
 
-    /// Shows the oracle the entries that were applied since the last call.
+    /// Reports to the oracle the entries applied since the last call.
     fn observe(&mut self, env: &mut Env) {
         let status = self.machine.status();
         let oracle = &mut env.oracle.replicas;
@@ -487,7 +487,7 @@ impl Host {
         }
     }
 
-    /// Begins a sync of all writes that wait. Writes that come meanwhile wait for the next one.
+    /// Starts syncing all pending writes. Writes that arrive meanwhile wait for the next sync.
     fn sync(&mut self, env: &mut Env) {
         let is_slow = env.net.rng.chance(2) || env.net.now < self.slow_until;
         let (low, high) = if is_slow {
@@ -503,7 +503,7 @@ impl Host {
     }
 }
 
-/// A message in short: an assignment without the fields that are the same in all of them.
+/// Formats a message for the log, omitting the fields that all assignments share.
 fn brief(message: &v1::to_worker::Message) -> String {
     use v1::to_worker::Message as To;
     match message {

@@ -1,6 +1,5 @@
-//! The state that all processes of the simulation share beside the network: the disk of
-//! checkpoints, the oracle, the log, and the bugs that are planted to see whether the oracle
-//! notices them.
+//! State shared by all simulated processes: the network, the checkpoint disk, the oracle and the
+//! log. Also defines the bugs that are planted to verify that the oracle detects them.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,49 +12,50 @@ use super::files::Files;
 use super::net::{Net, Node, StreamId, Time};
 use super::oracle::Oracle;
 
-/// A bug that a run has on purpose: in what surrounds the product's machines, or between what they decide and
-/// what is done.
+/// A deliberate bug, planted either in the simulated IO layer or between a state machine's
+/// decisions and their execution.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum PlantedBug {
     Nothing,
-    /// A step that completes after the rank reported its world closed is applied all the same.
+    /// A step is applied even though it completed after the rank reported its world as closed.
     ApplyWhenClosed,
-    /// Frames are matched by their sender alone, whatever generation they are of.
+    /// Frames are matched by sender only, ignoring their generation.
     AnyGeneration,
-    /// Contributions that a dead rank had sent are counted beside those that are computed again.
+    /// Contributions from a failed rank are counted in addition to the recomputed ones.
     CountTheDead,
     /// A checkpoint's files are reported before the records of its steps are durable.
     ReportEarly,
-    /// A coordinator takes a write for durable while it is still on its way to the disk.
+    /// A coordinator treats a write as durable before it has been synced.
     AnswerBeforeSync,
-    /// A coordinator that lost its disk comes back under its old number, and the other members do
-    /// not check the disk's id: it votes, and counts, a second time.
+    /// A coordinator that lost its disk rejoins under its old id, and the other members do not
+    /// check the store id. It therefore votes, and counts toward a quorum, a second time.
     ComeBackEmpty,
-    /// Checkpoint files that ranks of an abandoned history wrote are reported late, and taken for a
-    /// checkpoint of the present one.
+    /// Checkpoint files from an abandoned history are reported late and accepted as a checkpoint of
+    /// the current history.
     AnyHistory,
-    // Of segments of the optimizer's state.
-    /// Segments that are copied are given up as soon as this rank's own copies are done, before the
-    /// world has made a step: no rank knows yet that the receivers have them.
+    // Bugs that involve optimizer state segments.
+    /// A rank releases segments as soon as its own copies finish, before the world has run a step.
+    /// At that point no rank knows that the receivers have them.
     GiveUpWhenMoved,
-    /// Segments are freed without the notice that gives them up.
+    /// Segments are freed without reporting their release.
     FreeWithoutNotice,
-    /// The notice that a segment is here comes before the segment.
+    /// A rank reports holding a segment before it has received it.
     NotifyBeforeTaking,
-    /// The notice that all parameters are here comes before they are gathered.
+    /// A rank reports having all parameters before it has gathered them.
     NotifyBeforeGathering,
-    /// A segment is copied without its parameters, which are to be gathered later. Where the world
-    /// closes before that, the rank with the copy sends old parameters in the next world.
+    /// A segment is copied without its parameters, which are left to a later gather. If the world
+    /// closes first, the receiver sends stale parameters in the next world.
     CopyWithoutParameters,
-    /// No segment is ever given up.
+    /// Segments are never released.
     KeepAll,
-    /// Where parameters are divided, a rank forgets its sums of a step with the world in which it did not make it.
+    /// A rank of a partitioned model discards its sums for an unfinished step when the world
+    /// closes.
     ForgetSums,
 }
 
 impl PlantedBug {
-    /// Whether it shows only where ranks keep segments of the optimizer's state.
-    pub(crate) fn is_of_segments(self) -> bool {
+    /// Whether the bug appears only when the optimizer state is sharded into segments.
+    pub(crate) fn needs_segments(self) -> bool {
         matches!(
             self,
             Self::GiveUpWhenMoved
@@ -69,16 +69,16 @@ impl PlantedBug {
     }
 }
 
-/// A moment in the life of a process at which a fault is of interest.
+/// A point in a process's execution at which a fault can be triggered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Point {
     Preparing,
     Entering,
-    /// The ranks of a new world begin their rendezvous.
+    /// The ranks of a new world start their rendezvous.
     Rendezvous,
-    /// A rank sends a part of its state, or a reduced vector.
+    /// A rank sends part of its state or a reduced vector.
     Sending,
-    /// A rank receives such a transfer.
+    /// A rank receives part of a state or a reduced vector.
     Receiving,
     Computing,
     Reducing,
@@ -86,13 +86,13 @@ pub(crate) enum Point {
     Applied,
     Evaluating,
     Writing,
-    /// A rank gives or takes a segment of the optimizer's state.
+    /// A rank sends or receives an optimizer state segment.
     Moving,
     /// A rank is about to gather parameters.
     Gathering,
-    /// A follower asks for a state.
+    /// A follower requests the training state.
     Asking,
-    /// A rank copies its part of a state, for a follower.
+    /// A rank copies its part of the state for a follower.
     Copying,
     /// A follower has applied a step.
     Following,
@@ -100,18 +100,18 @@ pub(crate) enum Point {
     Done,
     Decided,
     Committed,
-    // Of the control plane.
+    // Control plane points.
     Elected,
     Snapshotting,
     /// A coordinator sends a snapshot.
     SendingSnapshot,
     Restored,
-    /// An operator asks for a change of the group's members, and a member has applied it.
+    /// An operator requests a membership change. `Changed` follows when a member applies it.
     Changing,
     Changed,
 }
 
-/// The points of coordinators.
+/// The points that coordinators reach.
 pub(crate) const GROUP_POINTS: [Point; 8] = [
     Point::Decided,
     Point::Committed,
@@ -146,7 +146,7 @@ pub(crate) const POINTS: [Point; 20] = [
     Point::Committed,
 ];
 
-/// A report that a coordinator is to hear late, with [`PlantedBug::AnyHistory`].
+/// A report that [`PlantedBug::AnyHistory`] delivers to the coordinator late.
 #[derive(Debug)]
 pub(crate) struct DelayedReport {
     pub(crate) report: v1::RankReport,
@@ -154,7 +154,7 @@ pub(crate) struct DelayedReport {
     pub(crate) since: Time,
 }
 
-/// A process that a worker has started, and that the simulation is to run.
+/// A process spawned by a worker, which the simulator has yet to start.
 #[derive(Debug)]
 pub(crate) struct Spawn {
     pub(crate) pid: u32,
@@ -172,14 +172,14 @@ pub(crate) struct Env {
     pub(crate) delayed_reports: Vec<DelayedReport>,
     pub(crate) points: Vec<(Point, Node)>,
     pub(crate) spawns: Vec<Spawn>,
-    /// Processes that ended by themselves, and why.
+    /// Processes that exited voluntarily, with their reasons.
     pub(crate) exits: Vec<(u32, String)>,
     pub(crate) num_pids: u32,
-    /// The coordinators that listen, by their seats.
+    /// The listening coordinators, by seat.
     pub(crate) listening: BTreeMap<u32, Node>,
-    /// Seats of machines that are switched off: they do not even refuse connections.
-    pub(crate) dark: BTreeSet<u32>,
-    /// The lines of the log; `None` where the run is not logged.
+    /// Seats whose machines are powered off. Connections to them hang instead of being refused.
+    pub(crate) powered_off: BTreeSet<u32>,
+    /// The log lines, or `None` if logging is disabled.
     pub(crate) log: Option<Vec<String>>,
 }
 
@@ -199,14 +199,14 @@ impl Env {
         self.points.push((point, node));
     }
 
-    /// The coordinator that listens at a seat.
+    /// Returns the coordinator listening at a seat.
     pub(crate) fn at(&self, seat: u32) -> Option<Node> {
         self.listening.get(&seat).copied()
     }
 
-    /// Whether the machine at a seat is switched off.
-    pub(crate) fn is_dark(&self, seat: u32) -> bool {
-        self.dark.contains(&seat)
+    /// Whether the machine at a seat is powered off.
+    pub(crate) fn is_powered_off(&self, seat: u32) -> bool {
+        self.powered_off.contains(&seat)
     }
 
     pub(crate) fn new_pid(&mut self) -> u32 {

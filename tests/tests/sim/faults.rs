@@ -1,5 +1,5 @@
-//! The faults of a run, drawn from the seed. Half of them strike at a moment that is of interest,
-//! such as the middle of a heal; the others at any time.
+//! Seeded fault injection. Half of the faults are triggered at a critical point, such as the middle
+//! of a recovery. The rest occur at random times.
 
 use muster_cluster::job::spec::Partition;
 
@@ -10,7 +10,7 @@ use super::net::{Later, MS, Node, SECOND, Time, Timer};
 use super::rng::Rng;
 use super::worker::Worker;
 
-/// A fault, or a request of an operator.
+/// A fault or an operator request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Fault {
     KillRank,
@@ -29,7 +29,7 @@ pub(super) enum Fault {
     Stop,
 }
 
-/// The faults with their weights.
+/// The fault types and their weights.
 const FAULTS: [(Fault, u64); 14] = [
     (Fault::KillRank, 24),
     (Fault::KillTwoRanks, 8),
@@ -47,9 +47,9 @@ const FAULTS: [(Fault, u64); 14] = [
     (Fault::Stop, 2),
 ];
 
-/// Those of a job whose ranks keep segments of the optimizer's state: worlds that change often, and die before they
-/// have settled.
-const RESTLESS: [(Fault, u64); 8] = [
+/// The weights for jobs with sharded optimizer state. They make worlds change often and fail before
+/// they have stabilized.
+const CHURN_FAULTS: [(Fault, u64); 8] = [
     (Fault::KillRank, 10),
     (Fault::KillTwoRanks, 2),
     (Fault::PauseRank, 2),
@@ -60,8 +60,8 @@ const RESTLESS: [(Fault, u64); 8] = [
     (Fault::Drain, 5),
 ];
 
-/// The points between one world and the next.
-const HEALING_POINTS: [Point; 9] = [
+/// The points that are reached during a recovery.
+const RECOVERY_POINTS: [Point; 9] = [
     Point::Closed,
     Point::Decided,
     Point::Entering,
@@ -73,7 +73,7 @@ const HEALING_POINTS: [Point; 9] = [
     Point::Computing,
 ];
 
-/// A fault that strikes the process that reaches a point next, after `skip` others.
+/// A fault that hits the next process to reach `point`, ignoring the first `skip` hits.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Armed {
     point: Point,
@@ -81,7 +81,7 @@ pub(super) struct Armed {
     fault: Fault,
 }
 
-/// The cluster and the kinds of faults of a seed.
+/// The cluster configuration and fault types of a seed.
 #[derive(Clone, Debug)]
 pub(super) struct Profile {
     pub(super) num_workers: u32,
@@ -90,16 +90,16 @@ pub(super) struct Profile {
     pub(super) spares: u32,
     pub(super) redundancy: &'static str,
     pub(super) partition: Partition,
-    /// Whether the job keeps its best parameters, and ends for want of better ones.
-    pub(super) ends_early: bool,
+    /// Whether the job keeps its best parameters and uses early stopping.
+    pub(super) stops_early: bool,
     pub(super) first_fault: Time,
-    pub(super) calm_after: Time,
+    pub(super) fault_duration: Time,
     gap: Time,
     faults: Vec<Fault>,
 }
 
 impl Profile {
-    /// The profile of a seed; `is_shared` asks for a job whose ranks keep segments of the optimizer's state.
+    /// Draws a profile. `is_shared` forces a job whose optimizer state is sharded into segments.
     pub(super) fn of(rng: &mut Rng, is_shared: bool) -> Self {
         let number = |number: u64| u32::try_from(number).unwrap_or(1);
         let redundancy = match rng.below(10) {
@@ -113,10 +113,14 @@ impl Profile {
             false => rng.between(1, 4),
         });
         let min = number(rng.between(1, 2)).min(num_workers);
-        // Each seed has its own selection of faults, so that frequent ones do not hide rare ones.
+        // Each seed enables a subset of the faults, so that frequent ones do not mask rare ones.
         let percent = rng.between(15, 90);
         let mut faults = Vec::new();
-        let all = if is_shared { &RESTLESS[..] } else { &FAULTS };
+        let all = if is_shared {
+            &CHURN_FAULTS[..]
+        } else {
+            &FAULTS
+        };
         for (fault, weight) in all {
             if rng.chance(percent) {
                 faults.extend((0..*weight).map(|_| *fault));
@@ -133,9 +137,9 @@ impl Profile {
             spares: number(rng.between(0, 1)),
             redundancy,
             partition: Partition::Whole,
-            ends_early: false,
+            stops_early: false,
             first_fault: rng.between(first_fault.0, first_fault.1),
-            calm_after: rng.between(4 * SECOND, 16 * SECOND),
+            fault_duration: rng.between(4 * SECOND, 16 * SECOND),
             gap: rng.between(gap.0, gap.1),
             faults,
         }
@@ -143,20 +147,20 @@ impl Profile {
 }
 
 impl Sim {
-    /// Injects one more fault, and schedules the next one.
-    pub(super) fn disturb(&mut self) {
-        if self.calm_since.is_some() {
+    /// Injects or arms one fault, and schedules the next.
+    pub(super) fn inject_next_fault(&mut self) {
+        if self.faults_stopped_at.is_some() {
             return;
         }
         let after = self.rng.between(MS, 2 * self.profile.gap);
-        self.env.net.timer(Node::Outside, after, Timer::Disturb);
+        self.env.net.timer(Node::Outside, after, Timer::InjectFault);
         let Some(fault) = self.rng.pick(&self.profile.faults) else {
             return;
         };
         if self.armed.len() < 2 && self.rng.chance(50) {
             self.arm(fault, &POINTS, 6);
         } else {
-            self.strike(fault, None);
+            self.inject(fault, None);
         }
     }
 
@@ -166,41 +170,41 @@ impl Sim {
         self.armed.push(Armed { point, skip, fault });
     }
 
-    /// A process reached a point.
+    /// Injects the armed faults that fire when a process reaches this point.
     pub(super) fn reached(&mut self, point: Point, node: Node) {
-        let mut struck = Vec::new();
+        let mut triggered = Vec::new();
         self.armed.retain_mut(|armed| {
             if armed.point != point {
                 return true;
             }
             let is_due = armed.skip == 0;
             if is_due {
-                struck.push(armed.fault);
+                triggered.push(armed.fault);
             }
             armed.skip = armed.skip.saturating_sub(1);
             !is_due
         });
-        for fault in struck {
-            self.env.log(format_args!("-- {node:?} is at {point:?}"));
-            self.strike(fault, Some(node));
-            // Faults while the last one is being healed are of most interest.
+        for fault in triggered {
+            self.env.log(format_args!("-- {node:?} reached {point:?}"));
+            self.inject(fault, Some(node));
+            // The most valuable faults are those during recovery from the previous one.
             if self.rng.chance(40)
                 && let Some(fault) = self.rng.pick(&self.profile.faults)
             {
-                self.arm(fault, &HEALING_POINTS, 4);
+                self.arm(fault, &RECOVERY_POINTS, 4);
             }
         }
     }
 
-    /// Injects a fault: into the process `near`, where it can strike that one.
-    fn strike(&mut self, fault: Fault, near: Option<Node>) {
+    /// Injects a fault, targeting the process `near` if possible.
+    fn inject(&mut self, fault: Fault, near: Option<Node>) {
         self.env.oracle.counts.faults += 1;
         let down = if self.rng.chance(80) {
             self.rng.between(50 * MS, 2 * SECOND)
         } else {
             self.rng.between(2 * SECOND, 6 * SECOND)
         };
-        let rank = self.some_rank(near);
+        let rank = self.pick_rank(near);
         let host = match near {
             Some(Node::Worker { host, .. }) => Some(host),
             Some(Node::Rank { .. }) => rank.and_then(|pid| Some(self.ranks.get(&pid)?.host)),
@@ -213,7 +217,7 @@ impl Sim {
             Fault::KillRank => self.kill_soon(rank),
             Fault::KillTwoRanks => {
                 self.kill_soon(rank);
-                let other = self.some_rank(None);
+                let other = self.pick_rank(None);
                 self.kill_soon(other);
             }
             Fault::KillWorker => {
@@ -227,7 +231,7 @@ impl Sim {
                 }
             }
             Fault::KillCoordinator => {
-                if let Some(id) = self.some_coordinator(near) {
+                if let Some(id) = self.pick_coordinator(near) {
                     self.kill_coordinator(id, down);
                 }
             }
@@ -237,7 +241,7 @@ impl Sim {
                 self.pause(worker.map(Worker::node));
             }
             Fault::PauseCoordinator => {
-                let id = self.some_coordinator(near);
+                let id = self.pick_coordinator(near);
                 let host = id.and_then(|id| self.control.host(id));
                 self.pause(host.map(Host::node));
             }
@@ -248,7 +252,7 @@ impl Sim {
                     self.env
                         .log(format_args!("-- drop the stream of w{host:?}"));
                     let one = if self.rng.chance(70) { control } else { bulk };
-                    self.env.net.tear(one);
+                    self.env.net.break_stream(one);
                 }
             }
             Fault::AddWorker => {
@@ -275,7 +279,7 @@ impl Sim {
         }
     }
 
-    fn some_rank(&mut self, near: Option<Node>) -> Option<u32> {
+    fn pick_rank(&mut self, near: Option<Node>) -> Option<u32> {
         if let Some(Node::Rank { pid }) = near
             && self.ranks.contains_key(&pid)
         {
@@ -285,11 +289,11 @@ impl Sim {
         self.rng.pick(&pids)
     }
 
-    /// Kills a rank at once, or up to 10 ms later.
+    /// Kills a rank immediately or within 10 ms.
     fn kill_soon(&mut self, pid: Option<u32>) {
         let Some(pid) = pid else { return };
         if self.rng.chance(50) {
-            self.end_rank(pid, "signal 9");
+            self.terminate_rank(pid, "signal 9");
         } else {
             let after = self.rng.between(1, 10 * MS);
             let timer = Timer::Kill(Node::Rank { pid });

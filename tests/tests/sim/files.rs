@@ -1,4 +1,4 @@
-//! The files of checkpoints, on a disk that every machine sees, and that is full at times.
+//! Checkpoint files on a simulated shared disk, which is occasionally full.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,11 +6,11 @@ use super::rng::mix;
 
 #[derive(Debug, Default)]
 pub(crate) struct Files {
-    /// By name: the step, and what is in the file.
+    /// The step and contents of each file, by name.
     files: BTreeMap<String, (u64, Vec<u8>)>,
-    /// Whether files sometimes cannot be written.
+    /// Whether some writes fail because the disk is full.
     is_often_full: bool,
-    /// The processes that found the disk full, each with the step that it wanted to write.
+    /// The process and step of each write that has already failed.
     refused: BTreeSet<(u32, u64)>,
 }
 
@@ -30,15 +30,15 @@ impl Files {
         self.files.insert(name, (step, bytes));
     }
 
-    /// Whether a process finds the disk full when it writes this step's checkpoint. When it tries again there is
-    /// room.
+    /// Whether this process's checkpoint write for this step fails with a full disk. A retry always
+    /// succeeds.
     pub(crate) fn refuses(&mut self, pid: u32, step: u64) -> bool {
         self.is_often_full
             && mix(u64::from(pid) << 32 ^ step).is_multiple_of(3)
             && self.refused.insert((pid, step))
     }
 
-    /// Removes the files that `muster_trainer::checkpoint::remove_retired` removes.
+    /// Removes the same files as `muster_trainer::checkpoint::remove_retired`.
     pub(crate) fn remove_retired(&mut self, keep: &[String]) {
         let kept = keep.iter().filter_map(|name| self.files.get(name));
         if let Some(newest) = kept.map(|(step, _)| *step).max() {

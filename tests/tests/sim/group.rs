@@ -1,5 +1,5 @@
-//! The model of `muster_collective::Group`, without threads, around the machine of a reduction: it
-//! matches frames to operations, keeps those that are early, and ends with one error.
+//! A single-threaded model of `muster_collective::Group` around the real reduction state machine.
+//! It matches frames to operations, buffers early frames, and keeps returning its first error.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use muster_collective::frame::{Body, Cause, Frame, Part};
 use muster_collective::reduction::{Input, Output};
 use muster_collective::{Error, LossReason, Membership, Operation, Pool, Reduced, Reduction};
 
-/// An event of a connection to another rank.
+/// An event on a connection to another rank.
 #[derive(Clone, Debug)]
 pub(crate) enum Incoming {
     Frame { from: RankId, frame: Frame },
@@ -23,20 +23,20 @@ pub(crate) struct Group {
     pool: Pool,
     sequence: u64,
     running: Option<Reduction>,
-    /// The result of an operation that ended as soon as it had begun, until [`Self::poll`] takes it.
+    /// The result of an operation that completed immediately, held until [`Self::poll`] returns it.
     finished: Option<Reduced>,
     inbox: VecDeque<Incoming>,
-    /// Frames of the operation that comes next.
+    /// Frames that belong to the next operation.
     early: Vec<(RankId, Frame)>,
-    /// By rank: the messages that it sent, and that this rank has not read yet.
+    /// Unread messages, indexed by the sending rank.
     messages: Vec<VecDeque<Vec<u8>>>,
     lost: Vec<(RankId, LossReason)>,
     failure: Option<Error>,
-    /// Set from outside, to end whatever the group waits for.
+    /// Set externally to cancel any wait in progress.
     is_revoked: Arc<AtomicBool>,
-    /// A planted bug: frames of other generations are accepted.
+    /// Planted bug: accept frames from other generations.
     admits_all: bool,
-    /// The frames that are to be sent.
+    /// Outgoing frames.
     pub(crate) out: Vec<(RankId, Frame)>,
 }
 
@@ -103,7 +103,7 @@ impl Group {
         self.failure.get_or_insert(error).clone()
     }
 
-    /// Begins an operation, which [`Self::poll`] completes.
+    /// Starts an operation. Call [`Self::poll`] to complete it.
     pub(crate) fn start(&mut self, operation: Operation) -> Result<(), Error> {
         self.usable()?;
         let mut machine = Reduction::new(self.membership, self.sequence, operation, &self.pool)?;
@@ -117,14 +117,14 @@ impl Group {
             machine.handle(input, &mut outputs);
         }
         self.running = Some(machine);
-        if let Some(ended) = self.carry_out(outputs) {
+        if let Some(ended) = self.execute(outputs) {
             self.finished = Some(ended?);
         }
         Ok(())
     }
 
-    /// Carries out the machine's outputs; returns the operation's result, if it has ended.
-    fn carry_out(&mut self, outputs: Vec<Output>) -> Option<Result<Reduced, Error>> {
+    /// Executes the state machine's outputs. Returns the result if the operation has finished.
+    fn execute(&mut self, outputs: Vec<Output>) -> Option<Result<Reduced, Error>> {
         for output in outputs {
             match output {
                 Output::Send { to, frame } => self.out.push((to, frame)),
@@ -142,7 +142,7 @@ impl Group {
         None
     }
 
-    /// Goes on with the operation that runs; its result once it has ended.
+    /// Advances the running operation. Returns its result once it has finished.
     pub(crate) fn poll(&mut self) -> Option<Result<Reduced, Error>> {
         if let Some(reduced) = self.finished.take() {
             return Some(Ok(reduced));
@@ -164,7 +164,7 @@ impl Group {
         }
     }
 
-    /// The time of the operation is over.
+    /// Signals that the operation's deadline has passed.
     pub(crate) fn time_out(&mut self) -> Option<Result<Reduced, Error>> {
         self.input(Input::Deadline)
     }
@@ -172,10 +172,10 @@ impl Group {
     fn input(&mut self, input: Input) -> Option<Result<Reduced, Error>> {
         let mut outputs = Vec::new();
         self.running.as_mut()?.handle(input, &mut outputs);
-        self.carry_out(outputs)
+        self.execute(outputs)
     }
 
-    /// Sends another rank a message.
+    /// Sends a message to another rank.
     pub(crate) fn send(&mut self, to: RankId, bytes: Vec<u8>) {
         let part = Part {
             part: 0,
@@ -186,7 +186,7 @@ impl Group {
         self.out.push((to, frame));
     }
 
-    /// The next message from another rank; `None` while there is none.
+    /// Returns the next message from a rank, or `None` if none has arrived.
     pub(crate) fn recv(&mut self, from: RankId) -> Option<Result<Vec<u8>, Error>> {
         if let Err(error) = self.usable() {
             return Some(Err(self.fail(error)));
@@ -260,7 +260,7 @@ impl Group {
         Input::Lost { rank, reason }
     }
 
-    /// The frame that this rank sends all others when it leaves.
+    /// Returns the frame that this rank sends to all peers when it leaves.
     pub(crate) fn goodbye(&self) -> Frame {
         let cause = match &self.failure {
             Some(Error::PeerLost { rank, .. }) => Cause::Lost(*rank),
@@ -272,7 +272,7 @@ impl Group {
         self.frame(Body::Goodbye(cause))
     }
 
-    /// The frame that this rank sends a silent peer before it closes their connection.
+    /// Returns the frame that this rank sends to an unresponsive peer before disconnecting it.
     pub(crate) fn goodbye_to(&self, silent: RankId) -> Frame {
         self.frame(Body::Goodbye(Cause::Lost(silent)))
     }

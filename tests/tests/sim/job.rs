@@ -1,5 +1,5 @@
-//! The jobs of both simulations: what the control plane has to know of them, and nothing that any rank would
-//! learn. A submission is their text, and [`understand`] is what a coordinator is given to read it.
+//! Simulated jobs. They contain only what the control plane needs, and nothing for a rank to train.
+//! A submission carries the job text, which coordinators parse with [`resolver`].
 
 use std::sync::{Arc, LazyLock};
 
@@ -7,9 +7,10 @@ use muster_cluster::command::{RULES, Submission, Understand};
 use muster_cluster::job::spec::{StopSpec, sections, top};
 use muster_cluster::job::{Decides, Error, JobDraft, JobSpec, Key, Schema, Section};
 
-/// So many bytes in the table of a job make it as long in the log and in snapshots as one of commit 1d10ca6 was,
-/// for which most of the seeds were found: coordinators take snapshots by the length of their logs.
-const NUM_BYTES: usize = 340;
+/// Padding for the job table. It gives a job the same size in the log and in snapshots as at commit
+/// 1d10ca6, where most of the recorded seeds were found. The size matters because log length
+/// triggers snapshots.
+const PADDING_BYTES: usize = 340;
 
 static SCHEMA: LazyLock<Schema> = LazyLock::new(|| {
     let train = Section {
@@ -26,7 +27,7 @@ static SCHEMA: LazyLock<Schema> = LazyLock::new(|| {
     }
 });
 
-/// A job as a client submits it.
+/// Builds the submission that a client sends for a job text.
 pub(crate) fn submission(text: &str) -> Submission {
     Submission {
         draft: text.to_owned(),
@@ -36,8 +37,8 @@ pub(crate) fn submission(text: &str) -> Submission {
     }
 }
 
-/// The function that understands such a submission.
-pub(crate) fn understand() -> Understand {
+/// Returns the function that resolves a submission into a job spec.
+pub(crate) fn resolver() -> Understand {
     Arc::new(spec_of)
 }
 
@@ -50,6 +51,6 @@ fn spec_of(submission: &Submission, _known: Option<&JobSpec>) -> Result<JobSpec,
         table.value("train.logical_shards").map_err(read)?,
         StopSpec::of(table).map_err(read)?,
     );
-    table.set("work", "x".repeat(NUM_BYTES), Decides::Nothing);
+    table.set("work", "x".repeat(PADDING_BYTES), Decides::Nothing);
     JobSpec::new(resolved, num_shards, stop, "simulated".to_owned())
 }

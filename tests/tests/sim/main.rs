@@ -1,13 +1,14 @@
-//! A whole cluster on one thread, one clock and one seed: ranks, workers and one, three or five
-//! coordinators, made of the product's machines, trainer and engine of a rank, and of models of the shells
-//! around them, on a network and disks that fail.
+//! Deterministic simulation of a whole cluster with one thread, one clock and one seed. Ranks,
+//! workers and one, three or five coordinators run the real state machines, trainer and rank
+//! engine. Their IO layers, the network and the disks are simulated and subject to faults.
 //!
-//! 1. [`cluster`]: the run of a seed. [`faults`]: what goes wrong in it. [`oracle`]: what must hold.
-//!    [`clients`]: what people ask for.
-//! 2. [`control`]: the group of coordinators, what goes wrong with it, and its operator.
-//! 3. [`coordinator`], [`worker`], [`rank`], [`group`]: the shells' models around the machines.
-//! 4. [`net`], [`files`], [`model`] and [`mixer`], [`rng`]: time, a disk, what is trained, chance. [`job`]: what coordinators know
-//!    of it.
+//! 1. [`cluster`] runs a seed, [`faults`] injects faults, [`oracle`] checks invariants, and
+//!    [`clients`] sends user requests.
+//! 2. [`control`] has the coordinator group, its faults and its operator.
+//! 3. [`coordinator`], [`worker`], [`rank`] and [`group`] simulate the IO layers.
+//! 4. [`net`] is the clock and network, [`files`] the checkpoint disk, and [`rng`] the source of
+//!    randomness. [`model`] and [`mixer`] define what is trained, and [`job`] is the coordinators'
+//!    view of it.
 //!
 //! ```text
 //! SIM_SEED=7 cargo test -p muster-tests --test sim one_seed -- --nocapture          one seed, with its log
@@ -17,7 +18,7 @@
 
 #![allow(
     clippy::unwrap_used,
-    reason = "a test that cannot go on fails, and says where"
+    reason = "a panic fails the test and shows the location"
 )]
 
 mod clients;
@@ -40,13 +41,13 @@ mod worker;
 use cluster::{Report, run};
 use env::PlantedBug;
 
-/// Fails with the one command that shows what happened.
+/// Runs a seed. On a violation, panics with the command that reproduces it.
 fn check(seed: u64, size: Option<u64>) -> Report {
     let report = run(seed, size, PlantedBug::Nothing, false);
     if let Some(violation) = &report.violation {
         panic!(
-            "seed {seed}: {violation}\nto see it:\n    {group}SIM_SEED={seed} cargo test -p muster-tests \
-             --test sim one_seed -- --nocapture",
+            "seed {seed}: {violation}\nto reproduce:\n    {group}SIM_SEED={seed} cargo test \
+             -p muster-tests --test sim one_seed -- --nocapture",
             group = size
                 .map(|size| format!("SIM_GROUP={size} "))
                 .unwrap_or_default(),
@@ -56,76 +57,81 @@ fn check(seed: u64, size: Option<u64>) -> Report {
 }
 
 #[test]
-fn whatever_happens_the_job_ends_in_the_same_state() {
+fn job_reaches_same_final_state_under_random_faults() {
     for seed in 0..60 {
         check(seed, None);
     }
 }
 
-/// In these a rank dies while it applies the first step behind a move, and the segment's other holder soon after.
+/// With these seeds, a rank fails while applying the first step after a segment move, and the
+/// segment's other holder fails soon afterwards.
 #[test]
-fn a_moved_segment_stays_where_it_was_until_all_have_made_a_step() {
+fn moved_segment_is_retained_until_all_ranks_complete_a_step() {
     for seed in [1840, 4226] {
         check(seed, None);
     }
 }
 
 #[test]
-fn a_seed_is_the_same_run_every_time() {
+fn same_seed_produces_identical_run() {
     for seed in 0..3 {
         let [first, second] = [(); 2].map(|()| run(seed, None, PlantedBug::Nothing, true));
-        assert!(first.log == second.log, "seed {seed} differs from itself");
-        assert!(first.log.len() > 100, "seed {seed} tells something");
+        assert!(first.log == second.log, "two runs of seed {seed} differ");
+        assert!(first.log.len() > 100, "the log of seed {seed} is too short");
     }
 }
 
-/// A model that cannot find a bug proves nothing. `words` are of the violation that it leads to.
-fn check_is_noticed(bugs: &[(PlantedBug, &str)]) {
-    for (bug, words) in bugs {
-        // One coordinator is enough where only ranks matter, and takes less time.
-        let size = bug.is_of_segments().then_some(1);
+/// Checks that the simulator detects each planted bug, since one that finds no bugs proves nothing.
+/// Each bug is paired with a substring of the expected violation.
+fn check_detected(bugs: &[(PlantedBug, &str)]) {
+    for (bug, expected) in bugs {
+        // One coordinator is enough, and faster, for bugs that involve only ranks.
+        let size = bug.needs_segments().then_some(1);
         let found = (0..400).find_map(|seed| {
             let violation = run(seed, size, *bug, false).violation?;
-            violation.contains(words).then_some((seed, violation))
+            violation.contains(expected).then_some((seed, violation))
         });
         println!("{bug:?}: {found:?}");
-        assert!(found.is_some(), "{bug:?} was not noticed");
+        assert!(found.is_some(), "{bug:?} was not detected");
     }
 }
 
 #[test]
-fn planted_bugs_are_noticed() {
-    check_is_noticed(&[
+fn planted_bugs_are_detected() {
+    check_detected(&[
         (PlantedBug::ApplyWhenClosed, ""),
         (PlantedBug::AnyGeneration, ""),
-        (PlantedBug::CountTheDead, "another state"),
-        (PlantedBug::ReportEarly, "the records of history"),
+        (PlantedBug::CountTheDead, "different state"),
+        (PlantedBug::ReportEarly, "durable records of history"),
         (PlantedBug::AnswerBeforeSync, ""),
         (PlantedBug::ComeBackEmpty, ""),
-        (PlantedBug::AnyHistory, "the records of history"),
+        (PlantedBug::AnyHistory, "durable records of history"),
     ]);
 }
 
 #[test]
-fn planted_bugs_of_segments_are_noticed() {
-    check_is_noticed(&[
-        (PlantedBug::GiveUpWhenMoved, "somebody is alive"),
-        (PlantedBug::FreeWithoutNotice, "and has not"),
-        (PlantedBug::NotifyBeforeTaking, "and has not"),
+fn planted_segment_bugs_are_detected() {
+    check_detected(&[
+        (
+            PlantedBug::GiveUpWhenMoved,
+            "every segment has a live holder",
+        ),
+        (PlantedBug::FreeWithoutNotice, "but does not hold it"),
+        (PlantedBug::NotifyBeforeTaking, "but does not hold it"),
         (PlantedBug::NotifyBeforeGathering, "parameters"),
         (PlantedBug::CopyWithoutParameters, "parameters"),
-        (PlantedBug::KeepAll, "ends with the segments"),
+        (PlantedBug::KeepAll, "finished with segments"),
         (PlantedBug::ForgetSums, "the sums of step"),
     ]);
 }
 
-/// How many coordinators `SIM_GROUP` asks for; the seed draws it where that is not given.
+/// Returns the number of coordinators set by `SIM_GROUP`. If it is unset, the seed decides.
 fn group() -> Option<u64> {
     let size = std::env::var("SIM_GROUP").ok()?;
     Some(size.parse().unwrap())
 }
 
-/// Shows the seed of `SIM_SEED`, if there is one.
+/// Runs the seed in `SIM_SEED`, if set, and prints its log.
 #[test]
 fn one_seed() {
     let Ok(seed) = std::env::var("SIM_SEED") else {
@@ -144,9 +150,9 @@ fn one_seed() {
     assert_eq!(report.violation, None);
 }
 
-/// Runs the seeds of `SIM_SEEDS=from..to`, and names all that fail.
+/// Runs the seeds in `SIM_SEEDS=from..to` and prints every one that fails.
 #[test]
-#[ignore = "for hours, not for minutes"]
+#[ignore = "takes hours"]
 fn many_seeds() {
     let range = std::env::var("SIM_SEEDS").unwrap_or_else(|_| "0..1000".to_owned());
     let (from, to) = range.split_once("..").unwrap();
@@ -161,5 +167,8 @@ fn many_seeds() {
         }
     }
     println!("{total:?}");
-    assert_eq!(num_failed, 0, "seeds failed; SIM_SEED shows each");
+    assert_eq!(
+        num_failed, 0,
+        "some seeds failed; rerun each with SIM_SEED to see its log"
+    );
 }

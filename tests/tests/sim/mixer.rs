@@ -1,5 +1,6 @@
-//! The model that is trained: each of its contributions depends on all bits of the parameters. So a sum in another order,
-//! a shard too many, a step twice or an old parameter shows in all later states.
+//! The model that the simulator trains. Every contribution is a hash of the exact parameter values.
+//! A reordered sum, an extra shard, a repeated step or a stale parameter therefore changes all
+//! later states.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -14,18 +15,18 @@ use muster_trainer::{Batch, Entry, Group, Layout, LearnerError, Metrics};
 
 use super::rng::mix;
 
-/// Three of the segments have 1,024 parameters each, the others none.
+/// The parameter count. Three segments have 1,024 parameters each, and the rest are empty.
 pub(crate) const NUM_ELEMENTS: usize = NUM_ENTRIES * LEN;
 const NUM_ENTRIES: usize = 3;
 const LEN: usize = 1024;
 
-/// Every so many parameters one has a gradient.
+/// Only one in this many parameters has a gradient.
 const STRIDE: usize = 256;
 
-/// Activations are 64 bits, as whole numbers that fit into an f32.
+/// Bits per activation value. A 64-bit hash is split into integers that fit into an f32.
 const BITS: u32 = 22;
 
-/// A chain of four sections; the last one has the parameters of the first.
+/// A chain of four sections. The last section shares its parameters with the first.
 #[derive(Debug)]
 pub(crate) struct Mixer {
     layout: Layout,
@@ -33,13 +34,13 @@ pub(crate) struct Mixer {
     device: Device,
 }
 
-/// A number from -1 to 1, made of the bits of another one.
+/// Hashes `bits` to a number between -1 and 1.
 #[expect(clippy::cast_precision_loss, reason = "24 bits fit into an f32")]
 fn unit(bits: u64) -> f32 {
     (mix(bits) >> 40) as f32 / 8_388_608.0 - 1.0
 }
 
-/// The bits as activations of so many samples.
+/// Encodes `bits` as the activations of `num_samples` samples.
 #[expect(clippy::cast_precision_loss, reason = "22 bits fit into an f32")]
 fn rows(bits: u64, num_samples: usize) -> Tensor<2> {
     let row = [0, 1, 2].map(|part| (bits >> (part * BITS) & ((1 << BITS) - 1)) as f32);
@@ -49,7 +50,7 @@ fn rows(bits: u64, num_samples: usize) -> Tensor<2> {
 #[expect(
     clippy::cast_possible_truncation,
     clippy::cast_sign_loss,
-    reason = "they are whole numbers"
+    reason = "the values are non-negative integers"
 )]
 fn bits(rows: Tensor<2>) -> u64 {
     let values = rows.into_vec().unwrap();
@@ -78,7 +79,7 @@ impl Mixer {
         }
     }
 
-    /// A hash of all parameters of a section that have gradients.
+    /// Hashes the parameters of a section that have gradients.
     fn fold(&self, section: usize, parameters: &Parameters) -> u64 {
         let values = parameters.get(self.sections[section].entries[0]);
         let values = values.into_vec().unwrap();
@@ -87,7 +88,7 @@ impl Mixer {
         })
     }
 
-    /// What enters each section of a run, and what leaves the last one.
+    /// Returns the input of each section in `run`, followed by the output of the last one.
     fn pass(&self, run: Range<usize>, parameters: &Parameters, enters: u64) -> Vec<u64> {
         let mut all = vec![enters];
         for section in run {
@@ -98,7 +99,7 @@ impl Mixer {
         all
     }
 
-    /// Gradients from 1e-3 to 1e3, and that of what entered the run.
+    /// Returns parameter gradients scaled by 1e-3 to 1e3, and the gradient of the input to `run`.
     fn back(
         &self,
         run: Range<usize>,
@@ -232,7 +233,10 @@ impl Chain for Mixer {
         Ok(rows(all[all.len() - 1], batch.labels.len()))
     }
 
-    #[expect(clippy::cast_precision_loss, reason = "any number will do")]
+    #[expect(
+        clippy::cast_precision_loss,
+        reason = "the exact value does not matter"
+    )]
     fn measure(
         &self,
         first: usize,

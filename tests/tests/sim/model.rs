@@ -1,4 +1,5 @@
-//! What is trained: the product's trainer, which is watched. And the undisturbed run, computed without ranks.
+//! The real trainer wrapped with correctness checks, and the fault-free reference run that it is
+//! compared with. The reference is computed without ranks.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -30,10 +31,10 @@ pub(crate) const CHECKPOINT_KEEP: u32 = 2;
 pub(crate) const EVALUATE_EVERY: u64 = 5;
 pub(crate) const PATIENCE: u64 = 3;
 
-/// What the control plane calls the job's identity.
+/// The job identity as recorded by the control plane.
 pub(crate) const IDENTITY: &str = "simulated";
 
-/// The work of the job, and its samples.
+/// The job's training recipe and dataset.
 static JOB: LazyLock<(Recipe, Dataset)> = LazyLock::new(|| {
     let folder = tempfile::tempdir().unwrap();
     let source = folder.path().join("rows.csv");
@@ -63,9 +64,9 @@ pub(crate) fn recipe() -> &'static Recipe {
     &JOB.0
 }
 
-fn trainer(is_divided: bool, ends_early: bool) -> Trainer {
+fn trainer(is_partitioned: bool, stops_early: bool) -> Trainer {
     let (mut recipe, dataset) = JOB.clone();
-    if ends_early {
+    if stops_early {
         recipe
             .table
             .set("train.steps", 2 * TOTAL_STEPS, Decides::Course);
@@ -74,7 +75,7 @@ fn trainer(is_divided: bool, ends_early: bool) -> Trainer {
             .set("train.patience", PATIENCE, Decides::Course);
         recipe = Recipe::read(&recipe.table).unwrap();
     }
-    let new = if is_divided {
+    let new = if is_partitioned {
         Trainer::divided
     } else {
         Trainer::new
@@ -82,9 +83,9 @@ fn trainer(is_divided: bool, ends_early: bool) -> Trainer {
     new(&recipe, Box::new(Mixer::new()), dataset).unwrap()
 }
 
-/// The evaluation behind a step as a trainer is told it: some are better than all before, and then none, so that patience
-/// ends with [`TOTAL_STEPS`].
-fn told_means(step: Step) -> BTreeMap<String, f64> {
+/// Returns the scripted evaluation result after a step. The loss improves a few times and then
+/// plateaus, so that early stopping triggers exactly at [`TOTAL_STEPS`].
+fn scripted_evaluation(step: Step) -> BTreeMap<String, f64> {
     let is_better = [5, 10, 25, 30, 45, TOTAL_STEPS - PATIENCE * EVALUATE_EVERY].contains(&step.0);
     [(
         "loss".to_owned(),
@@ -93,10 +94,10 @@ fn told_means(step: Step) -> BTreeMap<String, f64> {
     .into()
 }
 
-/// The state of the job after so many steps.
+/// The training state after some number of steps.
 #[derive(Debug)]
 pub(crate) struct State {
-    /// By segment: its parameters, and its part of the optimizer's state.
+    /// The parameters and optimizer state of each segment.
     segments: BTreeMap<u32, [Vec<f32>; 2]>,
     pub(crate) arena_hash: String,
     pub(crate) optimizer_hash: String,
@@ -121,14 +122,14 @@ impl State {
     }
 }
 
-/// The state after each step of an undisturbed run.
-pub(crate) static UNDISTURBED: LazyLock<Vec<State>> = LazyLock::new(|| undisturbed(false));
+/// The state after each step of a fault-free run.
+pub(crate) static REFERENCE_STATES: LazyLock<Vec<State>> = LazyLock::new(|| reference_run(false));
 
-/// The same with the best parameters.
-static WITH_BEST: LazyLock<Vec<State>> = LazyLock::new(|| undisturbed(true));
+/// The reference states of a job that also keeps its best parameters.
+static REFERENCE_STATES_WITH_BEST: LazyLock<Vec<State>> = LazyLock::new(|| reference_run(true));
 
-fn undisturbed(ends_early: bool) -> Vec<State> {
-    let mut trainer = trainer(false, ends_early);
+fn reference_run(stops_early: bool) -> Vec<State> {
+    let mut trainer = trainer(false, stops_early);
     let mut states = vec![State::of(&trainer)];
     for _ in 0..TOTAL_STEPS {
         let mut sums = Accumulator::new(NUM_SHARDS, NUM_ELEMENTS, Pool::default());
@@ -144,70 +145,75 @@ fn undisturbed(ends_early: bool) -> Vec<State> {
             .unwrap();
         states.push(State::of(&trainer));
         if trainer.step().0.is_multiple_of(EVALUATE_EVERY) {
-            trainer.evaluated(&told_means(trainer.step())).unwrap();
+            trainer
+                .evaluated(&scripted_evaluation(trainer.step()))
+                .unwrap();
         }
     }
     states
 }
 
-/// What happens to a trainer that is of interest.
+/// A trainer event that the simulator tracks.
 #[derive(Clone, Debug)]
 pub(crate) enum Change {
-    /// It made a step.
+    /// The trainer applied a step.
     Applied,
-    /// It took over another state.
+    /// The trainer replaced its state with a received or restored one.
     Received,
-    /// It has these segments of the optimizer's state now.
+    /// The set of optimizer state segments held by the trainer changed to this one.
     Kept(BTreeSet<u32>),
-    /// Something is not as it has to be.
+    /// A check failed.
     Wrong(String),
 }
 
-/// The trainer of a rank, which tells what happens to it.
-pub(crate) struct Watched<T> {
+/// A rank's trainer, wrapped to check its state and report every [`Change`].
+pub(crate) struct CheckedTrainer<T> {
     trainer: Trainer,
-    tell: T,
-    /// Whether it has the parameters of its segments alone.
-    is_divided: bool,
-    /// A planted bug: segments come without their parameters.
+    on_change: T,
+    /// Whether the trainer holds only the parameters of its own segments.
+    is_partitioned: bool,
+    /// Planted bug: segments are received without their parameters.
     forgets_parameters: bool,
-    /// The segment that has come last.
+    /// The most recently received segment.
     taken: Option<u32>,
 }
 
-impl<T> std::fmt::Debug for Watched<T> {
+impl<T> std::fmt::Debug for CheckedTrainer<T> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         self.trainer.fmt(f)
     }
 }
 
-impl<T: Fn(u64, Change)> Watched<T> {
-    pub(crate) fn new(tell: T, spec: &JobSpec, forgets_parameters: bool) -> Self {
-        let is_divided = spec.workers.partition.is_divided();
+impl<T: Fn(u64, Change)> CheckedTrainer<T> {
+    pub(crate) fn new(on_change: T, spec: &JobSpec, forgets_parameters: bool) -> Self {
+        let is_partitioned = spec.workers.partition.is_divided();
         Self {
-            trainer: trainer(is_divided, spec.work.table.get("train.patience").is_some()),
-            is_divided,
-            tell,
+            trainer: trainer(
+                is_partitioned,
+                spec.work.table.get("train.patience").is_some(),
+            ),
+            is_partitioned,
+            on_change,
             forgets_parameters,
             taken: None,
         }
     }
 
-    fn tell(&self, change: Change) {
-        (self.tell)(self.trainer.step().0, change);
+    fn notify(&self, change: Change) {
+        (self.on_change)(self.trainer.step().0, change);
     }
 
     fn expected(&self) -> &'static State {
         let step = usize::try_from(self.trainer.step().0).unwrap();
         let states = if self.trainer.keeps_evaluations() {
-            &WITH_BEST
+            &REFERENCE_STATES_WITH_BEST
         } else {
-            &UNDISTURBED
+            &REFERENCE_STATES
         };
         &states[step.min(states.len() - 1)]
     }
 
-    /// Checks the segments that are kept.
+    /// Compares the held segments, best evaluation and sample trace with the reference run.
     fn check_kept(&self) {
         let expected = self.expected();
         for segment in self.trainer.kept() {
@@ -216,34 +222,38 @@ impl<T: Fn(u64, Change)> Watched<T> {
             if found[..] != values[..]
                 || self.trainer.parameters(segment).unwrap()[..] != parameters[..]
             {
-                self.tell(Change::Wrong(format!(
-                    "has another state than the undisturbed run, in segment {segment}"
+                self.notify(Change::Wrong(format!(
+                    "has a different state than the reference run in segment {segment}"
                 )));
             }
         }
         if self.trainer.head().best != expected.head.best {
-            self.tell(Change::Wrong("has another best evaluation".to_owned()));
+            self.notify(Change::Wrong(
+                "has a different best evaluation than the reference run".to_owned(),
+            ));
         }
         if self.trainer.trace() != expected.trace {
-            self.tell(Change::Wrong("has read other samples".to_owned()));
+            self.notify(Change::Wrong(
+                "read different samples than the reference run".to_owned(),
+            ));
         }
     }
 
-    /// Checks all parameters, with which something is about to be done.
+    /// Compares all parameters with the reference run before the action `what` uses them.
     fn check_parameters(&self, what: &str) {
         let is_right = |(segment, [parameters, _]): (&u32, &[Vec<f32>; 2])| {
             self.trainer.parameters(*segment).unwrap()[..] == parameters[..]
         };
-        if !self.is_divided && !self.expected().segments.iter().all(is_right) {
-            self.tell(Change::Wrong(format!(
-                "{what} with parameters that are not of that step"
+        if !self.is_partitioned && !self.expected().segments.iter().all(is_right) {
+            self.notify(Change::Wrong(format!(
+                "{what} with parameters from a different step"
             )));
         }
     }
 }
 
-/// Hands each call to the method of that name.
-macro_rules! hand_over {
+/// Forwards each listed method to the wrapped trainer.
+macro_rules! delegate {
     ($(fn $name:ident($($a:ident: $at:ty),*) -> $result:ty;)*) => {
         $(fn $name(&self $(, $a: $at)*) -> $result {
             self.trainer.$name($($a),*)
@@ -251,8 +261,8 @@ macro_rules! hand_over {
     };
 }
 
-impl<T: Fn(u64, Change)> Training for Watched<T> {
-    hand_over! {
+impl<T: Fn(u64, Change)> Training for CheckedTrainer<T> {
+    delegate! {
         fn step() -> Step;
         fn total_steps() -> u64;
         fn trace() -> String;
@@ -281,7 +291,7 @@ impl<T: Fn(u64, Change)> Training for Watched<T> {
         IDENTITY
     }
 
-    /// A simulation has no time that is measured.
+    /// Returns zero, because the simulator does not measure real time.
     fn take_reading_time(&mut self) -> Duration {
         Duration::ZERO
     }
@@ -294,7 +304,7 @@ impl<T: Fn(u64, Change)> Training for Watched<T> {
     fn apply(&mut self, reduced: View<'_>, notes: &[ShardNote]) -> Result<StepReport, Error> {
         let report = self.trainer.apply(reduced, notes)?;
         self.check_kept();
-        self.tell(Change::Applied);
+        self.notify(Change::Applied);
         Ok(report)
     }
 
@@ -316,7 +326,7 @@ impl<T: Fn(u64, Change)> Training for Watched<T> {
     fn apply_sums(&mut self, sums: &SegmentSums, notes: &[ShardNote]) -> Result<StepReport, Error> {
         let report = self.trainer.apply_sums(sums, notes)?;
         self.check_kept();
-        self.tell(Change::Applied);
+        self.notify(Change::Applied);
         Ok(report)
     }
 
@@ -326,21 +336,22 @@ impl<T: Fn(u64, Change)> Training for Watched<T> {
     }
 
     fn evaluated(&mut self, _: &BTreeMap<String, f64>) -> Result<(), Error> {
-        self.trainer.evaluated(&told_means(self.trainer.step()))
+        self.trainer
+            .evaluated(&scripted_evaluation(self.trainer.step()))
     }
 
     fn take_over(&mut self, head: Head, parts: &[Vec<f32>]) -> Result<(), Error> {
         self.trainer.take_over(head, parts)?;
         self.check_kept();
-        self.tell(Change::Received);
+        self.notify(Change::Received);
         Ok(())
     }
 
     fn restore(&mut self, files: &Files, identity: &str) -> Result<(), CheckpointError> {
         self.trainer.restore(files, identity)?;
         self.check_kept();
-        self.check_parameters("begins");
-        self.tell(Change::Received);
+        self.check_parameters("starts");
+        self.notify(Change::Received);
         Ok(())
     }
 
@@ -357,18 +368,18 @@ impl<T: Fn(u64, Change)> Training for Watched<T> {
 
     fn keep(&mut self, kept: &BTreeSet<u32>) {
         self.trainer.keep(kept);
-        self.tell(Change::Kept(self.trainer.kept().into_iter().collect()));
+        self.notify(Change::Kept(self.trainer.kept().into_iter().collect()));
     }
 
     fn go_to(&mut self, head: Head) {
         self.trainer.go_to(head);
-        self.tell(Change::Received);
+        self.notify(Change::Received);
     }
 
     fn take_segment(&mut self, segment: u32, values: Vec<f32>) -> Result<(), Error> {
         self.taken = Some(segment);
         self.trainer.take_segment(segment, values)?;
-        self.tell(Change::Kept(self.trainer.kept().into_iter().collect()));
+        self.notify(Change::Kept(self.trainer.kept().into_iter().collect()));
         Ok(())
     }
 

@@ -1,5 +1,5 @@
-//! The one clock, and everything that takes time: messages, timers, processes that are stopped for a
-//! while, links that are cut. The processes' models say what the messages mean.
+//! The simulated clock and network: message delivery, timers, paused processes and cut links. The
+//! simulated processes interpret the messages.
 
 use std::collections::BTreeMap;
 
@@ -13,21 +13,21 @@ use super::rng::Rng;
 
 mod datagrams;
 
-pub(crate) use datagrams::{Datagram, DatagramFaults, Payload, seat_place};
+pub(crate) use datagrams::{Datagram, DatagramFaults, Payload, seat_host};
 
-/// Microseconds since the beginning.
+/// Microseconds since the start of the run.
 pub(crate) type Time = u64;
 
 pub(crate) const MS: Time = 1_000;
 pub(crate) const SECOND: Time = 1_000 * MS;
 
-/// After how long a silent peer counts as lost to a rank.
-pub(crate) const DETECT: Time = SECOND;
+/// The silence after which a rank considers a peer lost.
+pub(crate) const SILENCE_TIMEOUT: Time = SECOND;
 
-/// A process, in one of its lives.
+/// One incarnation of a process. `life` distinguishes restarts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Node {
-    /// A member of the control plane's group, by its number.
+    /// A control plane member, identified by its member id.
     Coordinator {
         id: u64,
         life: u64,
@@ -39,7 +39,7 @@ pub(crate) enum Node {
     Rank {
         pid: u32,
     },
-    /// The simulation itself, with its faults, clients and operators.
+    /// The simulator itself, which runs faults, clients and the operator.
     Outside,
 }
 
@@ -52,11 +52,11 @@ pub(crate) enum Event {
         stream: StreamId,
         message: Message,
     },
-    /// The other end of a stream is closed, or gone.
+    /// The other end of the stream closed it or exited.
     End {
         stream: StreamId,
     },
-    /// Another coordinator sent a datagram.
+    /// A datagram from another coordinator.
     Datagram(Box<Datagram>),
     Timer(Timer),
 }
@@ -67,18 +67,19 @@ pub(crate) enum Message {
     ToWorker(v1::to_worker::Message),
     /// A worker opens its bulk stream.
     Subscribe,
-    /// The last message of a coordinator that does not lead: the leader's seat, if it knows that.
+    /// The final message from a coordinator that is not the leader, with the leader's seat if
+    /// known.
     NotLeading(Option<u32>),
     Record(v1::StepRecord),
     Ack(v1::RecordAck),
-    /// A rank's process connects to its worker.
+    /// A rank process connects to its worker.
     RankHello {
         key: v1::RankKey,
         is_bulk: bool,
     },
     FromRank(v1::RankReport),
     ToRank(v1::to_rank::Message),
-    /// A rank connects to a peer of its world.
+    /// A rank connects to a peer in its world.
     Dial {
         history: u64,
         generation: u64,
@@ -87,7 +88,7 @@ pub(crate) enum Message {
     Welcome,
     Refused,
     Frame(Frame),
-    /// A process that waits for a world connects to a rank that it is to follow.
+    /// A standby connects to a rank in order to follow its steps.
     FeedHello,
     FeedWelcome,
     FeedAsk(Ask),
@@ -101,39 +102,39 @@ pub(crate) enum Message {
 
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Timer {
-    // The coordinator's.
+    // Coordinator timers.
     Tick,
     StoreSynced,
     SnapshotWritten,
     SnapshotStored,
     SnapshotLate(u64),
-    // A worker's.
+    // Worker timers.
     Heartbeat,
     Connect,
     Spawned(v1::RankKey),
     Ended { key: v1::RankKey, reason: String },
-    // A rank's.
+    // Rank timers.
     Boot,
     Work(u64),
     Dial { generation: u64, rank: u32 },
     Call(u64),
     Arrived,
     Silence(StreamId),
-    // The simulation's own.
-    Disturb,
-    Calm,
+    // Simulator timers.
+    InjectFault,
+    StopFaults,
     Resume(Node),
     Restart(Node),
     Ask(u64),
     Kill(Node),
     Later(Later),
-    // Of the control plane.
-    DisturbGroup,
+    // Control plane timers.
+    InjectGroupFault,
     Operate,
     Read,
 }
 
-/// A request that comes some time after another one.
+/// A follow-up request, sent some time after an earlier one.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Later {
     Submit,
@@ -141,7 +142,7 @@ pub(crate) enum Later {
     Rescale,
 }
 
-/// How long the messages of a stream take, in microseconds: the range of most, and that of a few.
+/// The message latency of a stream in microseconds, as a usual range and a rare, slower range.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Latency {
     pub(crate) usual: (Time, Time),
@@ -152,8 +153,8 @@ pub(crate) const BETWEEN_RANKS: Latency = Latency {
     usual: (50, MS),
     rare: (MS, 60 * MS),
 };
-/// A few links between two ranks are slow.
-pub(crate) const BETWEEN_RANKS_SLOWLY: Latency = Latency {
+/// The latency of the few links between ranks that are slow.
+pub(crate) const BETWEEN_RANKS_SLOW: Latency = Latency {
     usual: (MS, 25 * MS),
     rare: (20 * MS, 150 * MS),
 };
@@ -161,7 +162,7 @@ pub(crate) const TO_COORDINATOR: Latency = Latency {
     usual: (100, 5 * MS),
     rare: (5 * MS, 200 * MS),
 };
-pub(crate) const ON_A_HOST: Latency = Latency {
+pub(crate) const WITHIN_HOST: Latency = Latency {
     usual: (20, 2 * MS),
     rare: (2 * MS, 50 * MS),
 };
@@ -169,16 +170,16 @@ pub(crate) const ON_A_HOST: Latency = Latency {
 #[derive(Debug)]
 struct Stream {
     ends: [Node; 2],
-    /// The hosts of the two ends, where a cut between them affects the stream.
+    /// The hosts of the two ends, if cutting the link between them affects the stream.
     hosts: Option<[u32; 2]>,
     latency: Latency,
-    /// Whether it is between two ranks, which notice each other's silence.
+    /// Whether the stream connects two ranks, which detect each other's silence.
     is_watched: bool,
-    /// By end: when its last message arrives at the other one.
+    /// For each end, the arrival time of the last message that it sent.
     last: [Time; 2],
-    /// By end: whether it has closed the stream.
+    /// For each end, whether it has closed the stream.
     has_ended: [bool; 2],
-    /// When the machine of one end vanished, of which the other end is not told.
+    /// The time at which one end's machine crashed. The other end is not notified.
     vanished: Option<Time>,
 }
 
@@ -203,7 +204,7 @@ pub(crate) struct Net {
     streams: BTreeMap<StreamId, Stream>,
     num_streams: u64,
     paused: BTreeMap<Node, Pause>,
-    /// By the two hosts, the sender first.
+    /// Cut links, keyed by sending host and receiving host.
     cuts: BTreeMap<[u32; 2], Cut>,
     pub(crate) datagram_faults: DatagramFaults,
 }
@@ -232,13 +233,13 @@ impl Net {
         self.put(self.now + after, node, Event::Timer(timer));
     }
 
-    /// A timer after a random time in this range.
+    /// Schedules a timer after a random delay in `range`.
     pub(crate) fn timer_between(&mut self, node: Node, range: (Time, Time), timer: Timer) {
         let after = self.rng.between(range.0, range.1);
         self.timer(node, after, timer);
     }
 
-    /// The next event, and the process that it is for, which is not stopped.
+    /// Returns the next event and its target process. Events for paused processes are set aside.
     pub(crate) fn next(&mut self) -> Option<(Node, Event)> {
         loop {
             let ((at, _), (node, event)) = self.queue.pop_first()?;
@@ -304,41 +305,41 @@ impl Net {
         self.transmit(from, stream, Event::Message { stream, message });
     }
 
-    /// One end closes a stream.
+    /// Closes one end of a stream.
     pub(crate) fn close(&mut self, from: Node, stream: StreamId) {
         self.transmit(from, stream, Event::End { stream });
     }
 
-    /// A process dies: the last messages that it sent may be lost, and its streams end.
+    /// Handles a process exit. Its streams close, and its last messages may be lost.
     pub(crate) fn die(&mut self, node: Node) {
         self.paused.remove(&node);
         for id in self.streams_of(node) {
-            self.lose_the_last(id, node);
+            self.drop_last_messages(id, node);
             self.close(node, id);
             self.streams.remove(&id);
         }
     }
 
-    /// A process vanishes with its machine: the other ends of its streams are not told.
+    /// Handles the crash of a process's machine. The other ends of its streams are not notified.
     pub(crate) fn vanish(&mut self, node: Node) {
         self.paused.remove(&node);
         let now = self.now;
         for id in self.streams_of(node) {
-            self.lose_the_last(id, node);
+            self.drop_last_messages(id, node);
             if let Some(stream) = self.streams.get_mut(&id) {
                 stream.vanished.get_or_insert(now);
             }
-            self.listen_to(id);
+            self.watch_for_silence(id);
         }
     }
 
-    /// A stream breaks: messages under way may be lost, and both ends notice.
-    pub(crate) fn tear(&mut self, id: StreamId) {
+    /// Breaks a stream. Messages in flight may be lost, and both ends are notified.
+    pub(crate) fn break_stream(&mut self, id: StreamId) {
         let Some(stream) = self.streams.get(&id) else {
             return;
         };
         for end in stream.ends {
-            self.lose_the_last(id, end);
+            self.drop_last_messages(id, end);
             self.close(end, id);
         }
         self.streams.remove(&id);
@@ -350,15 +351,15 @@ impl Net {
         mine.map(|(id, _)| *id).collect()
     }
 
-    /// Of the messages that `from` has under way, a random number of the last is lost.
-    fn lose_the_last(&mut self, id: StreamId, from: Node) {
-        let under_way = self.queue.iter().filter(|(_, (to, event))| {
-            let is_of_it = matches!(event, Event::Message { stream, .. } if *stream == id);
-            is_of_it && *to != from
+    /// Drops a random suffix of the messages that `from` has in flight.
+    fn drop_last_messages(&mut self, id: StreamId, from: Node) {
+        let in_flight = self.queue.iter().filter(|(_, (to, event))| {
+            let is_on_stream = matches!(event, Event::Message { stream, .. } if *stream == id);
+            is_on_stream && *to != from
         });
-        let under_way: Vec<(Time, u64)> = under_way.map(|(at, _)| *at).collect();
-        let num_kept = self.rng.below(under_way.len() as u64 + 1);
-        for at in under_way
+        let in_flight: Vec<(Time, u64)> = in_flight.map(|(at, _)| *at).collect();
+        let num_kept = self.rng.below(in_flight.len() as u64 + 1);
+        for at in in_flight
             .iter()
             .skip(usize::try_from(num_kept).unwrap_or_default())
         {
@@ -366,7 +367,7 @@ impl Net {
         }
     }
 
-    /// A process is stopped; [`Timer::Resume`] is for the caller to handle.
+    /// Pauses a process. The caller must handle [`Timer::Resume`].
     pub(crate) fn pause(&mut self, node: Node, length: Time) {
         if self.paused.contains_key(&node) {
             return;
@@ -376,17 +377,17 @@ impl Net {
         self.paused.insert(node, Pause { since, backlog });
         self.timer(Node::Outside, length, Timer::Resume(node));
         for id in self.streams_of(node) {
-            self.listen_to(id);
+            self.watch_for_silence(id);
         }
     }
 
-    /// A process goes on: the events that came for it meanwhile happen now.
+    /// Resumes a process and delivers the events that arrived while it was paused.
     pub(crate) fn resume(&mut self, node: Node) {
         let Some(pause) = self.paused.remove(&node) else {
             return;
         };
-        // A process that was stopped itself takes no peer for silent, and a coordinator looks at
-        // its disk and its clock first.
+        // A process that was itself paused does not treat its peers as silent. A coordinator
+        // handles disk and clock events before stream messages.
         let rank = |event: &Event| match event {
             Event::Timer(Timer::StoreSynced | Timer::SnapshotWritten) => 0,
             Event::Datagram(_) => 1,
@@ -396,7 +397,7 @@ impl Net {
         let mut backlog = pause.backlog;
         backlog.retain(|event| !matches!(event, Event::Timer(Timer::Silence(_))));
         backlog.sort_by_key(rank);
-        // The backlog comes before all events of this very time, since it is older.
+        // The backlog is older, so it precedes all other events at the current time.
         let later = self.queue.split_off(&(self.now + 1, 0));
         let same = std::mem::replace(&mut self.queue, later);
         for event in backlog {
@@ -406,7 +407,7 @@ impl Net {
             self.put(self.now, to, event);
         }
         for id in self.streams_of(node) {
-            self.listen_to(id);
+            self.watch_for_silence(id);
         }
     }
 
@@ -414,7 +415,7 @@ impl Net {
         self.paused.contains_key(&node)
     }
 
-    /// Nothing passes between two hosts for a while.
+    /// Blocks traffic between two hosts in both directions for `length`.
     pub(crate) fn cut_link(&mut self, hosts: [u32; 2], length: Time) {
         let hosts = sorted(hosts);
         let [one, other] = hosts;
@@ -423,11 +424,11 @@ impl Net {
         let all = self.streams.iter();
         let across = all.filter(|(_, stream)| stream.hosts == Some(hosts));
         for id in across.map(|(id, _)| *id).collect::<Vec<_>>() {
-            self.listen_to(id);
+            self.watch_for_silence(id);
         }
     }
 
-    /// Messages from one host do not reach the other for a while.
+    /// Blocks traffic from the first host to the second for `length`.
     pub(crate) fn cut_way(&mut self, way: [u32; 2], length: Time) {
         let cut = Cut {
             since: self.now,
@@ -436,7 +437,7 @@ impl Net {
         self.cuts.insert(way, cut);
     }
 
-    /// The cut between two hosts, if there is one: a stream needs both directions.
+    /// Returns the active cut between two hosts. A cut in either direction blocks a stream.
     fn cut(&self, [one, other]: [u32; 2]) -> Option<Cut> {
         let ways = [[one, other], [other, one]];
         let cuts = ways.into_iter().filter_map(|way| self.cuts.get(&way));
@@ -445,12 +446,12 @@ impl Net {
             .copied()
     }
 
-    /// Whether a connection between two hosts can be opened.
+    /// Whether the link between two hosts is cut, so that no connection can be opened.
     pub(crate) fn is_cut(&self, hosts: [u32; 2]) -> bool {
         self.cut(hosts).is_some()
     }
 
-    /// For how long one end of a stream has heard nothing from the other one.
+    /// Returns the time for which `listener` has received nothing from the other end of a stream.
     pub(crate) fn silence(&self, id: StreamId, listener: Node) -> Time {
         let Some(stream) = self.streams.get(&id) else {
             return 0;
@@ -463,8 +464,8 @@ impl Net {
         first.map_or(0, |first| self.now - first)
     }
 
-    /// Where the ends of a stream between ranks may not hear each other, both check for silence later.
-    pub(crate) fn listen_to(&mut self, id: StreamId) {
+    /// Schedules a silence check at both ends of a stream between ranks, if the stream is blocked.
+    pub(crate) fn watch_for_silence(&mut self, id: StreamId) {
         let Some(stream) = self.streams.get(&id).filter(|stream| stream.is_watched) else {
             return;
         };
@@ -472,7 +473,11 @@ impl Net {
         let is_paused = stream.ends.iter().any(|end| self.paused.contains_key(end));
         if is_cut || is_paused || stream.vanished.is_some() {
             for end in stream.ends {
-                self.timer_between(end, (DETECT, DETECT + DETECT / 4), Timer::Silence(id));
+                self.timer_between(
+                    end,
+                    (SILENCE_TIMEOUT, SILENCE_TIMEOUT + SILENCE_TIMEOUT / 4),
+                    Timer::Silence(id),
+                );
             }
         }
     }

@@ -1,4 +1,4 @@
-//! The invariants of the cluster. A violation is a sentence; the first one ends a run.
+//! Checks of the cluster's invariants. Each violation is a message, and the first one ends the run.
 
 use std::collections::BTreeMap;
 use std::ops::AddAssign;
@@ -11,12 +11,12 @@ use replicas::Replicas;
 use segments::Segments;
 
 use super::coordinator::Line;
-use super::model::{EVALUATE_EVERY, TOTAL_STEPS, UNDISTURBED};
+use super::model::{EVALUATE_EVERY, REFERENCE_STATES, TOTAL_STEPS};
 
 pub(crate) mod replicas;
 mod segments;
 
-/// The job as the oracle saw it last.
+/// The job state that the oracle last observed.
 #[derive(Clone, Debug, Default)]
 struct LastSeen {
     generation: u64,
@@ -29,7 +29,8 @@ struct LastSeen {
 #[derive(Debug)]
 pub(crate) struct Oracle {
     violations: Vec<String>,
-    /// By process and history: the newest step that the process applied, or received with a state.
+    /// For each process and history, the latest step that it applied or received as part of a
+    /// state.
     applied: BTreeMap<(u32, u64), u64>,
     evaluations: BTreeMap<u64, String>,
     worlds: BTreeMap<u64, World>,
@@ -39,17 +40,17 @@ pub(crate) struct Oracle {
     pub(crate) segments: Segments,
 }
 
-/// How often events of interest happened in a run.
+/// Counts of notable events in a run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Counts {
     pub(crate) worlds: u64,
     pub(crate) fallbacks: u64,
     pub(crate) steps: u64,
-    pub(crate) heals: u64,
+    pub(crate) recoveries: u64,
     pub(crate) faults: u64,
-    /// Segments of the optimizer's state that were copied.
+    /// The number of optimizer state segments that were copied.
     pub(crate) moves: u64,
-    // Of the control plane.
+    // Control plane counts.
     pub(crate) elections: u64,
     pub(crate) snapshots: u64,
     pub(crate) snapshots_sent: u64,
@@ -58,7 +59,7 @@ pub(crate) struct Counts {
     pub(crate) partitions: u64,
     pub(crate) lost_disks: u64,
     pub(crate) members: u64,
-    pub(crate) resettled: u64,
+    pub(crate) relocations: u64,
     pub(crate) transfers: u64,
     pub(crate) reads: u64,
 }
@@ -68,7 +69,7 @@ impl AddAssign for Counts {
         self.worlds += other.worlds;
         self.fallbacks += other.fallbacks;
         self.steps += other.steps;
-        self.heals += other.heals;
+        self.recoveries += other.recoveries;
         self.faults += other.faults;
         self.moves += other.moves;
         self.elections += other.elections;
@@ -79,7 +80,7 @@ impl AddAssign for Counts {
         self.partitions += other.partitions;
         self.lost_disks += other.lost_disks;
         self.members += other.members;
-        self.resettled += other.resettled;
+        self.relocations += other.relocations;
         self.transfers += other.transfers;
         self.reads += other.reads;
     }
@@ -99,7 +100,7 @@ impl Oracle {
         }
     }
 
-    pub(crate) fn blame(&mut self, violation: String) {
+    pub(crate) fn add_violation(&mut self, violation: String) {
         self.violations.push(violation);
     }
 
@@ -107,12 +108,12 @@ impl Oracle {
         self.violations.first()
     }
 
-    /// The newest world that was seen.
+    /// Returns the most recently observed world.
     pub(crate) fn last_world(&self) -> Option<&World> {
         self.seen.world.as_ref()
     }
 
-    /// Takes over the violations and counts of the replicas.
+    /// Collects the violations and counts of the replica and segment checks.
     pub(crate) fn gather(&mut self) {
         self.violations.extend(self.replicas.take_violations());
         self.counts.elections = self.replicas.num_elections;
@@ -120,55 +121,55 @@ impl Oracle {
         self.counts.moves = self.segments.num_moves;
     }
 
-    /// Checks the order in which a process applies steps.
+    /// Checks that a process applies steps consecutively.
     pub(crate) fn applied(&mut self, pid: u32, history: u64, step: u64) {
         self.counts.steps += 1;
         let last = self.applied.insert((pid, history), step);
         if last.is_some_and(|last| last + 1 != step) {
-            self.blame(format!(
-                "process {pid} applied step {step} of history {history} after it was at {last:?}"
+            self.add_violation(format!(
+                "process {pid} applied step {step} of history {history} after step {last:?}"
             ));
         }
     }
 
-    /// Checks the step of a state that a process received from others, or read from files.
+    /// Checks that a state received from peers or read from a checkpoint is not a step backwards.
     pub(crate) fn received(&mut self, pid: u32, history: u64, step: u64) {
         let last = self.applied.insert((pid, history), step);
         if last.is_some_and(|last| last > step) {
-            self.blame(format!(
+            self.add_violation(format!(
                 "process {pid} went back from {last:?} to step {step} in history {history}"
             ));
         }
     }
 
-    /// Lets the steps of a process go back: a follower may take over an older state, since it may
-    /// have been ahead of all processes that are left.
+    /// Allows a process to go back to an earlier step. A follower may adopt an older state, because
+    /// it may have been ahead of all surviving processes.
     pub(crate) fn rewound(&mut self, pid: u32, history: u64) {
         self.applied.remove(&(pid, history));
     }
 
-    /// Checks that all evaluations of a step are the same.
+    /// Checks that all evaluations of a step are identical.
     pub(crate) fn evaluated(&mut self, evaluated: &v1::Evaluated) {
         let (step, metrics) = (evaluated.step, format!("{:?}", evaluated.metrics));
         let first = self.evaluations.entry(step).or_insert(metrics.clone());
         if *first != metrics {
             let violation = format!("evaluations after step {step} differ: {first} and {metrics}");
-            self.blame(violation);
+            self.add_violation(violation);
         }
     }
 
-    /// Checks that all coordinators have the same world of a generation.
+    /// Checks that all coordinators agree on the world of each generation.
     pub(crate) fn check_world(&mut self, job: &Job) {
         let Some(world) = &job.world else { return };
         let generation = job.generation.0;
         let known = self.worlds.entry(generation);
         if known.or_insert_with(|| world.clone()) != world {
-            self.blame(format!("there are two worlds of generation {generation}"));
+            self.add_violation(format!("generation {generation} has two different worlds"));
         }
     }
 
-    /// Checks the job's state behind an entry that no coordinator had applied before. `holder`
-    /// finds a living process of a world whose state is newer than the last checkpoint.
+    /// Checks the job state after an entry that no coordinator had applied before. `holder` finds a
+    /// live process in a world whose state is newer than the last checkpoint.
     pub(crate) fn observe(
         &mut self,
         job: &Job,
@@ -178,8 +179,8 @@ impl Oracle {
         let (generation, history) = (job.generation.0, job.history.0);
         let last = self.seen.clone();
         if generation < last.generation || history < last.history {
-            self.blame(format!(
-                "generation {} and history {} became {generation} and {history}",
+            self.add_violation(format!(
+                "generation {} and history {} went back to {generation} and {history}",
                 last.generation, last.history
             ));
         }
@@ -187,7 +188,7 @@ impl Oracle {
             && last.generation != generation
         {
             self.counts.worlds += 1;
-            self.counts.heals += u64::from(world.finish.is_some());
+            self.counts.recoveries += u64::from(world.finish.is_some());
         }
         let fell_back = history > last.history && job.num_submissions == last.num_submissions;
         let fell_back = fell_back && last.history > 0;
@@ -206,15 +207,15 @@ impl Oracle {
             let held = held.and_then(holder);
             if let Some(who) = held {
                 let why = job.ledger.last().map(|entry| entry.reason.clone());
-                self.blame(format!(
-                    "the job fell back to history {history} while {who} lives: {why:?}"
+                self.add_violation(format!(
+                    "the job fell back to history {history} although {who} is alive: {why:?}"
                 ));
             }
         }
         let committed = job.latest_manifest().map(|manifest| manifest.step.0);
         if committed < last.committed {
-            self.blame(format!(
-                "the checkpoint of step {:?} counts no more, and nobody damaged it",
+            self.add_violation(format!(
+                "the checkpoint of step {:?} was invalidated although it is intact",
                 last.committed
             ));
         }
@@ -222,13 +223,13 @@ impl Oracle {
             self.committed(job, durable);
         }
         if let Phase::Ended(outcome) = &job.phase {
-            // Faults may by chance kill the ranks with the same shard five times, which ends the job.
-            let is_by_chance = outcome.reason.contains("worlds in a row");
-            if outcome.kind == OutcomeKind::Failed && !is_by_chance {
-                self.blame(format!("the job failed: {}", outcome.reason));
+            // Random faults can kill the rank with the same shard five times, which fails the job.
+            let is_crash_loop = outcome.reason.contains("worlds in a row");
+            if outcome.kind == OutcomeKind::Failed && !is_crash_loop {
+                self.add_violation(format!("the job failed: {}", outcome.reason));
             }
             if outcome.kind == OutcomeKind::Completed {
-                let end = &UNDISTURBED[UNDISTURBED.len() - 1];
+                let end = &REFERENCE_STATES[REFERENCE_STATES.len() - 1];
                 let end = (
                     TOTAL_STEPS,
                     end.arena_hash.clone(),
@@ -242,7 +243,7 @@ impl Oracle {
                     outcome.trace.clone(),
                 );
                 if end != got {
-                    self.blame(format!("the job ended as {got:?}, not as {end:?}"));
+                    self.add_violation(format!("the job finished with {got:?}, expected {end:?}"));
                 }
             }
         }
@@ -251,12 +252,12 @@ impl Oracle {
             history,
             num_submissions: job.num_submissions,
             committed,
-            // A job that is over has none.
+            // A finished job has no world, so keep the previous one.
             world: job.world.clone().or(last.world),
         };
     }
 
-    /// Checks a checkpoint that was committed: all records up to its step must be durable.
+    /// Checks a newly committed checkpoint. All records up to its step must be durable.
     fn committed(&mut self, job: &Job, durable: &[Line]) {
         let Some(manifest) = job.latest_manifest() else {
             return;
@@ -275,24 +276,27 @@ impl Oracle {
             }
         }
         if newest < step && from.is_some_and(|from| from < step) {
-            self.blame(format!(
-                "the checkpoint of step {step} counts, and the records of history {history} that are durable end at {newest}"
+            self.add_violation(format!(
+                "the checkpoint of step {step} is committed, but the durable records of \
+                 history {history} end at step {newest}"
             ));
         }
         let is_due = step.is_multiple_of(EVALUATE_EVERY) || step == TOTAL_STEPS;
         if is_due && evaluated < Some(step) && from.is_some_and(|from| from < step) {
-            self.blame(format!(
-                "the checkpoint of step {step} counts without the record of its evaluation"
+            self.add_violation(format!(
+                "the checkpoint of step {step} is committed without its evaluation record"
             ));
         }
-        let state = UNDISTURBED.get(usize::try_from(step).unwrap_or(usize::MAX));
+        let state = REFERENCE_STATES.get(usize::try_from(step).unwrap_or(usize::MAX));
         let expected = state.map(|state| (state.arena_hash.clone(), state.trace.clone()));
         if expected != Some((manifest.arena_hash.clone(), manifest.trace.clone())) {
-            self.blame(format!("the checkpoint of step {step} is of another run"));
+            self.add_violation(format!(
+                "the checkpoint of step {step} differs from the reference run"
+            ));
         }
     }
 
-    /// Checks the events on a disk: each step of a history once, and no gap.
+    /// Checks that the stored events contain each step of a history exactly once, without gaps.
     pub(crate) fn check_events(&mut self, durable: &[Line]) {
         let mut at: BTreeMap<u64, u64> = BTreeMap::new();
         let mut evaluated: BTreeMap<u64, u64> = BTreeMap::new();
@@ -305,16 +309,17 @@ impl Oracle {
                 What::Step { step, .. } => {
                     let last = at.insert(history, *step);
                     if last.is_none_or(|last| last + 1 != *step) {
-                        self.blame(format!(
-                            "step {step} of history {history} is told behind {last:?}"
+                        self.add_violation(format!(
+                            "step {step} of history {history} is recorded after {last:?}"
                         ));
                     }
                 }
                 What::Evaluated { step, .. } => {
                     let last = evaluated.insert(history, *step);
                     if last.is_some_and(|last| last >= *step) {
-                        self.blame(format!(
-                            "the evaluation of step {step} of history {history} is told behind {last:?}"
+                        self.add_violation(format!(
+                            "the evaluation of step {step} of history {history} is recorded \
+                             after {last:?}"
                         ));
                     }
                 }

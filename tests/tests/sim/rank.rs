@@ -1,5 +1,5 @@
-//! The process of a rank around the product's engine: its streams to its worker and to other ranks, and the
-//! time that passes while it computes. What a rank does is the engine's alone.
+//! A simulated rank process around the real rank engine. It simulates the streams to the worker and
+//! to other ranks, and the time spent computing. The engine makes all decisions.
 
 mod calls;
 mod links;
@@ -23,13 +23,13 @@ use v1::step_record::Record;
 use v1::to_rank::Message as ToRank;
 
 use super::env::{Env, PlantedBug, Point};
-use super::model::{Change, Watched, recipe};
+use super::model::{Change, CheckedTrainer, recipe};
 use super::net::{Event, MS, Message, Node, StreamId, Timer};
 use calls::Calls;
 use links::Connections;
 use port::{LocalTask, Port, RankProcess, Request};
 
-/// A connection of another rank that this one has not accepted yet.
+/// An incoming connection from another rank that has not been accepted yet.
 #[derive(Clone, Copy, Debug)]
 struct PendingConnection {
     stream: StreamId,
@@ -42,29 +42,29 @@ pub(crate) struct Rank {
     pub(crate) pid: u32,
     pub(crate) host: u32,
     pub(crate) life: u64,
-    /// The key with which its worker started it.
+    /// The key that the worker started this process with.
     pub(crate) key: v1::RankKey,
     control: Option<StreamId>,
     bulk: Option<StreamId>,
-    /// Present once it has its first assignment.
+    /// Set once the first assignment arrives.
     process: Option<RankProcess>,
     tasks: Vec<LocalTask>,
-    /// Whether it has said that it is prepared.
+    /// Whether the process has reported `Ready`.
     is_ready: bool,
     pending: Vec<PendingConnection>,
     calls: Calls,
-    /// The process at the other end of every connection, closed ones included.
+    /// The process at the other end of every connection, including closed ones.
     peers: BTreeMap<StreamId, u32>,
-    /// How many steps its state has seen, if it has one; and whether it has been a rank, whose steps never go
-    /// back within a history.
+    /// The number of steps applied to the state, if there is one. Once the process has been a rank
+    /// (`was_rank`), this never decreases within a history.
     step: Option<u64>,
     was_rank: bool,
-    /// The segments of the optimizer's state that it has, and those that its reports name.
+    /// The optimizer state segments that the process holds. They must include all that it reports.
     kept: BTreeSet<u32>,
     is_over: bool,
 }
 
-/// The address at which a process listens.
+/// Returns the address on which a process listens.
 fn address(pid: u32, host: u32) -> String {
     format!("{pid}:{host}")
 }
@@ -74,24 +74,24 @@ fn parse(address: &str) -> Option<(u32, u32)> {
     Some((pid.parse().ok()?, host.parse().ok()?))
 }
 
-/// A rank's life, and its end.
+/// Runs the rank engine to completion, then requests the process exit.
 async fn run(process: RankProcess, assignment: v1::Assignment, address: String, bug: PlantedBug) {
     let job = assignment.job_spec.clone().unwrap_or_default();
-    let teller = process.clone();
-    let tell = move |step, change| teller.request(Request::Change(step, change));
+    let observer = process.clone();
+    let on_change = move |step, change| observer.request(Request::Change(step, change));
     let spec = convert::job_from(job).unwrap();
     let forgets = bug == PlantedBug::CopyWithoutParameters;
     let job = Job {
         train: recipe().train.clone(),
-        trainer: Box::new(Watched::new(tell, &spec, forgets)),
+        trainer: Box::new(CheckedTrainer::new(on_change, &spec, forgets)),
         spec,
     };
     let ready = v1::Ready {
         feed: address.clone(),
         address,
     };
-    let lived = live(process.clone(), job, &assignment, ready).await;
-    let how = match process.tell(|control| control.conclude(lived)) {
+    let outcome = live(process.clone(), job, &assignment, ready).await;
+    let reason = match process.tell(|control| control.conclude(outcome)) {
         Ending::Dismissed => "dismissed".to_owned(),
         Ending::Useless => "exit code 1".to_owned(),
         Ending::Fault { message, exit_code } => {
@@ -103,7 +103,7 @@ async fn run(process: RankProcess, assignment: v1::Assignment, address: String, 
             "dismissed".to_owned()
         }
     };
-    process.request(Request::Exit(how));
+    process.request(Request::Exit(reason));
 }
 
 impl Rank {
@@ -138,12 +138,12 @@ impl Rank {
         self.process.as_ref().map(RankProcess::port)
     }
 
-    /// How many steps are applied to its state, if it has one.
+    /// Returns the number of steps applied to the rank's state, if it has one.
     pub(crate) fn step(&self) -> Option<u64> {
         self.step
     }
 
-    /// The segments of the optimizer's state that it has.
+    /// Returns the optimizer state segments that the rank holds.
     pub(crate) fn segments(&self) -> &BTreeSet<u32> {
         &self.kept
     }
@@ -161,11 +161,11 @@ impl Rank {
             Event::End { stream } => self.ended(stream, env),
             Event::Datagram(_) => {}
         }
-        self.go_on(env);
+        self.run_tasks(env);
     }
 
-    /// Lets the tasks go on as far as they can without waiting.
-    fn go_on(&mut self, env: &mut Env) {
+    /// Polls the tasks until all of them are blocked.
+    fn run_tasks(&mut self, env: &mut Env) {
         loop {
             self.accept_pending(env);
             self.deliver(env);
@@ -182,13 +182,13 @@ impl Rank {
             let mut context = Context::from_waker(Waker::noop());
             self.tasks
                 .retain_mut(|task| task.as_mut().poll(&mut context) == Poll::Pending);
-            self.carry_out(env);
+            self.execute(env);
         }
         self.feed(env);
     }
 
-    /// Carries out what the tasks have asked for.
-    fn carry_out(&mut self, env: &mut Env) {
+    /// Executes the requests that the tasks have queued.
+    fn execute(&mut self, env: &mut Env) {
         self.flush(env);
         let requests = self
             .port()
@@ -214,7 +214,7 @@ impl Rank {
                 Request::Abandon(mesh) => self.abandon_mesh(&mesh, env),
                 Request::Listen(streams) => {
                     for stream in streams {
-                        env.net.listen_to(stream);
+                        env.net.watch_for_silence(stream);
                     }
                 }
                 Request::Retire(connections) => {
@@ -227,13 +227,13 @@ impl Rank {
                 Request::Call(process, address) => self.begin_call(process, &address, env),
                 Request::Ask(process, ask) => self.ask(process, ask, env),
                 Request::HangUp(process) => self.hang_up(process, env),
-                Request::Exit(how) => self.exit(&how, env),
+                Request::Exit(reason) => self.exit(&reason, env),
             }
         }
         self.check_segments(env);
     }
 
-    /// Checks that the rank has the segments that its reports name.
+    /// Checks that the rank holds every segment that it reports.
     fn check_segments(&self, env: &mut Env) {
         let Some(mut port) = self.port() else { return };
         let named = port.control.machine().segments().iter().copied();
@@ -241,14 +241,14 @@ impl Rank {
             .flat_map(Run::shards)
             .find(|segment| !self.kept.contains(segment))
         {
-            env.oracle.blame(format!(
-                "process {} says that it has segment {segment}, and has not",
+            env.oracle.add_violation(format!(
+                "process {} reports segment {segment} but does not hold it",
                 self.pid
             ));
         }
     }
 
-    /// Sends the frames of all groups.
+    /// Sends the outgoing frames of all groups.
     fn flush(&self, env: &mut Env) {
         let Some(port) = self.port() else { return };
         for connections in &port.groups {
@@ -262,7 +262,7 @@ impl Rank {
         }
     }
 
-    /// Says goodbye, and closes the connections.
+    /// Sends a goodbye frame on each connection and closes it.
     fn retire(&self, connections: &Connections, env: &mut Env) {
         let goodbye = connections.group.goodbye();
         for stream in connections.streams.keys() {
@@ -272,7 +272,7 @@ impl Rank {
         }
     }
 
-    /// Something happened to the state.
+    /// Handles a change to the training state.
     fn changed(&mut self, step: u64, change: Change, env: &mut Env) {
         let (history, generation) = self.port().map_or((0, 0), |port| {
             let key = port.control.key();
@@ -288,7 +288,7 @@ impl Rank {
                     .steps(generation, ProcessId(self.key.process));
             }
             Change::Received => {
-                // A follower may have been ahead of all processes that are left.
+                // A follower may have been ahead of all surviving processes.
                 if !self.was_rank {
                     env.oracle.rewound(self.pid, history);
                 }
@@ -298,18 +298,18 @@ impl Rank {
             Change::Kept(kept) => self.kept = kept,
             Change::Wrong(what) => env
                 .oracle
-                .blame(format!("process {} {what}, at step {step}", self.pid)),
+                .add_violation(format!("process {} {what}, at step {step}", self.pid)),
         }
     }
 
-    /// Ends the process.
+    /// Exits the process.
     fn exit(&mut self, reason: &str, env: &mut Env) {
         if !std::mem::replace(&mut self.is_over, true) {
             env.exits.push((self.pid, reason.to_owned()));
         }
     }
 
-    /// Handles a message of the worker.
+    /// Handles a message from the worker.
     fn handle_worker(&mut self, message: ToRank, env: &mut Env) {
         if let ToRank::Order(v1::RankOrder {
             order: Some(Order::Committed(committed)),
@@ -353,7 +353,7 @@ impl Rank {
             Some(Report::Done(_)) => env.point(Point::Done, self.node()),
             Some(Report::Failed(failed)) => env
                 .oracle
-                .blame(format!("process {} failed: {}", self.pid, failed.message)),
+                .add_violation(format!("process {} failed: {}", self.pid, failed.message)),
             _ => {}
         }
         env.log(format_args!(
@@ -368,7 +368,7 @@ impl Rank {
         }
     }
 
-    /// A line about the process, for the log.
+    /// Describes the process in one line for the log.
     pub(crate) fn view(&self) -> String {
         let port = self.port();
         let port = port.as_deref();
@@ -378,7 +378,7 @@ impl Rank {
             waiting.collect::<Vec<_>>()
         });
         format!(
-            "p{} on w{}.{} as {}: step {:?}, waits for {waiting:?}, connects {:?}, {:?}",
+            "p{} on w{}.{} as {}: step {:?}, waiting for {waiting:?}, connecting {:?}, {:?}",
             self.pid,
             self.host,
             self.life,
@@ -390,7 +390,7 @@ impl Rank {
     }
 }
 
-/// A rank's key, in short.
+/// Formats a rank key compactly.
 pub(crate) fn short(key: &v1::RankKey) -> String {
     format!(
         "process {} rank {} of h{} g{}",

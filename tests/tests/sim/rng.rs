@@ -1,6 +1,6 @@
-//! Random numbers from one seed, the same on every machine.
+//! Seeded random numbers that are identical on every machine.
 
-/// A generator (splitmix64).
+/// A splitmix64 generator.
 #[derive(Clone, Debug)]
 pub(crate) struct Rng(u64);
 
@@ -14,17 +14,17 @@ impl Rng {
         mix(self.0)
     }
 
-    /// A number below `end`, which is not 0.
+    /// Returns a number below `end`, which must not be 0.
     pub(crate) fn below(&mut self, end: u64) -> u64 {
         self.next() % end
     }
 
-    /// A number from `low` to `high`, both included.
+    /// Returns a number from `low` to `high`, inclusive.
     pub(crate) fn between(&mut self, low: u64, high: u64) -> u64 {
         low + self.below(high - low + 1)
     }
 
-    /// `true` with a probability of `percent` in a hundred.
+    /// Returns `true` with a probability of `percent` percent.
     pub(crate) fn chance(&mut self, percent: u64) -> bool {
         self.below(100) < percent
     }
@@ -36,7 +36,7 @@ impl Rng {
     }
 }
 
-/// A hash of a number: each of its bits depends on all bits of `number`.
+/// Hashes a number. Every output bit depends on all bits of `number`.
 pub(crate) fn mix(number: u64) -> u64 {
     let z = (number ^ (number >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     let z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);

@@ -1,6 +1,5 @@
-//! The model of a machine's daemon around the product's agent, as `muster-worker` has it:
-//! processes, their connections, the stream to the coordinator, and the records that are not
-//! acknowledged.
+//! A simulated worker daemon around the real agent. It models the IO layer of `muster-worker`: rank
+//! processes, their connections, the streams to the coordinator, and unacknowledged records.
 
 use std::collections::BTreeMap;
 
@@ -11,25 +10,25 @@ use v1::from_worker::Message as ToCoordinator;
 
 use super::env::{Env, Spawn};
 use super::net::{
-    Event, MS, Message, Node, SECOND, StreamId, TO_COORDINATOR, Time, Timer, seat_place,
+    Event, MS, Message, Node, SECOND, StreamId, TO_COORDINATOR, Time, Timer, seat_host,
 };
 use super::rank::short;
 
 const HEARTBEAT: Time = 250 * MS;
 
-/// The first and the longest wait between two attempts to reach the coordinator.
+/// The initial and maximum backoff between attempts to connect to a coordinator.
 const MIN_WAIT: Time = 100 * MS;
 const MAX_WAIT: Time = 2_000 * MS;
 
-/// How long it takes to notice that a coordinator does not answer, when connecting and later. The
-/// product takes longer, which only costs time.
+/// Timeouts for detecting an unresponsive coordinator, while connecting and once connected. The
+/// real timeouts are longer, which would only lengthen the simulation.
 const CONNECT_TIMEOUT: Time = SECOND;
-const PING: Time = 3 * SECOND;
+const PING_TIMEOUT: Time = 3 * SECOND;
 
 #[derive(Debug)]
 struct Process {
     pid: Option<u32>,
-    /// Whether it is to be killed as soon as it runs.
+    /// Whether to kill the process as soon as it starts.
     is_killed: bool,
     control: Option<StreamId>,
     bulk: Option<StreamId>,
@@ -43,13 +42,13 @@ pub(crate) struct Worker {
     agent: Agent,
     processes: BTreeMap<Place, Process>,
     unacked: Unacked,
-    /// The streams to the coordinator, for control and for bulk.
+    /// The control and bulk streams to the coordinator.
     link: Option<(StreamId, StreamId)>,
     wait: Time,
-    /// The seats of coordinators, and the place of the one to try next.
+    /// The coordinator seats. `next_seat` indexes the one to try next.
     seats: Vec<u32>,
     next_seat: usize,
-    /// The leader's seat, if a coordinator has named it.
+    /// The leader's seat, if a coordinator has reported it.
     leader: Option<u32>,
 }
 
@@ -114,9 +113,9 @@ impl Worker {
         match timer {
             Timer::Heartbeat => {
                 env.net.timer(self.node(), HEARTBEAT, Timer::Heartbeat);
-                self.say(ToCoordinator::Heartbeat(v1::Heartbeat::default()), env);
+                self.send_to_coordinator(ToCoordinator::Heartbeat(v1::Heartbeat::default()), env);
                 if let Some((control, _)) = self.link
-                    && env.net.silence(control, self.node()) > PING
+                    && env.net.silence(control, self.node()) > PING_TIMEOUT
                 {
                     self.ended(control, env);
                 }
@@ -139,15 +138,15 @@ impl Worker {
         }
     }
 
-    /// Connects to the leader that a coordinator has named, or tries the next seat.
+    /// Connects to the reported leader, or else tries the next seat.
     fn dial(&mut self, env: &mut Env) {
         let next = self.seats.get(self.next_seat % self.seats.len()).copied();
         self.next_seat += 1;
         let Some(seat) = self.leader.take().or(next) else {
             return;
         };
-        let hosts = [self.host, seat_place(seat)];
-        let is_silent = env.is_dark(seat) || env.net.is_cut(hosts);
+        let hosts = [self.host, seat_host(seat)];
+        let is_silent = env.is_powered_off(seat) || env.net.is_cut(hosts);
         match env.at(seat) {
             Some(coordinator) if !is_silent => self.connect(coordinator, hosts, env),
             _ => {
@@ -179,8 +178,8 @@ impl Worker {
         };
         if stream == control || stream == bulk {
             self.link = None;
-            env.net.tear(control);
-            env.net.tear(bulk);
+            env.net.break_stream(control);
+            env.net.break_stream(bulk);
             self.input(Input::Disconnected, env);
             env.net.timer(self.node(), self.wait, Timer::Connect);
             self.wait = (self.wait * 2).min(MAX_WAIT);
@@ -190,7 +189,7 @@ impl Worker {
     fn message(&mut self, stream: StreamId, message: Message, env: &mut Env) {
         match message {
             Message::NotLeading(leader) => self.leader = leader,
-            // Messages of a stream that was replaced are ignored.
+            // Ignore messages from a stream that has been replaced.
             Message::ToWorker(message) if self.link.is_some_and(|link| link.0 == stream) => {
                 self.wait = MIN_WAIT;
                 self.input(Input::FromCoordinator(message), env);
@@ -220,20 +219,20 @@ impl Worker {
         }
     }
 
-    /// Passes an acknowledgement on to every process of the history: each may become the one that
-    /// sends records.
+    /// Forwards an acknowledgement to every process of the history, because any of them may become
+    /// the sender of records.
     fn acknowledged(&mut self, ack: &v1::RecordAck, env: &mut Env) {
         self.unacked.acknowledged(ack);
         for process in self.processes.values() {
-            let is_of_history = process.key.job == ack.job && process.key.history == ack.history;
-            if let Some(bulk) = process.bulk.filter(|_| is_of_history) {
+            let is_same_history = process.key.job == ack.job && process.key.history == ack.history;
+            if let Some(bulk) = process.bulk.filter(|_| is_same_history) {
                 let ack = v1::to_rank::Message::Ack(ack.clone());
                 env.net.send(self.node(), bulk, Message::ToRank(ack));
             }
         }
     }
 
-    fn say(&self, message: ToCoordinator, env: &mut Env) {
+    fn send_to_coordinator(&self, message: ToCoordinator, env: &mut Env) {
         if let Some((control, _)) = self.link {
             env.net
                 .send(self.node(), control, Message::FromWorker(message));
@@ -272,10 +271,10 @@ impl Worker {
                         env.net.send(self.node(), control, Message::ToRank(message));
                     }
                 }
-                Output::ToCoordinator(message) => self.say(message, env),
+                Output::ToCoordinator(message) => self.send_to_coordinator(message, env),
                 Output::Refused(reason) => {
                     let violation = format!("worker w{} was refused: {reason}", self.host);
-                    env.oracle.blame(violation);
+                    env.oracle.add_violation(violation);
                 }
             }
         }

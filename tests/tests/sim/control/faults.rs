@@ -1,14 +1,14 @@
-//! The faults of coordinators, half of which strike at a moment that is of interest, such as an
-//! election. A majority always comes back.
+//! Fault injection for coordinators. Half of the faults are triggered at a critical point, such as
+//! an election. A majority of the members always recovers.
 
 use super::super::clients::CLIENTS;
 use super::super::cluster::Sim;
 use super::super::coordinator::{Host, seat_of};
 use super::super::env::{GROUP_POINTS, Point};
-use super::super::net::{MS, Node, SECOND, Time, Timer, seat_place};
+use super::super::net::{MS, Node, SECOND, Time, Timer, seat_host};
 use super::super::rng::Rng;
 
-/// A fault of coordinators, or a request of their operator.
+/// A coordinator fault or an operator request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum GroupFault {
     KillLeader,
@@ -31,7 +31,7 @@ pub(super) enum GroupFault {
     Disconnect,
 }
 
-/// The faults with their weights.
+/// The fault types and their weights.
 const FAULTS: [(GroupFault, u64); 18] = [
     (GroupFault::KillLeader, 10),
     (GroupFault::KillAny, 8),
@@ -53,7 +53,7 @@ const FAULTS: [(GroupFault, u64); 18] = [
     (GroupFault::Disconnect, 4),
 ];
 
-/// A fault that strikes when a coordinator reaches a point, after `skip` others.
+/// A fault that fires when a coordinator reaches `point`, ignoring the first `skip` hits.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Armed {
     point: Point,
@@ -61,7 +61,7 @@ pub(super) struct Armed {
     fault: GroupFault,
 }
 
-/// Draws the selection of faults of a seed, in which each fault stands as often as its weight.
+/// Picks the fault types for a seed. Each is repeated according to its weight.
 pub(super) fn draw(rng: &mut Rng) -> Vec<GroupFault> {
     let percent = rng.between(15, 80);
     let mut faults = Vec::new();
@@ -74,16 +74,16 @@ pub(super) fn draw(rng: &mut Rng) -> Vec<GroupFault> {
 }
 
 impl Sim {
-    /// Injects one more fault, and schedules the next one.
-    pub(in super::super) fn disturb_group(&mut self) {
-        if self.calm_since.is_some() {
+    /// Injects or arms one fault, and schedules the next.
+    pub(in super::super) fn inject_next_group_fault(&mut self) {
+        if self.faults_stopped_at.is_some() {
             return;
         }
         let control = &mut self.control;
         let after = control.rng.between(MS, 2 * control.gap);
         self.env
             .net
-            .timer(Node::Outside, after, Timer::DisturbGroup);
+            .timer(Node::Outside, after, Timer::InjectGroupFault);
         let Some(fault) = control.rng.pick(&control.faults) else {
             return;
         };
@@ -93,35 +93,35 @@ impl Sim {
             let point = point.unwrap_or(Point::Decided);
             control.armed.push(Armed { point, skip, fault });
         } else {
-            self.strike_group(fault, None);
+            self.inject_group_fault(fault, None);
         }
     }
 
-    /// Injects the faults that waited for a coordinator at this point.
+    /// Injects the armed faults that fire when a coordinator reaches this point.
     pub(in super::super) fn reached_group(&mut self, point: Point, node: Node) {
         let Node::Coordinator { id, .. } = node else {
             return;
         };
-        let mut struck = Vec::new();
+        let mut triggered = Vec::new();
         self.control.armed.retain_mut(|armed| {
             if armed.point != point {
                 return true;
             }
             let is_due = armed.skip == 0;
             if is_due {
-                struck.push(armed.fault);
+                triggered.push(armed.fault);
             }
             armed.skip = armed.skip.saturating_sub(1);
             !is_due
         });
-        for fault in struck {
-            self.env.log(format_args!("-- {node:?} is at {point:?}"));
-            self.strike_group(fault, Some(id));
+        for fault in triggered {
+            self.env.log(format_args!("-- {node:?} reached {point:?}"));
+            self.inject_group_fault(fault, Some(id));
         }
     }
 
-    /// The coordinator `near`, or the leader, or any other one.
-    pub(in super::super) fn some_coordinator(&mut self, near: Option<Node>) -> Option<u64> {
+    /// Picks a running coordinator: `near` if it is one, otherwise the leader or a random member.
+    pub(in super::super) fn pick_coordinator(&mut self, near: Option<Node>) -> Option<u64> {
         if let Some(Node::Coordinator { id, .. }) = near
             && self.control.is_up(id)
         {
@@ -134,8 +134,8 @@ impl Sim {
         leader.filter(|_| is_leader).or(any)
     }
 
-    /// Injects a fault: into the member `near`, where it can strike that one.
-    fn strike_group(&mut self, fault: GroupFault, near: Option<u64>) {
+    /// Injects a fault, targeting the member `near` if possible.
+    fn inject_group_fault(&mut self, fault: GroupFault, near: Option<u64>) {
         self.env.oracle.counts.faults += 1;
         self.env.log(format_args!("-- {fault:?} near {near:?}"));
         let down = if self.control.rng.chance(80) {
@@ -187,12 +187,12 @@ impl Sim {
                 let host = self.control.rng.pick(&hosts);
                 let seat = self.control.seat_of(leader);
                 if let Some((host, seat)) = host.zip(seat) {
-                    self.env.net.cut_link([host, seat_place(seat)], length);
+                    self.env.net.cut_link([host, seat_host(seat)], length);
                 }
             }
             GroupFault::CutClients => {
                 if let Some(seat) = self.control.seat_of(leader) {
-                    self.env.net.cut_link([CLIENTS, seat_place(seat)], length);
+                    self.env.net.cut_link([CLIENTS, seat_host(seat)], length);
                 }
             }
             GroupFault::SlowDisk => {
@@ -202,21 +202,21 @@ impl Sim {
                 }
             }
             GroupFault::LoseDisk => {
-                // While all members are there, one of them may be lost for ever.
-                if self.is_whole() && self.control.size > 1 {
+                // The group tolerates the permanent loss of one member only if all are healthy.
+                if self.is_stable() && self.control.size > 1 {
                     self.lose_disk(any, down);
                 }
             }
             GroupFault::Replace => {
                 let seat = self.free_seat();
-                if let Some(seat) = seat.filter(|_| self.is_whole()) {
-                    self.env.log(format_args!("-- {any} is to be replaced"));
+                if let Some(seat) = seat.filter(|_| self.is_stable()) {
+                    self.env.log(format_args!("-- replacing member {any}"));
                     self.replace(any, seat, MS);
                 }
             }
             GroupFault::Move => {
                 if let Some(seat) = self.free_seat()
-                    && self.is_whole()
+                    && self.is_stable()
                 {
                     self.kill_coordinator(any, down);
                     self.move_coordinator(any, seat);
@@ -231,9 +231,9 @@ impl Sim {
         }
     }
 
-    /// Whether all members run, agree on who is a member and at which address, and none is being
-    /// replaced: an operator changes the group only then.
-    fn is_whole(&self) -> bool {
+    /// Whether all members are running and agree on the membership and addresses, and no
+    /// replacement is in progress. The operator changes the group only in this state.
+    fn is_stable(&self) -> bool {
         let mut ids = self.control.members.keys();
         let are_up = ids.all(|id| self.control.is_up(*id));
         let mut groups = self
@@ -241,11 +241,11 @@ impl Sim {
             .hosts()
             .map(|host| host.machine.status().membership);
         let first = groups.next();
-        let are_at_one = groups.all(|group| Some(group) == first);
-        self.control.replacement.is_none() && are_up && are_at_one && self.are_addresses_known()
+        let all_agree = groups.all(|group| Some(group) == first);
+        self.control.replacement.is_none() && are_up && all_agree && self.are_addresses_known()
     }
 
-    /// Whether all members know the addresses of all.
+    /// Whether every member knows the current address of every member.
     fn are_addresses_known(&self) -> bool {
         self.control.hosts().all(|host| {
             let mut members = host.machine.members().iter();
@@ -263,7 +263,7 @@ impl Sim {
             length / MS,
             if is_both { "" } else { ", one way" }
         ));
-        let way = [one, other].map(seat_place);
+        let way = [one, other].map(seat_host);
         if is_both {
             self.env.net.cut_link(way, length);
         } else {
@@ -271,7 +271,7 @@ impl Sim {
         }
     }
 
-    /// Cuts a member off from the others, in one direction or both, and from some of the workers.
+    /// Isolates a member from the other members, in one or both directions, and from some workers.
     fn isolate(&mut self, id: u64, length: Time) {
         let Some(seat) = self.control.seat_of(id) else {
             return;
@@ -291,12 +291,12 @@ impl Sim {
         }
         for host in self.workers.keys().copied().collect::<Vec<_>>() {
             if self.control.rng.chance(30) {
-                self.env.net.cut_link([host, seat_place(seat)], length);
+                self.env.net.cut_link([host, seat_host(seat)], length);
             }
         }
     }
 
-    /// Splits members and workers into two sides that do not hear each other.
+    /// Splits the members and workers into two network partitions.
     fn split(&mut self, length: Time) {
         let (mut here, mut there) = (Vec::new(), Vec::new());
         for seat in self.control.seats() {
@@ -318,7 +318,7 @@ impl Sim {
                 &there
             };
             for seat in side.clone() {
-                self.env.net.cut_link([host, seat_place(seat)], length);
+                self.env.net.cut_link([host, seat_host(seat)], length);
             }
         }
     }

@@ -1,5 +1,5 @@
-//! The operator of the control plane, who replaces a member by another one, step by step, with the
-//! commands that change a group. The operator asks the leader, and looks again after a while.
+//! A simulated operator that replaces a control plane member step by step, using membership change
+//! commands. It sends each command to the leader and polls for the result.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,22 +11,22 @@ use super::super::env::Point;
 use super::super::net::{MS, Node, SECOND, Time, Timer};
 use super::{ControlPlane, Member};
 
-/// The time between two steps of the operator.
+/// The range of the interval between operator steps.
 const STEP_PAUSE: (Time, Time) = (50 * MS, 300 * MS);
 
-/// A member that another one is to replace.
+/// A member replacement in progress.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Replacement {
     pub(super) old: u64,
     seat: u32,
-    /// The newest number when it began.
+    /// The highest member id when the replacement started.
     newest: u64,
-    /// When the old member ceased to belong to the group.
+    /// The time at which the old member left the group.
     done_at: Option<Time>,
 }
 
-/// How long the operator leaves a removed member running: the entry that removed it may not be
-/// durable yet.
+/// Time for which the operator leaves a removed member running, because the entry that removed it
+/// may not be durable yet.
 const GRACE: Time = SECOND;
 
 /// The next step of a replacement.
@@ -39,7 +39,7 @@ enum Next {
 }
 
 impl ControlPlane {
-    /// The operator's next step, by the leader's state.
+    /// Chooses the operator's next step from the leader's state.
     fn next(&self, replacement: Replacement) -> Next {
         let Replacement {
             old, seat, newest, ..
@@ -66,7 +66,7 @@ impl ControlPlane {
 }
 
 impl Sim {
-    /// A seat without a member.
+    /// Returns a seat that no member occupies.
     pub(super) fn free_seat(&self) -> Option<u32> {
         let members = self.control.members.values();
         let taken: BTreeSet<u32> = members.map(|member| member.seat).collect();
@@ -74,7 +74,7 @@ impl Sim {
         seats.find(|seat| !taken.contains(seat)).copied()
     }
 
-    /// Begins to replace a member by a new one at this seat.
+    /// Starts replacing member `old` with a new member at `seat`.
     pub(super) fn replace(&mut self, old: u64, seat: u32, after: Time) {
         let newest = self.control.members.keys().max().copied();
         self.control.replacement = Some(Replacement {
@@ -86,7 +86,7 @@ impl Sim {
         self.env.net.timer(Node::Outside, after, Timer::Operate);
     }
 
-    /// Does the next step of a replacement.
+    /// Runs the next step of the current replacement.
     pub(in super::super) fn operate(&mut self) {
         let Some(replacement) = self.control.replacement else {
             return;
@@ -121,7 +121,7 @@ impl Sim {
             Next::Change(change) => self.change(change, seat),
             Next::Done => {
                 self.env
-                    .log(format_args!("-- another has taken the place of {old}"));
+                    .log(format_args!("-- member {old} has been replaced"));
                 self.env.oracle.counts.members += 1;
                 self.control.replacement = None;
                 if let Some((node, _)) = self.stop_coordinator(old) {
@@ -132,7 +132,7 @@ impl Sim {
         }
     }
 
-    /// Asks the leader for a change of the group.
+    /// Sends a membership change to the leader.
     fn change(&mut self, change: Change, seat: u32) {
         self.env.log(format_args!("-- operator: {change:?}"));
         let address = matches!(change, Change::AddLearner(_)).then_some(seat);
@@ -146,12 +146,13 @@ impl Sim {
         }
     }
 
-    /// Asks the leader to hand its lead over.
+    /// Asks the leader to transfer leadership.
     pub(super) fn transfer(&mut self) {
         let leader = self.control.leader().map(|host| host.id);
         let member = leader.and_then(|id| self.control.members.get_mut(&id));
         if let Some(host) = member.and_then(|member| member.host.as_mut()) {
-            self.env.log(format_args!("-- {} is to hand over", host.id));
+            self.env
+                .log(format_args!("-- {} transfers leadership", host.id));
             self.env.oracle.counts.transfers += 1;
             host.transfer(&mut self.env);
         }

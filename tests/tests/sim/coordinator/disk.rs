@@ -1,6 +1,6 @@
-//! The disk of a coordinator, which outlives its process: the log, the snapshots, and the files of
-//! events; see `coordinator/src/{store,snapshots,event_files}.rs`. Writes reach it in their order.
-//! A crash leaves all of a write or nothing, as the store's transactions ensure.
+//! A coordinator's simulated disk, which survives process crashes. It holds the log, the snapshots
+//! and the event files, and models `coordinator/src/{store,snapshots,event_files}.rs`. Writes are
+//! applied in order. Each is atomic, like the transactions of the real store.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -8,12 +8,12 @@ use muster_coordinator_core::Snapshot;
 use muster_coordinator_core::consensus::{Entry, HardState, Mark, Recovered, ReplicaId};
 use muster_proto::event::Event;
 
-use crate::job::understand;
+use crate::job::resolver;
 
-/// How many files of snapshots are kept.
+/// The number of snapshot files to keep.
 const NUM_SNAPSHOTS: usize = 2;
 
-/// An event, and its line in the file of events.
+/// An event and its line in the event file.
 pub(crate) type Line = (Event, String);
 
 /// A write that may not be durable yet.
@@ -25,30 +25,30 @@ pub(crate) enum Write {
         hard_state: Option<HardState>,
         restore: Option<Mark>,
     },
-    /// The log begins behind a snapshot that ends here.
+    /// Moves the start of the log to just after the snapshot with this mark.
     LogStart(Mark),
-    /// Entries up to this index are not needed any more.
+    /// Discards the entries up to this index.
     Discard(u64),
 }
 
 #[derive(Clone, Debug)]
 pub(crate) struct Disk {
     pub(crate) store_id: [u8; 16],
-    /// The founding members, this one included; empty where it joins a group.
+    /// The founding members, including this one. Empty if this member joins an existing group.
     pub(crate) founders: Vec<u64>,
     hard_state: HardState,
     start: Mark,
     log: Vec<Entry>,
     snapshots: BTreeMap<u64, Vec<u8>>,
     pub(crate) events: Vec<Line>,
-    /// How many of the lines survive any crash.
+    /// The number of event lines that survive any crash.
     pub(crate) num_durable: usize,
-    /// By the snapshot's index: lines that came with it, and how many lines they follow.
+    /// For each snapshot index, the number of preceding event lines and the lines received with it.
     staged: BTreeMap<u64, (usize, Vec<Line>)>,
 }
 
 impl Disk {
-    /// A new disk.
+    /// Creates a blank disk.
     pub(crate) fn new(store_id: [u8; 16], founders: Vec<u64>) -> Self {
         let genesis = if founders.is_empty() {
             Recovered::default()
@@ -86,8 +86,8 @@ impl Disk {
                 self.log.extend(entries);
                 self.hard_state = hard_state.unwrap_or(self.hard_state);
             }
-            // A snapshot that was received meanwhile may cover more entries, and the log begins
-            // behind that one.
+            // A snapshot received in the meantime may cover more entries. If so, the log already
+            // starts after that snapshot.
             Write::LogStart(mark) if mark.index <= self.start.index => {}
             Write::LogStart(mark) => self.start = mark,
             Write::Discard(through) => {
@@ -97,7 +97,7 @@ impl Disk {
         }
     }
 
-    /// The log that a process finds when it starts.
+    /// Returns the log that a process reads at startup.
     pub(crate) fn recover(&self) -> Recovered {
         Recovered {
             hard_state: self.hard_state,
@@ -106,23 +106,23 @@ impl Disk {
         }
     }
 
-    /// The snapshot behind which the log begins; `None` where the log has all entries.
+    /// Returns the snapshot that precedes the log, or `None` if the log holds all entries.
     pub(crate) fn snapshot(&self) -> Result<Option<Snapshot>, String> {
         let index = self.start.index;
         if index <= Mark::genesis([]).index {
             return Ok(None);
         }
         let file = self.file(index);
-        let file = file.ok_or_else(|| format!("there is no file of the snapshot of {index}"))?;
-        Snapshot::decode(file, &understand()).map(Some)
+        let file = file.ok_or_else(|| format!("the file of snapshot {index} is missing"))?;
+        Snapshot::decode(file, &resolver()).map(Some)
     }
 
-    /// The file of a snapshot.
+    /// Returns the contents of a snapshot file.
     pub(crate) fn file(&self, index: u64) -> Option<&Vec<u8>> {
         self.snapshots.get(&index)
     }
 
-    /// Keeps a snapshot that this coordinator took.
+    /// Stores a snapshot taken by this coordinator.
     pub(crate) fn keep_taken(&mut self, index: u64, file: Vec<u8>) {
         self.snapshots.insert(index, file);
         while self.snapshots.len() > NUM_SNAPSHOTS {
@@ -130,22 +130,22 @@ impl Disk {
         }
     }
 
-    /// Keeps a snapshot that another member sent.
+    /// Stores a snapshot received from another member.
     pub(crate) fn keep_received(&mut self, index: u64, file: Vec<u8>) {
         self.snapshots.insert(index, file);
     }
 
-    /// Keeps the lines that came with a snapshot, beside how many lines they follow, until it is
-    /// installed.
+    /// Holds the event lines received with a snapshot, and the number of lines that precede them,
+    /// until the snapshot is installed.
     pub(crate) fn stage(&mut self, index: u64, lines: (usize, Vec<Line>)) {
         self.staged.insert(index, lines);
     }
 
-    /// Makes the events exactly those that a snapshot counts, by their length in bytes.
+    /// Appends the staged events of a snapshot and truncates the event file to `num_bytes`.
     pub(crate) fn install(&mut self, index: u64, num_bytes: u64) -> Result<(), String> {
         if let Some((num, lines)) = self.staged.remove(&index) {
             if self.events.len() < num {
-                return Err(format!("there are less than {num} events to continue"));
+                return Err(format!("fewer than {num} events precede the staged ones"));
             }
             self.events.truncate(num);
             self.events.extend(lines);
@@ -157,8 +157,8 @@ impl Disk {
         Ok(())
     }
 
-    /// A crash: of the writes under way only the first `num_writes` are made, and `num_lines` lines
-    /// are left.
+    /// Simulates a crash in which only the first `num_writes` pending writes and the first
+    /// `num_lines` event lines survive.
     pub(crate) fn crash(&mut self, writes: VecDeque<Write>, num_writes: usize, num_lines: usize) {
         for write in writes.into_iter().take(num_writes) {
             self.write(write);
@@ -167,7 +167,7 @@ impl Disk {
     }
 }
 
-/// How many lines have this length together.
+/// Returns the number of leading lines whose lengths add up to `num_bytes`.
 pub(crate) fn num_lines(lines: &[Line], num_bytes: u64) -> Result<usize, String> {
     let mut left = num_bytes;
     for (num, (_, line)) in lines.iter().enumerate() {
@@ -175,13 +175,13 @@ pub(crate) fn num_lines(lines: &[Line], num_bytes: u64) -> Result<usize, String>
             return Ok(num);
         }
         let rest = left.checked_sub(line.len() as u64);
-        left =
-            rest.ok_or_else(|| format!("byte {num_bytes} of the events is within line {num}"))?;
+        left = rest
+            .ok_or_else(|| format!("offset {num_bytes} of the event file is inside line {num}"))?;
     }
     match left {
         0 => Ok(lines.len()),
         left => Err(format!(
-            "{left} bytes of events that a snapshot counts are missing"
+            "{left} bytes of the events covered by a snapshot are missing"
         )),
     }
 }

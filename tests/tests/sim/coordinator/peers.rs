@@ -1,4 +1,4 @@
-//! The exchange of a coordinator with the other members; see `coordinator/src/peers`.
+//! Communication between simulated coordinators. Models `coordinator/src/peers`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,18 +11,18 @@ use muster_proto::v1::PeerHello;
 use super::disk::{Line, num_lines};
 use super::{End, Host, seat_of};
 use crate::env::{Env, PlantedBug};
-use crate::job::understand;
+use crate::job::resolver;
 use crate::net::{Datagram, MS, Node, Payload, SECOND, Time, Timer};
 
-/// How long the sender of a snapshot waits to hear whether it is stored.
+/// Time for which the sender of a snapshot waits for confirmation that it was stored.
 const SNAPSHOT_TIMEOUT: Time = 3 * SECOND;
 
-/// The length of all events that a snapshot counts.
+/// Returns the total size of the events that a snapshot covers.
 pub(super) fn num_event_bytes(snapshot: &Snapshot) -> u64 {
     snapshot.event_bytes().map(|(_, bytes)| bytes).sum()
 }
 
-/// A snapshot that was received and is on its way to the disk.
+/// A received snapshot that is being written to disk.
 #[derive(Debug)]
 struct ReceivedSnapshot {
     from: Node,
@@ -30,18 +30,18 @@ struct ReceivedSnapshot {
     index: u64,
     file: Vec<u8>,
     events: Vec<Line>,
-    /// How many lines this coordinator had when the snapshot came.
+    /// The number of event lines that this coordinator had when the snapshot arrived.
     num_lines: usize,
     bytes: Vec<u8>,
 }
 
-/// This coordinator's knowledge of the other members, and its exchange with them.
+/// This coordinator's view of the other members, and its snapshot transfers with them.
 #[derive(Debug, Default)]
 pub(super) struct Peers {
     members: Members,
     /// The processes whose hello was accepted.
     admitted: BTreeSet<Node>,
-    /// By receiver: the index of the snapshot that is on its way there.
+    /// For each receiver, the index of the snapshot in flight to it.
     sending: BTreeMap<ReplicaId, u64>,
     received: Option<ReceivedSnapshot>,
 }
@@ -51,14 +51,14 @@ impl Peers {
         self.members = members;
     }
 
-    /// The seat of a member.
+    /// Returns the seat of a member.
     pub(super) fn seat_of(&self, id: ReplicaId) -> Option<u32> {
         seat_of(&self.members.get(id)?.address)
     }
 }
 
 impl Host {
-    /// Ends all connections of other members: each has to say hello again.
+    /// Drops all connections from other members, forcing each to repeat its handshake.
     pub(crate) fn disconnect(&mut self) {
         self.peers.admitted.clear();
     }
@@ -74,24 +74,27 @@ impl Host {
         bytes: Vec<u8>,
         env: &mut Env,
     ) {
-        env.log(format_args!(
-            "{} sends the snapshot of {index} to {to:?}",
-            self.id
-        ));
+        env.log(format_args!("{} sends snapshot {index} to {to:?}", self.id));
         let file = self.disk.file(index).cloned();
         let snapshot = file.as_deref();
-        let snapshot = snapshot.map(|file| Snapshot::decode(file, &understand()));
+        let snapshot = snapshot.map(|file| Snapshot::decode(file, &resolver()));
         let (Some(file), Some(Ok(snapshot))) = (file, snapshot) else {
-            // The file is removed already. Consensus tries a newer snapshot.
-            let is_there = false;
-            self.input(Input::SnapshotSent { to, is_there }, env);
+            // The file has already been deleted. The consensus layer retries with a newer snapshot.
+            let is_stored = false;
+            self.input(
+                Input::SnapshotSent {
+                    to,
+                    is_there: is_stored,
+                },
+                env,
+            );
             return;
         };
         env.oracle.counts.snapshots_sent += 1;
         let num = num_lines(&self.disk.events, num_event_bytes(&snapshot));
         let num = num.unwrap_or_else(|reason| {
             env.oracle
-                .blame(format!("the snapshot of {index} is not sent: {reason}"));
+                .add_violation(format!("cannot send snapshot {index}: {reason}"));
             0
         });
         let payload = Payload::Snapshot {
@@ -106,7 +109,7 @@ impl Host {
         self.post(to, payload, env);
     }
 
-    /// Sends a datagram to a member whose address is known.
+    /// Sends a datagram to a member, if its address is known.
     fn post(&mut self, to: ReplicaId, payload: Payload, env: &mut Env) {
         let seat = self.peers.seat_of(to);
         let Some(seat) = seat.filter(|seat| *seat != self.seat) else {
@@ -119,7 +122,7 @@ impl Host {
         };
         match env.at(seat) {
             Some(node) => env.net.send_datagram([self.seat, seat], node, &datagram),
-            None if env.is_dark(seat) => {}
+            None if env.is_powered_off(seat) => {}
             None => {
                 let refused = Datagram {
                     payload: Payload::Unreachable,
@@ -131,7 +134,7 @@ impl Host {
         }
     }
 
-    /// Answers the process that sent a datagram.
+    /// Replies to the sender of a datagram.
     fn answer(&self, to: Node, hello: &PeerHello, payload: Payload, env: &mut Env) {
         let from = hello.from.as_ref().and_then(|from| seat_of(&from.address));
         let Some(seat) = from else { return };
@@ -156,14 +159,17 @@ impl Host {
                 self.sent(to, None, false, env);
             }
             Payload::Refused { reason, is_final } => {
-                env.log(format_args!("{} is refused by {from:?}: {reason}", self.id));
+                env.log(format_args!(
+                    "{} was refused by {from:?}: {reason}",
+                    self.id
+                ));
                 self.sent(to, None, false, env);
                 if is_final {
                     self.end = Some(End::Refused(reason));
                 }
             }
-            Payload::SnapshotStored { index, is_there } => {
-                self.sent(to, Some(index), is_there, env);
+            Payload::SnapshotStored { index, is_stored } => {
+                self.sent(to, Some(index), is_stored, env);
             }
             Payload::Message(bytes) => {
                 if let Some(from) = self.admit(from, &hello, env) {
@@ -186,11 +192,11 @@ impl Host {
                     return;
                 }
                 if self.peers.received.is_some() {
-                    let is_there = false;
+                    let is_stored = false;
                     self.answer(
                         from,
                         &hello,
-                        Payload::SnapshotStored { index, is_there },
+                        Payload::SnapshotStored { index, is_stored },
                         env,
                     );
                     return;
@@ -223,7 +229,7 @@ impl Host {
         }
     }
 
-    /// A snapshot that was received is durable.
+    /// Handles a received snapshot once it is durable.
     fn snapshot_stored(&mut self, env: &mut Env) {
         let Some(received) = self.peers.received.take() else {
             return;
@@ -237,13 +243,13 @@ impl Host {
             num_lines,
             bytes,
         } = received;
-        let snapshot = Snapshot::decode(&file, &understand());
-        let snapshot = snapshot.unwrap_or_else(|reason| panic!("a snapshot is damaged: {reason}"));
+        let snapshot = Snapshot::decode(&file, &resolver());
+        let snapshot = snapshot.unwrap_or_else(|reason| panic!("corrupt snapshot: {reason}"));
         let lines = events.split_off(num_lines.min(events.len()));
         if !lines.is_empty() {
             self.disk.stage(index, (num_lines, lines));
         }
-        // The sync of the snapshot's file makes all older lines durable as well.
+        // Syncing the snapshot file also makes all earlier event lines durable.
         self.disk.num_durable = self.disk.events.len();
         self.disk.keep_received(index, file);
         let Node::Coordinator { id, .. } = from else {
@@ -255,25 +261,31 @@ impl Host {
             snapshot: Some(Box::new(snapshot)),
         };
         self.input(input, env);
-        let is_there = true;
+        let is_stored = true;
         self.answer(
             from,
             &hello,
-            Payload::SnapshotStored { index, is_there },
+            Payload::SnapshotStored { index, is_stored },
             env,
         );
     }
 
-    /// Tells consensus whether a member has the snapshot that was sent to it.
-    fn sent(&mut self, to: ReplicaId, index: Option<u64>, is_there: bool, env: &mut Env) {
+    /// Reports to the consensus layer whether a member received the snapshot sent to it.
+    fn sent(&mut self, to: ReplicaId, index: Option<u64>, is_stored: bool, env: &mut Env) {
         let known = self.peers.sending.get(&to).copied();
         if known.is_some() && index.is_none_or(|index| known == Some(index)) {
             self.peers.sending.remove(&to);
-            self.input(Input::SnapshotSent { to, is_there }, env);
+            self.input(
+                Input::SnapshotSent {
+                    to,
+                    is_there: is_stored,
+                },
+                env,
+            );
         }
     }
 
-    /// Whether another process may take part, by its hello, which is checked once for each connection.
+    /// Returns the sender's id if its hello is accepted. The hello is checked once per connection.
     fn admit(&mut self, from: Node, hello: &PeerHello, env: &mut Env) -> Option<ReplicaId> {
         let id = hello.from.as_ref().map_or(0, |from| from.id);
         if self.peers.admitted.contains(&from) || env.bug == PlantedBug::ComeBackEmpty {
@@ -285,14 +297,14 @@ impl Host {
                 self.input(Input::PeerHello(member), env);
                 Some(ReplicaId(id))
             }
-            Err(stranger) => {
-                let is_final = match &stranger {
+            Err(error) => {
+                let is_final = match &error {
                     Stranger::OtherDisk { id: who } | Stranger::NoMember(who) => *who == id,
                     Stranger::OtherCluster { .. }
                     | Stranger::NotMe { .. }
                     | Stranger::OtherRules { .. } => false,
                 };
-                let reason = stranger.to_string();
+                let reason = error.to_string();
                 self.answer(from, hello, Payload::Refused { reason, is_final }, env);
                 None
             }

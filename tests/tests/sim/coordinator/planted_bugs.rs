@@ -1,4 +1,4 @@
-//! The planted bugs between a worker's stream and the machine of a coordinator.
+//! Bugs planted between a worker's stream and the coordinator state machine.
 
 use muster_proto::v1;
 use v1::from_worker::Message as From;
@@ -7,12 +7,14 @@ use v1::rank_report::Report;
 use crate::env::{DelayedReport, Env, PlantedBug};
 use crate::net::{SECOND, StreamId, Time};
 
-/// After how long a delayed report comes if its history is not given up before.
+/// The delay of a held report, unless its history is abandoned first.
 const DELAY: Time = SECOND;
 
-/// The messages that the machine gets when `message` arrives. With [`PlantedBug::AnyHistory`] the
-/// reports of every other checkpoint's files are late. Where their history is given up meanwhile,
-/// they come with the key of the present one.
+/// Returns the messages to pass to the state machine when `message` arrives.
+///
+/// With [`PlantedBug::AnyHistory`], the file reports of every other checkpoint are delayed. If
+/// their history is abandoned in the meantime, they are delivered with the key of the current
+/// history.
 pub(super) fn delay(message: From, stream: StreamId, env: &mut Env) -> Vec<From> {
     if env.bug != PlantedBug::AnyHistory {
         return vec![message];

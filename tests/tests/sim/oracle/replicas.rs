@@ -1,6 +1,6 @@
-//! The invariants of the control plane's group: one leader a term, one sequence of entries, one
-//! stream of events, one state behind each entry. An acknowledged answer is never lost or changed,
-//! and every later read shows its effect.
+//! Checks of the coordinator group's invariants. Each term has at most one leader, and all members
+//! agree on the log, the event stream and the state after each entry. An acknowledged reply is
+//! never lost or changed, and every later read reflects it.
 
 use std::collections::BTreeMap;
 
@@ -10,13 +10,13 @@ use muster_coordinator_core::consensus::{Entry, Role, Status};
 
 use crate::rng::mix;
 
-/// States are compared behind every entry whose index is a multiple of this.
+/// States are compared after every entry whose index is a multiple of this value.
 const COMPARE_EVERY: u64 = 4;
 
-/// An entry's term, and a hash of its data.
+/// An entry's term and a hash of its data.
 type EntryDigest = (u64, u64);
 
-/// By index: the log of one replica, as it was written.
+/// The log entries that one replica has written, by index.
 #[derive(Debug, Default)]
 pub(crate) struct Written(BTreeMap<u64, EntryDigest>);
 
@@ -49,22 +49,22 @@ fn hash(bytes: &[u8]) -> u64 {
     mix(bytes.iter().fold(0xcbf2_9ce4_8422_2325, fold))
 }
 
-/// The state of all replicas together, as far as the oracle has seen it.
+/// The combined state of all replicas, as observed by the oracle.
 #[derive(Debug, Default)]
 pub(crate) struct Replicas {
     violations: Vec<String>,
-    /// By term.
+    /// The leader of each term.
     leaders: BTreeMap<u64, u64>,
     entries: BTreeMap<u64, EntryDigest>,
-    /// The hashes of all events, in their order.
+    /// The hashes of all events, in order.
     events: Vec<u64>,
-    /// By index of an entry: the hash of the state behind it.
+    /// The hash of the state after each entry, by index.
     states: BTreeMap<u64, u64>,
-    /// The index of the last entry that any member applied.
+    /// The highest index that any member has applied.
     newest: u64,
     answers: BTreeMap<u64, Answer>,
-    /// By number of a read: the last applied entry when it began, and the requests that were
-    /// answered by then.
+    /// For each pending read, the last applied entry and the answered requests at the time it
+    /// started.
     reads: BTreeMap<u64, (u64, Vec<u64>)>,
     pub(crate) num_elections: u64,
     pub(crate) num_reads: u64,
@@ -79,7 +79,7 @@ impl Replicas {
         self.newest
     }
 
-    /// Checks that a term has one leader, by a member's status.
+    /// Checks from a member's status that its term has only one leader.
     pub(crate) fn check_leader(&mut self, id: u64, status: &Status) {
         if status.role != Role::Leader {
             return;
@@ -91,12 +91,15 @@ impl Replicas {
         });
         self.num_elections += u64::from(is_new);
         if first != id {
-            self.violations
-                .push(format!("{first} and {id} lead term {}", status.term));
+            self.violations.push(format!(
+                "{first} and {id} are both leaders of term {}",
+                status.term
+            ));
         }
     }
 
-    /// Checks that all members apply the same entry at an index. `None` where this one never wrote it.
+    /// Checks that all members apply the same entry at an index. `digest` is `None` if this member
+    /// never wrote the entry.
     pub(crate) fn applied(&mut self, id: u64, index: u64, digest: Option<EntryDigest>) {
         let Some(digest) = digest else {
             let violation = format!("{id} applied entry {index}, which it never wrote");
@@ -107,23 +110,24 @@ impl Replicas {
         let first = *self.entries.entry(index).or_insert(digest);
         if first != digest {
             self.violations.push(format!(
-                "{id} applied entry {index} of term {}, and another one was applied there, of term {}",
+                "{id} applied entry {index} of term {}, but another member applied a \
+                 different entry of term {} at that index",
                 digest.0, first.0
             ));
         }
     }
 
-    /// Compares a member's state behind an entry with the others', for some of the entries.
+    /// Compares a member's state with that of the others, once every [`COMPARE_EVERY`] entries.
     pub(crate) fn check_state(&mut self, machine: &Coordinator, index: u64) {
         if index.is_multiple_of(COMPARE_EVERY) {
             self.compare(machine, index);
         }
     }
 
-    /// Checks a state that a member took from a snapshot.
+    /// Checks a state that a member restored from a snapshot.
     pub(crate) fn restored(&mut self, machine: &Coordinator, index: u64) {
         if index > self.newest {
-            let violation = format!("a snapshot covers entry {index}, which nobody applied");
+            let violation = format!("a snapshot covers entry {index}, which no member applied");
             self.violations.push(violation);
         }
         self.compare(machine, index);
@@ -135,53 +139,53 @@ impl Replicas {
         if first != state {
             let id = machine.options().id.0;
             self.violations.push(format!(
-                "{id} has another state behind entry {index} than a member before it"
+                "{id} has a different state after entry {index} than another member"
             ));
         }
     }
 
-    /// Checks that all members have the same event at this place.
+    /// Checks that all members have the same event at position `at`.
     pub(crate) fn check_event(&mut self, id: u64, at: usize, line: &str) {
         let event = hash(line.as_bytes());
         match self.events.get(at) {
             Some(first) if *first == event => {}
             None if at == self.events.len() => self.events.push(event),
             _ => self.violations.push(format!(
-                "{id} tells another event at {at} than a member before it: {line}"
+                "{id} emitted a different event at position {at} than another member: {line}"
             )),
         }
     }
 
-    /// Checks all events of a member that took them from another one.
+    /// Checks all events of a member that received them from another member.
     pub(crate) fn check_events<'a>(&mut self, id: u64, lines: impl Iterator<Item = &'a str>) {
         for (at, line) in lines.enumerate() {
             self.check_event(id, at, line);
         }
     }
 
-    /// How many events the stream has.
+    /// Returns the number of events in the stream.
     pub(crate) fn num_events(&self) -> usize {
         self.events.len()
     }
 
-    /// Checks that a request that is sent again gets the same answer.
+    /// Checks that a retried request gets the same reply.
     pub(crate) fn answered(&mut self, number: u64, answer: &Answer) {
         let first = self.answers.entry(number).or_insert_with(|| answer.clone());
-        let words = |answer: &Answer| answer.clone().map_err(|refusal| refusal.to_string());
-        if words(first) != words(answer) {
+        let comparable = |answer: &Answer| answer.clone().map_err(|refusal| refusal.to_string());
+        if comparable(first) != comparable(answer) {
             let violation =
                 format!("request {number} was answered with {first:?}, and then with {answer:?}");
             self.violations.push(violation);
         }
     }
 
-    /// A read that must be current begins.
+    /// Records the start of a linearizable read.
     pub(crate) fn read_began(&mut self, number: u64) {
         let known = self.answers.keys().copied().collect();
         self.reads.insert(number, (self.newest, known));
     }
 
-    /// Checks the state that a member shows to a read.
+    /// Checks that the state returned to a read is not stale.
     pub(crate) fn read_answered(&mut self, number: u64, machine: &Coordinator) {
         let Some((index, known)) = self.reads.remove(&number) else {
             return;
@@ -190,7 +194,8 @@ impl Replicas {
         let (id, applied) = (machine.options().id.0, machine.status().applied);
         if applied < index {
             self.violations.push(format!(
-                "{id} shows what is true behind entry {applied}, and {index} was applied before it was asked"
+                "{id} answered a read at entry {applied}, but entry {index} was applied \
+                 before the read started"
             ));
         }
         let is_unknown = |number: &&u64| {
@@ -199,7 +204,8 @@ impl Replicas {
         };
         if let Some(number) = known.iter().find(is_unknown) {
             self.violations.push(format!(
-                "{id} shows a state without request {number}, which was answered before it was asked"
+                "{id} answered a read without request {number}, which was acknowledged \
+                 before the read started"
             ));
         }
     }

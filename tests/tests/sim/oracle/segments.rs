@@ -1,5 +1,5 @@
-//! The invariants of segments of the optimizer's state, where ranks share that: a segment is lost only with all
-//! ranks that had it, and none is kept that is not to be.
+//! Checks of the invariants of sharded optimizer state. A segment is lost only if every rank that
+//! held it fails, and no rank retains a segment that is not assigned to it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,18 +7,18 @@ use muster_cluster::ids::{Generation, ProcessId, RankId};
 use muster_cluster::segments::{Holders, NUM_SEGMENTS};
 use muster_cluster::state::{Heal, World};
 
-/// A world, and how far its ranks have come.
+/// A world and the progress of its ranks.
 #[derive(Debug)]
 struct WorldRecord {
-    /// By rank.
+    /// The process of each rank.
     processes: Vec<ProcessId>,
-    /// By rank: the segments that it had when the world was made, by its last report.
+    /// For each rank, the segments that it had last reported when the world was created.
     had: Vec<BTreeSet<u32>>,
-    /// By segment.
+    /// The holders of each segment.
     holders: Vec<Holders>,
-    /// The segments that are copied when the world begins.
+    /// The segments that are copied when the world starts.
     copied: BTreeSet<u32>,
-    /// The processes that have made its first step.
+    /// The processes that have completed the world's first step.
     stepped: BTreeSet<ProcessId>,
 }
 
@@ -30,7 +30,7 @@ impl WorldRecord {
 
 #[derive(Debug, Default)]
 pub(crate) struct Segments {
-    /// By process: the segments of its last report.
+    /// The segments that each process last reported.
     reported: BTreeMap<ProcessId, BTreeSet<u32>>,
     dead: BTreeSet<ProcessId>,
     worlds: BTreeMap<Generation, WorldRecord>,
@@ -38,25 +38,25 @@ pub(crate) struct Segments {
 }
 
 impl Segments {
-    /// Records that a process is gone.
-    pub(crate) fn dies(&mut self, process: ProcessId) {
+    /// Records that a process has exited.
+    pub(crate) fn record_exit(&mut self, process: ProcessId) {
         self.dead.insert(process);
     }
 
-    /// Records that a process reports to have these segments.
+    /// Records the segments that a process reports holding.
     pub(crate) fn reports(&mut self, process: ProcessId, segments: BTreeSet<u32>) {
         self.reported.insert(process, segments);
     }
 
-    /// Records that a process has made a step in a world.
+    /// Records that a process has completed a step in a world.
     pub(crate) fn steps(&mut self, generation: u64, process: ProcessId) {
         if let Some(made) = self.worlds.get_mut(&Generation(generation)) {
             made.stepped.insert(process);
         }
     }
 
-    /// Records a new world. `old` is the one before, where the job fell back without being submitted again;
-    /// says what is wrong with that.
+    /// Records a new world. `old` is the previous world if the job fell back to a checkpoint
+    /// without being resubmitted. Returns a violation if that fallback was unnecessary.
     pub(crate) fn made(&mut self, old: Option<&World>, world: &World) -> Option<String> {
         let violation = old.and_then(|old| self.check_fallback(old));
         let size = world.ranks.len();
@@ -85,14 +85,16 @@ impl Segments {
         violation
     }
 
-    /// Checks that a job fell back only because some segment was lost. That is so when all its
-    /// holders are dead; for a segment that is being copied, until all ranks have made the first
-    /// step, when all ranks are dead that had it when the world was made.
+    /// Checks that the job fell back to a checkpoint only because a segment was lost.
+    ///
+    /// A segment is lost when all its holders have failed. For a segment that is being copied, the
+    /// holders are the ranks that had it when the world was created, until all ranks have completed
+    /// the first step.
     fn check_fallback(&self, old: &World) -> Option<String> {
         let made = self.worlds.get(&old.generation)?;
         if old.finish.is_none() && made.stepped.is_empty() {
-            // The world had begun from a checkpoint and made no step: the next one begins from
-            // there again.
+            // The world started from a checkpoint and ran no step, so the next world starts from
+            // the same checkpoint.
             return None;
         }
         let is_lost = |segment: u32| {
@@ -106,15 +108,15 @@ impl Segments {
         };
         (!(0..NUM_SEGMENTS).any(is_lost)).then(|| {
             format!(
-                "the job fell back behind world {} of {:?}, though of every segment somebody is alive ({:?} are \
-                 dead)",
+                "the job fell back after world {} of {:?}, although every segment has a \
+                 live holder (failed processes: {:?})",
                 old.generation, made.processes, self.dead
             )
         })
     }
 
-    /// Says what is wrong with the segments that a rank of a world has at the end of the job. Once all ranks have
-    /// made a step it has those that it is to keep, and no others.
+    /// Returns a violation if a rank holds the wrong segments at the end of the job. Once all ranks
+    /// have completed a step, each must hold exactly its assigned segments.
     pub(crate) fn check_end(
         &self,
         process: ProcessId,
@@ -124,13 +126,12 @@ impl Segments {
         let rank = world.ranks.iter().position(|one| one.process == process)?;
         let kept = kept_by(&world.segments, RankId(u32::try_from(rank).ok()?));
         let is_settled = self.worlds.get(&world.generation)?.have_stepped();
-        (!has.is_superset(&kept) || is_settled && *has != kept).then(|| {
-            format!("process {process} ends with the segments {has:?} and not with {kept:?}")
-        })
+        (!has.is_superset(&kept) || is_settled && *has != kept)
+            .then(|| format!("process {process} finished with segments {has:?}, expected {kept:?}"))
     }
 }
 
-/// The segments that a rank is to keep.
+/// Returns the segments assigned to a rank.
 fn kept_by(holders: &[Holders], rank: RankId) -> BTreeSet<u32> {
     let segments = (0u32..).zip(holders);
     let kept = segments.filter(|(_, holders)| holders.has(rank));

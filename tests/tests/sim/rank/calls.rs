@@ -1,4 +1,5 @@
-//! The connections between ranks and the processes that follow them; see `worker/rank/src/{feed,call}.rs`.
+//! Connections between ranks and the standbys that follow their steps. Models
+//! `worker/rank/src/{feed,call}.rs`.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -10,19 +11,19 @@ use super::super::env::Env;
 use super::super::net::{BETWEEN_RANKS, MS, Message, Node, StreamId, Time, Timer};
 use super::{Rank, parse};
 
-/// The pause before a process is called again.
+/// The delay before reconnecting to a process.
 const PAUSE: Time = 100 * MS;
 
-/// The connections of one process with its followers, and with those that it follows.
+/// A process's connections to its followers and to the processes that it follows.
 #[derive(Debug, Default)]
 pub(super) struct Calls {
     followers: BTreeSet<StreamId>,
-    /// The processes that it follows: where they are, and the connection, if there is one.
+    /// The followed processes, each with its address and its connection, if open.
     followed: BTreeMap<ProcessId, ((u32, u32), Option<StreamId>)>,
-    /// Events that have not arrived as a whole: the first one may be a step whose vector is under way.
+    /// Events that are not delivered yet. The first may be a step whose vector is still in transit.
     arriving: VecDeque<Event>,
-    /// Whether the vector of the first one has arrived.
-    is_here: bool,
+    /// Whether the first event in `arriving` has been fully received.
+    is_received: bool,
 }
 
 impl Calls {
@@ -34,13 +35,13 @@ impl Calls {
 }
 
 impl Rank {
-    /// Handles a message of a connection between a rank and a follower.
+    /// Handles a message on a connection between a rank and a follower.
     pub(super) fn handle_feed(&mut self, stream: StreamId, message: Message, env: &mut Env) {
         let node = self.node();
         match message {
             Message::FeedHello => {
                 let Some(mut port) = self.port().filter(|_| self.is_ready) else {
-                    // A process that is not prepared does not listen yet.
+                    // A process does not listen until it is ready.
                     return env.net.close(node, stream);
                 };
                 port.feed.connected(stream.0);
@@ -55,16 +56,16 @@ impl Rank {
             }
             message => {
                 if let Some(from) = self.calls.caller(stream) {
-                    self.hear(from, message, env);
+                    self.handle_followed(from, message, env);
                 }
             }
         }
     }
 
-    /// Handles what comes from a process that is followed.
-    fn hear(&mut self, from: ProcessId, message: Message, env: &mut Env) {
+    /// Handles a message from a followed process.
+    fn handle_followed(&mut self, from: ProcessId, message: Message, env: &mut Env) {
         match message {
-            Message::FeedWelcome => self.arrives(Event::Reached(from), env),
+            Message::FeedWelcome => self.enqueue(Event::Reached(from), env),
             Message::FeedPart(part) => {
                 let bytes = (part.values.len() * size_of::<f32>()) as u64;
                 let (attempt, head) = (part.attempt, part.head);
@@ -74,7 +75,7 @@ impl Rank {
                     head,
                     bytes,
                 };
-                self.arrives(begins, env);
+                self.enqueue(begins, env);
                 let part = ReceivedPart {
                     values: part.values,
                     records: part.records,
@@ -85,17 +86,18 @@ impl Rank {
                     attempt,
                     part,
                 };
-                self.arrives(whole, env);
+                self.enqueue(whole, env);
             }
-            Message::FeedStep(last) => self.arrives(Event::Step { from, last }, env),
-            Message::FeedLevel { step } => self.arrives(Event::Level { from, step }, env),
-            Message::FeedRefused(ask) => self.arrives(Event::Refused { from, ask }, env),
+            Message::FeedStep(last) => self.enqueue(Event::Step { from, last }, env),
+            Message::FeedLevel { step } => self.enqueue(Event::Level { from, step }, env),
+            Message::FeedRefused(ask) => self.enqueue(Event::Refused { from, ask }, env),
             _ => {}
         }
     }
 
-    /// Queues an event. A step has arrived when its vector has, which takes a while.
-    fn arrives(&mut self, event: Event, env: &mut Env) {
+    /// Queues an event. A step is delivered only after a delay that models the transfer of its
+    /// vector.
+    fn enqueue(&mut self, event: Event, env: &mut Env) {
         self.calls.arriving.push_back(event);
         if self.calls.arriving.len() == 1 {
             self.begin_arrival(env);
@@ -112,21 +114,21 @@ impl Rank {
             }
             _ => false,
         };
-        self.calls.is_here = !is_step;
+        self.calls.is_received = !is_step;
         if is_step {
             let node = self.node();
             env.net.timer_between(node, (0, 10 * MS), Timer::Arrived);
         }
     }
 
-    /// The vector of a step has arrived.
+    /// Marks the vector of the pending step as received.
     pub(super) fn step_arrived(&mut self) {
-        self.calls.is_here = true;
+        self.calls.is_received = true;
     }
 
-    /// Puts what has arrived into the mail, as far as there is room.
+    /// Delivers received events to the engine until its mailbox is full.
     pub(super) fn deliver(&mut self, env: &mut Env) {
-        while self.calls.is_here
+        while self.calls.is_received
             && let Some(event) = self.calls.arriving.pop_front()
         {
             let mut event = Some(event);
@@ -143,8 +145,8 @@ impl Rank {
         }
     }
 
-    /// Handles the end or the silence of a connection if that was between a rank and a follower;
-    /// whether it was.
+    /// Handles a closed or silent connection between a rank and a follower. Returns `false` if the
+    /// stream is not such a connection.
     pub(super) fn feed_ended(&mut self, stream: StreamId, env: &mut Env) -> bool {
         if self.calls.followers.remove(&stream) {
             if let Some(mut port) = self.port() {
@@ -160,17 +162,17 @@ impl Rank {
         }
         let node = self.node();
         env.net.timer(node, PAUSE, Timer::Call(process.0));
-        let lost = Event::Lost(process, "it does not answer".to_owned());
-        self.arrives(lost, env);
+        let lost = Event::Lost(process, "no reply from peer".to_owned());
+        self.enqueue(lost, env);
         true
     }
 
-    /// Whether this is a connection to a process that is followed.
+    /// Whether the stream is a connection to a followed process.
     pub(super) fn is_call(&self, stream: StreamId) -> bool {
         self.calls.caller(stream).is_some()
     }
 
-    /// Begins to follow a process.
+    /// Starts following a process.
     pub(super) fn begin_call(&mut self, process: ProcessId, address: &str, env: &mut Env) {
         if let Some(at) = parse(address) {
             self.calls.followed.insert(process, (at, None));
@@ -187,7 +189,7 @@ impl Rank {
         let stream = env.net.open(ends, Some([host, *at]), BETWEEN_RANKS);
         *call = Some(stream);
         env.net.send(node, stream, Message::FeedHello);
-        env.net.listen_to(stream);
+        env.net.watch_for_silence(stream);
     }
 
     pub(super) fn ask(&self, process: ProcessId, ask: Ask, env: &mut Env) {
@@ -202,7 +204,7 @@ impl Rank {
         }
     }
 
-    /// Sends followers the states and steps that are due.
+    /// Sends pending states and steps to followers.
     pub(super) fn feed(&mut self, env: &mut Env) {
         let node = self.node();
         for stream in self.calls.followers.clone() {

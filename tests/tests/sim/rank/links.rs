@@ -1,4 +1,4 @@
-//! The connections of a simulated rank with the others of its world, around the model of a group.
+//! A simulated rank's connections to the other ranks of its world, built on the simulated group.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -17,10 +17,10 @@ use super::super::model::Change;
 use super::super::net::{SECOND, StreamId, Time};
 use super::port::{RankProcess, Request};
 
-/// How long an operation may take; in the product the coordinator says so.
+/// The timeout of a collective operation. In a real cluster, the coordinator sets it.
 const TIMEOUT: Time = 60 * SECOND;
 
-/// A group, and the streams that its frames go over.
+/// A group and the streams that carry its frames.
 #[derive(Debug)]
 pub(crate) struct Connections {
     pub(super) group: Group,
@@ -40,10 +40,10 @@ impl std::fmt::Debug for SimLinks {
 }
 
 impl SimLinks {
-    /// No rank sends wrong data here.
-    fn judge<T>(&self, result: Result<T, Error>) -> Result<T, Error> {
+    /// Reports a protocol error as a violation, because simulated ranks never send invalid data.
+    fn check_protocol<T>(&self, result: Result<T, Error>) -> Result<T, Error> {
         if let Err(error @ Error::Protocol { .. }) = &result {
-            let wrong = Change::Wrong(format!("says: {error}"));
+            let wrong = Change::Wrong(format!("got a protocol error: {error}"));
             self.process.request(Request::Change(0, wrong));
         }
         result
@@ -55,14 +55,14 @@ impl SimLinks {
         let ended = poll_fn(|_| {
             let group = &mut self.connections.borrow_mut().group;
             let ended = group.poll().or_else(|| {
-                let is_late = self.process.port().has_passed(timer);
+                let is_late = self.process.port().has_expired(timer);
                 is_late.then(|| group.time_out()).flatten()
             });
             ended.map_or(Poll::Pending, Poll::Ready)
         });
         let ended = ended.await;
         self.process.port().timers.remove(&timer);
-        self.judge(ended)
+        self.check_protocol(ended)
     }
 }
 
@@ -78,7 +78,7 @@ impl Links for SimLinks {
             received.map_or(Poll::Pending, Poll::Ready)
         });
         let received = received.await;
-        self.judge(received)
+        self.check_protocol(received)
     }
 
     async fn send_vector(&mut self, to: RankId, values: &[f32]) -> Result<(), Error> {
@@ -93,7 +93,7 @@ impl Links for SimLinks {
         if values.len() == len {
             return Ok(values);
         }
-        let what = format!("{} values, where {len} were expected", values.len());
+        let what = format!("expected {len} values, got {}", values.len());
         Err(Error::Protocol { rank: from, what })
     }
 
@@ -104,7 +104,7 @@ impl Links for SimLinks {
 
     async fn reduce(&mut self, sum: StepSum<'_>) -> Result<Summed, Error> {
         let Held::Host(held) = sum.held else {
-            unreachable!("the learner computes on the host")
+            unreachable!("the simulated model always runs on the host")
         };
         let operation = Operation {
             step: sum.step,

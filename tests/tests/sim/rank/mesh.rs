@@ -1,4 +1,5 @@
-//! How the ranks of a new world connect, each with those above it; see `worker/collective/src/tcp/mesh.rs`.
+//! Connection setup for a new world, in which each rank dials all higher ranks. Models
+//! `worker/collective/src/tcp/mesh.rs`.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -17,32 +18,32 @@ use muster_rank_engine::{Process as _, Trouble};
 use super::super::env::{Env, PlantedBug};
 use super::super::group::{Group, Incoming};
 use super::super::net::{
-    BETWEEN_RANKS, BETWEEN_RANKS_SLOWLY, MS, Message, Node, SECOND, StreamId, Time, Timer,
+    BETWEEN_RANKS, BETWEEN_RANKS_SLOW, MS, Message, Node, SECOND, StreamId, Time, Timer,
 };
 use super::links::{Connections, SimLinks};
 use super::port::{RankProcess, Request};
 use super::{PendingConnection, Rank, parse};
 
-/// How long a rank waits for its peers.
+/// Time for which a rank waits for its peers to connect.
 const TIMEOUT: Time = 60 * SECOND;
 
-/// The pause before a peer is dialled again.
+/// The delay before redialing a peer.
 const REDIAL_PAUSE: Time = 10 * MS;
 
-/// The connections of a world, while they are made.
+/// The connections of a world during setup.
 #[derive(Debug)]
 pub(super) struct Mesh {
     membership: Membership,
     peers: Vec<(u32, u32)>,
     pub(super) streams: BTreeMap<RankId, StreamId>,
-    /// The ranks that are to be dialled, each with the attempt that is under way.
+    /// The ranks still to be dialed, each with its attempt in progress, if any.
     dials: BTreeMap<RankId, Option<StreamId>>,
-    /// What has come before all were connected.
+    /// Events received before all ranks were connected.
     pub(super) early: Vec<Incoming>,
 }
 
 impl Mesh {
-    fn is_whole(&self) -> bool {
+    fn is_complete(&self) -> bool {
         self.streams.len() + 1 == self.membership.size as usize
     }
 
@@ -53,7 +54,7 @@ impl Mesh {
             .collect()
     }
 
-    /// The peer that is dialled over this stream.
+    /// Returns the peer that is being dialed on this stream.
     fn dialled(&self, stream: StreamId) -> Option<RankId> {
         let mut dials = self.dials.iter();
         let dialled = dials.find(|(_, dial)| **dial == Some(stream));
@@ -61,7 +62,7 @@ impl Mesh {
     }
 }
 
-/// Connects a rank with the others of one world.
+/// Connects a rank to the other ranks of one world.
 pub(crate) struct SimConnector {
     process: RankProcess,
     membership: Membership,
@@ -82,10 +83,10 @@ impl SimConnector {
         }
     }
 
-    /// How connecting ended, once it has.
+    /// Returns the result of connection setup, or `None` while it is in progress.
     fn outcome(&self, timer: u64) -> Option<Result<Mesh, Error>> {
         let mut port = self.process.port();
-        let is_late = port.has_passed(timer);
+        let is_late = port.has_expired(timer);
         let mesh = port.mesh.take()?;
         if self.is_revoked.load(Ordering::Relaxed) {
             port.requests.push(Request::Abandon(mesh));
@@ -96,7 +97,7 @@ impl SimConnector {
             port.requests.push(Request::Abandon(mesh));
             return Some(Err(Error::TimedOut { waiting_for }));
         }
-        if mesh.is_whole() {
+        if mesh.is_complete() {
             port.timers.remove(&timer);
             return Some(Ok(mesh));
         }
@@ -158,7 +159,7 @@ impl Connector for SimConnector {
 }
 
 impl Rank {
-    /// Begins to connect with the ranks above this one.
+    /// Starts dialing all higher ranks.
     pub(super) fn begin_mesh(&self, env: &mut Env) {
         let port = self.port();
         let Some(mesh) = port.as_ref().and_then(|port| port.mesh.as_ref()) else {
@@ -174,7 +175,7 @@ impl Rank {
         }
     }
 
-    /// Gives up connecting.
+    /// Aborts connection setup and closes its streams.
     pub(super) fn abandon_mesh(&self, mesh: &Mesh, env: &mut Env) {
         for stream in mesh.streams.values().chain(mesh.dials.values().flatten()) {
             env.net.close(self.node(), *stream);
@@ -195,7 +196,7 @@ impl Rank {
         let ends = [node, Node::Rank { pid }];
         let is_slow = env.net.rng.chance(8);
         let latency = if is_slow {
-            BETWEEN_RANKS_SLOWLY
+            BETWEEN_RANKS_SLOW
         } else {
             BETWEEN_RANKS
         };
@@ -211,7 +212,8 @@ impl Rank {
         env.net.send(node, stream, message);
     }
 
-    /// Handles the end of a stream if that was an attempt to connect to a peer; whether it was.
+    /// Schedules a redial after a failed connection attempt. Returns `false` if the stream was not
+    /// such an attempt.
     pub(super) fn dial_ended(&mut self, stream: StreamId, env: &mut Env) -> bool {
         let mut port = self.port();
         let Some(mesh) = port.as_mut().and_then(|port| port.mesh.as_mut()) else {
@@ -241,8 +243,8 @@ impl Rank {
         }
     }
 
-    /// Accepts the pending connections that are of this world, and refuses the others. They stay
-    /// pending while no world is being connected.
+    /// Accepts the pending connections that belong to this world and refuses the rest. Connections
+    /// stay pending while no setup is in progress.
     pub(super) fn accept_pending(&mut self, env: &mut Env) {
         let node = self.node();
         let pending = std::mem::take(&mut self.pending);

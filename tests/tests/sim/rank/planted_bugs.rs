@@ -1,4 +1,4 @@
-//! Bugs in what a rank does about its segments, planted between the decision and the actions.
+//! Bugs in a rank's segment handling, planted between planning the actions and executing them.
 
 use std::collections::BTreeSet;
 
@@ -11,34 +11,34 @@ fn is_copy(action: &Action) -> bool {
     matches!(action, Action::Give { .. } | Action::Take { .. })
 }
 
-fn is_given_up(action: &Action) -> bool {
+fn is_release(action: &Action) -> bool {
     matches!(
         action,
         Action::Notify(Notice::Left(_)) | Action::Free { .. }
     )
 }
 
-/// Exchanges, adds or removes actions, as the planted bug wants it. `kept` are the segments that the rank is to
-/// keep in the end.
+/// Swaps, adds or removes actions to simulate the planted bug. `kept` is the set of segments that
+/// the rank should end up with.
 pub(super) fn alter(bug: PlantedBug, kept: &BTreeSet<u32>, actions: &mut Vec<Action>) {
     match bug {
         PlantedBug::GiveUpWhenMoved => {
             let Some(last) = actions.iter().rposition(is_copy) else {
                 return;
             };
-            let behind = last + 1 + usize::from(matches!(actions[last], Action::Take { .. }));
+            let after = last + 1 + usize::from(matches!(actions[last], Action::Take { .. }));
             let left = Notice::Left(runs(kept.iter().copied()));
             let all_but = kept.clone();
             let early = [Action::Notify(left), Action::Free { all_but }];
-            actions.splice(behind..behind, early);
+            actions.splice(after..after, early);
         }
         PlantedBug::FreeWithoutNotice => {
             actions.retain(|action| !matches!(action, Action::Notify(Notice::Left(_))));
         }
-        PlantedBug::KeepAll => actions.retain(|action| !is_given_up(action)),
+        PlantedBug::KeepAll => actions.retain(|action| !is_release(action)),
         PlantedBug::NotifyBeforeTaking | PlantedBug::NotifyBeforeGathering => {
             for at in 1..actions.len() {
-                let is_turned = match (&actions[at - 1], &actions[at]) {
+                let should_swap = match (&actions[at - 1], &actions[at]) {
                     (Action::Take { .. }, Action::Notify(Notice::Kept(_))) => {
                         bug == PlantedBug::NotifyBeforeTaking
                     }
@@ -47,7 +47,7 @@ pub(super) fn alter(bug: PlantedBug, kept: &BTreeSet<u32>, actions: &mut Vec<Act
                     }
                     _ => false,
                 };
-                if is_turned {
+                if should_swap {
                     actions.swap(at - 1, at);
                 }
             }

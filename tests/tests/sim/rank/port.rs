@@ -1,5 +1,5 @@
-//! What the engine of a rank and the simulation hand each other: the state that the rank's tasks share, what
-//! they ask for, and what has come for them.
+//! The interface between the rank engine and the simulator: the state shared by a rank's tasks,
+//! their requests, and the events delivered to them.
 
 use std::cell::{RefCell, RefMut};
 use std::collections::BTreeMap;
@@ -21,26 +21,26 @@ use super::super::net::{StreamId, Time};
 use super::links::{Connections, SimLinks};
 use super::mesh::Mesh;
 
-/// Steps that may wait for a follower.
+/// The maximum number of steps queued for a follower.
 const MAX_WAITING: usize = 4;
 
 pub(super) type LocalTask = Pin<Box<dyn Future<Output = ()>>>;
 
-/// What a task asks of the simulation.
+/// A request from a task to the simulator.
 #[derive(Debug)]
 pub(super) enum Request {
-    /// A time from this range is to pass.
+    /// Start a timer with a random duration in this range.
     Timer(u64, (Time, Time)),
     Point(Point),
     Record(v1::StepRecord),
     Report(v1::RankReport),
-    /// Something happened to the state, which has seen so many steps.
+    /// Report a change to the training state, which is at the given step.
     Change(u64, Change),
-    /// Connect with the ranks of the mesh.
+    /// Connect to the ranks of the mesh.
     Mesh,
-    /// Notice where these connections fall silent.
+    /// Watch these connections for silence.
     Listen(Vec<StreamId>),
-    /// Give up connecting.
+    /// Abort connection setup.
     Abandon(Mesh),
     /// Leave a world.
     Retire(Rc<RefCell<Connections>>),
@@ -50,7 +50,7 @@ pub(super) enum Request {
     Exit(String),
 }
 
-/// Both sides of it.
+/// The state shared between a rank's tasks and the simulator.
 pub(super) struct Port {
     pub(super) pid: u32,
     pub(super) now: Time,
@@ -58,23 +58,23 @@ pub(super) struct Port {
     pub(super) control: Control<SimLinks>,
     pub(super) feed: Feed<OutgoingPart, Arc<AppliedStep>>,
     pub(super) requests: Vec<Request>,
-    /// Tasks that are to run beside the others.
+    /// Newly spawned tasks, which run concurrently with the existing ones.
     pub(super) tasks: Vec<LocalTask>,
-    /// Whether something has changed for which a task may wait.
+    /// Whether anything has changed that a task may be waiting for.
     pub(super) has_changed: bool,
-    /// By number: whether the time of a timer has passed.
+    /// Whether each timer has expired, by timer number.
     pub(super) timers: BTreeMap<u64, bool>,
     num_timers: u64,
     pub(super) mesh: Option<Mesh>,
-    /// The connections of the worlds that it is in, and has not left.
+    /// The connections of the worlds that the rank has not left yet.
     pub(super) groups: Vec<Rc<RefCell<Connections>>>,
-    /// The files of checkpoints, which every machine sees.
+    /// The checkpoint files, shared by all machines.
     pub(super) files: Rc<RefCell<Files>>,
-    /// What is to become of the segments in the present world.
+    /// The segment plan of the current world.
     pub(super) segments: Option<SegmentPlan>,
 }
 
-/// One side's hold of it.
+/// A shared handle to a [`Port`].
 #[derive(Clone)]
 pub(crate) struct RankProcess(Rc<RefCell<Port>>);
 
@@ -109,7 +109,7 @@ impl RankProcess {
 }
 
 impl Port {
-    /// Has a time from this range pass; the timer's number.
+    /// Starts a timer with a random duration in `range` and returns its number.
     pub(super) fn timer(&mut self, range: (Time, Time)) -> u64 {
         self.num_timers += 1;
         self.timers.insert(self.num_timers, false);
@@ -117,16 +117,16 @@ impl Port {
         self.num_timers
     }
 
-    /// Whether the time of a timer has passed, which is then forgotten.
-    pub(super) fn has_passed(&mut self, timer: u64) -> bool {
-        let has_passed = self.timers.get(&timer).copied().unwrap_or(true);
-        if has_passed {
+    /// Whether a timer has expired. An expired timer is removed.
+    pub(super) fn has_expired(&mut self, timer: u64) -> bool {
+        let has_expired = self.timers.get(&timer).copied().unwrap_or(true);
+        if has_expired {
             self.timers.remove(&timer);
         }
-        has_passed
+        has_expired
     }
 
-    /// Carries out what follows from a change of the state that the tasks share.
+    /// Queues the records, reports and exit that result from a change to the shared state.
     pub(super) fn settle(&mut self) {
         self.has_changed = true;
         let mut effects = self.control.settle();
@@ -148,8 +148,8 @@ impl Port {
         let reports = effects.reports.into_iter().map(Request::Report);
         self.requests.extend(reports);
         if effects.ends {
-            let what = "it leaves, and nothing is lost by it".to_owned();
-            self.requests.push(Request::Exit(what));
+            let reason = "exited early without losing any data".to_owned();
+            self.requests.push(Request::Exit(reason));
         }
     }
 }

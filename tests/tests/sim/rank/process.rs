@@ -1,5 +1,5 @@
-//! The process of a simulated rank, as the engine asks it: whatever takes time is done when the simulation's
-//! clock says so.
+//! The rank engine's `Process` trait, implemented for a simulated rank. Every operation that takes
+//! time completes according to the simulated clock.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -27,8 +27,8 @@ use super::mesh::SimConnector;
 use super::planted_bugs;
 use super::port::{RankProcess, Request};
 
-/// The point of interest that a place is, and how long it takes to get on from there.
-fn passage(place: Place) -> (Option<Point>, (Time, Time)) {
+/// Returns the fault injection point for a place in the engine, and the range of time spent there.
+fn point_and_delay(place: Place) -> (Option<Point>, (Time, Time)) {
     match place {
         Place::Restore => (Some(Point::Preparing), (5 * MS, 150 * MS)),
         Place::Enter => (Some(Point::Entering), (0, 0)),
@@ -56,10 +56,10 @@ fn passage(place: Place) -> (Option<Point>, (Time, Time)) {
 }
 
 impl RankProcess {
-    /// Waits for a time from this range.
+    /// Sleeps for a random duration in `range`.
     async fn sleep(&self, range: (Time, Time)) {
         let timer = self.port().timer(range);
-        poll_fn(|_| match self.port().has_passed(timer) {
+        poll_fn(|_| match self.port().has_expired(timer) {
             true => Poll::Ready(()),
             false => Poll::Pending,
         })
@@ -77,9 +77,9 @@ impl Process for RankProcess {
 
     fn tell<T>(&self, change: impl FnOnce(&mut Control<SimLinks>) -> T) -> T {
         let mut port = self.port();
-        let told = change(&mut port.control);
+        let result = change(&mut port.control);
         port.settle();
-        told
+        result
     }
 
     fn wait<T>(
@@ -105,7 +105,7 @@ impl Process for RankProcess {
     }
 
     async fn at(&self, place: Place) {
-        let (point, range) = passage(place);
+        let (point, range) = point_and_delay(place);
         if let Some(point) = point {
             self.request(Request::Point(point));
         }
@@ -137,7 +137,7 @@ impl Process for RankProcess {
                 port.has_changed = true;
                 return Poll::Ready(Some(result));
             }
-            match port.has_passed(timer) {
+            match port.has_expired(timer) {
                 true => Poll::Ready(None),
                 false => Poll::Pending,
             }
@@ -180,15 +180,15 @@ impl Process for RankProcess {
         if let Some(bytes) = files.read(&file.name) {
             return Ok(bytes.into());
         }
-        let is_there = |file: &v1::FileRef| files.read(&file.name).is_some();
-        match checkpoint.files.iter().any(is_there) {
+        let exists = |file: &v1::FileRef| files.read(&file.name).is_some();
+        match checkpoint.files.iter().any(exists) {
             true => Err(Trouble::Damaged {
                 history: checkpoint.history,
                 step: checkpoint.step,
                 reason: "its files are gone".to_owned(),
             }),
             // A newer checkpoint may have replaced this one before the process was ready to read it.
-            false => Err(Trouble::Fault("the checkpoint is not there".to_owned())),
+            false => Err(Trouble::Fault("checkpoint files are absent".to_owned())),
         }
     }
 
@@ -233,8 +233,8 @@ impl Process for RankProcess {
     }
 
     async fn exit(&self) -> Infallible {
-        let what = "it leaves, and others have all that it has".to_owned();
-        self.request(Request::Exit(what));
+        let reason = "exited because peers hold all of its state".to_owned();
+        self.request(Request::Exit(reason));
         pending().await
     }
 

@@ -1,12 +1,12 @@
-//! What comes to a rank over its streams: from its worker, from the other ranks of its world, and when one ends or
-//! falls silent.
+//! Event handling for a simulated rank: timers, messages from its worker and its peers, and streams
+//! that close or go silent.
 
 use muster_cluster::ids::{ProcessId, RankId};
 use muster_collective::LossReason;
 
 use super::super::env::{Env, PlantedBug};
 use super::super::group::Incoming;
-use super::super::net::{DETECT, Message, Node, ON_A_HOST, StreamId, Timer};
+use super::super::net::{Message, Node, SILENCE_TIMEOUT, StreamId, Timer, WITHIN_HOST};
 use super::links::Connections;
 use super::{PendingConnection, Rank};
 
@@ -19,7 +19,7 @@ impl Rank {
                     life: self.life,
                 };
                 for is_bulk in [false, true] {
-                    let stream = env.net.open([self.node(), worker], None, ON_A_HOST);
+                    let stream = env.net.open([self.node(), worker], None, WITHIN_HOST);
                     let key = self.key.clone();
                     let side = if is_bulk {
                         &mut self.bulk
@@ -33,9 +33,9 @@ impl Rank {
             }
             Timer::Work(number) => {
                 if let Some(mut port) = self.port()
-                    && let Some(has_passed) = port.timers.get_mut(number)
+                    && let Some(has_expired) = port.timers.get_mut(number)
                 {
-                    *has_passed = true;
+                    *has_expired = true;
                     port.has_changed = true;
                 }
             }
@@ -76,7 +76,7 @@ impl Rank {
         }
     }
 
-    /// Hands an event of a connection between ranks to the group that the connection belongs to.
+    /// Routes an event on a connection between ranks to the group that owns the connection.
     fn route(&self, stream: StreamId, incoming: impl FnOnce(RankId) -> Incoming) {
         let Some(mut port) = self.port() else { return };
         port.has_changed = true;
@@ -95,7 +95,7 @@ impl Rank {
         }
     }
 
-    /// With the planted bug: the present connection of a process whose older connection this is.
+    /// With [`PlantedBug::AnyGeneration`], maps a peer's old connection to its current one.
     fn mistaken_for(&self, stream: StreamId, bug: PlantedBug) -> Option<StreamId> {
         let peer = self.peers.get(&stream);
         let peer = peer.filter(|_| bug == PlantedBug::AnyGeneration)?;
@@ -108,7 +108,7 @@ impl Rank {
 
     pub(super) fn ended(&mut self, stream: StreamId, env: &mut Env) {
         if Some(stream) == self.control || Some(stream) == self.bulk {
-            // Unlike the product's, these ranks do not outlive their worker's daemon.
+            // Unlike real ranks, simulated ranks do not outlive their worker daemon.
             return self.exit("its worker is gone", env);
         }
         env.net.close(self.node(), stream);
@@ -121,10 +121,10 @@ impl Rank {
         self.route(stream, |rank| Incoming::Lost { rank, reason });
     }
 
-    /// Takes a peer for lost whose connection is silent for too long.
+    /// Marks a peer as lost if its connection has been silent for too long.
     fn check_silence(&mut self, stream: StreamId, env: &mut Env) {
         let node = self.node();
-        if env.net.silence(stream, node) < DETECT {
+        if env.net.silence(stream, node) < SILENCE_TIMEOUT {
             return;
         }
         let groups = self.port().map(|port| port.groups.clone());
