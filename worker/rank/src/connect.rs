@@ -5,19 +5,20 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use muster_cluster::ids::{Generation, History, RankId, ShardId};
+use muster_cluster::ids::{Generation, History, RankId};
 use muster_collective::tcp::{self, Token};
-use muster_collective::{Error, Group, Membership, Operation, Revoker};
+use muster_collective::{Membership, Revoker};
 use muster_proto::v1;
-use muster_rank_engine::process::{self, StepSum, Summed};
-use muster_rank_engine::{Connector, Held, Reduced, Trouble};
+use muster_rank_engine::process;
+use muster_rank_engine::{Connector, Trouble};
 use muster_trainer::Origin;
 
-use crate::devices::{self, Links};
+use crate::devices;
 use crate::failpoints;
 use crate::origin;
 use crate::shared::Shared;
 use crate::transport;
+use crate::world_links::WorldLinks;
 
 /// A shorter vector has too few stripes for one to leave early. Through shared memory nothing travels while the rank
 /// computes, and beginning ahead only costs a copy.
@@ -35,15 +36,6 @@ pub(crate) struct WorldConnector {
     pub(crate) device: devices::Connector,
     /// Where the bits of a program come from, if the rank has one.
     pub(crate) origin: Option<Origin>,
-}
-
-/// The connections of one world.
-#[derive(Debug)]
-pub(crate) struct WorldLinks {
-    links: Links,
-    /// Reductions of so many elements, or more, begin during the backward pass.
-    overlaps_from: usize,
-    timeout: Duration,
 }
 
 /// The rank of an assignment among the others.
@@ -123,108 +115,5 @@ impl Connector for WorldConnector {
             links,
             timeout: self.timeout,
         })
-    }
-}
-
-impl WorldLinks {
-    fn group(&mut self) -> (&mut Group, Duration) {
-        (self.links.group(), self.timeout)
-    }
-
-    /// The sum over the host.
-    fn reduce_on_host(&mut self, sum: StepSum<'_>) -> Result<Summed, Error> {
-        let (group, timeout) = self.group();
-        let unreadable = |error: &dyn std::error::Error| Error::Invalid {
-            what: error.to_string(),
-        };
-        let operation = Operation {
-            step: sum.step,
-            num_shards: sum.num_shards,
-            num_elements: sum.held.num_elements(),
-            holdings: sum.holdings,
-            mine: sum.held.subtrees().map_err(|error| unreadable(&error))?,
-            note: sum.note,
-        };
-        group.set_pool(sum.pool.clone());
-        let reduced = group.all_reduce(operation, timeout)?;
-        Ok((Reduced::Host(reduced.vector), reduced.notes))
-    }
-}
-
-impl process::Links for WorldLinks {
-    async fn send(&mut self, to: RankId, bytes: Vec<u8>) -> Result<(), Error> {
-        let (group, timeout) = self.group();
-        group.send(to, bytes, timeout)
-    }
-
-    async fn recv(&mut self, from: RankId) -> Result<Vec<u8>, Error> {
-        let (group, timeout) = self.group();
-        group.recv(from, timeout)
-    }
-
-    async fn send_vector(&mut self, to: RankId, values: &[f32]) -> Result<(), Error> {
-        let (group, timeout) = self.group();
-        group.send_vector(to, values, timeout)
-    }
-
-    async fn recv_vector(&mut self, from: RankId, len: usize) -> Result<Vec<f32>, Error> {
-        let (group, timeout) = self.group();
-        group.recv_vector(from, len, timeout)
-    }
-
-    async fn all_gather(&mut self, mine: Vec<u8>) -> Result<Vec<Vec<u8>>, Error> {
-        let (group, timeout) = self.group();
-        group.all_gather(mine, timeout)
-    }
-
-    async fn reduce(&mut self, sum: StepSum<'_>) -> Result<Summed, Error> {
-        if self.links.group().world().size == 1
-            && let Some(whole) = sum.held.whole_on_device(sum.num_shards)
-        {
-            let notes = self.all_gather(sum.note).await?;
-            return Ok((Reduced::Device(whole), notes));
-        }
-        match devices::reduce(&mut self.links, &sum, self.timeout)? {
-            Some(reduced) => Ok(reduced),
-            None => self.reduce_on_host(sum),
-        }
-    }
-
-    fn begin_ahead(&mut self, sum: StepSum<'_>, last: ShardId) {
-        let num_elements = sum.held.num_elements();
-        if matches!(sum.held, Held::Host(_))
-            && num_elements >= self.overlaps_from
-            && sum.trainer.chain().is_ok()
-        {
-            let outline = Operation {
-                step: sum.step,
-                num_shards: sum.num_shards,
-                holdings: sum.holdings,
-                num_elements,
-                ..Operation::default()
-            };
-            self.links.group().set_pool(sum.pool.clone());
-            self.links.group().begin_ahead(&outline, last);
-        }
-    }
-
-    fn bring_ahead(&mut self, held: &Held, at: usize, values: &[f32]) {
-        if let Held::Host(sums) = held {
-            self.links.group().bring_ahead(&sums.subtrees(), at, values);
-        }
-    }
-
-    fn awaited(&mut self) -> Option<(RankId, Duration)> {
-        self.links.group().awaited()
-    }
-
-    fn retire(mut self) {
-        let group = self.links.group();
-        let refused = &group.counters().refused;
-        if !refused.is_empty() {
-            let generation = group.world().generation.0;
-            tracing::warn!(generation, ?refused, "frames that do not belong here came");
-        }
-        self.links.retire();
     }
 }

@@ -145,7 +145,7 @@ impl Connector {
             group,
             connect,
             self.reduction,
-            shared,
+            |why| shared.tell(|control| control.refuse_devices(why)),
             timeout,
         ))
     }

@@ -42,6 +42,7 @@ mod shared;
 mod traced;
 mod transport;
 mod verify;
+mod world_links;
 
 /// NCCL's self-check, for programs that start ranks on GPUs.
 #[cfg(feature = "cuda")]

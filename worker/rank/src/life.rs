@@ -1,6 +1,5 @@
 //! Makes what a rank needs of this machine, and has its engine live with that.
 
-use std::io;
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -19,7 +18,7 @@ use crate::rank_process::{Parts, RankProcess, run};
 use crate::resources::Heap;
 use crate::shared::Shared;
 use crate::traced;
-use crate::transport::listen;
+use crate::transport::{cannot_listen, listen};
 
 /// Runs a rank to its dismissal.
 pub(crate) fn live(
@@ -66,18 +65,6 @@ pub(crate) fn live(
     run(muster_rank_engine::live(process, job, assignment, ready))
 }
 
-/// Why a rank cannot listen on `host`. The worker found this address when it began, or a person named it; where
-/// the machine no longer has it, the job goes on on other machines, which have their own.
-pub(crate) fn cannot_listen(host: IpAddr, error: &io::Error) -> Trouble {
-    if error.kind() != io::ErrorKind::AddrNotAvailable {
-        return Trouble::Fault(format!("ranks cannot listen on {host}: {error}"));
-    }
-    Trouble::Unable(format!(
-        "ranks cannot listen on {host}, where their worker is to be reached: {error}; if that is no address of \
-         this machine now, start the worker again"
-    ))
-}
-
 /// What this process proves itself with to those that follow it, and to those that it follows.
 fn badge(assignment: &v1::Assignment) -> Result<Badge, Trouble> {
     let token: [u8; 16] = assignment.feed_token[..]
@@ -89,22 +76,4 @@ fn badge(assignment: &v1::Assignment) -> Result<Badge, Trouble> {
         process: assignment.process,
         detect: Duration::from_millis(assignment.detect_ms.max(1)),
     })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn an_address_that_is_gone_rules_out_this_machine_and_not_the_job() {
-        let error = io::Error::from(io::ErrorKind::AddrNotAvailable);
-        let trouble = cannot_listen([10, 0, 0, 7].into(), &error);
-        let Trouble::Unable(reason) = trouble else {
-            panic!("{trouble:?}");
-        };
-        assert!(
-            reason.starts_with("ranks cannot listen on 10.0.0.7, "),
-            "{reason}"
-        );
-    }
 }

@@ -23,7 +23,7 @@ use muster_trainer::Training;
 use muster_trainer::checkpoint::{self, Bytes, CheckpointError, Content, File};
 
 use crate::call::Call;
-use crate::connect::{WorldConnector, WorldLinks, membership, token};
+use crate::connect::{WorldConnector, membership, token};
 use crate::devices::PreparedDevice;
 use crate::failpoints;
 use crate::fault_injection::FaultInjector;
@@ -33,6 +33,7 @@ use crate::prepare::read;
 use crate::resources::{self, Heap};
 use crate::shared::Shared;
 use crate::traced;
+use crate::world_links::WorldLinks;
 
 /// The process of a rank.
 #[derive(Clone, Debug)]

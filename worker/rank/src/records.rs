@@ -10,17 +10,7 @@ use std::{io, thread};
 use muster_proto::{frame, v1};
 
 use crate::daemon_connection::{DaemonEndpoint, Side};
-use crate::shared::Shared;
-
-/// What the thread that sends is handed.
-#[derive(Debug)]
-pub(crate) enum ToBulk {
-    /// From here on records go to another connection.
-    Connection(TcpStream),
-    Record(v1::StepRecord),
-    /// Something is said on the other connection: records that wait go out, too.
-    AtOnce,
-}
+use crate::shared::{Shared, ToBulk};
 
 /// Quick steps are told together, so often: each message wakes a worker, coordinators, and whoever watches, on processors
 /// that ranks need.

@@ -10,8 +10,7 @@ use muster_proto::{frame, v1};
 use muster_rank_engine::control::Event;
 use muster_rank_engine::{Control, Trouble};
 
-use crate::connect::WorldLinks;
-use crate::records::ToBulk;
+use crate::world_links::WorldLinks;
 
 /// The state that the threads of a rank share.
 #[derive(Debug)]
@@ -21,6 +20,16 @@ pub(crate) struct Shared {
     reports: Mutex<TcpStream>,
     records: Sender<ToBulk>,
     since: Instant,
+}
+
+/// A message to the thread that sends records.
+#[derive(Debug)]
+pub(crate) enum ToBulk {
+    /// Send all later records over this connection.
+    Connection(TcpStream),
+    Record(v1::StepRecord),
+    /// Flush buffered records, because a report is being sent on the control connection.
+    AtOnce,
 }
 
 impl Shared {

@@ -1,11 +1,10 @@
 //! What the environment of a worker says about the ways between its ranks and others.
 
+use std::io;
 use std::net::IpAddr;
 
 use muster_collective::tcp::Listener;
 use muster_rank_engine::Trouble;
-
-use crate::life::cannot_listen;
 
 /// Where the other ranks reach this one.
 pub(crate) fn listen(host: IpAddr) -> Result<Listener, Trouble> {
@@ -19,6 +18,18 @@ pub(crate) fn listen(host: IpAddr) -> Result<Listener, Trouble> {
         listener = listener.with_streams(number);
     }
     Ok(listener)
+}
+
+/// Classifies a failure to listen on `host`, which the worker detected at startup or the user set.
+/// If the machine has lost that address, the job continues on other machines.
+pub(crate) fn cannot_listen(host: IpAddr, error: &io::Error) -> Trouble {
+    if error.kind() != io::ErrorKind::AddrNotAvailable {
+        return Trouble::Fault(format!("ranks cannot listen on {host}: {error}"));
+    }
+    Trouble::Unable(format!(
+        "ranks cannot listen on {host}, where their worker is to be reached: {error}; if that is no address of \
+         this machine now, start the worker again"
+    ))
 }
 
 /// Whether reductions begin during the backward pass; `None` where the rank chooses.
@@ -48,4 +59,22 @@ fn variable<T>(
         ))
     };
     text.to_str().and_then(read).map(Some).ok_or_else(wrong)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lost_address_excludes_the_machine_without_failing_the_job() {
+        let error = io::Error::from(io::ErrorKind::AddrNotAvailable);
+        let trouble = cannot_listen([10, 0, 0, 7].into(), &error);
+        let Trouble::Unable(reason) = trouble else {
+            panic!("{trouble:?}");
+        };
+        assert!(
+            reason.starts_with("ranks cannot listen on 10.0.0.7, "),
+            "{reason}"
+        );
+    }
 }

@@ -7,14 +7,15 @@ use std::time::Duration;
 
 use muster_cluster::error_chain;
 use muster_proto::v1;
-use muster_trainer::checkpoint::{self, CheckpointError, Content, Meta};
+use muster_trainer::checkpoint::{self, CheckpointError, Content};
 use muster_trainer::{DeviceError, Snapshot};
 use v1::rank_report::Report;
 
-use crate::control::{Control, wait_for};
-use crate::process::{Place, Process, Task};
+use crate::control::Control;
+use crate::process::task::{Purpose, Writing};
+use crate::process::{Place, Process, Task, wait_for};
 use crate::trouble::{Trouble, failed};
-use crate::world::Work;
+use crate::work::Work;
 
 /// How long to wait before the last checkpoint is tried again: at first, each time twice as long, and at
 /// most.
@@ -24,34 +25,6 @@ const LONGEST_PAUSE: Duration = Duration::from_secs(15);
 /// How long the last checkpoint of a run that was told to stop is tried. The person or batch system that
 /// stopped the run waits for this very checkpoint, and a batch system mostly kills after twice as long.
 const WHEN_STOPPED: Duration = Duration::from_secs(15);
-
-/// What is the same for all checkpoints of a rank.
-#[derive(Debug)]
-pub(crate) struct Destination {
-    pub(crate) folder: String,
-    pub(crate) meta: Meta,
-    pub(crate) num_files: u32,
-}
-
-/// What a checkpoint is for, and so what follows where it cannot be written.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Purpose {
-    /// To fall back to: it is left out.
-    Fallback,
-    /// The work ends behind it: without it the job cannot say that it is done.
-    Last,
-    /// The process leaves, and may be the only one that has the state: it saves it again.
-    Alone,
-}
-
-/// A snapshot, and which files of it are to be written.
-#[derive(Debug)]
-pub struct Writing {
-    snapshot: Snapshot,
-    files: Vec<Content>,
-    purpose: Purpose,
-    to: Arc<Destination>,
-}
 
 /// Since when a last checkpoint cannot be written.
 #[derive(Clone, Copy, Debug)]

@@ -7,6 +7,7 @@ mod leaving;
 mod mail;
 mod turn;
 
+use std::fmt;
 use std::time::Duration;
 
 use muster_collective::Error;
@@ -16,12 +17,11 @@ use v1::rank_report::Report;
 
 use crate::machine::{Cause, RankMachine, RankPlan};
 use crate::outbox::Outbox;
-use crate::process::{Process, Revoker};
 use crate::trouble::Trouble;
 pub use activity::Doing;
 use activity::Present;
 use encounter::Encounter;
-pub(crate) use encounter::{Met, Next};
+pub(crate) use encounter::{Met, Next, Received};
 pub use leaving::Leaving;
 pub(crate) use leaving::Outside;
 use mail::Mail;
@@ -65,6 +65,15 @@ pub struct Control<L> {
     /// Why vectors go over the host from now on, where what moves them between devices has failed here.
     refusal: Option<String>,
     present: Present,
+}
+
+/// A callback that aborts every pending operation on a world's connections.
+pub struct Revoker(pub Box<dyn Fn() + Send>);
+
+impl fmt::Debug for Revoker {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Revoker")
+    }
 }
 
 /// What follows from a change.
@@ -134,6 +143,21 @@ impl<L> Control<L> {
             generation,
             ..self.key.clone()
         }
+    }
+
+    /// Records the start of an activity after `step` steps.
+    pub(crate) fn begin(&mut self, doing: Doing, step: u64, now: Duration) {
+        self.present = Present {
+            doing,
+            step,
+            since: now,
+        };
+    }
+
+    /// Returns a report on the current activity if it has been running for a long time.
+    #[must_use]
+    pub fn busy(&self, now: Duration) -> Option<v1::Busy> {
+        self.present.busy(now)
     }
 
     /// The machine that decides.
@@ -425,13 +449,4 @@ impl<L> Control<L> {
     pub fn is_dismissed(&self) -> bool {
         self.is_dismissed
     }
-}
-
-/// Waits until `ready` gives something, or another task of the rank is in trouble.
-pub(crate) async fn wait_for<P: Process, T>(
-    process: &P,
-    mut ready: impl FnMut(&mut Control<P::Links>) -> Option<Result<T, Trouble>>,
-) -> Result<T, Trouble> {
-    let wait = process.wait(|control| ready(control).or_else(|| control.trouble().map(Err)));
-    wait.await
 }

@@ -10,6 +10,8 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use muster_cluster::ids::ProcessId;
+use muster_proto::v1;
+use muster_trainer::Head;
 
 /// The most ranks that a follower fetches a state from at once.
 pub const MAX_PARTS: u8 = 4;
@@ -53,6 +55,21 @@ pub enum Item<S, T> {
     },
     /// This rank does not have what the follower asked for, or not any more.
     Refused(Ask),
+}
+
+/// A part of this process's state, ready to be sent to a follower.
+#[derive(Clone, Debug)]
+pub struct OutgoingPart {
+    /// The follower's fetch attempt that requested the part.
+    pub attempt: u64,
+    /// Identifies the state that the part belongs to.
+    pub head: Head,
+    /// The values of the part.
+    pub values: Vec<f32>,
+    /// The records up to the state's step that are not known to be durable.
+    pub records: Vec<v1::StepRecord>,
+    /// The position of the newest record that is known to be durable.
+    pub acked: (u64, bool),
 }
 
 /// The followers of one rank, and what waits for each. `S` is a part of the state, `T` the data

@@ -1,28 +1,10 @@
 //! How a rank gives parts of its state to processes that follow it. What is given to whom is decided in
 //! [`crate::feed`].
 
-use crate::feed::Ticket;
-use muster_proto::v1;
-use muster_trainer::Head;
-
+use crate::feed::{OutgoingPart, Ticket};
 use crate::process::{Place, Process, part_range};
 use crate::trouble::{Trouble, failed};
-use crate::world::Work;
-
-/// A part of this process's state, as it is sent to a follower.
-#[derive(Clone, Debug)]
-pub struct OutgoingPart {
-    /// The follower's attempt to get a state that the part is for.
-    pub attempt: u64,
-    /// The state that it is of.
-    pub head: Head,
-    /// Its values.
-    pub values: Vec<f32>,
-    /// The records of the steps up to it that are not known to be durable.
-    pub records: Vec<v1::StepRecord>,
-    /// The newest record that is.
-    pub acked: (u64, bool),
-}
+use crate::work::Work;
 
 impl<P: Process> Work<P> {
     /// Copies the parts of the state that all ranks agreed on behind this step, for their followers.

@@ -10,12 +10,13 @@ use muster_trainer::Head;
 use v1::rank_report::Report;
 
 use crate::applied_step::{AppliedStep, StepContext};
-use crate::control::{Control, Event, News, ReceivedPart, wait_for};
+use crate::control::{Control, Event, News, ReceivedPart};
 use crate::follower::{Follower, Input, Output};
 use crate::machine::RankMachine;
-use crate::process::{Lengths, Place, Process};
+use crate::process::{Lengths, Place, Process, wait_for};
 use crate::trouble::{Trouble, failed, trouble};
-use crate::world::{Times, Work};
+use crate::work::Work;
+use crate::world::Times;
 
 /// What the task that follows knows beside the machine.
 struct Following<'a, P: Process> {

@@ -42,10 +42,11 @@ pub mod segments;
 mod suspects;
 mod trouble;
 pub mod wire;
+mod work;
 mod world;
 
 pub use control::{Control, Effects, Ending};
-pub use feeding::OutgoingPart;
+pub use feed::OutgoingPart;
 pub use held::{Held, Reduced, There};
 pub use life::{Job, live};
 pub use process::{Connector, Links, Process, Task};

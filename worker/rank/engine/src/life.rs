@@ -13,15 +13,15 @@ use muster_trainer::checkpoint::{Content, Meta};
 use muster_trainer::recipe::TrainSpec;
 use v1::rank_report::Report;
 
-use crate::checkpoints::{Destination, Purpose};
-use crate::control::{Outside, wait_for};
+use crate::control::Outside;
 use crate::follow::follow;
 use crate::held::Held;
 use crate::machine::{RankMachine, Rules};
-use crate::process::{Place, Process};
+use crate::process::task::{Destination, Purpose};
+use crate::process::{Place, Process, Task, wait_for};
 use crate::restore::restore;
 use crate::trouble::Trouble;
-use crate::world::{Measurements, Spent, Work};
+use crate::work::{Measurements, Spent, Work};
 
 /// The work of a rank.
 #[derive(Debug)]
@@ -63,6 +63,16 @@ pub async fn live<P: Process>(
         next = outside(&work).await?;
     }
     Ok(())
+}
+
+impl<P: Process> Task<P> {
+    /// Runs the background task to completion.
+    pub async fn run(self, process: P) {
+        match self {
+            Task::Meet(meeting) => meeting.run(&process).await,
+            Task::Write(writing) => writing.run(&process).await,
+        }
+    }
 }
 
 async fn prepare<P: Process>(

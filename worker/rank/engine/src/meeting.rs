@@ -17,82 +17,16 @@
 
 mod exchange;
 
-use std::fmt;
-use std::sync::Arc;
-
 use muster_cluster::ids::RankId;
 use muster_cluster::state::{Finish, Heal};
 use muster_proto::{convert, v1};
-use muster_trainer::Head;
 
-use crate::applied_step::AppliedStep;
-use crate::control::{Met, wait_for};
-use crate::process::{Connector, Links, Place, Process};
+use crate::control::Met;
+use crate::process::task::{Meeting, OutgoingTransfer, TransferRequest};
+use crate::process::{Connector, Links, Place, Process, wait_for};
 use crate::trouble::{Trouble, failed};
-use crate::world::Work;
+use crate::work::Work;
 use exchange::Exchange;
-
-/// What was transferred to a rank.
-#[derive(Debug)]
-pub(crate) enum Received {
-    /// The sum of the step that it lacks.
-    Reduced {
-        last: AppliedStep,
-        /// The records of the steps up to it that are not known to be durable.
-        records: Vec<v1::StepRecord>,
-    },
-    /// A whole state, in the parts that its senders had.
-    State {
-        head: Head,
-        parts: Vec<Vec<f32>>,
-        records: Vec<v1::StepRecord>,
-    },
-    /// Records alone: it has followed, and is at the step.
-    Records(Vec<v1::StepRecord>),
-}
-
-/// What a rank that enters a world asks to be sent. Its number crosses the wire.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[repr(u8)]
-enum TransferRequest {
-    Nothing = 0,
-    Reduced = 1,
-    State = 2,
-}
-
-/// What this rank sends another one.
-enum OutgoingTransfer {
-    Reduced(Arc<AppliedStep>),
-    /// What the other rank asks for; of a state, part `place` of `count`.
-    OnRequest {
-        place: usize,
-        count: usize,
-    },
-}
-
-/// The meeting of a new world's ranks, as one of them sees it.
-pub struct Meeting<P: Process> {
-    generation: u64,
-    connector: P::Connector,
-    outgoing: Vec<(RankId, OutgoingTransfer)>,
-    last: Option<Arc<AppliedStep>>,
-    /// The records that are sent to ranks that enter.
-    records: Vec<v1::StepRecord>,
-    need: Option<Heal>,
-    request: TransferRequest,
-    num_elements: usize,
-    num_state_values: usize,
-}
-
-impl<P: Process> fmt::Debug for Meeting<P> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Meeting")
-            .field("generation", &self.generation)
-            .field("need", &self.need)
-            .field("request", &self.request)
-            .finish_non_exhaustive()
-    }
-}
 
 impl<P: Process> Work<P> {
     /// What this rank is to send and to receive, by its assignment.

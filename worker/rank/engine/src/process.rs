@@ -2,6 +2,8 @@
 //! takes time is a future. Those of a real process are done when they are asked for, on a thread that waits
 //! meanwhile; those of a simulation are done when its clock says so.
 
+pub(crate) mod task;
+
 use std::convert::Infallible;
 use std::fmt;
 use std::ops::Range;
@@ -18,15 +20,15 @@ use muster_trainer::sums::SegmentSums;
 use muster_trainer::{Training, Vector};
 
 use crate::applied_step::AppliedStep;
-use crate::checkpoints::Writing;
 use crate::control::Control;
-use crate::feed::{Ask, Feed};
-use crate::feeding::OutgoingPart;
+use crate::feed::{Ask, Feed, OutgoingPart};
 use crate::held::{Held, Reduced};
-use crate::meeting::Meeting;
 use crate::offer::Resources;
 use crate::segments::Action;
 use crate::trouble::Trouble;
+
+pub use crate::control::Revoker;
+pub use task::Task;
 
 /// The process of a rank. Clones are of the same one.
 pub trait Process: Clone {
@@ -217,15 +219,6 @@ pub struct StepSum<'a> {
     pub trainer: &'a dyn Training,
 }
 
-/// Ends whatever the connections of a world wait for.
-pub struct Revoker(pub Box<dyn Fn() + Send>);
-
-impl fmt::Debug for Revoker {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Revoker")
-    }
-}
-
 /// How many values the vectors have that come from a process that is followed.
 #[derive(Clone, Copy, Debug)]
 pub struct Lengths {
@@ -233,34 +226,6 @@ pub struct Lengths {
     pub num_elements: usize,
     /// Of a whole state.
     pub num_state_values: usize,
-}
-
-/// What a rank does beside its steps.
-#[derive(Debug)]
-pub enum Task<P: Process> {
-    /// Meets the other ranks of a new world.
-    Meet(Meeting<P>),
-    /// Writes the files of a checkpoint.
-    Write(Writing),
-}
-
-impl<P: Process> Task<P> {
-    /// The task's name, for people who look at threads.
-    #[must_use]
-    pub fn name(&self) -> &'static str {
-        match self {
-            Task::Meet(_) => "meeting",
-            Task::Write(_) => "checkpoint",
-        }
-    }
-
-    /// Does the task.
-    pub async fn run(self, process: P) {
-        match self {
-            Task::Meet(meeting) => meeting.run(&process).await,
-            Task::Write(writing) => writing.run(&process).await,
-        }
-    }
 }
 
 /// A place in a rank's life, at which a test may strike, and a simulation lets time pass.
@@ -336,6 +301,15 @@ pub enum Seam<'a> {
     Segments(&'a mut Vec<Action>),
     /// The sums by which a rank makes a step that others have made before it.
     Sums(&'a mut Option<SegmentSums>),
+}
+
+/// Waits until `ready` returns a value or another task of the rank fails.
+pub(crate) async fn wait_for<P: Process, T>(
+    process: &P,
+    mut ready: impl FnMut(&mut Control<P::Links>) -> Option<Result<T, Trouble>>,
+) -> Result<T, Trouble> {
+    let wait = process.wait(|control| ready(control).or_else(|| control.trouble().map(Err)));
+    wait.await
 }
 
 /// The part of a state of `len` values that sender `place` of `count` sends.

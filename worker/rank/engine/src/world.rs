@@ -15,64 +15,29 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use muster_cluster::job::JobSpec;
 use muster_cluster::tree;
-use muster_collective::{Error, Pool};
+use muster_collective::Error;
 use muster_proto::v1;
-use muster_trainer::recipe::TrainSpec;
-use muster_trainer::sums::SegmentSums;
-use muster_trainer::{ShardNote, Training, passage};
+use muster_trainer::passage;
 
 use crate::applied_step::{AppliedStep, StepContext};
-use crate::audit::Hash;
-use crate::checkpoints::Destination;
-use crate::control::{Control, Doing, Next as OfMeeting, wait_for};
+use crate::control::{Control, Doing, Next as OfMeeting, Received};
 use crate::feed::Feed;
-use crate::held::{Held, Reduced};
-use crate::machine::{Leaving, Next, RankMachine, Rules};
-use crate::meeting::Received;
+use crate::held::Reduced;
+use crate::machine::{Leaving, Next, RankMachine};
 use crate::note::StepNote;
-use crate::process::{Connector as _, Links as _, Place, Process, Seam, StepSum, Task};
+use crate::process::{Connector as _, Links as _, Place, Process, Seam, StepSum, Task, wait_for};
 use crate::segments::SegmentPlan;
 use crate::suspects;
 use crate::trouble::{Trouble, failed, trouble};
+use crate::work::{Spent, Work};
 use arranging::Arranged;
 use assignment::WorldPlan;
-pub(crate) use measured::{Spent, Times};
-pub(crate) use trials::Measurements;
+pub(crate) use measured::Times;
 
 /// How long a rank that leaves waits for others to say that they leave, too: where a whole cluster is
 /// ended, its machines are told one after the other.
 const LEAVING_TOGETHER: Duration = Duration::from_secs(1);
-
-/// A rank at work, through all of its worlds.
-pub(crate) struct Work<P: Process> {
-    pub(crate) process: P,
-    pub(crate) spec: JobSpec,
-    pub(crate) train: TrainSpec,
-    pub(crate) trainer: Box<dyn Training>,
-    pub(crate) rules: Rules,
-    /// Where checkpoints go.
-    pub(crate) checkpoints: Arc<Destination>,
-    pub(crate) pool: Pool,
-    /// The contributions to the step that comes next, kept until it is applied, and their notes.
-    pub(crate) held: Held,
-    pub(crate) notes: Vec<ShardNote>,
-    /// The hash of the one of them that is audited, if it is there.
-    pub(crate) audited: Option<Hash>,
-    /// Where parameters are divided: the sums of the step that comes next, once they are whole on this rank.
-    pub(crate) sums: Option<SegmentSums>,
-    pub(crate) measurements: Measurements,
-    pub(crate) last: Option<Arc<AppliedStep>>,
-    /// The first step in whose note this rank said that it leaves.
-    pub(crate) leaves_at: Option<u64>,
-    /// The record of the evaluation at this step, if there was one.
-    pub(crate) evaluation: Option<v1::StepRecord>,
-    /// When the step before ended, or the world began.
-    pub(crate) since: Duration,
-    /// What was measured since then.
-    pub(crate) spent: Spent,
-}
 
 impl<P: Process> Work<P> {
     /// Works in a world until its end, or until it is closed.

@@ -9,8 +9,6 @@ use muster_collective::tcp::Token;
 use muster_collective::{Error, Group};
 use muster_trainer::recipe::Reduction;
 
-use crate::shared::Shared;
-
 /// How long devices may take to connect, whatever an operation may take: a network that swallows what they
 /// send holds them up for as long.
 const CONNECT_TIMEOUT: Duration = Duration::from_mins(1);
@@ -84,7 +82,7 @@ impl Links {
         mut group: Group,
         connect: Option<&Connect>,
         reduction: Reduction,
-        shared: &Shared,
+        on_failure: impl FnOnce(&str),
         deadline: Duration,
     ) -> Self {
         let Some(connect) = connect else {
@@ -103,7 +101,7 @@ impl Links {
                 if let Error::Device { what } = &error {
                     tracing::warn!(%error, "vectors go over the host");
                     // It would fail again, and take as long.
-                    shared.tell(|control| control.refuse_devices(what));
+                    on_failure(what);
                 }
                 // A group that has failed says so when it is next used.
                 Links::Host(group)

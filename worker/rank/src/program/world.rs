@@ -26,8 +26,8 @@ use v1::rank_report::Report;
 
 use super::{Runner, keeper_is_gone};
 use crate::connect::{membership, parse, token};
-use crate::life::cannot_listen;
 use crate::shared::Shared;
+use crate::transport::cannot_listen;
 
 /// By which signals a program is told to end, and how long it may take: where another rank's has failed,
 const BEHIND_A_FAILURE: &[(Signal, Duration)] = &[(Signal::TERM, Duration::from_secs(2))];

@@ -6,8 +6,6 @@ use std::time::Duration;
 
 use muster_proto::v1;
 
-use super::Control;
-
 /// So long a rank does one thing before it tells.
 const LONG: Duration = Duration::from_secs(10);
 
@@ -51,25 +49,15 @@ impl Doing {
 /// What a rank does at present, at which step, and since when.
 #[derive(Debug, Default)]
 pub(super) struct Present {
-    doing: Doing,
-    step: u64,
-    since: Duration,
+    pub(super) doing: Doing,
+    pub(super) step: u64,
+    pub(super) since: Duration,
 }
 
-impl<L> Control<L> {
-    /// Something else begins, behind so many steps.
-    pub(crate) fn begin(&mut self, doing: Doing, step: u64, now: Duration) {
-        self.present = Present {
-            doing,
-            step,
-            since: now,
-        };
-    }
-
-    /// What is to be told now of what takes long, where that is anything.
-    #[must_use]
-    pub fn busy(&self, now: Duration) -> Option<v1::Busy> {
-        let Present { doing, step, since } = self.present;
+impl Present {
+    /// Returns a report if the activity has lasted at least [`LONG`].
+    pub(super) fn busy(&self, now: Duration) -> Option<v1::Busy> {
+        let Present { doing, step, since } = *self;
         let so_long = now.saturating_sub(since);
         (doing != Doing::Nothing && so_long >= LONG).then(|| v1::Busy {
             doing: doing.words(),
@@ -83,6 +71,7 @@ impl<L> Control<L> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::Control;
 
     #[test]
     fn only_what_takes_long_is_told() {

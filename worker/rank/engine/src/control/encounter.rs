@@ -3,11 +3,31 @@
 
 use std::ops::Range;
 
+use muster_proto::v1;
 use muster_trainer::Head;
 
 use super::Control;
-use crate::meeting::Received;
+use crate::applied_step::AppliedStep;
 use crate::trouble::Trouble;
+
+/// The data that a rank received during the rendezvous.
+#[derive(Debug)]
+pub(crate) enum Received {
+    /// The reduced vector of the step that the rank missed.
+    Reduced {
+        last: AppliedStep,
+        /// The records up to that step that are not known to be durable.
+        records: Vec<v1::StepRecord>,
+    },
+    /// A complete state, in one part per sender.
+    State {
+        head: Head,
+        parts: Vec<Vec<f32>>,
+        records: Vec<v1::StepRecord>,
+    },
+    /// Only records: the rank was a follower and is already at the current step.
+    Records(Vec<v1::StepRecord>),
+}
 
 /// How a meeting ended: with the connections, and what this rank lacked.
 pub(crate) type Met<L> = Result<(L, Option<Received>), Trouble>;

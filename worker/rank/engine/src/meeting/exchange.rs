@@ -8,10 +8,11 @@ use muster_collective::Error;
 use muster_proto::v1;
 use muster_trainer::{Head, ShardNote};
 
-use super::{OutgoingTransfer, Received, TransferRequest};
 use crate::applied_step::{AppliedStep, StepContext};
+use crate::control::Received;
 use crate::held::Reduced;
 use crate::machine::Cause;
+use crate::process::task::{OutgoingTransfer, TransferRequest};
 use crate::process::{Links, Place, Process, part_range};
 use crate::trouble::{Trouble, failed};
 use crate::wire::{decode_head, decode_records, encode_head, encode_records, number, take};

@@ -10,7 +10,7 @@ use muster_cluster::partition::{
 use muster_proto::v1;
 use v1::rank_report::Report;
 
-use super::{Work, WorldPlan};
+use super::assignment::WorldPlan;
 use crate::control::Doing;
 use crate::machine::{Cause, RankMachine};
 use crate::offer::{self, Offer};
@@ -18,6 +18,7 @@ use crate::process::Process;
 use crate::routes::Routes;
 use crate::segments::SegmentPlan;
 use crate::trouble::{Trouble, trouble};
+use crate::work::Work;
 
 /// A rank that fills more of its room gives freed memory back at once, and takes the time to get it anew.
 const TIGHT: f64 = 0.6;

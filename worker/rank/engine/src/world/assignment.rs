@@ -3,12 +3,12 @@
 use muster_cluster::tree::{self, Run};
 use muster_proto::{convert, v1};
 
-use super::Work;
 use super::arranging::Arranged;
 use crate::machine::RankPlan;
 use crate::process::Process;
 use crate::segments::SegmentPlan;
 use crate::trouble::{Trouble, failed};
+use crate::work::Work;
 
 /// An assignment to a world, as this rank carries it out.
 pub(super) struct WorldPlan {

@@ -8,11 +8,12 @@
 use muster_cluster::ids::ShardId;
 use muster_trainer::Vector;
 
-use super::{Work, WorldPlan};
+use super::assignment::WorldPlan;
 use crate::audit::{self, Audit, Hash, Verdict, Vote};
 use crate::machine::Cause;
 use crate::process::{Links as _, Process};
 use crate::trouble::{Trouble, failed};
+use crate::work::Work;
 
 impl<P: Process> Work<P> {
     /// The shard of the step that comes next which is audited, if one is.

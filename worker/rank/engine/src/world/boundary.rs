@@ -8,12 +8,13 @@ use muster_trainer::Metrics;
 use muster_trainer::checkpoint::Content;
 use v1::step_record::Record;
 
-use super::{Work, WorldPlan};
-use crate::checkpoints::Purpose;
+use super::assignment::WorldPlan;
 use crate::control::Doing;
 use crate::machine::RankMachine;
+use crate::process::task::Purpose;
 use crate::process::{Links as _, Place, Process};
 use crate::trouble::{Trouble, failed, trouble};
+use crate::work::Work;
 
 impl<P: Process> Work<P> {
     /// Has this rank's files of a checkpoint written, beside the steps that follow.

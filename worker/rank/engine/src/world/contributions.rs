@@ -6,12 +6,13 @@ use muster_cluster::ids::ShardId;
 use muster_cluster::tree::{self, Run};
 use muster_trainer::{ShardNote, Vector};
 
-use super::{Work, WorldPlan};
+use super::assignment::WorldPlan;
 use crate::audit;
 use crate::control::Doing;
 use crate::machine::RankMachine;
 use crate::process::{Links as _, Place, Process, Seam};
 use crate::trouble::{Trouble, failed, trouble};
+use crate::work::Work;
 
 impl<P: Process> Work<P> {
     /// Computes those of these shards' contributions to the step that comes next that are not here yet.

@@ -14,11 +14,11 @@ use muster_trainer::passage::{InEvaluation, Passage};
 use muster_trainer::sums::IncomingSums;
 use muster_trainer::{Error, LearnerError, Metrics, ShardNote};
 
-use super::Work;
 use super::arranging::Arranged;
-use crate::control::{Doing, wait_for};
-use crate::process::{Place, Process};
+use crate::control::Doing;
+use crate::process::{Place, Process, wait_for};
 use crate::trouble::{Trouble, trouble};
+use crate::work::Work;
 
 /// A rank at work on its field.
 struct AtField<'a, P: Process> {

@@ -2,29 +2,13 @@
 
 use std::time::Duration;
 
-use muster_cluster::ids::RankId;
 use muster_proto::v1;
 use muster_trainer::StepReport;
 use v1::step_record::Record;
 
-use super::Work;
 use crate::note::Pace;
 use crate::process::Process;
-
-/// What a rank did since the step before, measured.
-#[derive(Debug, Default)]
-pub(crate) struct Spent {
-    pub(super) contributing: Duration,
-    /// How many shards; of a stage, as many of the whole model as are the same work.
-    pub(super) num_contributed: f64,
-    pub(super) evaluating: Duration,
-    /// Waiting for the files of the snapshot before.
-    pub(super) snapshot: Duration,
-    /// The update of the step before.
-    update: Duration,
-    /// Whom the reduction of the step before waited for longest.
-    pub(super) awaited: Option<(RankId, Duration)>,
-}
+use crate::work::{Spent, Work};
 
 /// When a step's contributions were computed and when they were reduced, for the record of the step.
 pub(crate) struct Times {

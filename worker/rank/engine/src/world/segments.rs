@@ -15,10 +15,10 @@ use muster_cluster::ids::RankId;
 use muster_cluster::segments::{NUM_SEGMENTS, optimizer_hash};
 use muster_collective::Error;
 
-use super::Work;
 use crate::process::{Links as _, Place, Process, Seam};
 use crate::segments::{Action, SegmentPlan, rounds};
 use crate::trouble::{Trouble, failed};
+use crate::work::Work;
 
 /// The most parameters that a rank sends in one round of a gather, where no segment alone has more: 64 MiB.
 const ROUND_ELEMENTS: usize = (64 << 20) / size_of::<f32>();

@@ -10,11 +10,11 @@ use muster_trainer::chain::{Chain, Parameters};
 use muster_trainer::segments::Cut;
 use muster_trainer::{arena_hash, passage};
 
-use super::Work;
 use crate::control::Doing;
 use crate::process::{Links as _, Place, Process};
 use crate::segments::SegmentPlan;
 use crate::trouble::{Trouble, failed};
+use crate::work::Work;
 
 /// The length of a message: what is copied for a peer at a time.
 const MESSAGE_BYTES: usize = 2 << 20;

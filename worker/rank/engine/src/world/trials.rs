@@ -5,24 +5,18 @@ use std::time::Duration;
 use muster_cluster::ids::RankId;
 use muster_cluster::partition::{Link, Model, Timings};
 
+use super::assignment::WorldPlan;
 use super::transfers::Transfers;
-use super::{Work, WorldPlan};
 use crate::control::Doing;
 use crate::offer::{self, Offer};
 use crate::process::Process;
 use crate::segments::SegmentPlan;
 use crate::trouble::{Trouble, trouble};
+use crate::work::Work;
 
 /// A link is tried with ever more elements, until that takes this long or they are as many as the model has.
 const PROBED_ELEMENTS: [usize; 4] = [1 << 15, 1 << 17, 1 << 19, 1 << 21];
 const LONG_ENOUGH_S: f64 = 0.03;
-
-/// What was measured in earlier worlds.
-#[derive(Debug, Default)]
-pub(crate) struct Measurements {
-    pub(super) timings: Option<Timings>,
-    pub(super) link: Option<Link>,
-}
 
 impl<P: Process> Work<P> {
     /// The times of the model's sections. One rank measures them, once in a job's life, while the others leave it the

@@ -1,0 +1,105 @@
+//! The background tasks that a rank asks its process to run, and the data that each one owns. The
+//! code that runs them is in `rendezvous` and `checkpoints`.
+
+use std::fmt;
+use std::sync::Arc;
+
+use muster_cluster::ids::RankId;
+use muster_cluster::state::Heal;
+use muster_proto::v1;
+use muster_trainer::Snapshot;
+use muster_trainer::checkpoint::{Content, Meta};
+
+use super::Process;
+use crate::applied_step::AppliedStep;
+
+/// Work that runs concurrently with training.
+#[derive(Debug)]
+pub enum Task<P: Process> {
+    /// Runs the rendezvous of a new world.
+    Meet(Meeting<P>),
+    /// Writes the files of a checkpoint.
+    Write(Writing),
+}
+
+impl<P: Process> Task<P> {
+    /// Returns a name for the task's thread.
+    #[must_use]
+    pub fn name(&self) -> &'static str {
+        match self {
+            Task::Meet(_) => "meeting",
+            Task::Write(_) => "checkpoint",
+        }
+    }
+}
+
+/// One rank's side of the rendezvous of a new world.
+pub struct Meeting<P: Process> {
+    pub(crate) generation: u64,
+    pub(crate) connector: P::Connector,
+    pub(crate) outgoing: Vec<(RankId, OutgoingTransfer)>,
+    pub(crate) last: Option<Arc<AppliedStep>>,
+    /// The records to send to joining ranks.
+    pub(crate) records: Vec<v1::StepRecord>,
+    pub(crate) need: Option<Heal>,
+    pub(crate) request: TransferRequest,
+    pub(crate) num_elements: usize,
+    pub(crate) num_state_values: usize,
+}
+
+impl<P: Process> fmt::Debug for Meeting<P> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Meeting")
+            .field("generation", &self.generation)
+            .field("need", &self.need)
+            .field("request", &self.request)
+            .finish_non_exhaustive()
+    }
+}
+
+/// The data that a joining rank requests. The discriminant is sent on the wire.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[repr(u8)]
+pub(crate) enum TransferRequest {
+    Nothing = 0,
+    Reduced = 1,
+    State = 2,
+}
+
+/// The data that this rank sends to another rank.
+pub(crate) enum OutgoingTransfer {
+    Reduced(Arc<AppliedStep>),
+    /// The receiver chooses. If it requests the state, this rank sends part `place` of `count`.
+    OnRequest {
+        place: usize,
+        count: usize,
+    },
+}
+
+/// A snapshot and the checkpoint files to write from it.
+#[derive(Debug)]
+pub struct Writing {
+    pub(crate) snapshot: Snapshot,
+    pub(crate) files: Vec<Content>,
+    pub(crate) purpose: Purpose,
+    pub(crate) to: Arc<Destination>,
+}
+
+/// The location and metadata shared by all checkpoints of a rank.
+#[derive(Debug)]
+pub(crate) struct Destination {
+    pub(crate) folder: String,
+    pub(crate) meta: Meta,
+    pub(crate) num_files: u32,
+}
+
+/// The purpose of a checkpoint, which determines how a write failure is handled.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Purpose {
+    /// A periodic checkpoint for recovery. It is skipped on failure.
+    Fallback,
+    /// The final checkpoint of a run. The job cannot finish without it.
+    Last,
+    /// Written by a leaving process that may hold the only copy of the state. It is retried.
+    Alone,
+}

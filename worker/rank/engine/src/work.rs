@@ -1,0 +1,72 @@
+//! The state that a rank's main task keeps across worlds. The methods that drive it are in `world`,
+//! `rendezvous`, `checkpoints` and `feeding`.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use muster_cluster::ids::RankId;
+use muster_cluster::job::JobSpec;
+use muster_cluster::partition::{Link, Timings};
+use muster_collective::Pool;
+use muster_proto::v1;
+use muster_trainer::recipe::TrainSpec;
+use muster_trainer::sums::SegmentSums;
+use muster_trainer::{ShardNote, Training};
+
+use crate::applied_step::AppliedStep;
+use crate::audit::Hash;
+use crate::held::Held;
+use crate::machine::Rules;
+use crate::process::Process;
+use crate::process::task::Destination;
+
+/// A rank's trainer and its progress on the current step.
+pub(crate) struct Work<P: Process> {
+    pub(crate) process: P,
+    pub(crate) spec: JobSpec,
+    pub(crate) train: TrainSpec,
+    pub(crate) trainer: Box<dyn Training>,
+    pub(crate) rules: Rules,
+    /// The destination of checkpoints.
+    pub(crate) checkpoints: Arc<Destination>,
+    pub(crate) pool: Pool,
+    /// The contributions to the next step, kept with their notes until the step is applied.
+    pub(crate) held: Held,
+    pub(crate) notes: Vec<ShardNote>,
+    /// The hash of the audited contribution, if this rank holds it.
+    pub(crate) audited: Option<Hash>,
+    /// For a partitioned model, the sums of the next step, once they are complete on this rank.
+    pub(crate) sums: Option<SegmentSums>,
+    pub(crate) measurements: Measurements,
+    pub(crate) last: Option<Arc<AppliedStep>>,
+    /// The first step whose note announced that this rank is leaving.
+    pub(crate) leaves_at: Option<u64>,
+    /// The record of the evaluation at this step, if there was one.
+    pub(crate) evaluation: Option<v1::StepRecord>,
+    /// The time at which the previous step ended or the world started.
+    pub(crate) since: Duration,
+    /// The timings measured since then.
+    pub(crate) spent: Spent,
+}
+
+/// The time that a rank has spent on each activity since the previous step.
+#[derive(Debug, Default)]
+pub(crate) struct Spent {
+    pub(crate) contributing: Duration,
+    /// The number of shards computed. A stage counts the equivalent in whole-model shards.
+    pub(crate) num_contributed: f64,
+    pub(crate) evaluating: Duration,
+    /// Time spent waiting for the previous snapshot to be written.
+    pub(crate) snapshot: Duration,
+    /// The duration of the previous step's update.
+    pub(crate) update: Duration,
+    /// The rank that the previous step's reduction waited for longest, and the wait.
+    pub(crate) awaited: Option<(RankId, Duration)>,
+}
+
+/// Profiling results from earlier worlds.
+#[derive(Debug, Default)]
+pub(crate) struct Measurements {
+    pub(crate) timings: Option<Timings>,
+    pub(crate) link: Option<Link>,
+}

@@ -1,0 +1,123 @@
+//! The engine's [`process::Links`] for a real process: messages go through the host, and reductions
+//! run between devices if these are connected.
+
+use std::time::Duration;
+
+use muster_cluster::ids::{RankId, ShardId};
+use muster_collective::{Error, Group, Operation};
+use muster_rank_engine::process::{self, StepSum, Summed};
+use muster_rank_engine::{Held, Reduced};
+
+use crate::devices::{self, Links};
+
+/// The connections of one world.
+#[derive(Debug)]
+pub(crate) struct WorldLinks {
+    pub(crate) links: Links,
+    /// Reductions of at least this many elements start during the backward pass.
+    pub(crate) overlaps_from: usize,
+    pub(crate) timeout: Duration,
+}
+
+impl WorldLinks {
+    fn group(&mut self) -> (&mut Group, Duration) {
+        (self.links.group(), self.timeout)
+    }
+
+    /// Runs the all-reduce in host memory.
+    fn reduce_on_host(&mut self, sum: StepSum<'_>) -> Result<Summed, Error> {
+        let (group, timeout) = self.group();
+        let unreadable = |error: &dyn std::error::Error| Error::Invalid {
+            what: error.to_string(),
+        };
+        let operation = Operation {
+            step: sum.step,
+            num_shards: sum.num_shards,
+            num_elements: sum.held.num_elements(),
+            holdings: sum.holdings,
+            mine: sum.held.subtrees().map_err(|error| unreadable(&error))?,
+            note: sum.note,
+        };
+        group.set_pool(sum.pool.clone());
+        let reduced = group.all_reduce(operation, timeout)?;
+        Ok((Reduced::Host(reduced.vector), reduced.notes))
+    }
+}
+
+impl process::Links for WorldLinks {
+    async fn send(&mut self, to: RankId, bytes: Vec<u8>) -> Result<(), Error> {
+        let (group, timeout) = self.group();
+        group.send(to, bytes, timeout)
+    }
+
+    async fn recv(&mut self, from: RankId) -> Result<Vec<u8>, Error> {
+        let (group, timeout) = self.group();
+        group.recv(from, timeout)
+    }
+
+    async fn send_vector(&mut self, to: RankId, values: &[f32]) -> Result<(), Error> {
+        let (group, timeout) = self.group();
+        group.send_vector(to, values, timeout)
+    }
+
+    async fn recv_vector(&mut self, from: RankId, len: usize) -> Result<Vec<f32>, Error> {
+        let (group, timeout) = self.group();
+        group.recv_vector(from, len, timeout)
+    }
+
+    async fn all_gather(&mut self, mine: Vec<u8>) -> Result<Vec<Vec<u8>>, Error> {
+        let (group, timeout) = self.group();
+        group.all_gather(mine, timeout)
+    }
+
+    async fn reduce(&mut self, sum: StepSum<'_>) -> Result<Summed, Error> {
+        if self.links.group().world().size == 1
+            && let Some(whole) = sum.held.whole_on_device(sum.num_shards)
+        {
+            let notes = self.all_gather(sum.note).await?;
+            return Ok((Reduced::Device(whole), notes));
+        }
+        match devices::reduce(&mut self.links, &sum, self.timeout)? {
+            Some(reduced) => Ok(reduced),
+            None => self.reduce_on_host(sum),
+        }
+    }
+
+    fn begin_ahead(&mut self, sum: StepSum<'_>, last: ShardId) {
+        let num_elements = sum.held.num_elements();
+        if matches!(sum.held, Held::Host(_))
+            && num_elements >= self.overlaps_from
+            && sum.trainer.chain().is_ok()
+        {
+            let outline = Operation {
+                step: sum.step,
+                num_shards: sum.num_shards,
+                holdings: sum.holdings,
+                num_elements,
+                ..Operation::default()
+            };
+            self.links.group().set_pool(sum.pool.clone());
+            self.links.group().begin_ahead(&outline, last);
+        }
+    }
+
+    fn bring_ahead(&mut self, held: &Held, at: usize, values: &[f32]) {
+        if let Held::Host(sums) = held {
+            self.links.group().bring_ahead(&sums.subtrees(), at, values);
+        }
+    }
+
+    fn awaited(&mut self) -> Option<(RankId, Duration)> {
+        self.links.group().awaited()
+    }
+
+    fn retire(mut self) {
+        let group = self.links.group();
+        let refused = &group.counters().refused;
+        if !refused.is_empty() {
+            let generation = group.world().generation.0;
+            tracing::warn!(generation, ?refused, "frames that do not belong here came");
+        }
+        self.links.retire();
+    }
+}
