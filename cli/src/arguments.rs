@@ -1,28 +1,28 @@
-//! What several commands take on their command lines: numbers, addresses, and the folder of all state.
+//! Argument parsers shared by several commands: numbers, addresses and the state directory.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use crate::failure::Failure;
 
-/// The port of a coordinator that is given no address.
+/// The default port of a coordinator.
 pub(crate) const DEFAULT_PORT: u16 = 4600;
 
 /// Parses a number whose type excludes zero.
 pub(crate) fn at_least_one<T: std::str::FromStr>(text: &str) -> Result<T, String> {
     let number = text.parse().ok();
-    number.ok_or_else(|| "expected a whole number of at least 1".to_owned())
+    number.ok_or_else(|| "expected an integer of at least 1".to_owned())
 }
 
 /// Parses the number of coordinators in a group.
 pub(crate) fn one_three_or_five(text: &str) -> Result<u32, String> {
     match text.parse() {
         Ok(number @ (1 | 3 | 5)) => Ok(number),
-        _ => Err("expected 1, 3 or 5, of which a majority must be alive".to_owned()),
+        _ => Err("expected 1, 3 or 5 (a majority of the coordinators must be running)".to_owned()),
     }
 }
 
-/// Checks that a text is an address to connect to or to listen at.
+/// Validates a `HOST:PORT` address to connect to or listen on.
 pub(crate) fn address(text: &str) -> Result<String, String> {
     muster_proto::address::endpoint(text)?;
     Ok(text.to_owned())
@@ -33,33 +33,35 @@ pub(crate) fn member(text: &str) -> Result<(u64, String), String> {
     let expected = "expected NUMBER=HOST:PORT, such as 1=10.0.0.1:4600";
     let (id, address) = text.split_once('=').ok_or(expected)?;
     let id = id.parse().ok().filter(|id| *id > 0);
-    let id = id.ok_or_else(|| format!("{text}: the number is not one from 1 on; {expected}"))?;
+    let id =
+        id.ok_or_else(|| format!("{text}: the member number must be at least 1; {expected}"))?;
     muster_proto::address::endpoint(address)?;
     Ok((id, address.to_owned()))
 }
 
-/// The members that --peers names, by their numbers.
+/// Returns the addresses in --peers, keyed by member number.
 pub(crate) fn peers(given: Vec<(u64, String)>) -> Result<BTreeMap<u64, String>, Failure> {
     let mut peers = BTreeMap::new();
     for (id, address) in given {
         if let Some(other) = peers.insert(id, address.clone()) {
             return Err(Failure::bad_input(format!(
-                "--peers: {other} and {address} are both member {id}; every member has a number of its own"
+                "--peers: {other} and {address} are both member {id}; member numbers must \
+                 be unique"
             )));
         }
     }
     Ok(peers)
 }
 
-/// The folder of this user's state, which outlives commands: `--state` or `MUSTER_STATE`, else
-/// `muster` in the XDG state folder.
+/// Returns the user's persistent state directory: `--state` or `MUSTER_STATE`, or else `muster` in
+/// the XDG state directory.
 pub(crate) fn state_folder(given: Option<&Path>) -> Result<PathBuf, Failure> {
     if let Some(given) = given {
         return Ok(std::path::absolute(given)?);
     }
     muster_client::state_folder()?.ok_or_else(|| {
         Failure::bad_input(
-            "neither XDG_STATE_HOME nor HOME is set; say with --state where to keep state",
+            "neither XDG_STATE_HOME nor HOME is set; specify a state directory with --state",
         )
     })
 }

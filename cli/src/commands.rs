@@ -41,7 +41,7 @@ pub(crate) enum Command {
     Plan(plan::Plan),
     Run(run::Run),
     Up(up::Up),
-    Dashboard(dashboard::Page),
+    Dashboard(dashboard::DashboardCommand),
     Coordinator(daemons::CoordinatorCommand),
     Worker(daemons::Worker),
     #[command(hide = true)]

@@ -1,4 +1,4 @@
-//! The options that say which coordinators a command calls, and the client for them.
+//! Options that select the coordinators to connect to, and construction of the client.
 
 use std::collections::BTreeSet;
 use std::sync::{Mutex, PoisonError};
@@ -14,16 +14,16 @@ use crate::render::output::eprint_line;
 
 const TIMEOUT_S: u64 = 10;
 
-/// The address of a coordinator that was started without one.
+/// Returns the default address of a coordinator.
 fn default_address() -> String {
     format!("127.0.0.1:{DEFAULT_PORT}")
 }
 
-/// The options that say which coordinators a command calls.
+/// The options that select the coordinators to connect to.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct ClusterArguments {
-    /// Where coordinators are; the one that leads is found from any of them [default: those of your
-    /// cluster that runs on this machine, or 127.0.0.1:4600]
+    /// Coordinator addresses; any of them redirects to the leader [default: your cluster on this
+    /// machine, or 127.0.0.1:4600]
     #[arg(
         long,
         value_name = "HOST:PORT,...",
@@ -31,23 +31,23 @@ pub(crate) struct ClusterArguments {
         value_delimiter = ','
     )]
     coordinator: Vec<String>,
-    /// How long to try when none answers, in seconds
+    /// Seconds to keep retrying if no coordinator responds
     #[arg(long, value_name = "SECONDS", default_value_t = TIMEOUT_S)]
     timeout: u64,
 }
 
-/// The options of a command that only reads.
+/// The connection options of a read-only command.
 #[derive(Clone, Debug, Default, Args)]
 pub(crate) struct ReadArguments {
     #[command(flatten)]
     to: ClusterArguments,
-    /// Take what the first coordinator that answers has applied, even when it does not lead: it may
-    /// be old
+    /// Read from the first coordinator that responds, even if it is not the leader; the result may
+    /// be out of date
     #[arg(long)]
     stale: bool,
 }
 
-/// For a command without these options.
+/// The defaults for a command that does not take these options.
 impl Default for ClusterArguments {
     fn default() -> Self {
         let named = std::env::var("MUSTER_COORDINATOR").unwrap_or_default();
@@ -65,19 +65,17 @@ impl From<ClusterArguments> for ReadArguments {
 }
 
 impl ClusterArguments {
-    /// The client of the coordinators that a command names, or of a cluster of this user on this machine.
+    /// Returns a client for the specified coordinators, or else for the user's local cluster.
     pub(crate) fn client(&self) -> Result<Client, Failure> {
         self.client_for(Purpose::Any, false)
     }
 
-    /// The same, for a command about a job: of several local clusters, the client calls the one
-    /// that runs the job.
+    /// Like [`Self::client`], but among several local clusters picks the one that runs `job`.
     pub(crate) fn client_for_job(&self, job: &str) -> Result<Client, Failure> {
         self.client_for(Purpose::Job(job), false)
     }
 
-    /// The same, for a command whose effect is to last: no local cluster is called that ends with
-    /// its one job.
+    /// Like [`Self::client`], but skips temporary local clusters that exit with their job.
     pub(crate) fn client_for_lasting_cluster(&self) -> Result<Client, Failure> {
         self.client_for(Purpose::Lasting, false)
     }
@@ -86,7 +84,8 @@ impl ClusterArguments {
         let options = Options {
             timeout: Duration::from_secs(self.timeout),
             allows_stale,
-            advice: "does one run there? --coordinator names others, --timeout waits longer"
+            advice: "check that a coordinator is running there; use --coordinator for another \
+                 address, or --timeout to wait longer"
                 .to_owned(),
         };
         if !self.coordinator.is_empty() {
@@ -96,13 +95,15 @@ impl ClusterArguments {
         let Some((first, others)) = found.split_first() else {
             return Ok(Client::new(vec![default_address()], options)?);
         };
-        // Printed to standard error, since scripts read standard output; once, however many jobs a command is about.
-        static TOLD: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
-        let told = || TOLD.lock().unwrap_or_else(PoisonError::into_inner);
+        // Print to stderr, because scripts read stdout. Print each line once, even if the command
+        // covers several jobs.
+        static PRINTED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
+        let printed = || PRINTED.lock().unwrap_or_else(PoisonError::into_inner);
         let others = others.iter();
-        let others = others.map(|other| format!("there is also {other}; --coordinator names it"));
-        for line in [format!("asks {first}")].into_iter().chain(others) {
-            if told().insert(line.clone()) {
+        let others =
+            others.map(|other| format!("also found {other}; select it with --coordinator"));
+        for line in [format!("using {first}")].into_iter().chain(others) {
+            if printed().insert(line.clone()) {
                 eprint_line(&line);
             }
         }
@@ -111,13 +112,13 @@ impl ClusterArguments {
 }
 
 impl ReadArguments {
-    /// Whether the command line or the environment names coordinators.
+    /// Whether coordinators are specified on the command line or in the environment.
     pub(crate) fn is_named(&self) -> bool {
         !self.to.coordinator.is_empty()
     }
 
-    /// Whether no coordinator is named, none of this user's clusters runs on this machine, and
-    /// nothing listens at the default address.
+    /// Whether no cluster can be found: no coordinator is specified, the user has no local cluster,
+    /// and nothing listens on the default address.
     pub(crate) fn finds_no_cluster(&self) -> bool {
         !self.finds(Purpose::Any)
     }
@@ -128,19 +129,20 @@ impl ReadArguments {
             || std::net::TcpStream::connect(default_address()).is_ok()
     }
 
-    /// The client of a cluster that does not end with its one job, if there is one.
+    /// Returns a client for a long-running cluster, if there is one. Temporary single-job clusters
+    /// are ignored.
     pub(crate) fn lasting_client(&self) -> Result<Option<Client>, Failure> {
         self.finds(Purpose::Lasting)
             .then(|| self.to.client_for(Purpose::Lasting, self.stale))
             .transpose()
     }
 
-    /// The client of the coordinators that a command names, or of a cluster of this user on this machine.
+    /// Returns a client for the specified coordinators, or else for the user's local cluster.
     pub(crate) fn client(&self) -> Result<Client, Failure> {
         self.to.client_for(Purpose::Any, self.stale)
     }
 
-    /// The same, for a command about a job.
+    /// Like [`Self::client`], but among several local clusters picks the one that runs `job`.
     pub(crate) fn client_for_job(&self, job: &str) -> Result<Client, Failure> {
         self.to.client_for(Purpose::Job(job), self.stale)
     }

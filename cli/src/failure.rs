@@ -1,4 +1,4 @@
-//! How a command ends when it does not succeed: a text for a person, and the exit code.
+//! Command failures and exit codes.
 
 use std::process::ExitCode;
 
@@ -7,21 +7,21 @@ use muster_cluster::{error_chain, job};
 
 use crate::render::output::eprint_line;
 
-/// Why a command failed.
+/// A command's error message and exit code.
 #[derive(Debug)]
 pub(crate) struct Failure {
     code: u8,
-    /// One message, perhaps of several lines.
+    /// The message, which may span several lines.
     pub(crate) text: String,
 }
 
-/// The result of a command: its exit code, or why it failed.
+/// The result of a command: an exit code or a failure.
 pub(crate) type Outcome = Result<ExitCode, Failure>;
 
-/// The exit code of a run that was interrupted, as shells have it for SIGINT.
+/// The exit code of an interrupted run, following the shell convention for SIGINT.
 pub(crate) const INTERRUPTED: u8 = 130;
 
-/// The number with which a process ends that ends so.
+/// Returns the numeric exit code of an outcome.
 pub(crate) fn code_of(outcome: &Outcome) -> u8 {
     match outcome {
         Ok(code) => (0..=u8::MAX)
@@ -32,7 +32,7 @@ pub(crate) fn code_of(outcome: &Outcome) -> u8 {
 }
 
 impl Failure {
-    /// The input is wrong, and nothing was changed. Exit code 2.
+    /// Creates a failure for invalid input, before anything was changed. Exit code 2.
     pub(crate) fn bad_input(text: impl Into<String>) -> Self {
         Self {
             code: 2,
@@ -40,7 +40,7 @@ impl Failure {
         }
     }
 
-    /// The command tried, and failed. Exit code 1.
+    /// Creates a failure for an operation that was attempted. Exit code 1.
     pub(crate) fn failed(text: impl Into<String>) -> Self {
         Self {
             code: 1,
@@ -48,7 +48,7 @@ impl Failure {
         }
     }
 
-    /// Prints the text, and returns the exit code.
+    /// Prints the message and returns the exit code.
     pub(crate) fn exit(self) -> ExitCode {
         for line in self.text.lines() {
             eprint_line(&format!("error: {line}"));
@@ -63,7 +63,7 @@ impl From<std::io::Error> for Failure {
     }
 }
 
-/// A job file that is refused: a line for each fault.
+/// Reports an invalid job file, with one line per error.
 impl From<job::Error> for Failure {
     fn from(error: job::Error) -> Self {
         Self::bad_input(error.to_string())
@@ -91,8 +91,8 @@ impl From<muster_inference::Error> for Failure {
     }
 }
 
-/// A refused call changed nothing, as bad input does. One without an answer is taken for such a call, though its
-/// answer may only have been lost.
+/// A rejected request changed nothing, so it counts as bad input. So does an unanswered request,
+/// although only its response may have been lost.
 impl From<Error> for Failure {
     fn from(error: Error) -> Self {
         let text = error_chain(&error);
@@ -105,7 +105,7 @@ impl From<Error> for Failure {
     }
 }
 
-/// The exit code for the state in which a job ended.
+/// Returns the exit code for a job's final state.
 pub(crate) fn exit_code_of(state: &str) -> ExitCode {
     match state {
         "completed" => ExitCode::SUCCESS,
@@ -119,7 +119,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bad_input_and_failures_are_told_apart_by_the_exit_code() {
+    fn bad_input_and_failures_have_different_exit_codes() {
         assert_eq!(Failure::bad_input("").exit(), ExitCode::from(2));
         assert_eq!(Failure::failed("").exit(), ExitCode::from(1));
         let error = std::io::Error::other("the disk is gone");

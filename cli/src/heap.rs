@@ -1,4 +1,4 @@
-//! The program's allocator, and what a rank may ask about its memory.
+//! The global allocator, and the hooks through which a rank queries and releases memory.
 
 use muster_rank::{FreeMemory, Heap};
 use muster_worker::devices::Inventory;
@@ -7,10 +7,13 @@ use muster_worker::memory::Memory;
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-pub(crate) const HEAP: Heap = Heap { look, release };
+pub(crate) const HEAP: Heap = Heap {
+    look: free_memory,
+    release,
+};
 
-/// The process of a rank sees one GPU at most.
-fn look(is_on_gpu: bool) -> FreeMemory {
+/// Measures the free memory. A rank process sees at most one GPU.
+fn free_memory(is_on_gpu: bool) -> FreeMemory {
     let memory = Memory::of_this_process();
     let inventory = is_on_gpu.then(Inventory::of_this_machine);
     let gpu = inventory.and_then(|inventory| inventory.visible.into_iter().next());
@@ -21,16 +24,17 @@ fn look(is_on_gpu: bool) -> FreeMemory {
     }
 }
 
-/// Else the allocator keeps what is freed for a second, and only for vectors of about the same length.
+/// Returns freed memory to the OS. Otherwise the allocator holds it for a second and reuses it only
+/// for allocations of similar size.
 #[expect(
     unsafe_code,
-    reason = "memory goes from the allocator's C library to the system"
+    reason = "calls the allocator's C library to return memory to the OS"
 )]
 fn release() {
-    // Else touching a little of what was given back takes 2 MiB again.
+    // Disable transparent huge pages, or touching one released byte would fault in 2 MiB again.
     let [yes, unused]: [libc::c_ulong; 2] = [1, 0];
-    // SAFETY: the call takes no address, and changes only in which pages the system gives memory.
+    // SAFETY: the call takes no pointers and only changes the page size that the kernel uses.
     unsafe { libc::prctl(libc::PR_SET_THP_DISABLE, yes, unused, unused, unused) };
-    // SAFETY: the call takes no address, touches only memory that is freed, and may be made by any thread.
+    // SAFETY: the call takes no pointers, touches only freed memory, and is thread-safe.
     unsafe { libmimalloc_sys::mi_collect(true) }
 }

@@ -21,17 +21,17 @@ pub(crate) use name::unclaimed;
 /// The options about a job that both `train` and `submit` take.
 #[derive(Clone, Debug, Default, Args)]
 pub(crate) struct JobArguments {
-    /// The job file; `muster job-reference` prints what it may say
+    /// The job file; `muster job-reference` lists its keys
     #[arg(value_name = "JOB.toml")]
     pub(crate) file: PathBuf,
-    /// Replace a value of the job file, such as train.seed=7; may be repeated. Several values,
-    /// such as train.seed=1,2,3, are as many jobs
+    /// Override a job file key, such as train.seed=7; may be repeated. Several values, such as
+    /// train.seed=1,2,3, start a hyperparameter sweep with one job per combination
     #[arg(long, value_name = "KEY=VALUE")]
     pub(crate) set: Vec<String>,
-    /// Start over, whatever was there under the job's name
+    /// Discard any earlier run with this name and start over
     #[arg(long)]
     pub(crate) fresh: bool,
-    /// Where the job that `model.from` names is looked for.
+    /// The locations searched for the job named in `model.from`.
     #[arg(skip)]
     pub(crate) places: Places,
 }
@@ -145,11 +145,10 @@ fn overrides(set: &[String]) -> Result<Vec<Override>, Failure> {
         .collect::<Result<_, _>>()?)
 }
 
-/// How often a line tells how far a large file is read, and how long reading takes before the first
-/// one.
+/// The interval between progress lines while reading a large file, and the delay before the first.
 const PROGRESS_EVERY: Duration = Duration::from_secs(2);
 
-/// Prints how far a large file is read.
+/// Prints the progress of reading a large file.
 fn print_progress(file: &Path, done: u64, total: u64) {
     static LAST: Mutex<Option<Instant>> = Mutex::new(None);
     let mut last = LAST.lock().unwrap_or_else(PoisonError::into_inner);

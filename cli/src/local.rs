@@ -1,5 +1,6 @@
-//! A cluster on this machine: coordinators and workers as children of one command, which ends them
-//! all with itself. The commands that use such a cluster are elsewhere.
+//! Local runs: a cluster on this machine whose coordinators and workers are child processes of one
+//! command and exit with it. This file starts the coordinator group and builds worker command
+//! lines.
 
 pub(crate) mod allocation;
 pub(crate) mod child_run;
@@ -24,17 +25,17 @@ pub(crate) use lock::{is_in_use, lock};
 pub(crate) use signals::Signals;
 pub(crate) use supervisor::{ChildSpec, END_TIMEOUT, Supervisor, start_coordinator};
 
-/// A group of coordinators on this machine, and how its members are started.
+/// The configuration of a local coordinator group.
 pub(crate) struct CoordinatorGroup {
-    /// The folder of the members' data folders and logs.
+    /// The directory that holds the members' data directories and logs.
     pub(crate) folder: PathBuf,
-    /// The address of this machine at which they serve.
+    /// The local address that the members listen on.
     pub(crate) host: IpAddr,
-    /// How many members: 1, 3 or 5.
+    /// The number of members: 1, 3 or 5.
     pub(crate) num_members: u32,
-    /// The port of the first member; the others have the next ones. 0 takes free ones.
+    /// The port of the first member. The others use the following ports, and 0 picks free ports.
     pub(crate) port: u16,
-    /// Further arguments of every member's command line.
+    /// Additional command-line arguments for every member.
     pub(crate) arguments: Vec<String>,
 }
 
@@ -44,11 +45,11 @@ pub(crate) struct Member {
     pub(crate) id: u32,
     pub(crate) address: String,
     pub(crate) pid: u32,
-    /// Where its page is.
+    /// The URL of its dashboard.
     pub(crate) dashboard: Option<String>,
 }
 
-/// The port on which a member is going to listen.
+/// The port that a member will listen on.
 struct Port {
     number: u16,
     /// Reserves the port until the member is started.
@@ -73,7 +74,7 @@ impl Port {
 }
 
 impl CoordinatorGroup {
-    /// Starts all members, and returns when all serve.
+    /// Starts all members and waits until they are ready.
     pub(crate) async fn start(&self, supervisor: &mut Supervisor) -> Result<Vec<Member>, Failure> {
         self.check_folders()?;
         let ports = self.ports()?;
@@ -97,8 +98,8 @@ impl CoordinatorGroup {
         Ok(members)
     }
 
-    /// Refuses a folder where a group of another size kept its state: this group would begin with a
-    /// new log, which knows nothing of it.
+    /// Rejects a directory used by a group of a different size, because this group would start with
+    /// an empty log and ignore the existing state.
     fn check_folders(&self) -> Result<(), Failure> {
         let has = |id: u32| self.folder.join(folder_of(id, 2)).exists();
         let is_alone = self.folder.join(folder_of(1, 1)).exists();
@@ -109,8 +110,9 @@ impl CoordinatorGroup {
         };
         if !is_alone && !matches!(before, 0 | 3 | 5) {
             return Err(Failure::bad_input(format!(
-                "{}: a start of several coordinators was interrupted here, and only {before} of them have a folder; \
-                 remove coordinator-1 to coordinator-{before} there, or give another folder with --state",
+                "{}: the start of a coordinator group was interrupted, and only {before} \
+                 members have a directory; remove coordinator-1 to coordinator-{before} \
+                 there, or choose another directory with --state",
                 self.folder.display()
             )));
         }
@@ -118,7 +120,9 @@ impl CoordinatorGroup {
             return Ok(());
         }
         Err(Failure::bad_input(format!(
-            "{}: {before} coordinators kept their state here before, and now there are to be {}; say --coordinators {before}, or another folder with --state",
+            "{}: this directory holds the state of {before} coordinators, but {} were \
+             requested; pass --coordinators {before}, or choose another directory with \
+             --state",
             self.folder.display(),
             self.num_members
         )))
@@ -174,7 +178,7 @@ impl CoordinatorGroup {
     }
 }
 
-/// The name of a member's folder in a group of this size.
+/// Returns the name of a member's directory in a group of this size.
 fn folder_of(id: u32, num_members: u32) -> String {
     if num_members == 1 {
         "coordinator".to_owned()
@@ -183,14 +187,14 @@ fn folder_of(id: u32, num_members: u32) -> String {
     }
 }
 
-/// How many coordinators kept their state in a folder before; 1 where none did.
+/// Returns the number of coordinators that last used this directory, or 1 if it is unused.
 pub(crate) fn num_before(folder: &Path) -> u32 {
     let has = |id: &u32| folder.join(format!("coordinator-{id}")).exists();
     let number = (1u32..).take_while(has).last();
     number.unwrap_or(1)
 }
 
-/// The addresses of all members.
+/// Returns the addresses of all members.
 pub(crate) fn addresses(members: &[Member]) -> Vec<String> {
     members
         .iter()
@@ -198,7 +202,7 @@ pub(crate) fn addresses(members: &[Member]) -> Vec<String> {
         .collect()
 }
 
-/// How a worker of a local cluster is started; `more` are further arguments.
+/// Returns the command line of a local worker, with `more` as additional arguments.
 pub(crate) fn worker_spec(folder: &Path, name: &str, join: &[String], more: &[&str]) -> ChildSpec {
     let state = folder.join(name).display().to_string();
     let join = join.join(",");

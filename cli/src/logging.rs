@@ -9,24 +9,23 @@ use tracing_subscriber::{EnvFilter, Layer as _};
 
 use crate::failure::Failure;
 
-/// Sets up logging: daemons log from INFO on, the other commands from WARN. `MUSTER_LOG` overrides
-/// that by a filter such as `debug` or `muster_worker=trace`.
+/// Sets up logging at INFO level for daemons and WARN for other commands. `MUSTER_LOG` overrides
+/// this with a filter such as `debug` or `muster_worker=trace`.
 pub(crate) fn log_to_stderr(is_daemon: bool) -> Result<(), Failure> {
     let default = if is_daemon { "info" } else { "warn" };
     let asked = std::env::var_os("MUSTER_LOG").filter(|text| !text.is_empty());
     let asked = asked.map(|text| text.to_string_lossy().into_owned());
     let asked = asked.as_deref().unwrap_or(default);
     let mut filter = log_filter(asked)?;
-    // The compiler logs each kernel again after each of its passes: tens of megabytes a rank on a
-    // GPU.
+    // The compiler logs every kernel after each pass, which is tens of megabytes per GPU rank.
     if filter.max_level_hint() >= Some(LevelFilter::INFO)
         && !asked.contains(KERNEL_COMPILER)
         && let Ok(quiet) = format!("{KERNEL_COMPILER}=warn").parse()
     {
         filter = filter.add_directive(quiet);
     }
-    // The store calls the torn tail that a killed process leaves a corruption; the coordinator
-    // itself reports real damage.
+    // The log store reports the torn tail left by a killed process as corruption. The coordinator
+    // reports real corruption itself.
     if !asked.contains(STORE)
         && let Ok(quiet) = format!("{STORE}=off").parse()
     {
@@ -35,7 +34,7 @@ pub(crate) fn log_to_stderr(is_daemon: bool) -> Result<(), Failure> {
     let to_stderr = tracing_subscriber::fmt::layer()
         .with_writer(std::io::stderr)
         .with_ansi(std::io::stderr().is_terminal())
-        // A line that cannot be written is lost: a complaint about it would go there too, and
+        // Drop lines that cannot be written. Reporting the error would also go to stderr, and
         // panic.
         .log_internal_errors(false)
         .with_filter(filter);
@@ -46,19 +45,19 @@ pub(crate) fn log_to_stderr(is_daemon: bool) -> Result<(), Failure> {
     Ok(())
 }
 
-/// The log target of the compiler of GPU kernels.
+/// The log target of the GPU kernel compiler.
 const KERNEL_COMPILER: &str = "pliron";
 
-/// The log target of the store under a coordinator's log.
+/// The log target of the coordinator's Raft log store.
 const STORE: &str = "raft_engine";
 
-/// Parses the filter in `MUSTER_LOG`. A word alone must be a level: a misspelt one would otherwise
-/// be taken for a module, and silence all others.
+/// Parses the filter in `MUSTER_LOG`. A bare word must be a level. Otherwise a misspelled level
+/// would be read as a module name and silence all other modules.
 fn log_filter(text: &str) -> Result<EnvFilter, Failure> {
     const LEVELS: [&str; 6] = ["off", "error", "warn", "info", "debug", "trace"];
     let bad = |what: String| {
         Failure::bad_input(format!(
-            "MUSTER_LOG: {what}; expected a level ({}), or parts with levels such as \
+            "MUSTER_LOG: {what}; expected a level ({}), or per-module levels such as \
              `info,muster_worker=trace`",
             LEVELS.join(", ")
         ))
@@ -66,7 +65,7 @@ fn log_filter(text: &str) -> Result<EnvFilter, Failure> {
     let is_level = |word: &str| LEVELS.contains(&word.to_ascii_lowercase().as_str());
     let mut words = text.split(',').map(str::trim);
     if let Some(word) = words.find(|word| !word.contains(['=', '[']) && !is_level(word)) {
-        return Err(bad(format!("{word:?} is no level")));
+        return Err(bad(format!("{word:?} is not a log level")));
     }
     EnvFilter::try_new(text).map_err(|error| bad(format!("{text:?}: {error}")))
 }
@@ -76,7 +75,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_log_filter_is_understood_or_refused_with_what_was_expected() {
+    fn invalid_log_filter_is_rejected_with_a_hint() {
         for text in [
             "debug",
             "INFO",

@@ -1,9 +1,9 @@
-//! The one binary: parses the command line, and runs the module of the command.
+//! The `muster` binary: parses the command line, sets up logging and runs the subcommand.
 //!
-//! Promises:
+//! Guarantees:
 //!
-//! - Exit code 2 means that nothing was changed, unless the answer of a coordinator was lost.
-//! - No process is left behind.
+//! - Exit code 2 means that nothing was changed, unless a coordinator's response was lost.
+//! - No child process outlives its command.
 
 mod arguments;
 mod commands;
@@ -33,14 +33,14 @@ fn main() -> ExitCode {
         Command::Rank(rank) if !rank.is_probe() => Some("muster-rank"),
         _ => None,
     };
-    // Until the last of it is told.
-    let telling = service.map_or(Ok(None), muster_telemetry::start);
+    // Keep this guard until exit, so that remaining telemetry is flushed.
+    let telemetry = service.map_or(Ok(None), muster_telemetry::start);
     let is_daemon = matches!(
         arguments.command,
         Command::Coordinator(_) | Command::Worker(_) | Command::Rank(_)
     );
     let logged = logging::log_to_stderr(is_daemon);
-    if let Err(reason) = &telling {
+    if let Err(reason) = &telemetry {
         tracing::warn!("{reason}");
     }
     let outcome = logged.and_then(|()| commands::run(arguments.command));

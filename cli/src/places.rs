@@ -1,4 +1,4 @@
-//! Where a job's name is looked up: among the runs of `muster train` on this machine, and in a cluster.
+//! Looks up jobs by name, among local `muster train` runs and in a cluster.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -16,13 +16,13 @@ use crate::local::is_in_use;
 use crate::local::past_runs;
 use crate::steps::Steps;
 
-/// What decides a job's course, by key; empty where it is not known.
+/// The settings that affect a job's results, by key. Empty if they are unknown.
 pub(crate) type Settings = BTreeMap<String, String>;
 
-/// The options of a command about runs.
+/// The options that select where runs are looked up.
 #[derive(Clone, Debug, Default, Args)]
 pub(crate) struct Places {
-    /// Where runs of `muster train` keep their state [default: muster in the XDG state folder]
+    /// State directory of `muster train` runs [default: muster in the XDG state directory]
     #[arg(long, value_name = "FOLDER", env = "MUSTER_STATE")]
     pub(crate) state: Option<PathBuf>,
     #[command(flatten)]
@@ -30,7 +30,7 @@ pub(crate) struct Places {
 }
 
 impl Places {
-    /// The folder with a state folder for each run of `muster train`.
+    /// Returns the parent of the state directories of all `muster train` runs.
     pub(crate) fn runs(&self) -> Result<PathBuf, Failure> {
         Ok(state_folder(self.state.as_deref())?.join("train"))
     }
@@ -47,7 +47,7 @@ impl Places {
         Ok(steps)
     }
 
-    /// The settings of a run on this machine, by its last checkpoint.
+    /// Returns a local run's settings from its last checkpoint.
     pub(crate) fn settings_here(&self, job: &str) -> Option<Settings> {
         let folder = past_runs::checkpoints(&past_runs::events_of(job, self.state.as_deref())?)?;
         Some(muster_job::checkpoint_settings(
@@ -56,7 +56,8 @@ impl Places {
         ))
     }
 
-    /// The model that a person means: a file at `path`, or else the job called `name`, or else a folder at `path`.
+    /// Resolves a model argument: a file at `path`, or else the job called `name`, or else a
+    /// directory at `path`.
     pub(crate) fn model(&self, name: &str, path: &Path) -> Result<ModelLocation, Failure> {
         let as_it_is = ModelLocation {
             path: path.to_owned(),
@@ -74,7 +75,8 @@ impl Places {
         })
     }
 
-    /// The checkpoints of a job. One of a cluster that is named comes before one of this machine.
+    /// Locates a job's checkpoints. An explicitly specified cluster takes precedence over local
+    /// runs.
     pub(crate) fn job(&self, job: &str) -> Result<ModelLocation, Failure> {
         let here = past_runs::events_of(job, self.state.as_deref());
         let asks = self.at.is_named() || here.is_none() && !self.at.finds_no_cluster();
@@ -97,7 +99,7 @@ impl Places {
             (Some(Err(failure)), None) => return Err(failure),
             (None, None) => {
                 return Err(Failure::bad_input(format!(
-                    "there is no file {job:?}, and no run of that name; `muster runs` lists them"
+                    "no file or run is named {job:?}; `muster runs` lists all runs"
                 )));
             }
         };
@@ -112,7 +114,8 @@ impl Places {
         })
     }
 
-    /// Asks on a thread of its own: job files are read without waiting, within a runtime and outside one.
+    /// Fetches a job's ledger on a separate thread, because job preparation is synchronous and runs
+    /// both inside and outside a runtime.
     fn ledger(&self, job: &str) -> Result<v1::LedgerReply, Failure> {
         let ask = || {
             let runtime = tokio::runtime::Builder::new_current_thread()
@@ -125,7 +128,7 @@ impl Places {
     }
 }
 
-/// The settings of a job as its cluster has them.
+/// Fetches a job's settings from its cluster.
 pub(crate) async fn settings_at(client: &Client, job: &str) -> Option<Settings> {
     let entries = client
         .ledger(job)

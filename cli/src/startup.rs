@@ -1,5 +1,5 @@
-//! The start of a long-lived process: its limits and its name, and what it finds out about its
-//! machine where the command line does not say it.
+//! Process startup: resource limits, the process name, the async runtime, and defaults that depend
+//! on the machine.
 
 use std::ffi::OsStr;
 use std::fs;
@@ -11,18 +11,19 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use crate::failure::{Failure, Outcome};
 
-/// The program that this process runs. The kernel keeps it, also when an upgrade has replaced or
-/// removed its file: children of another build would compute other bits, and are refused.
+/// The path of the running executable. It stays valid after an upgrade replaces or removes the
+/// file. This matters because children from another build could compute different results and would
+/// be rejected.
 pub(crate) const OWN_PROGRAM: &str = "/proc/self/exe";
 
-/// Raises the limit of open files, and sets the process's name.
+/// Raises the open file limit and sets the process name.
 pub(crate) fn prepare_process() {
     raise_open_files();
     set_process_name();
 }
 
-/// Has the system allow as many open files as this process may ask for: each connection is one, and the
-/// usual limit of 1024 is for programs that ask with `select`.
+/// Raises the open file limit to the hard limit. Each connection uses a descriptor, and the usual
+/// soft limit of 1024 exists only for programs that use `select`.
 pub(crate) fn raise_open_files() {
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
     if current == maximum {
@@ -34,26 +35,25 @@ pub(crate) fn raise_open_files() {
     };
     if let Err(error) = setrlimit(Resource::Nofile, highest) {
         let number = current.unwrap_or_default();
-        tracing::warn!("the limit of open files stays at {number}: {error}");
+        tracing::warn!("cannot raise the open file limit above {number}: {error}");
     }
 }
 
-/// Has `ps`, `top` and `killall` show the name by which the program was called: one that was started
-/// through [`OWN_PROGRAM`] would be `exe` there.
+/// Sets the name that `ps`, `top` and `killall` see from `argv[0]`. A process started through
+/// [`OWN_PROGRAM`] would otherwise be called `exe`.
 fn set_process_name() {
     let called = std::env::args_os().next().unwrap_or_default();
     let name = Path::new(&called)
         .file_name()
         .map_or(&b""[..], OsStr::as_bytes);
     if !name.is_empty() {
-        // The name is for people alone.
+        // The name is cosmetic, so errors are ignored.
         let _ = fs::write("/proc/self/comm", name);
     }
 }
 
-/// The name of this machine: Slurm's, which may have several for one machine, or else the host's
-/// own.
-pub(crate) fn name_of_this_machine() -> String {
+/// Returns the Slurm node name, or else the host name. One machine may have several Slurm nodes.
+pub(crate) fn machine_name() -> String {
     let by_slurm = std::env::var("SLURMD_NODENAME").ok();
     by_slurm.filter(|name| !name.is_empty()).unwrap_or_else(|| {
         let uname = rustix::system::uname();
@@ -61,40 +61,41 @@ pub(crate) fn name_of_this_machine() -> String {
     })
 }
 
-/// The address to listen at for `host:port`, whose host may be a name.
+/// Resolves `host:port` to a listen address. The host may be a name.
 ///
 /// # Errors
-/// When the name has no address, or none that other machines reach; the text says what to write.
+/// Returns an error, with a suggested fix, if the name has no address that other machines can
+/// reach.
 pub(crate) async fn resolve_listen_address(address: &str) -> Result<SocketAddr, String> {
     if let Ok(address) = address.parse() {
         return Ok(address);
     }
     let found = tokio::net::lookup_host(address).await;
     let found = found.map_err(|error| {
-        format!("{address} cannot be listened at: {error}; say with --listen where")
+        format!("cannot listen on {address}: {error}; specify an address with --listen")
     })?;
     let (host, port) = address.rsplit_once(':').unwrap_or((address, ""));
     match (most_reachable(found), host) {
         (None, _) => Err(format!(
-            "{address} has no address; say with --listen where to listen"
+            "{address} does not resolve; specify an address with --listen"
         )),
         // Many systems resolve their own name to a loopback address.
         (Some(own), host) if !is_reachable(own.ip()) && host != "localhost" => Err(format!(
-            "{host} is {} on this machine, where no other one reaches it; say --listen with the address of a \
-             network, or --listen 0.0.0.0:{port} for all of them",
+            "{host} resolves to {} on this machine, which other machines cannot reach; pass \
+             a network address to --listen, or --listen 0.0.0.0:{port} for all interfaces",
             own.ip()
         )),
         (Some(own), _) => Ok(own),
     }
 }
 
-/// The address that other machines reach, if there is one: systems that resolve their own name
-/// themselves list others first.
+/// Picks an externally reachable address if there is one. Systems that resolve their own name
+/// locally list unreachable addresses first.
 fn most_reachable(found: impl Iterator<Item = SocketAddr>) -> Option<SocketAddr> {
     found.min_by_key(|address| !is_reachable(address.ip()))
 }
 
-/// Whether other machines reach this address: it is neither loopback nor link-local.
+/// Whether other machines can reach this address: it is neither loopback nor link-local.
 fn is_reachable(address: IpAddr) -> bool {
     match address {
         IpAddr::V4(address) => !address.is_loopback() && !address.is_link_local(),
@@ -102,7 +103,7 @@ fn is_reachable(address: IpAddr) -> bool {
     }
 }
 
-/// 32 hex digits that nobody can guess.
+/// Returns 32 unguessable random hex digits.
 pub(crate) fn secret() -> Result<String, Failure> {
     Ok(hex::encode(muster_client::random_id()?))
 }
@@ -111,7 +112,7 @@ pub(crate) fn secret() -> Result<String, Failure> {
 pub(crate) fn block_on(command: impl Future<Output = Outcome>) -> Outcome {
     let runtime = tokio::runtime::Runtime::new()?;
     let outcome = runtime.block_on(command);
-    // A thread that blocks on standard input must not hold the process.
+    // A thread blocked on standard input must not keep the process alive.
     runtime.shutdown_background();
     outcome
 }
@@ -121,7 +122,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_server_listens_at_names() {
+    async fn listen_address_can_be_a_host_name() {
         assert_eq!(
             resolve_listen_address("10.0.0.1:4600").await,
             Ok(SocketAddr::from(([10, 0, 0, 1], 4600)))
@@ -129,11 +130,14 @@ mod tests {
         let named = resolve_listen_address("localhost:4600").await.unwrap();
         assert!(named.ip().is_loopback() && named.port() == 4600, "{named}");
         let unknown = resolve_listen_address("nowhere").await.unwrap_err();
-        assert!(unknown.ends_with("say with --listen where"), "{unknown}");
+        assert!(
+            unknown.ends_with("specify an address with --listen"),
+            "{unknown}"
+        );
     }
 
     #[test]
-    fn of_a_names_addresses_the_one_is_listened_at_that_others_reach() {
+    fn externally_reachable_address_is_preferred() {
         let best = |all: &[&str]| {
             let best = most_reachable(all.iter().map(|one| one.parse().unwrap()));
             best.map(|best| best.to_string())
@@ -148,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn the_limit_of_open_files_is_as_high_as_it_may_be() {
+    fn open_file_limit_is_raised_to_the_maximum() {
         raise_open_files();
         let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
         assert_eq!(current, maximum);

@@ -1,5 +1,5 @@
-//! The steps of a job that count, each with its numbers: from a cluster, or from the events that a run of `muster train`
-//! left on this machine.
+//! Loads the per-step metrics of a job, from a cluster or from the event file of a local
+//! `muster train` run. Steps that were rolled back are excluded.
 
 use std::fs::File;
 use std::io::{BufRead as _, BufReader};
@@ -13,10 +13,10 @@ use crate::failure::Failure;
 use crate::local::past_runs;
 use crate::render::output::eprint_line;
 
-/// The columns of a table beside the numbers: a program's metric of such a name gets another one.
+/// The fixed columns of an exported table. A program's metric with one of these names is renamed.
 const COLUMNS: [&str; 3] = ["job", "step", "time"];
 
-/// A step with its numbers, by their places among the names.
+/// One step's metric values, indexed like [`Steps::names`].
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Row {
     pub(crate) step: u64,
@@ -26,13 +26,13 @@ pub(crate) struct Row {
 }
 
 impl Row {
-    /// The number at a place; NaN where the step has none.
+    /// Returns the value at this index, or NaN if the step has none.
     pub(crate) fn value(&self, place: usize) -> f64 {
         self.values.get(place).copied().unwrap_or(f64::NAN)
     }
 }
 
-/// All steps of a job that count, in their order.
+/// The metrics of all valid steps of a job, in step order.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Steps {
     pub(crate) job: String,
@@ -49,7 +49,7 @@ impl Steps {
         }
     }
 
-    /// The steps of a job.
+    /// Loads the steps of a job.
     pub(crate) async fn of(
         job: &str,
         at: &ReadArguments,
@@ -70,9 +70,9 @@ impl Steps {
                     }
                 }
                 (Ok(None), _) => return Ok(steps),
-                // The cluster is another one, or is gone.
+                // The cluster does not have this job, or has exited.
                 (Err(_), Some(path)) => {
-                    eprint_line(&format!("{job}: a run of `muster train` on this machine"));
+                    eprint_line(&format!("{job}: using the local run of `muster train`"));
                     return Self::read(job, path);
                 }
                 (Err(error), None) => return Err(error.into()),
@@ -82,10 +82,10 @@ impl Steps {
 
     fn read(job: &str, path: &Path) -> Result<Self, Failure> {
         let unreadable =
-            |error| Failure::failed(format!("{}: cannot be read: {error}", path.display()));
+            |error| Failure::failed(format!("cannot read {}: {error}", path.display()));
         let mut steps = Self::new(job);
         for line in BufReader::new(File::open(path).map_err(unreadable)?).lines() {
-            // A line that a kill cut short is left out.
+            // Skip lines that were truncated by a kill.
             if let Ok(event) = serde_json::from_str(&line.map_err(unreadable)?) {
                 steps.take(&event);
             }
@@ -97,7 +97,7 @@ impl Steps {
         self.names.iter().position(|known| known == name)
     }
 
-    /// The steps that have this number, with it.
+    /// Returns the `(step, value)` points of a metric.
     pub(crate) fn curve(&self, name: &str) -> Vec<(f64, f64)> {
         let place = self.place(name);
         let points = self.rows.iter().filter_map(|row| {
@@ -129,7 +129,7 @@ impl Steps {
             What::Submitted { from_step, .. } | What::Generation { from_step, .. }
                 if event.history > self.history =>
             {
-                // What the history before has above is void.
+                // A new history voids all steps after the one from which it resumes.
                 self.history = event.history;
                 self.rows.retain(|row| row.step <= *from_step);
             }
@@ -188,9 +188,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn steps_that_became_void_are_left_out() {
+    fn rolled_back_steps_are_excluded() {
         let mut steps = Steps::new("a");
-        let mut tell = |history: u64, what: String| {
+        let mut feed = |history: u64, what: String| {
             let event = format!(r#"{{"time":1.5,"job":"a","history":{history},{what}}}"#);
             steps.take(&serde_json::from_str(&event).unwrap());
         };
@@ -198,13 +198,13 @@ mod tests {
             format!(r#""event":"evaluated","step":{step},"metrics":{{"loss":0.{step}}}"#)
         };
         let from = |step: u64| format!(r#""event":"submitted","from_step":{step}"#);
-        tell(1, from(0));
+        feed(1, from(0));
         for step in 1..=3 {
-            tell(1, evaluated(step));
+            feed(1, evaluated(step));
         }
-        tell(2, from(1));
-        tell(1, evaluated(4));
-        tell(2, evaluated(2));
+        feed(2, from(1));
+        feed(1, evaluated(4));
+        feed(2, evaluated(2));
         assert_eq!(steps.curve("held_out_loss"), [(1.0, 0.1), (2.0, 0.2)]);
         assert_eq!(steps.curve("loss"), []);
     }

@@ -1,4 +1,5 @@
-//! The commands that use a trained model, and how they find it. `muster export` is here, the others have a file each.
+//! Commands that use a trained model, and the options that select the model. Also contains
+//! `muster export`.
 
 mod evaluate;
 mod predict;
@@ -21,16 +22,16 @@ use crate::jobfile;
 use crate::places::Places;
 use crate::render::output::{eprint_line, plain, print_lines};
 
-/// The options that say which model is meant.
+/// The options that select a model.
 #[derive(Debug, Args)]
 struct ModelArguments {
-    /// A job by its name or its file, an exported file, or a folder with checkpoints
+    /// A job name, a job file, an exported model, or a checkpoint directory
     #[arg(value_name = "JOB|FILE")]
     model: PathBuf,
-    /// Use a job's newest parameters, and not its best
+    /// Use the job's latest parameters instead of its best
     #[arg(long)]
     newest: bool,
-    /// How many threads compute [default: one per processor]
+    /// Number of compute threads [default: one per core]
     #[arg(long, value_name = "N", value_parser = at_least_one::<NonZero<u8>>)]
     threads: Option<NonZero<u8>>,
     #[command(flatten)]
@@ -38,7 +39,7 @@ struct ModelArguments {
 }
 
 impl ModelArguments {
-    /// Opens the model, and says which one it is.
+    /// Opens the model and prints a summary of it to stderr.
     fn open(&self) -> Result<Model, Failure> {
         if let Some(threads) = self.threads {
             muster_inference::use_threads(threads.get().into());
@@ -60,19 +61,19 @@ impl ModelArguments {
         )?;
         let card = model.card();
         let best = if card.best.is_some_and(|best| best.step == card.step) {
-            ", its best"
+            " (best)"
         } else {
             ""
         };
         let metrics = card.metrics.map(|score| {
             format!(
-                "; held-out accuracy {:.2} %, loss {:.4}",
+                "; validation accuracy {:.2} %, loss {:.4}",
                 100.0 * score.accuracy,
                 score.loss
             )
         });
         eprint_line(&plain(&format!(
-            "{name}: {} of step {}{best}{}",
+            "{name}: {} at step {}{best}{}",
             card.family,
             card.step,
             metrics.unwrap_or_default()
@@ -81,7 +82,8 @@ impl ModelArguments {
     }
 }
 
-/// The end of a command that writes results: a reader that has had enough, as `head` does, is no failure.
+/// Converts the result of writing output to an outcome. A closed pipe, as with `head`, is not a
+/// failure.
 fn ended(written: Result<(), Error>) -> Outcome {
     match written {
         Err(Error::Output(error)) if error.kind() == ErrorKind::BrokenPipe => {}
@@ -90,7 +92,7 @@ fn ended(written: Result<(), Error>) -> Outcome {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Write a model as one file, which says all that is needed to use it
+/// Export a model as a self-contained safetensors file
 #[derive(Debug, Args)]
 #[command(after_help = "Example: muster export iris iris.safetensors --pytorch")]
 pub(crate) struct Export {
@@ -99,7 +101,7 @@ pub(crate) struct Export {
     /// The file to write
     #[arg(value_name = "OUT.safetensors")]
     out: PathBuf,
-    /// With the names and shapes of PyTorch's modules, for load_state_dict
+    /// Use PyTorch's parameter names and shapes, for load_state_dict
     #[arg(long, alias = "torch")]
     pytorch: bool,
 }
@@ -109,7 +111,7 @@ impl Export {
         let out = plain(&self.out.to_string_lossy());
         if self.out.exists() && !(self.out.is_file() && out.ends_with(".safetensors")) {
             return Err(Failure::bad_input(format!(
-                "{out} is there, and only files that end with .safetensors are replaced; name another one"
+                "{out} exists, and only .safetensors files are overwritten; choose another name"
             )));
         }
         self.model.open()?.export(&self.out, self.pytorch)?;

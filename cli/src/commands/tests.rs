@@ -3,11 +3,11 @@
 use super::*;
 
 #[test]
-fn the_command_line_contradicts_itself_nowhere() {
+fn clap_definition_is_consistent() {
     Arguments::command().debug_assert();
 }
 
-/// The command that a command line stands for, or the exit code of its refusal.
+/// Parses a command line, or returns the exit code with which it is rejected.
 fn parse(line: &str) -> Result<Command, i32> {
     let words = std::iter::once("muster").chain(line.split_whitespace());
     Arguments::try_parse_from(words)
@@ -16,7 +16,7 @@ fn parse(line: &str) -> Result<Command, i32> {
 }
 
 #[test]
-fn every_command_of_the_help_is_understood() {
+fn valid_command_lines_parse() {
     for line in [
         "train job.toml",
         "train job.toml --workers 2 --set a.b=1 --set c=d --fresh --state s --threads 1 --json",
@@ -64,7 +64,7 @@ fn every_command_of_the_help_is_understood() {
 }
 
 #[test]
-fn a_command_line_that_makes_no_sense_is_bad_input() {
+fn invalid_command_lines_exit_with_code_2() {
     for line in [
         "",
         "tarin job.toml",
@@ -106,15 +106,15 @@ fn a_command_line_that_makes_no_sense_is_bad_input() {
 }
 
 #[test]
-fn coordinators_are_told_apart_at_commas() {
+fn coordinator_addresses_are_split_at_commas() {
     let Ok(Command::Worker(worker)) = parse("worker --join a:1,b:2 --join c:3") else {
-        panic!("a worker");
+        panic!("expected the worker command");
     };
     assert_eq!(worker.join, ["a:1", "b:2", "c:3"]);
 }
 
 #[test]
-fn ranks_are_not_for_people() {
+fn internal_commands_are_hidden() {
     let help = Arguments::command().render_help().to_string();
     assert!(
         !help.contains("  rank") && help.contains("  train"),

@@ -1,11 +1,12 @@
-//! `muster train`: a cluster on this machine for one job. Starts a coordinator and workers as
-//! children, submits the job, reports its events, and leaves no process behind.
+//! `muster train`, and the other commands that set up and run training. `muster train` runs one job
+//! on a temporary local cluster: it starts a coordinator and workers as child processes, submits
+//! the job, reports its events, and stops every process at the end.
 
 pub(crate) mod data;
 pub(crate) mod init;
+mod local_sweep;
 pub(crate) mod plan;
 pub(crate) mod run;
-mod several;
 pub(crate) mod sweep;
 
 use std::path::Path;
@@ -20,39 +21,37 @@ use crate::jobfile::{JobArguments, prepare_local};
 use crate::local::allocation::{RankOptions, allocate};
 use crate::local::local_job::{LocalJob, LocalOptions};
 use crate::local::memory_limit::limit_by_memory;
-use crate::local::tasks::{Meeting, over_all_tasks};
+use crate::local::tasks::{Rendezvous, over_all_tasks};
 use crate::startup::raise_open_files;
 
-/// Train a job on this machine
+/// Train or fine-tune a model on this machine, or run a hyperparameter sweep
 #[derive(Debug, Args)]
-#[command(after_help = "\
-Examples: muster train examples/digits/job.toml
-          muster train examples/digits/job.toml --workers 2 --set train.seed=7 --fresh
-          muster train iris.toml --set optimizer.learning_rate=0.001,0.01,0.1
-
-Several values are as many runs, side by side, and a table of them with the best one first.
-
-Ctrl-C ends the run at the next step, behind a checkpoint; the same command goes on from there. \
-A second Ctrl-C ends it at once. SIGTERM, SIGHUP, SIGUSR1 and SIGUSR2 do what Ctrl-C does, whether one \
-process of the run gets them or all.
-
-Exit code: 0 completed, 1 failed, 2 the input is wrong, 130 interrupted.")]
+#[command(
+    after_help = "Examples: muster train examples/digits/job.toml\n          muster train \
+     examples/digits/job.toml --workers 2 --set train.seed=7 --fresh\n          muster train \
+     iris.toml --set optimizer.learning_rate=0.001,0.01,0.1\n\nA --set with several values runs \
+     a hyperparameter sweep: one run per value, in parallel, followed by a table with the best \
+     run first. For fine-tuning, set model.from to a trained job or model file.\n\nCtrl-C saves \
+     a checkpoint at the next step and stops. Run the same command to resume. A second Ctrl-C \
+     stops immediately. SIGTERM, SIGHUP, SIGUSR1 and SIGUSR2 act like Ctrl-C, whether they are \
+     sent to one process of the run or to all.\n\nExit code: 0 completed, 1 failed, 2 invalid \
+     input, 130 interrupted."
+)]
 pub(crate) struct Train {
     #[command(flatten)]
     job: JobArguments,
-    /// How many ranks, each on a worker of its own, beside spares; while some are lost the job goes
-    /// on with as few as its workers.min [default: one per processor, or per GPU where the job runs
-    /// on those, within the job's range]
+    /// Number of ranks (training processes), not counting spares. After a failure the job continues
+    /// with as few as workers.min [default: one per core, or per GPU for a GPU job, within the
+    /// job's range]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     workers: Option<u32>,
-    /// How many ranks one GPU has, where the job runs on GPUs: for tests, since ranks that share a GPU
-    /// are no faster than one
+    /// Ranks per GPU in a GPU job. For tests: ranks that share a GPU are no faster than one rank
     #[arg(long, value_name = "N", default_value = "1", value_parser = at_least_one::<std::num::NonZero<u32>>)]
     ranks_per_gpu: std::num::NonZero<u32>,
-    /// How many coordinators: 3 go on without any one of them [default: as many as before, or 1]
+    /// Number of coordinators; 3 tolerate one failure [default: as in the last run, or 1]
     #[arg(long, value_name = "N", value_parser = one_three_or_five)]
     coordinators: Option<u32>,
-    /// How many threads each computes with [default: its share of the processors]
+    /// Compute threads per rank [default: an equal share of the cores]
     #[arg(long, value_name = "N", value_parser = at_least_one::<std::num::NonZero<usize>>)]
     threads: Option<std::num::NonZero<usize>>,
     #[command(flatten)]
@@ -67,21 +66,21 @@ impl Train {
             self.here.state().map(Path::to_owned),
             self.here.hosts().to_vec(),
         );
-        over_all_tasks(state.as_deref(), &hosts, async |meeting| {
-            self.run_here(meeting).await
+        over_all_tasks(state.as_deref(), &hosts, async |rendezvous| {
+            self.run_here(rendezvous).await
         })
         .await
     }
 
-    async fn run_here(self, meeting: Option<&Meeting>) -> Outcome {
-        let processors = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
-        let num_processors = u32::try_from(processors).unwrap_or(u32::MAX);
+    async fn run_here(self, rendezvous: Option<&Rendezvous>) -> Outcome {
+        let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
+        let num_cores = u32::try_from(cores).unwrap_or(u32::MAX);
         if sweep::is_sweep(&self.job) {
-            return match meeting {
-                None => self.run_several(num_processors).await,
+            return match rendezvous {
+                None => self.run_sweep(num_cores).await,
                 Some(_) => Err(Failure::bad_input(
-                    "--set has several values, whose runs stay on one machine; start one task, \
-                         or give them to `muster submit`",
+                    "--set has several values, but a sweep runs on a single machine; start \
+                     one task, or use `muster submit`",
                 )),
             };
         }
@@ -93,9 +92,9 @@ impl Train {
             let options = RankOptions {
                 ranks: self.workers,
                 per_gpu: self.ranks_per_gpu,
-                machines: meeting.map_or(1, |meeting| meeting.num_tasks),
+                machines: rendezvous.map_or(1, |rendezvous| rendezvous.num_tasks),
             };
-            let found = allocate(workers, options, num_processors, Inventory::of_this_machine);
+            let found = allocate(workers, options, num_cores, Inventory::of_this_machine);
             let found = allocation.insert(found.map_err(refused)?);
             Ok(Some(found.ranks))
         })?;
@@ -103,11 +102,12 @@ impl Train {
             allocation.map_or_else(Default::default, |found| (found.gpus, found.remark));
         let all = prepared.job.spec.workers.max + prepared.job.spec.workers.spares;
         let (workers, memory_remark) = match gpus.len() {
-            // A number that was given is taken as it is, whatever memory there is.
+            // An explicit --workers is used as given, regardless of memory.
             0 if self.workers.is_some() => (all, None),
-            // What a program needs nobody knows.
+            // The memory needs of a program are unknown.
             0 if prepared.job.is_program() => (all, None),
-            // Fewer ranks of a divided model need more each; they say so themselves where it does not fit.
+            // With a partitioned model, fewer ranks need more memory each. The ranks report it if
+            // the model does not fit.
             0 if prepared.job.spec.workers.partition.is_divided() => (all, None),
             0 => limit_by_memory(&prepared.job.spec, all, &Memory::of_this_process()),
             number => (u32::try_from(number).unwrap_or(u32::MAX), None),
@@ -115,7 +115,7 @@ impl Train {
         if memory_remark.is_some() {
             prepared.job.limit_processes(workers)?;
         }
-        let workers = meeting.map_or(workers, |meeting| meeting.share(workers));
+        let workers = rendezvous.map_or(workers, |rendezvous| rendezvous.share(workers));
         let ranks = workers.min(prepared.job.spec.workers.max);
         let job = LocalJob {
             prepared,
@@ -126,11 +126,11 @@ impl Train {
             shares_gpus: self.ranks_per_gpu.get() > 1,
             threads: self
                 .threads
-                .map_or((processors / ranks as usize).max(1), std::num::NonZero::get),
+                .map_or((cores / ranks as usize).max(1), std::num::NonZero::get),
             coordinators: self.coordinators,
             shown_ranks: Vec::new(),
             warnings: remark.into_iter().chain(memory_remark).collect(),
-            meeting,
+            rendezvous,
         };
         job.run().await
     }

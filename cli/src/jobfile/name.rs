@@ -1,5 +1,5 @@
-//! The name of a job whose file gives none: that of the file's folder, unless another file's job
-//! has it already.
+//! Default job names. An unnamed job is named after its file's directory, unless a job from another
+//! file already has that name.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 /// The file in a job's state folder that holds the path of the job file it was last run from.
 const RECORD: &str = "job-file";
 
-/// The name for the job of a file. Where another file's job has the name of the folder, that file
-/// comes with it.
+/// Returns the default name for a job file, and the other job file that holds the directory's name,
+/// if any.
 pub(super) fn of_file(file: &Path, runs: &Path) -> (String, Option<PathBuf>) {
     let text =
         |part: Option<&std::ffi::OsStr>| part.unwrap_or_default().to_string_lossy().into_owned();
@@ -18,8 +18,8 @@ pub(super) fn of_file(file: &Path, runs: &Path) -> (String, Option<PathBuf>) {
     unclaimed(first, &second, file, runs)
 }
 
-/// The first of these names that no other file's job has, or else a number behind the second one. Where that is not
-/// the first name, the file that has it comes along.
+/// Returns the first name that no other job file has claimed: `first`, `second`, or `second` with a
+/// numeric suffix. Also returns the file that holds `first`, if any.
 pub(crate) fn unclaimed(
     first: String,
     second: &str,
@@ -35,8 +35,8 @@ pub(crate) fn unclaimed(
     (name.unwrap_or(first), Some(other))
 }
 
-/// The other job file that a state folder belongs to, if there is one. A file that is not there any
-/// more was moved or removed, and leaves its folder to the next job of that name.
+/// Returns the job file that owns a state directory, if it is not `file`. A job file that was moved
+/// or deleted gives up its claim.
 fn owner(state: &Path, file: &Path) -> Option<PathBuf> {
     let record = fs::read(state.join(RECORD)).ok()?;
     let path = PathBuf::from(String::from_utf8(record).ok()?);
@@ -44,9 +44,9 @@ fn owner(state: &Path, file: &Path) -> Option<PathBuf> {
     is_other.then_some(path)
 }
 
-/// Claims a state folder for the job of a file.
+/// Claims a state directory for a job file.
 pub(super) fn record(state: &Path, file: &Path) {
-    // Where the folder cannot be written, the run that begins now says so itself.
+    // If the directory is not writable, the run that is starting reports the error.
     let _ = fs::write(state.join(RECORD), file.display().to_string());
 }
 
@@ -55,7 +55,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_second_file_of_a_folder_gets_a_name_of_its_own() {
+    fn second_file_in_a_directory_gets_a_different_name() {
         let folder = tempfile::tempdir().unwrap();
         let runs = folder.path().join("train");
         let two = folder.path().join("two");
@@ -74,13 +74,13 @@ mod tests {
         assert_eq!(run(&b), ("two-b".to_owned(), Some(a.clone())));
         assert_eq!(run(&b), ("two-b".to_owned(), Some(a.clone())));
         assert_eq!(run(&a), ("two".to_owned(), None));
-        // A folder of the same name elsewhere.
+        // A directory with the same name in another location.
         let there = folder.path().join("there/two");
         fs::create_dir_all(&there).unwrap();
         let other_b = there.join("b.toml");
         fs::write(&other_b, "").unwrap();
         assert_eq!(run(&other_b), ("two-b-2".to_owned(), Some(a.clone())));
-        // A project that was moved keeps its job.
+        // A project that was moved keeps its job name.
         fs::remove_file(&a).unwrap();
         assert_eq!(run(&there.join("b.toml")).0, "two");
     }

@@ -1,6 +1,6 @@
-//! How many ranks a run on this machine has, and which GPUs they get: one worker for each rank, so
-//! that every rank can die alone. Decides from the inventory that it is given; does not look at the
-//! machine itself.
+//! Chooses the number of ranks of a local run and assigns their GPUs. Each rank gets its own
+//! worker, so that ranks fail independently. The decision uses only the inventory passed in and
+//! performs no IO.
 
 use std::num::NonZero;
 
@@ -8,32 +8,33 @@ use muster_cluster::device::DeviceSpec;
 use muster_cluster::job::spec::WorkersSpec;
 use muster_worker::devices::Inventory;
 
-/// How many ranks a run has, and the GPUs of its workers.
+/// The number of ranks of a run, and the GPUs of its workers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Allocation {
-    /// How many ranks the run has, beside spares.
+    /// The number of ranks, not counting spares.
     pub(crate) ranks: u32,
-    /// The index of the GPU of each worker; empty where ranks compute on processors.
+    /// The GPU index of each worker, or empty if the ranks run on the CPU.
     pub(crate) gpus: Vec<u32>,
     /// A warning for the user, in one sentence.
     pub(crate) remark: Option<String>,
 }
 
-/// The options of the command line about ranks.
+/// The command-line options that affect the number of ranks.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct RankOptions {
-    /// How many ranks the run is to have; `None` where the job and the machine decide.
+    /// The requested number of ranks, or `None` to derive it from the job and the machine.
     pub(crate) ranks: Option<u32>,
-    /// How many ranks share one GPU.
+    /// The number of ranks that share one GPU.
     pub(crate) per_gpu: NonZero<u32>,
-    /// How many machines like this one take part; each of several has one rank where it computes on processors.
+    /// The number of identical machines in the run. With several, a CPU job gets one rank per
+    /// machine.
     pub(crate) machines: u32,
 }
 
-/// Divides this machine for a job whose file asks for `workers`.
+/// Allocates this machine's devices to a job with these `[workers]` settings.
 ///
 /// # Errors
-/// Where the job needs GPUs that are not here; the text says why, and what to write instead.
+/// Returns an error, with a suggested fix, if the job needs GPUs that this machine does not have.
 pub(crate) fn allocate(
     workers: &WorkersSpec,
     RankOptions {
@@ -41,18 +42,18 @@ pub(crate) fn allocate(
         per_gpu,
         machines,
     }: RankOptions,
-    processors: u32,
+    cores: u32,
     look: impl FnOnce() -> Inventory,
 ) -> Result<Allocation, String> {
     let within = |number: u32| number.clamp(workers.min, workers.max.max(workers.min));
-    let on_processors = |remark| Allocation {
-        ranks: asked.unwrap_or(within(if machines > 1 { machines } else { processors })),
+    let on_cpu = |remark| Allocation {
+        ranks: asked.unwrap_or(within(if machines > 1 { machines } else { cores })),
         gpus: Vec::new(),
         remark,
     };
     let device = workers.device;
     if device.is_cpu() {
-        return Ok(on_processors(None));
+        return Ok(on_cpu(None));
     }
     let inventory = look();
     let number = u32::try_from(inventory.usable().len()).unwrap_or(u32::MAX);
@@ -63,30 +64,31 @@ pub(crate) fn allocate(
     let min = asked.map_or(workers.min, |asked| workers.min.min(asked));
     let why_none = inventory.why_none.as_deref();
     match device {
-        DeviceSpec::Cpu => Ok(on_processors(None)),
+        DeviceSpec::Cpu => Ok(on_cpu(None)),
         DeviceSpec::Auto if places < min.max(1) => {
             let why = match why_none {
                 Some(why) => why.to_owned(),
-                None => format!("this machine has {}, and {min} are needed", gpus(number)),
+                None => format!("this machine has {}, but {min} are needed", gpus(number)),
             };
-            Ok(on_processors(Some(format!("trains on processors: {why}"))))
+            Ok(on_cpu(Some(format!("training on the CPU: {why}"))))
         }
         DeviceSpec::Cuda(only) if why_none.is_some() => Err(format!(
-            "workers.device is \"{}\", and {}; write workers.device = \"cpu\" to train on processors, or \
-             \"auto\" to take whatever is there",
+            "workers.device is \"{}\", but {}; set workers.device = \"cpu\" to train on the \
+             CPU, or \"auto\" to use whatever is available",
             DeviceSpec::Cuda(only),
             why_none.unwrap_or_default()
         )),
         DeviceSpec::Cuda(Some(index)) if index >= number => Err(format!(
-            "workers.device is \"{device}\", and this machine has {}, counted from 0",
+            "workers.device is \"{device}\", but this machine has {}, numbered from 0",
             gpus(number)
         )),
         DeviceSpec::Cuda(Some(index)) => {
             let ranks = asked.unwrap_or(min);
             if ranks > 1 {
                 return Err(format!(
-                    "workers.device is \"{device}\", one GPU of each machine, and {ranks} ranks are to \
-                     run on this one; write workers.device = \"cuda\", or run one rank"
+                    "workers.device is \"{device}\", which selects one GPU per machine, but \
+                     {ranks} ranks were requested on this one; set workers.device = \
+                     \"cuda\", or run one rank"
                 ));
             }
             Ok(Allocation {
@@ -99,12 +101,12 @@ pub(crate) fn allocate(
             let ranks = asked.unwrap_or(within(places));
             if ranks > places {
                 let each = match per_gpu.get() {
-                    1 => "each on one of its own".to_owned(),
-                    per_gpu => format!("{per_gpu} on each"),
+                    1 => "one per GPU".to_owned(),
+                    per_gpu => format!("{per_gpu} per GPU"),
                 };
                 return Err(format!(
-                    "{ranks} ranks are to run on GPUs, {each}, and this machine has {}; run fewer with \
-                     --workers, or lower workers.min",
+                    "{ranks} GPU ranks were requested, {each}, but this machine has {}; run \
+                     fewer with --workers, or lower workers.min",
                     gpus(number)
                 ));
             }
@@ -118,11 +120,11 @@ pub(crate) fn allocate(
     }
 }
 
-/// A number of GPUs, as messages say it.
+/// Formats a GPU count for messages.
 fn gpus(number: u32) -> String {
     match number {
-        1 => "1 GPU that may be used".to_owned(),
-        number => format!("{number} GPUs that may be used"),
+        1 => "1 usable GPU".to_owned(),
+        number => format!("{number} usable GPUs"),
     }
 }
 
@@ -154,7 +156,7 @@ mod tests {
         }
     }
 
-    /// The ranks and the GPUs of a run, or the refusal, on a machine of eight processors.
+    /// Returns the rank count and GPUs of a run, or the error, on an eight-core machine.
     fn of(job: &WorkersSpec, asked: Option<u32>, number: usize) -> Result<(u32, Vec<u32>), String> {
         let allocation = allocate(job, ranks(asked), 8, || machine(number))?;
         Ok((allocation.ranks, allocation.gpus))
@@ -169,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn several_ranks_may_have_one_gpu() {
+    fn ranks_can_share_a_gpu() {
         let shared = |job: &WorkersSpec, ranks, per_gpu, number| {
             let per_gpu = NonZero::new(per_gpu).unwrap();
             let options = RankOptions {
@@ -189,20 +191,20 @@ mod tests {
         );
         let refused = shared(&cuda, Some(3), 2, 1).unwrap_err();
         assert!(
-            refused.contains("3 ranks are to run on GPUs, 2 on each"),
+            refused.contains("3 GPU ranks were requested, 2 per GPU"),
             "{refused}"
         );
     }
 
     #[test]
-    fn a_job_for_processors_looks_for_no_gpu() {
-        let look = || panic!("nobody asked for GPUs");
+    fn cpu_job_does_not_probe_gpus() {
+        let look = || panic!("a CPU job must not probe GPUs");
         let allocation = allocate(&job("cpu", 1, 4, 0), ranks(None), 8, look).unwrap();
         assert_eq!((allocation.ranks, allocation.gpus), (4, Vec::new()));
     }
 
     #[test]
-    fn a_job_for_gpus_gets_one_a_rank_and_those_left_for_spares() {
+    fn gpu_job_gets_one_gpu_per_rank_and_the_rest_for_spares() {
         let cuda = job("cuda", 1, 8, 2);
         assert_eq!(of(&cuda, None, 4), Ok((4, vec![0, 1, 2, 3])));
         assert_eq!(of(&cuda, Some(2), 4), Ok((2, vec![0, 1, 2, 3])));
@@ -210,17 +212,20 @@ mod tests {
         assert_eq!(of(&cuda, Some(1), 8), Ok((1, vec![0, 1, 2])));
         assert_eq!(of(&job("cuda", 1, 2, 0), None, 4), Ok((2, vec![0, 1])));
         let refused = of(&cuda, Some(5), 4).unwrap_err();
-        assert!(refused.contains("this machine has 4 GPUs"), "{refused}");
+        assert!(
+            refused.contains("this machine has 4 usable GPUs"),
+            "{refused}"
+        );
         let refused = of(&job("cuda", 2, 8, 0), None, 1).unwrap_err();
         assert!(
-            refused.contains("2 ranks") && refused.contains("1 GPU that"),
+            refused.contains("2 GPU ranks") && refused.contains("has 1 usable GPU;"),
             "{refused}"
         );
         assert_eq!(of(&job("cuda", 2, 8, 0), Some(1), 1), Ok((1, vec![0])));
     }
 
     #[test]
-    fn a_job_for_gpus_is_refused_where_there_is_none_with_the_reason() {
+    fn gpu_job_without_gpus_is_rejected_with_the_reason() {
         for device in ["cuda", "cuda:0"] {
             let refused = of(&job(device, 1, 8, 0), None, 0).unwrap_err();
             assert!(refused.contains("has no NVIDIA driver"), "{refused}");
@@ -229,30 +234,30 @@ mod tests {
     }
 
     #[test]
-    fn a_job_for_one_index_has_one_rank_on_a_machine() {
+    fn job_pinned_to_a_gpu_index_gets_one_rank_per_machine() {
         let second = job("cuda:1", 1, 8, 3);
         assert_eq!(of(&second, None, 4), Ok((1, vec![1])));
         let refused = of(&second, None, 1).unwrap_err();
-        assert!(refused.contains("counted from 0"), "{refused}");
+        assert!(refused.contains("numbered from 0"), "{refused}");
         let refused = of(&second, Some(2), 4).unwrap_err();
-        assert!(refused.contains("one GPU of each machine"), "{refused}");
+        assert!(refused.contains("one GPU per machine"), "{refused}");
         assert!(of(&job("cuda:1", 2, 8, 0), None, 4).is_err());
     }
 
     #[test]
-    fn auto_takes_what_is_there_and_says_why_it_is_not_gpus() {
+    fn auto_prefers_gpus_and_explains_a_cpu_fallback() {
         let auto = job("auto", 2, 8, 0);
         assert_eq!(of(&auto, None, 2), Ok((2, vec![0, 1])));
         assert_eq!(of(&auto, None, 1), Ok((8, Vec::new())));
         let allocation = allocate(&auto, ranks(None), 8, || machine(0)).unwrap();
         assert_eq!(
             allocation.remark.as_deref(),
-            Some("trains on processors: this machine has no NVIDIA driver")
+            Some("training on the CPU: this machine has no NVIDIA driver")
         );
         let allocation = allocate(&auto, ranks(None), 8, || machine(1)).unwrap();
         let remark = allocation.remark.unwrap();
         assert!(
-            remark.contains("1 GPU that may be used, and 2 are needed"),
+            remark.contains("1 usable GPU, but 2 are needed"),
             "{remark}"
         );
     }

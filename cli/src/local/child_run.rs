@@ -1,4 +1,4 @@
-//! `muster train` or `muster run` as a child of this process, with which it ends.
+//! Runs `muster train` or `muster run` as a child process that exits with its parent.
 
 use std::os::unix::process::CommandExt as _;
 use std::process::{Command, Stdio};
@@ -8,13 +8,13 @@ use rustix::process::{Pid, Signal, kill_process};
 use tokio::io::{AsyncBufReadExt as _, AsyncRead, BufReader};
 
 use crate::failure::Failure;
-use crate::render::run_table::Listed;
+use crate::render::run_table::RunSummary;
 
-/// A run that was started.
+/// A running child command.
 pub(crate) struct ChildRun(tokio::process::Child);
 
 impl ChildRun {
-    /// The beginning of its command line.
+    /// Returns the base command line for this subcommand.
     pub(crate) fn command(name: &str) -> Result<Command, Failure> {
         let mut command = Command::new(std::env::current_exe()?);
         command.args([name, "--json", "--tree"]);
@@ -22,7 +22,7 @@ impl ChildRun {
     }
 
     pub(crate) fn start(mut command: Command) -> Result<Self, Failure> {
-        // Ctrl-C is for this process to pass on.
+        // Use a separate process group: this process receives Ctrl-C and forwards it.
         command
             .process_group(0)
             .stdin(Stdio::piped())
@@ -31,26 +31,26 @@ impl ChildRun {
         Ok(Self(tokio::process::Command::from(command).spawn()?))
     }
 
-    /// How it ends; behind a checkpoint, once `stop` is ready.
-    pub(crate) async fn end(mut self, stop: impl Future<Output = ()>) -> Listed {
+    /// Waits for the run's result. When `stop` completes, asks the run to checkpoint and exit.
+    pub(crate) async fn end(mut self, stop: impl Future<Output = ()>) -> RunSummary {
         let (_tree, stdout, stderr) = (
             self.0.stdin.take(),
             self.0.stdout.take(),
             self.0.stderr.take(),
         );
-        let mut told = std::pin::pin!(async {
+        let mut output = std::pin::pin!(async {
             tokio::join!(
                 last_line(stdout, r#""event":"finished""#),
                 last_line(stderr, "error: ")
             )
         });
         let ((event, error), state) = tokio::select! {
-            told = &mut told => (told, "failed"),
+            output = &mut output => (output, "failed"),
             () = stop => {
                 if let Some(pid) = self.0.id().and_then(|id| Pid::from_raw(id.cast_signed())) {
                     let _ = kill_process(pid, Signal::TERM);
                 }
-                (told.await, "interrupted")
+                (output.await, "interrupted")
             }
         };
         let status = self
@@ -68,23 +68,23 @@ impl ChildRun {
                 metrics,
                 reason,
                 ..
-            }) => Listed {
+            }) => RunSummary {
                 state,
                 reason,
                 step,
                 metrics,
-                ..Listed::default()
+                ..RunSummary::default()
             },
-            _ => Listed {
+            _ => RunSummary {
                 state: state.to_owned(),
                 reason: error.map_or(status, |line| line.replacen("error: ", "", 1)),
-                ..Listed::default()
+                ..RunSummary::default()
             },
         }
     }
 }
 
-/// Reads a pipe to its end.
+/// Reads a pipe to its end and returns the last line that contains `with`.
 async fn last_line(pipe: Option<impl AsyncRead + Unpin>, with: &str) -> Option<String> {
     let (mut lines, mut last) = (BufReader::new(pipe?).lines(), None);
     while let Ok(Some(line)) = lines.next_line().await {

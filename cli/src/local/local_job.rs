@@ -1,5 +1,5 @@
-//! A job that was checked, and is to run on this machine: its folder and its lock, the run before, and the end of all
-//! children. What happens from the first child to the job's end is in [`super::run`].
+//! Setup and teardown of a validated job on this machine: its directory and lock, the previous run,
+//! and shutting down the child processes. [`super::run`] drives the job in between.
 
 use std::path::{Path, PathBuf};
 
@@ -13,36 +13,36 @@ use super::run::Run;
 use crate::arguments::state_folder;
 use crate::failure::{Failure, Outcome};
 use crate::jobfile::JobRequest;
-use crate::local::tasks::Meeting;
+use crate::local::tasks::Rendezvous;
 use crate::local::{END_TIMEOUT, Signals, Supervisor, lock, num_before};
 use crate::render::output::eprint_line;
 use crate::render::report::{EventFormatter, OutputFormat, Reporter};
 
-/// What every command takes that runs a job on this machine.
+/// The options shared by all commands that run a job on this machine.
 #[derive(Debug, Args)]
 pub(crate) struct LocalOptions {
-    /// A rank from which nothing comes for so long is missed, and the others go on without it: for
-    /// machines on which processes stand still for long
+    /// Heartbeat timeout after which the other ranks continue without a silent rank; raise it on
+    /// machines where processes stall for long periods
     #[arg(long, value_name = "MS", default_value_t = Timeouts::default().detect_ms, value_parser = clap::value_parser!(u64).range(200..=20_000))]
     detect_ms: u64,
-    /// Where jobs keep their state and, unless the job says otherwise, their checkpoints
-    /// [default: muster in the XDG state folder]
+    /// Directory for job state and, by default, checkpoints [default: muster in the XDG state
+    /// directory]
     #[arg(long, value_name = "FOLDER", env = "MUSTER_STATE")]
     state: Option<PathBuf>,
-    /// Other machines that take part, as ssh calls them: each gets its share of the ranks. They share
-    /// the state folder, the data and the program, and muster is at the same path
+    /// Additional machines, as ssh host names, over which the ranks are spread. They must share the
+    /// state directory, the data and the program, and have muster at the same path
     #[arg(long, value_name = "HOST", value_delimiter = ',')]
     hosts: Vec<String>,
-    /// Print every event as one line of JSON, and nothing else
+    /// Print only events, one JSON object per line
     #[arg(long)]
     json: bool,
-    /// End when standard input does; for runs that another command has started
+    /// Exit when standard input is closed (for runs started by another command)
     #[arg(long, hide = true)]
     tree: bool,
 }
 
 impl LocalOptions {
-    /// The folder that `--state` or the environment names.
+    /// Returns the directory given by `--state` or the environment.
     pub(crate) fn state(&self) -> Option<&Path> {
         self.state.as_deref()
     }
@@ -51,52 +51,53 @@ impl LocalOptions {
         self.json
     }
 
-    /// Gives them to another run on this machine.
-    pub(crate) fn pass_on(&self, command: &mut std::process::Command) {
+    /// Forwards these options to a child run.
+    pub(crate) fn forward_to(&self, command: &mut std::process::Command) {
         command.arg(format!("--detect-ms={}", self.detect_ms));
         if let Some(state) = &self.state {
             command.arg("--state").arg(state);
         }
     }
 
-    /// Further machines.
+    /// Returns the additional machines.
     pub(crate) fn hosts(&self) -> &[String] {
         &self.hosts
     }
 
-    /// The folder that has a state folder for each job. Programs that keep their state themselves are apart: of their
-    /// runs nothing is kept, and a job of the same name loses no steps by them.
+    /// Returns the parent of all job state directories. Programs that manage their own state use a
+    /// separate one. Their runs are discarded, which must not delete the steps of a job with the
+    /// same name.
     pub(crate) fn runs(&self, has_steps: bool) -> Result<PathBuf, Failure> {
         let folder = state_folder(self.state.as_deref())?;
         Ok(folder.join(if has_steps { "train" } else { "run" }))
     }
 }
 
-/// A job, and how it is to run here.
+/// A job and its local resource allocation.
 pub(crate) struct LocalJob<'a> {
     pub(crate) prepared: JobRequest,
     pub(crate) options: LocalOptions,
-    /// The option that gives the job another name.
+    /// The option that renames the job, for use in messages.
     pub(crate) name_option: &'static str,
-    /// How many processes it has on this machine, spares included; a worker for each.
+    /// The number of local processes, including spares. Each has its own worker.
     pub(crate) workers: u32,
-    /// The GPU of each worker; empty where ranks compute on processors.
+    /// The GPU of each worker, or empty if the ranks run on the CPU.
     pub(crate) gpus: Vec<u32>,
     pub(crate) shares_gpus: bool,
-    /// With how many threads each rank computes.
+    /// The number of compute threads per rank.
     pub(crate) threads: usize,
-    /// How many coordinators; `None`: as many as before, or one.
+    /// The number of coordinators. `None` means as many as in the last run, or one.
     pub(crate) coordinators: Option<u32>,
-    /// Of which ranks of a program the output is shown; empty: of all.
+    /// The ranks whose program output is shown. Empty means all.
     pub(crate) shown_ranks: Vec<u32>,
     /// Warnings for the user, one line each.
     pub(crate) warnings: Vec<String>,
-    /// The other machines of an allocation.
-    pub(crate) meeting: Option<&'a Meeting>,
+    /// The connection to the other machines of a multi-machine run.
+    pub(crate) rendezvous: Option<&'a Rendezvous>,
 }
 
 impl LocalJob<'_> {
-    /// Runs the job to its end, and leaves no process behind.
+    /// Runs the job until it finishes, then stops all child processes.
     pub(crate) async fn run(self) -> Outcome {
         if self.options.tree {
             muster_rank::end_with_the_tree()?;
@@ -108,7 +109,7 @@ impl LocalJob<'_> {
         let checkpoints = prepared.job.spec.checkpoint.folder.clone();
         let checkpoints = checkpoints.unwrap_or_else(|| folder.join("checkpoints"));
         muster_job::check_checkpoint_folder(&checkpoints)?;
-        let otherwise = format!(", or a name of its own with {}", self.name_option);
+        let otherwise = format!(", or another name with {}", self.name_option);
         let _lock = lock(&folder, &otherwise)?;
 
         let mut signals = Signals::new()?;
@@ -119,7 +120,9 @@ impl LocalJob<'_> {
         let (num_coordinators, previous) = self.previous(&folder)?;
         prepared.claim_state_folder(&folder);
         if prepared.is_fresh && previous.is_some() {
-            reporter.say("starts over; the last run is kept until this one has a checkpoint");
+            reporter.print_message(
+                "starting over; the previous run is kept until this one has a checkpoint",
+            );
         }
         let mut supervisor = Supervisor::new(END_TIMEOUT)?;
         let shows_output = prepared.job.is_program() && !self.options.json;
@@ -131,7 +134,7 @@ impl LocalJob<'_> {
             shares_gpus: self.shares_gpus,
             detect_ms: self.options.detect_ms,
             coordinators: self.coordinators.unwrap_or(num_coordinators),
-            meeting: self.meeting,
+            rendezvous: self.rendezvous,
             threads: self.threads,
             reporter,
             output: shows_output
@@ -142,21 +145,23 @@ impl LocalJob<'_> {
             has_stepped: false,
             ends_at_once: false,
         };
-        let outcome = run.until_the_end(&mut supervisor, &mut signals).await;
+        let outcome = run.run_to_completion(&mut supervisor, &mut signals).await;
         if run.ends_at_once {
-            // The second request does not wait: children are killed as this process ends.
+            // After a second stop request, do not wait. The children are killed when this process
+            // exits.
             return outcome;
         }
-        if let Some(meeting) = self.meeting {
-            // Before the coordinators end: what the others' workers have to say counts.
+        if let Some(rendezvous) = self.rendezvous {
+            // Stop remote workers before the coordinators, so that their final reports are
+            // recorded.
             tokio::select! {
-                () = meeting.end(&outcome) => {}
+                () = rendezvous.end(&outcome) => {}
                 () = signals.immediate() => return outcome,
             }
         }
         if let Some(output) = run.output.take() {
             let failure = run.failure();
-            // Behind the end of all workers, every line of their ranks is at the coordinator.
+            // Once all workers have exited, the coordinator has every line of rank output.
             tokio::select! {
                 () = supervisor.end_workers() => output.finish(failure).await,
                 () = signals.immediate() => return outcome,
@@ -170,7 +175,7 @@ impl LocalJob<'_> {
             () = signals.immediate() => return outcome,
         }
         if let Some(removal) = run.removal.take() {
-            // The removal has reported what it could not remove; the next run removes what is left.
+            // The removal logs its own errors, and the next run removes any leftovers.
             tokio::select! {
                 _ = removal => {}
                 () = signals.immediate() => {}
@@ -182,7 +187,7 @@ impl LocalJob<'_> {
         {
             previous.restore()?;
             run.reporter
-                .say("no step was made; the run before is there again");
+                .print_message("no step was completed; restored the previous run");
         }
         outcome
     }
@@ -190,9 +195,9 @@ impl LocalJob<'_> {
     fn reporter(&self) -> Reporter {
         let format = match self.options.json {
             true => OutputFormat::Json,
-            // A program's own lines go between the remarks.
+            // A progress bar would interfere with the program's own output.
             false if self.prepared.job.is_program() => OutputFormat::Lines,
-            false => OutputFormat::for_people(),
+            false => OutputFormat::for_stderr(),
         };
         let data = DataSpec::of(&self.prepared.job.spec.work.table);
         let formatter = match self.prepared.job.spec.restarts {
@@ -202,22 +207,22 @@ impl LocalJob<'_> {
         let has = |key| self.prepared.job.spec.work.table.get(key).is_some();
         Reporter::new(
             format,
-            formatter.sparing(has("train.best") || has("train.patience")),
+            formatter.throttled(has("train.best") || has("train.patience")),
         )
     }
 
-    /// How many coordinators the folder's last run had, and the run that this one replaces.
+    /// Returns the number of coordinators in the last run, and the run that this one replaces.
     fn previous(&self, folder: &Path) -> Result<(u32, Option<PreviousRun>), Failure> {
         if self.prepared.job.spec.restarts.is_some() {
             let number = num_before(folder);
-            // Nothing goes on from it.
+            // A program that manages its own state resumes nothing from here.
             PreviousRun::discard(folder)?;
             return Ok((number, None));
         }
         if self.prepared.is_fresh {
             return Ok((num_before(folder), PreviousRun::set_aside(folder)?));
         }
-        // A run that is restored may have had another number of coordinators.
+        // Restore first: the restored run may have had a different number of coordinators.
         let previous = PreviousRun::still_kept(folder)?;
         Ok((num_before(folder), previous))
     }

@@ -1,5 +1,6 @@
-//! The lock of a job's folder, which keeps two runs of one job apart. The kernel frees the lock
-//! when its process ends, however that ends; the process id in the file is for people only.
+//! The lock on a job's directory, which prevents concurrent runs of one job. The kernel releases
+//! the lock when its process exits for any reason. The process id in the file is only
+//! informational.
 
 use std::fs::{File, OpenOptions};
 use std::io::{Read as _, Write as _};
@@ -10,17 +11,17 @@ use rustix::io::Errno;
 
 use crate::failure::Failure;
 
-/// Makes the folder of a job or a cluster, and keeps other runs out of it while the returned file
-/// is open. `otherwise` ends the refusal: what else to do than to wait or to name another folder.
+/// Creates a job or cluster directory and locks it while the returned file is open. `otherwise` is
+/// appended to the "in use" error as an additional remedy.
 pub(crate) fn lock(folder: &Path, otherwise: &str) -> Result<File, Failure> {
     let unusable = |error: std::io::Error| {
         Failure::bad_input(format!(
-            "{}: {error}; say with --state where to keep state",
+            "{}: {error}; specify a state directory with --state",
             folder.display()
         ))
     };
     std::fs::create_dir_all(folder).map_err(unusable)?;
-    // Not truncated: the process id in it may be that of a run that has the lock.
+    // Do not truncate: the file may hold the process id of the current lock holder.
     let mut options = OpenOptions::new();
     options.read(true).write(true).create(true).truncate(false);
     let mut file = options.open(folder.join("lock")).map_err(unusable)?;
@@ -28,7 +29,8 @@ pub(crate) fn lock(folder: &Path, otherwise: &str) -> Result<File, Failure> {
         Ok(()) => {}
         Err(Errno::WOULDBLOCK) => {
             return Err(Failure::bad_input(format!(
-                "{}: in use by another command{}; wait for it, or give this one a folder of its own with --state{otherwise}",
+                "{}: in use by another command{}; wait for it, or give this command another \
+                 directory with --state{otherwise}",
                 folder.display(),
                 holder(&file)
             )));
@@ -40,18 +42,18 @@ pub(crate) fn lock(folder: &Path, otherwise: &str) -> Result<File, Failure> {
     Ok(file)
 }
 
-/// Whether another run has this folder at present.
+/// Whether another run currently holds the lock on this directory.
 pub(crate) fn is_in_use(folder: &Path) -> bool {
     let file = File::open(folder.join("lock"));
-    // The lock goes with the file, at once.
+    // The probe lock is released immediately, when the file is closed.
     file.is_ok_and(|file| {
         flock(&file, FlockOperation::NonBlockingLockShared) == Err(Errno::WOULDBLOCK)
     })
 }
 
-/// The process that holds the lock, in words; empty when the file does not name it.
+/// Describes the lock holder, or returns an empty string if the file has no process id.
 fn holder(file: &File) -> String {
-    // More than the digits of any process id.
+    // 20 bytes are enough for any process id.
     let mut text = String::new();
     let read = file.take(20).read_to_string(&mut text);
     let pid = read.ok().and_then(|_| text.trim().parse::<u32>().ok());
@@ -63,10 +65,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_second_lock_is_refused_and_names_the_process_that_has_the_first() {
+    fn second_lock_is_rejected_and_names_the_holder() {
         let folder = tempfile::tempdir().unwrap();
         let first = lock(folder.path(), "").unwrap();
-        // Twice: the refused one must not wipe out what the next one reads.
+        // Try twice: a rejected attempt must not erase the process id.
         for _ in 0..2 {
             let refused = lock(folder.path(), "").unwrap_err().text;
             let pid = format!("(pid {})", std::process::id());
@@ -82,7 +84,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lock_file_that_says_nonsense_is_still_a_lock() {
+    fn lock_holds_even_if_the_file_is_garbage() {
         let folder = tempfile::tempdir().unwrap();
         let first = lock(folder.path(), "").unwrap();
         std::fs::write(folder.path().join("lock"), "\u{1F980} no number").unwrap();
@@ -92,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn a_folder_that_cannot_be_made_is_named_with_the_option_that_moves_it() {
+    fn unusable_directory_error_suggests_state_option() {
         let folder = tempfile::tempdir().unwrap();
         let taken = folder.path().join("taken");
         std::fs::write(&taken, "a file").unwrap();

@@ -1,11 +1,11 @@
-//! How many ranks on processors this machine has memory for. A rank that is killed for want of
-//! memory costs more than a rank that is not started.
+//! Limits the number of CPU ranks to the available memory. An out-of-memory kill costs more than
+//! starting fewer ranks.
 
 use muster_cluster::job::JobSpec;
 use muster_worker::memory::Memory;
 
-/// As many of `wanted` ranks as fit into the available memory, but at least the job's minimum and
-/// one; with a warning for the user where not all fit.
+/// Returns how many of the `wanted` ranks fit in the available memory, but at least the job's
+/// minimum and at least one. Also returns a warning if not all of them fit.
 pub(crate) fn limit_by_memory(
     spec: &JobSpec,
     wanted: u32,
@@ -15,14 +15,15 @@ pub(crate) fn limit_by_memory(
     let Some(available) = memory.available_bytes else {
         return (wanted, None);
     };
-    let room = u32::try_from(available / needed.max(1)).unwrap_or(u32::MAX);
+    let capacity = u32::try_from(available / needed.max(1)).unwrap_or(u32::MAX);
     let least = spec.workers.min.clamp(1, wanted.max(1));
-    let number = wanted.min(room).max(least);
+    let number = wanted.min(capacity).max(least);
     let mib = |bytes: u64| format!("{} MiB", bytes >> 20);
-    let remark = (room < wanted).then(|| {
+    let remark = (capacity < wanted).then(|| {
         let ranks = if number == 1 { "rank" } else { "ranks" };
         format!(
-            "memory is short: a rank of this job needs about {}, and {} are free; trains with {number} {ranks}",
+            "low memory: each rank needs about {}, but only {} are free; training with \
+             {number} {ranks}",
             mib(needed),
             mib(available),
         )
@@ -39,7 +40,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_run_has_no_more_ranks_than_there_is_memory_for() {
+    fn rank_count_is_limited_by_memory() {
         let text = include_str!("../../../examples/digits/job.toml");
         let schema = muster_models::schema();
         let draft = JobDraft::parse(schema, text, "job.toml", "digits", &[]).unwrap();
@@ -53,17 +54,17 @@ mod tests {
         assert_eq!(
             limit_by_memory(&spec, 4, &Memory::default()),
             (4, None),
-            "nobody knows"
+            "unknown memory imposes no limit"
         );
         let (number, remark) = limit_by_memory(&spec, 4, &free(2 * each + 1));
         assert_eq!(number, 2);
-        assert!(remark.unwrap().ends_with("trains with 2 ranks"));
+        assert!(remark.unwrap().ends_with("training with 2 ranks"));
         assert_eq!(limit_by_memory(&spec, 4, &free(0)).0, 1);
         spec.workers.min = 3;
         assert_eq!(
             limit_by_memory(&spec, 4, &free(0)).0,
             3,
-            "it does not run with fewer"
+            "workers.min is a lower bound"
         );
     }
 }

@@ -1,5 +1,5 @@
-//! What the ranks of a program print, as it comes: on standard output, behind the number of the rank. Errors are kept,
-//! since they are far above the end of a run that failed.
+//! Streams the output of a program's ranks to stdout, prefixed with the rank number. Tracebacks are
+//! saved and repeated after a failure, because they have usually scrolled out of view by then.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -11,10 +11,10 @@ use tokio::task::JoinHandle;
 
 use crate::render::output::{eprint_line, print_lines};
 
-/// The most lines of an error that are told again.
+/// The maximum number of traceback lines that are repeated.
 const MAX_LINES: usize = 100;
 
-/// How the traceback of a Python program begins.
+/// The first line of a Python traceback.
 const TRACEBACK: &str = "Traceback (most recent call last)";
 
 /// A failed job. Both fields are set if its program caused the failure.
@@ -33,13 +33,13 @@ pub(super) struct Output {
 #[derive(Debug, Default)]
 struct Lines {
     has_many_ranks: bool,
-    /// Only these ranks are shown; empty: all.
+    /// The ranks whose output is shown. Empty means all.
     shown: Vec<u32>,
-    /// The number of the next line.
+    /// The sequence number of the next line.
     next: u64,
-    /// The newest world that had an error.
+    /// The newest generation in which a traceback occurred.
     world: u64,
-    /// The first error of each of its ranks.
+    /// The first traceback of each rank in that generation.
     errors: BTreeMap<u32, Traceback>,
 }
 
@@ -47,7 +47,7 @@ struct Lines {
 struct Traceback {
     lines: Vec<String>,
     /// Whether its last line was seen.
-    is_whole: bool,
+    is_complete: bool,
 }
 
 impl Output {
@@ -63,13 +63,13 @@ impl Output {
         }
     }
 
-    /// Passes over what an earlier run has printed, and prints what comes.
+    /// Skips the output of earlier runs and starts printing new lines.
     pub(super) async fn follow(&mut self, client: &Client, job: &str) {
         if self.follower.is_some() {
             return;
         }
         let mut known = client.logs(request(job, 0, false));
-        // A job that is new has none.
+        // A new job has no log yet.
         while let Ok(Some(line)) = known.next().await {
             lock(&self.lines).next = line.seq + 1;
         }
@@ -89,7 +89,7 @@ impl Output {
         let Some((task, client, job)) = self.follower.take() else {
             return;
         };
-        // It ends at a wait: no line is taken and not printed.
+        // The task is cancelled only at an await point, so no received line is lost.
         task.abort();
         let _ = task.await;
         let mut rest = client.logs(request(&job, lock(&self.lines).next, false));
@@ -104,7 +104,7 @@ impl Output {
             .rank
             .and_then(|rank| lines.errors.get_key_value(&rank));
         if let Some((rank, error)) = named.or_else(|| lines.errors.first_key_value()) {
-            eprint_line(&format!("the error of rank {rank}:"));
+            eprint_line(&format!("traceback of rank {rank}:"));
             error.lines.iter().for_each(|line| eprint_line(line));
         }
     }
@@ -150,12 +150,12 @@ impl Lines {
             self.errors.entry(line.rank).or_default();
         }
         if let Some(error) = self.errors.get_mut(&line.rank)
-            && !error.is_whole
+            && !error.is_complete
             && error.lines.len() < MAX_LINES
         {
             error.lines.push(text.to_owned());
             let is_last = !text.is_empty() && !text.starts_with(' ');
-            error.is_whole = is_last && error.lines.len() > 1;
+            error.is_complete = is_last && error.lines.len() > 1;
         }
     }
 }

@@ -1,5 +1,5 @@
-//! The runs of `muster train` on this machine that are over or were killed: their coordinators do
-//! not run any more, but their events are in the state folder.
+//! Reads local `muster train` runs that have finished or were killed. Their coordinators have
+//! exited, but their events remain in the state directory.
 
 use std::fs::{self, File};
 use std::io::{BufRead as _, BufReader, Read as _, Seek as _, SeekFrom};
@@ -12,10 +12,10 @@ use muster_proto::v1;
 use crate::arguments::state_folder;
 use crate::failure::Failure;
 
-/// How much of the end of an event file is read.
+/// The number of bytes read from the end of an event file.
 const TAIL_BYTES: u64 = 64 << 10;
 
-/// All past runs, with what a list shows of each.
+/// Returns a summary of every past run.
 pub(crate) fn find(state: Option<&Path>) -> Vec<v1::JobView> {
     let folder = state_folder(state).map(|state| state.join("train"));
     folder.map_or_else(|_| Vec::new(), |folder| find_in(&folder))
@@ -33,20 +33,21 @@ fn entries(folder: &Path) -> impl Iterator<Item = PathBuf> {
     entries.map(|entry| entry.path())
 }
 
-/// The refusal of a name that no past run has, where no cluster runs.
+/// Returns the error for an unknown job name when no cluster is running.
 pub(crate) fn unknown(job: &str) -> Failure {
     Failure::bad_input(format!(
-        "no cluster of yours runs on this machine, and no run of `muster train` here is named {job:?}"
+        "no cluster of yours is running on this machine, and no local run of `muster train` \
+         is named {job:?}"
     ))
 }
 
-/// The events of a past run, if there was one of this name.
+/// Returns the event file of the past run with this name, if any.
 pub(crate) fn events_of(job: &str, state: Option<&Path>) -> Option<PathBuf> {
     let folder = state_folder(state).ok()?.join("train").join(job);
     newest_events(&folder, job).map(|(_, path)| path)
 }
 
-/// The folder with the checkpoints of the run that has these events, if it wrote any.
+/// Returns the checkpoint directory recorded in this event file, if the run wrote checkpoints.
 pub(crate) fn checkpoints(events: &Path) -> Option<PathBuf> {
     let folder_in = |line: &str| {
         let event: Event =
@@ -70,7 +71,7 @@ pub(crate) fn checkpoints(events: &Path) -> Option<PathBuf> {
                 .filter_map(|line| folder_in(&line))
                 .last()
         })?;
-    // The state folder may have been moved since.
+    // The state directory may have been moved since the run.
     let own = events
         .ancestors()
         .nth(3)?
@@ -79,7 +80,8 @@ pub(crate) fn checkpoints(events: &Path) -> Option<PathBuf> {
     Some(if written.is_dir() { written } else { own })
 }
 
-/// The events of the coordinator that wrote last, and when it did.
+/// Returns the most recently modified event file among the coordinators, with its modification
+/// time.
 fn newest_events(folder: &Path, job: &str) -> Option<(SystemTime, PathBuf)> {
     let streams = entries(folder).filter_map(|coordinator| {
         let path = coordinator.join("events").join(format!("{job}.jsonl"));
@@ -89,15 +91,14 @@ fn newest_events(folder: &Path, job: &str) -> Option<(SystemTime, PathBuf)> {
     streams.max()
 }
 
-/// The job of one folder.
+/// Summarizes the run in one job directory.
 fn view(folder: &Path) -> Option<v1::JobView> {
     let name = folder.file_name()?.to_str()?;
     let (changed, path) = newest_events(folder, name)?;
     let changed = changed.duration_since(SystemTime::UNIX_EPOCH);
     let changed_ms = changed.unwrap_or_default().as_millis();
     let interrupted = || {
-        let reason =
-            "it does not run now; the command that began it goes on from its last checkpoint";
+        let reason = "not running; rerun its command to resume from its last checkpoint";
         ("interrupted".to_owned(), reason.to_owned())
     };
     let (state, reason) = interrupted();
@@ -108,12 +109,12 @@ fn view(folder: &Path) -> Option<v1::JobView> {
         submitted_ms: u64::try_from(changed_ms).unwrap_or(u64::MAX),
         ..Default::default()
     };
-    // Lines that a kill cut short are left out.
+    // Skip lines that were truncated by a kill.
     let events = tail(&path).ok()?;
     let events = events.lines();
     for event in events.filter_map(|line| serde_json::from_str::<Event>(line).ok()) {
         match event.what {
-            // The end of an earlier submission says nothing of this one.
+            // The outcome of an earlier submission does not apply to this one.
             What::Submitted { .. } => {
                 ((view.state, view.reason), view.outcome) = (interrupted(), None);
             }
@@ -156,26 +157,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_run_is_known_by_its_last_events() {
+    fn run_state_comes_from_its_last_events() {
         let folder = tempfile::tempdir().unwrap();
         let events = folder.path().join("digits/coordinator/events");
         fs::create_dir_all(&events).unwrap();
         fs::create_dir_all(folder.path().join("never-began")).unwrap();
         let step = r#"{"time":1.0,"job":"digits","history":1,"event":"step","step":50,"loss":0.5,"metrics":{},"samples_per_s":1.0,"learning_rate":0.1,"grad_norm":1.0,"generation":1,"total_steps":200,"wall_ms":1.0,"contribute_ms":1.0,"reduce_ms":1.0,"update_ms":1.0}"#;
         let torn = r#"{"time":1.0,"job":"di"#;
-        // The run failed before, and was started again.
+        // The run failed and was then restarted.
         let failed = r#"{"time":1.0,"job":"digits","history":1,"event":"finished","state":"failed","step":3,"steps_run":3,"arena_hash":"","optimizer_hash":"","trace":"","metrics":{},"goodput":1.0,"wall_s":1.0,"reason":"NaN","path":""}"#;
         let again = r#"{"time":1.0,"job":"digits","history":1,"event":"submitted","from_step":3}"#;
         let lines = [failed, again, step, torn].join("\n");
         fs::write(events.join("digits.jsonl"), lines).unwrap();
         let [run] = &find_in(folder.path())[..] else {
-            panic!("one run");
+            panic!("expected exactly one run");
         };
         assert_eq!(
             (run.job.as_str(), run.step, run.total_steps),
             ("digits", 50, 200)
         );
         assert_eq!(run.state, "interrupted");
-        assert!(run.reason.contains("goes on from its last checkpoint"));
+        assert!(run.reason.contains("resume from its last checkpoint"));
     }
 }

@@ -1,14 +1,14 @@
-//! The previous run of a job, which `--fresh` replaces: all that the job's folder holds, whatever
-//! state a power cut or a kill left it in. The previous run is moved aside before the new one
-//! begins, is restored where the new one made no step, and is removed for good when the new one has
-//! a checkpoint.
+//! Crash-safe replacement of a job's previous run for `--fresh`. A run is everything in the job's
+//! directory, in whatever state a power failure or kill left it. The previous run is moved aside
+//! before the new one starts. It is restored if the new run completes no step, and deleted once the
+//! new run has a checkpoint.
 //!
 //! ```text
 //! JOB/*  --entry by entry-->  JOB/replacing/  --one rename-->  JOB/replaced/  --one rename-->  JOB/removed/
 //!        <--entry by entry--                  <--one rename--
 //! ```
-//! So `replaced` is whole whenever it is there, whatever ends the command. The next command moves
-//! back all that it finds in `replacing`, and removes for good all that it finds in `removed`.
+//! `replaced` is therefore always complete, however the command is interrupted. The next command
+//! moves back anything in `replacing` and deletes anything in `removed`.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -19,43 +19,43 @@ use muster_proto::event::{Event, What};
 
 use crate::failure::Failure;
 
-/// The folder of the previous run, in the job's folder.
+/// The subdirectory that holds the previous run.
 const ASIDE: &str = "replaced";
 
-/// The folder in which the previous run is while it is moved there, or back.
+/// The subdirectory that holds the previous run while it is being moved aside or back.
 const MOVING: &str = "replacing";
 
-/// The folder of a run that is being removed.
+/// The subdirectory that holds a run while it is being deleted.
 const REMOVED: &str = "removed";
 
-/// The entries of the job's folder that belong to no run.
+/// The entries of the job's directory that are not part of a run.
 const KEPT: [&str; 4] = ["lock", ASIDE, MOVING, REMOVED];
 
 /// The run that a newer one replaces.
 #[derive(Debug)]
 pub(super) struct PreviousRun {
-    /// The job's folder.
+    /// The job's directory.
     folder: PathBuf,
 }
 
 impl PreviousRun {
-    /// Moves the last run aside, if there was one. Where that run replaced another one itself, and
-    /// had no checkpoint yet, the other one stays aside, and the last run is removed.
+    /// Moves the last run aside, if there is one. If the last run has no checkpoint and itself
+    /// replaced an older run, the older run stays aside and the last run is deleted.
     pub(super) fn set_aside(folder: &Path) -> Result<Option<Self>, Failure> {
         let previous = Self::recovered(folder)?;
-        let is_there = previous.move_aside();
-        let is_there = is_there.map_err(|error| previous.failure(&error))?;
-        Ok(is_there.then_some(previous))
+        let exists = previous.move_aside();
+        let exists = exists.map_err(|error| previous.failure(&error))?;
+        Ok(exists.then_some(previous))
     }
 
-    /// Removes the last run: nothing could go on from it.
+    /// Deletes the last run, for jobs that never resume from it.
     pub(super) fn discard(folder: &Path) -> Result<(), Failure> {
         let previous = Self::recovered(folder)?;
         let removed = previous.remove_current();
         removed.map_err(|error| previous.failure(&error))
     }
 
-    /// Does what `set_aside` says, and returns whether there is a run aside now.
+    /// Implements `set_aside`. Returns whether a run is set aside afterwards.
     fn move_aside(&self) -> io::Result<bool> {
         let (aside, underway) = (self.aside(), self.folder.join(MOVING));
         if aside.exists() {
@@ -63,7 +63,7 @@ impl PreviousRun {
                 self.remove_current()?;
                 return Ok(true);
             };
-            // The last run ended before it had removed the run that it replaced.
+            // The last run exited before it deleted the run that it replaced.
             self.remove(&own);
         }
         let entries = self.entries()?;
@@ -73,15 +73,14 @@ impl PreviousRun {
         fs::create_dir(&underway)?;
         let moved = move_all(&entries, &underway).and_then(|()| fs::rename(&underway, &aside));
         if moved.is_err() {
-            // Some entry cannot be moved, such as a folder on which a disk is mounted: the run
-            // stays as it was.
+            // An entry could not be moved, for example a mount point. Put the run back as it was.
             self.recover()?;
         }
         moved.map(|()| true)
     }
 
-    /// The run that the last one replaced, if the last one has no checkpoint yet. Restores it, and
-    /// returns `None`, where the last one made no step.
+    /// Returns the run that the last run replaced, if it is still set aside. If the last run
+    /// completed no step, restores the older run and returns `None`.
     pub(super) fn still_kept(folder: &Path) -> Result<Option<Self>, Failure> {
         let previous = Self::recovered(folder)?;
         if !previous.aside().exists() {
@@ -95,10 +94,10 @@ impl PreviousRun {
         Ok(None)
     }
 
-    /// Moves the run back, in place of the newer one, which made no step.
+    /// Moves this run back in place of the newer one, which completed no step.
     pub(super) fn restore(self) -> Result<(), Failure> {
         if !self.aside().exists() {
-            // The user has removed it to free the disk.
+            // The user deleted it to free disk space.
             return Ok(());
         }
         let back = self.remove_current().and_then(|()| {
@@ -108,7 +107,7 @@ impl PreviousRun {
         back.map_err(|error| self.failure(&error))
     }
 
-    /// The previous run of a job's folder, after all interrupted moves and removals there.
+    /// Opens a job's directory after cleaning up any interrupted move or deletion.
     fn recovered(folder: &Path) -> Result<Self, Failure> {
         let previous = Self {
             folder: folder.to_owned(),
@@ -118,7 +117,7 @@ impl PreviousRun {
         Ok(previous)
     }
 
-    /// Undoes a move that was interrupted, and finishes a removal.
+    /// Rolls back an interrupted move and completes an interrupted deletion.
     fn recover(&self) -> io::Result<()> {
         let (underway, removed) = (self.folder.join(MOVING), self.folder.join(REMOVED));
         if underway.exists() {
@@ -131,8 +130,8 @@ impl PreviousRun {
         Ok(())
     }
 
-    /// Removes the run for good, with its checkpoints, wherever they are. `new` is the folder of
-    /// the newer run's checkpoints, which stays.
+    /// Permanently deletes the run and its checkpoints, wherever they are stored. `new` is the
+    /// newer run's checkpoint directory, which is kept.
     pub(super) fn remove(&self, new: &Path) {
         let (aside, removed) = (self.aside(), self.folder.join(REMOVED));
         for old in self.checkpoints_of(&aside) {
@@ -140,15 +139,15 @@ impl PreviousRun {
                 warn(&old, fs::remove_dir_all(&old));
             }
         }
-        // Renamed first, so that half of a run is never taken for a whole one.
+        // Rename first, so that a partly deleted run is never mistaken for a complete one.
         match fs::rename(&aside, &removed) {
             Ok(()) => warn(&removed, fs::remove_dir_all(&removed)),
             Err(error) => warn(&aside, Err(error)),
         }
     }
 
-    /// How to free the disk space of this run, where a checkpoint of the newer one failed for want
-    /// of it.
+    /// Returns advice on freeing this run's disk space, for when the newer run's checkpoint fails
+    /// on a full disk.
     pub(super) fn disk_space_hint(&self) -> Option<String> {
         let aside = self.aside();
         let checkpoints = self.checkpoints_of(&aside).into_iter();
@@ -157,14 +156,16 @@ impl PreviousRun {
         let places: Vec<String> = places.map(|place| place.display().to_string()).collect();
         (!places.is_empty()).then(|| {
             format!(
-                "the run that this one replaces still takes room; to free it, and lose that run, remove {}",
+                "the previous run still takes up disk space; to discard it and free the \
+                 space, remove {}",
                 places.join(" and ")
             )
         })
     }
 
-    /// The folders that a run's own coordinator gave the job for its checkpoints. Checkpoints of
-    /// history 0 belong to another cluster, from which the run went on.
+    /// Returns the checkpoint directories that the run's own coordinator assigned to the job.
+    /// Checkpoints in history 0 are excluded: they belong to another cluster from which the run
+    /// resumed.
     fn checkpoints_of(&self, run: &Path) -> BTreeSet<PathBuf> {
         let begins = format!("{}-", self.job());
         let own = self.events_of(run).filter(|event| event.history > 0);
@@ -183,14 +184,14 @@ impl PreviousRun {
         self.folder.join(ASIDE)
     }
 
-    /// The entries of the job's folder that belong to the current run.
+    /// Returns the directory entries that belong to the current run.
     fn entries(&self) -> io::Result<Vec<PathBuf>> {
         let mut entries = list(&self.folder)?;
         entries.retain(|entry| !KEPT.iter().any(|kept| entry.ends_with(kept)));
         Ok(entries)
     }
 
-    /// Removes the run that is in the job's folder.
+    /// Deletes the current run.
     fn remove_current(&self) -> io::Result<()> {
         for entry in self.entries()? {
             match entry.is_dir() {
@@ -206,13 +207,13 @@ impl PreviousRun {
         name.to_string_lossy().into_owned()
     }
 
-    /// The events in the folders of a run's coordinators.
+    /// Reads the events stored by a run's coordinators.
     fn events_of(&self, run: &Path) -> impl Iterator<Item = Event> + use<> {
         let file = format!("events/{}.jsonl", self.job());
         let logs = list(run).unwrap_or_default().into_iter();
         let logs = logs.filter(|entry| is_coordinator_folder(entry));
         let files = logs.filter_map(move |log| fs::File::open(log.join(&file)).ok());
-        // A line that a crash cut short is left out.
+        // Skip lines that were truncated by a crash.
         files
             .flat_map(|file| BufReader::new(file).lines().map_while(Result::ok))
             .filter_map(|line| serde_json::from_str(&line).ok())
@@ -220,14 +221,14 @@ impl PreviousRun {
 
     fn failure(&self, error: &io::Error) -> Failure {
         Failure::failed(format!(
-            "{}: the last run cannot be moved aside: {error}; remove that folder, or keep state elsewhere \
-             with --state",
+            "{}: cannot move the previous run aside: {error}; remove that directory, or \
+             choose another with --state",
             self.folder.display()
         ))
     }
 }
 
-/// Whether an entry of a job's folder is the data folder of a coordinator.
+/// Whether an entry of a job's directory is a coordinator's data directory.
 fn is_coordinator_folder(entry: &Path) -> bool {
     let name = entry.file_name().unwrap_or_default().to_string_lossy();
     name.starts_with("coordinator") && entry.is_dir()
@@ -248,12 +249,13 @@ fn move_all(entries: &[PathBuf], to: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Logs a removal that failed, since leftovers do no harm. A path that is gone already was to go.
+/// Logs a failed deletion as a warning, because leftovers are harmless. A missing path is not an
+/// error.
 fn warn(path: &Path, removed: io::Result<()>) {
     if let Err(error) = removed
         && error.kind() != io::ErrorKind::NotFound
     {
-        tracing::warn!("{}: cannot be removed: {error}", path.display());
+        tracing::warn!("cannot remove {}: {error}", path.display());
     }
 }
 
@@ -268,7 +270,7 @@ mod tests {
     struct Case {
         _root: tempfile::TempDir,
         folder: PathBuf,
-        /// Where the job has its checkpoints, outside of its folder.
+        /// The job's checkpoint directory, outside of its state directory.
         checkpoints: PathBuf,
     }
 
@@ -285,7 +287,7 @@ mod tests {
             }
         }
 
-        /// Writes a run of this name, with these events.
+        /// Writes a run with this name and these events.
         fn run(&self, name: &str, events: &[&str]) {
             let events_of = self.folder.join("coordinator/events");
             fs::create_dir_all(&events_of).unwrap();
@@ -298,7 +300,7 @@ mod tests {
             fs::read_to_string(self.folder.join("coordinator.log")).unwrap_or_default()
         }
 
-        /// The folder of a run's checkpoints, and the event of one checkpoint.
+        /// Creates a run's checkpoint directory and returns it with a checkpoint event.
         fn checkpoint(&self, cluster: &str, history: u64) -> (PathBuf, String) {
             let path = self.checkpoints.join(format!("digits-{cluster}"));
             fs::create_dir_all(&path).unwrap();
@@ -311,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn a_run_comes_back_where_the_one_that_replaces_it_made_no_step() {
+    fn previous_run_is_restored_if_the_new_run_completes_no_step() {
         let case = Case::new();
         assert!(PreviousRun::set_aside(&case.folder).unwrap().is_none());
         case.run("first", &[STEP]);
@@ -320,7 +322,7 @@ mod tests {
         case.run("second", &[]);
         previous.restore().unwrap();
         assert_eq!(case.present(), "first");
-        // The same where the second run was killed, and the next command is not `--fresh`.
+        // The same holds if the second run was killed and the next command has no `--fresh`.
         PreviousRun::set_aside(&case.folder).unwrap().unwrap();
         case.run("second", &[]);
         assert!(PreviousRun::still_kept(&case.folder).unwrap().is_none());
@@ -329,13 +331,13 @@ mod tests {
     }
 
     #[test]
-    fn a_run_goes_for_good_with_its_checkpoints_when_the_next_one_has_some() {
+    fn previous_run_and_its_checkpoints_are_deleted_after_a_new_checkpoint() {
         let case = Case::new();
         let (old, event) = case.checkpoint("0000000a", 1);
         let (new, _) = case.checkpoint("0000000b", 1);
         case.run("first", &[STEP, &event]);
         PreviousRun::set_aside(&case.folder).unwrap().unwrap();
-        // Started over twice before there is a checkpoint: the first run is what is kept.
+        // After two fresh starts without a checkpoint, the first run is still the one kept.
         case.run("second", &[STEP]);
         PreviousRun::set_aside(&case.folder).unwrap().unwrap();
         case.run("third", &[STEP]);
@@ -347,9 +349,9 @@ mod tests {
         assert!(!case.folder.join(ASIDE).exists());
     }
 
-    /// The command may be killed at any moment of a move: the next one finds the run as it was.
+    /// The command may be killed at any point of a move. The next command must find the run intact.
     #[test]
-    fn a_move_that_was_interrupted_is_undone_and_a_removal_is_finished() {
+    fn interrupted_move_is_rolled_back_and_deletion_is_completed() {
         let case = Case::new();
         case.run("first", &[STEP]);
         fs::create_dir(case.folder.join("checkpoints")).unwrap();
@@ -361,8 +363,8 @@ mod tests {
                 fs::rename(case.folder.join(entry), underway.join(entry)).unwrap();
             }
             assert!(PreviousRun::still_kept(&case.folder).unwrap().is_none());
-            let is_there = |entry: &&str| case.folder.join(entry).exists();
-            assert!(entries.iter().all(is_there), "{num_moved} were moved");
+            let exists = |entry: &&str| case.folder.join(entry).exists();
+            assert!(entries.iter().all(exists), "{num_moved} were moved");
             assert!(!underway.exists());
         }
 
@@ -372,9 +374,9 @@ mod tests {
         assert_eq!(case.present(), "first");
     }
 
-    /// The second run was killed between its first checkpoint and the removal of the first run.
+    /// The second run was killed after its first checkpoint but before deleting the first run.
     #[test]
-    fn a_run_that_has_a_checkpoint_is_what_a_fresh_start_keeps() {
+    fn fresh_start_keeps_the_newest_run_with_a_checkpoint() {
         let case = Case::new();
         let (old, of_first) = case.checkpoint("0000000a", 1);
         let (new, of_second) = case.checkpoint("0000000b", 1);
@@ -388,7 +390,7 @@ mod tests {
     }
 
     #[test]
-    fn a_checkpoint_without_room_has_the_places_told_that_the_last_run_takes() {
+    fn disk_space_hint_lists_the_previous_runs_directories() {
         let case = Case::new();
         let (old, event) = case.checkpoint("0000000a", 1);
         case.run("first", &[STEP, &event]);
@@ -399,8 +401,7 @@ mod tests {
             hint.ends_with(&format!("remove {}", places.join(" and "))),
             "{hint}"
         );
-        // A user who follows the hint has nothing more to remove, and nothing that could be
-        // restored.
+        // After the user follows the hint, there is nothing left to delete or restore.
         fs::remove_dir_all(case.folder.join(ASIDE)).unwrap();
         assert_eq!(previous.disk_space_hint(), None);
         case.run("second", &[STEP]);
@@ -409,7 +410,7 @@ mod tests {
     }
 
     #[test]
-    fn the_checkpoints_that_a_run_took_over_from_another_machine_stay_when_it_goes() {
+    fn checkpoints_adopted_from_another_cluster_are_not_deleted() {
         let case = Case::new();
         let (theirs, taken) = case.checkpoint("0000000a", 0);
         let (own, first) = case.checkpoint("0000000b", 1);
@@ -417,7 +418,10 @@ mod tests {
         case.run("first", &[&taken, STEP, &first, &second]);
         let previous = PreviousRun::set_aside(&case.folder).unwrap().unwrap();
         previous.remove(&case.checkpoints.join("digits-0000000d"));
-        assert!(theirs.exists(), "another run may have no others");
-        assert!(!own.exists() && !moved.exists(), "all of its own go");
+        assert!(theirs.exists(), "the other run may depend on them");
+        assert!(
+            !own.exists() && !moved.exists(),
+            "the run's own checkpoints are deleted"
+        );
     }
 }

@@ -1,34 +1,35 @@
-//! Decides when a child that ended is started again, and when it no longer is. Starts nothing.
+//! The restart policy for child processes: exponential backoff, and when to give up.
 
 use std::time::Duration;
 
-/// A child that ends sooner than this after its start failed fast.
+/// A child that exits sooner than this after starting counts as a fast failure.
 const FAST: Duration = Duration::from_secs(2);
 
-/// After so many fast failures in a row, a child is not started again.
+/// The number of consecutive fast failures after which a child is not restarted.
 const MAX_FAST_FAILURES: u32 = 5;
 
-/// The first wait; each further fast failure doubles it.
+/// The initial delay. Each further fast failure doubles it.
 const MIN_WAIT: Duration = Duration::from_millis(100);
 
-/// Why a child is not started again, in words that follow how it ended last.
+/// Explains why a child is not restarted. Follows the description of its last exit.
 pub(super) fn why_given_up() -> String {
     format!(
-        "it ended {MAX_FAST_FAILURES} times in a row within {} s of its start, and is not started again",
+        "it exited within {} s of starting {MAX_FAST_FAILURES} times in a row and will not \
+         be restarted",
         FAST.as_secs()
     )
 }
 
-/// How long to wait before each restart of one child, and when to give it up.
+/// The restart backoff state of one child.
 #[derive(Debug, Default)]
 pub(super) struct RestartBackoff {
-    /// Fast failures in a row.
+    /// The number of consecutive fast failures.
     num_fast: u32,
 }
 
 impl RestartBackoff {
-    /// How long to wait before the next start of a child that ran for so long; `None` when the
-    /// child failed fast too often.
+    /// Returns the delay before restarting a child that ran for `ran`, or `None` after too many
+    /// fast failures.
     pub(super) fn wait_after(&mut self, ran: Duration) -> Option<Duration> {
         self.num_fast = if ran < FAST { self.num_fast + 1 } else { 0 };
         (self.num_fast < MAX_FAST_FAILURES)
@@ -41,7 +42,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_fifth_fast_failure_in_a_row_is_the_last() {
+    fn gives_up_after_five_fast_failures() {
         let mut backoff = RestartBackoff::default();
         let waits: Vec<_> = (0..5).map(|_| backoff.wait_after(Duration::ZERO)).collect();
         let ms = |ms| Some(Duration::from_millis(ms));
@@ -49,7 +50,7 @@ mod tests {
     }
 
     #[test]
-    fn a_child_that_ran_for_a_while_is_started_again_however_often_it_ends() {
+    fn long_running_child_is_always_restarted() {
         let mut backoff = RestartBackoff::default();
         for _ in 0..100 {
             assert_eq!(backoff.wait_after(FAST), Some(MIN_WAIT));
@@ -57,7 +58,7 @@ mod tests {
     }
 
     #[test]
-    fn a_slow_end_makes_up_for_the_fast_ones_before_it() {
+    fn long_run_resets_the_backoff() {
         let mut backoff = RestartBackoff::default();
         for _ in 0..4 {
             assert!(backoff.wait_after(Duration::ZERO).is_some());

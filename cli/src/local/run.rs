@@ -1,5 +1,5 @@
-//! One run of `muster train`, from the first child to the job's end: submits the job, reports its
-//! events, and passes signals on. Knows nothing of how children are kept running.
+//! Drives one local run: starts the cluster, submits the job, reports its events and forwards stop
+//! requests. Restarting child processes is the supervisor's task.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::Path;
@@ -17,61 +17,62 @@ use super::previous_run::PreviousRun;
 use crate::failure::{Failure, INTERRUPTED, Outcome, exit_code_of};
 use crate::jobfile::JobRequest;
 use crate::local::signals::{Signals, StopRequest};
-use crate::local::tasks::{Meeting, Wanted};
+use crate::local::tasks::{Rendezvous, WorkerSettings};
 use crate::local::{CoordinatorGroup, Supervisor, addresses, worker_spec};
 use crate::render::report::Reporter;
 
-/// How long the coordinator of this very run may be silent: it may be starting again.
+/// The timeout for this run's own coordinator. It is long because the coordinator may be
+/// restarting.
 const COORDINATOR_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A run of one job, from the first child to the job's end.
+/// The state of one local run of a job.
 pub(super) struct Run<'a> {
     pub(super) prepared: &'a JobRequest,
     pub(super) folder: &'a Path,
     pub(super) workers: u32,
-    /// The GPU of each worker; empty where ranks compute on processors.
+    /// The GPU of each worker, or empty if the ranks run on the CPU.
     pub(super) gpus: &'a [u32],
-    /// Whether several workers are to share one GPU.
+    /// Whether several workers share one GPU.
     pub(super) shares_gpus: bool,
-    /// How long a rank may be silent before the others go on without it.
+    /// The heartbeat timeout after which the other ranks continue without a silent rank.
     pub(super) detect_ms: u64,
     pub(super) coordinators: u32,
-    /// The other machines of an allocation, which lend workers, too.
-    pub(super) meeting: Option<&'a Meeting>,
-    /// How many threads each rank computes with.
+    /// The connection to the other machines of a multi-machine run, which also run workers.
+    pub(super) rendezvous: Option<&'a Rendezvous>,
+    /// The number of compute threads per rank.
     pub(super) threads: usize,
     pub(super) reporter: Reporter,
-    /// What the ranks of a program print, where that is shown.
+    /// The output of a program's ranks, if it is shown.
     pub(super) output: Option<Output>,
-    /// The event of the job's end, which is told behind the last line of its program.
+    /// The job's final event, held back until the program's last line of output is printed.
     pub(super) last: Option<(Event, String)>,
-    /// The run that this one replaces, until it has a checkpoint.
+    /// The run that this one replaces, until this one has a checkpoint.
     pub(super) previous: Option<PreviousRun>,
-    /// The removal of the previous run, once this one has a checkpoint.
+    /// The task that deletes the previous run once this one has a checkpoint.
     pub(super) removal: Option<JoinHandle<()>>,
-    /// Whether this run made a step.
+    /// Whether this run has completed a step.
     pub(super) has_stepped: bool,
-    /// Whether this run was asked twice to stop.
+    /// Whether this run received a second stop request.
     pub(super) ends_at_once: bool,
 }
 
 impl Run<'_> {
-    /// Starts the children, submits the job, and reports its events until the job ends.
-    pub(super) async fn until_the_end(
+    /// Starts the children, submits the job, and reports its events until the job finishes.
+    pub(super) async fn run_to_completion(
         &mut self,
         supervisor: &mut Supervisor,
         signals: &mut Signals,
     ) -> Outcome {
         let start = async {
-            let host = match self.meeting {
-                Some(meeting) => meeting.host().await?,
+            let host = match self.rendezvous {
+                Some(rendezvous) => rendezvous.host().await?,
                 None => Ipv4Addr::LOCALHOST.into(),
             };
             self.coordinators(host).start(supervisor).await
         };
         let members = tokio::select! {
             members = start => members?,
-            _ = signals.next() => return Ok(self.ended_before_it_began()),
+            _ = signals.next() => return Ok(self.interrupted_before_start()),
         };
         let join = addresses(&members);
         let what = format!("train {}", self.prepared.job.spec.name);
@@ -79,7 +80,7 @@ impl Run<'_> {
         let options = Options {
             timeout: COORDINATOR_TIMEOUT,
             advice: format!(
-                "its log is in {}; the same command goes on from the last checkpoint",
+                "its log is in {}; run the same command to resume from the last checkpoint",
                 self.folder.display()
             ),
             ..Options::default()
@@ -89,14 +90,15 @@ impl Run<'_> {
         let mut has_workers = false;
         loop {
             let submit = v1::Submit {
-                // This run has the folder's lock: no process of the job lives before it starts one.
+                // This run holds the directory lock, so the job has no processes until it starts
+                // workers.
                 alone: !has_workers,
                 ..self.prepared.submit()
             };
             let reply = tokio::select! {
                 reply = client.submit(submit) => reply?,
                 Some(failure) = supervisor.failed.recv() => return Err(failure),
-                _ = signals.next() => return Ok(self.ended_before_it_began()),
+                _ = signals.next() => return Ok(self.interrupted_before_start()),
             };
             let from = match reply.status() {
                 v1::SubmitStatus::AlreadyFinished => {
@@ -105,10 +107,10 @@ impl Run<'_> {
                         .await;
                 }
                 v1::SubmitStatus::AlreadyRunning => {
-                    // An earlier run of this command was killed; events that it reported are
-                    // skipped.
-                    self.reporter.say(&format!(
-                        "job {job} was running when its last run ended; going on"
+                    // An earlier run of this command was killed. Skip the events that it already
+                    // reported.
+                    self.reporter.print_message(&format!(
+                        "job {job} was still running when the last run exited; resuming"
                     ));
                     self.count_events(&client, &job).await?
                 }
@@ -118,8 +120,8 @@ impl Run<'_> {
                 output.follow(&client, &job).await;
             }
             if !has_workers {
-                if let Some(meeting) = self.meeting {
-                    meeting.ask(self.wanted(&join));
+                if let Some(rendezvous) = self.rendezvous {
+                    rendezvous.ask(self.wanted(&join));
                 }
                 for number in 0..self.workers {
                     let threads = self.threads.to_string();
@@ -144,8 +146,8 @@ impl Run<'_> {
             let Some((state, was_asked)) = end else {
                 return Ok(ExitCode::from(INTERRUPTED));
             };
-            // An earlier run was asked to stop and then killed, and the job stops only now: submit
-            // it again, as this run was not asked.
+            // An earlier run requested a stop and was killed before the job stopped. This run did
+            // not request it, so resubmit the job.
             if state == "interrupted" && !was_asked {
                 continue;
             }
@@ -153,8 +155,8 @@ impl Run<'_> {
         }
     }
 
-    /// Reports events until the job ends; returns the state in which it ended, and whether this run
-    /// was asked to stop. `None` when this run was asked twice.
+    /// Reports events until the job finishes. Returns its final state and whether this run
+    /// requested the stop, or `None` after a second stop request.
     async fn follow(
         &mut self,
         mut followed: FollowedJob<'_>,
@@ -166,7 +168,7 @@ impl Run<'_> {
                 record = followed.events.next() => {
                     let Some(record) = record? else { continue };
                     let event: Event = serde_json::from_str(&record.json)
-                        .map_err(|error| Failure::failed(format!("an event that is none: {error}")))?;
+                        .map_err(|error| Failure::failed(format!("invalid event: {error}")))?;
                     let is_last = self.output.is_some() && matches!(event.what, What::Finished { .. });
                     if is_last {
                         self.last = Some((event.clone(), record.json));
@@ -191,12 +193,13 @@ impl Run<'_> {
                         return Ok(None);
                     }
                     followed.asked_to_stop = true;
-                    self.reporter.say(match self.output {
-                        Some(_) => "ending the program; Ctrl-C again ends it at once",
-                        None => "ending at the next step, behind a checkpoint; Ctrl-C again ends at once",
+                    self.reporter.print_message(match self.output {
+                        Some(_) => "stopping the program; press Ctrl-C again to stop immediately",
+                        None => "saving a checkpoint and stopping at the next step; press Ctrl-C \
+                             again to stop immediately",
                     });
                     let (client, job) = (followed.client.clone(), followed.job.to_owned());
-                    // The events go on meanwhile, and say how the job ended.
+                    // Keep reading events in the meantime. They report the job's final state.
                     tokio::spawn(async move {
                         if let Err(error) = client.stop(&job, v1::StopWhy::Interrupted).await {
                             tracing::warn!("{error}");
@@ -207,28 +210,27 @@ impl Run<'_> {
         }
     }
 
-    /// Removes the run that this one replaces, if this one has a checkpoint: `path` is empty where
-    /// it has none.
+    /// Deletes the previous run if this one has a checkpoint, that is, if `path` is not empty.
     fn remove_previous(&mut self, path: String) {
         if let Some(previous) = self.previous.take_if(|_| !path.is_empty()) {
-            // The removal of many gigabytes must not hold the events up.
+            // Deleting many gigabytes must not delay event reporting.
             let remove = move || previous.remove(path.as_ref());
             self.removal = Some(tokio::task::spawn_blocking(remove));
         }
     }
 
-    /// Says how to free disk space where a checkpoint could not be written for want of it: the run
-    /// that this one replaces takes some, and is removed only when there is a checkpoint.
+    /// Prints how to free disk space after a checkpoint failed on a full disk. The previous run
+    /// takes up space and is deleted only after a checkpoint succeeds.
     fn hint_at_disk_space(&self) {
         let previous = self.previous.as_ref().filter(|_| self.has_stepped);
         if let Some(text) = previous.and_then(PreviousRun::disk_space_hint) {
-            self.reporter.say(&text);
+            self.reporter.print_message(&text);
         }
     }
 
-    fn ended_before_it_began(&self) -> ExitCode {
+    fn interrupted_before_start(&self) -> ExitCode {
         self.reporter
-            .say("ended before a step was run; nothing is lost");
+            .print_message("stopped before the first step; nothing was lost");
         ExitCode::from(INTERRUPTED)
     }
 
@@ -252,7 +254,7 @@ impl Run<'_> {
     /// Returns the exit code of the program that failed, or else the code for the job's state.
     fn exit_code(&self, state: &str) -> ExitCode {
         let of_program = self.failure().and_then(|failure| failure.exit_code);
-        // A batch script would queue the run again.
+        // A batch script would mistake this code for an interruption and requeue the run.
         let of_program = of_program.filter(|code| *code != INTERRUPTED);
         of_program.map_or_else(|| exit_code_of(state), ExitCode::from)
     }
@@ -271,9 +273,9 @@ impl Run<'_> {
                 self.remove_previous(path.clone());
             }
         }
-        self.reporter.say(&format!(
-            "nothing is left to do: job {job} finished before, and is asked for no more steps than it has; \
-             raise {keys} to go on, or start over with --fresh"
+        self.reporter.print_message(&format!(
+            "nothing to do: job {job} has already finished all requested steps; raise \
+             {keys} to continue, or start over with --fresh"
         ));
         Ok(ExitCode::SUCCESS)
     }
@@ -287,10 +289,10 @@ impl Run<'_> {
         Ok(count)
     }
 
-    /// What the other tasks are to lend: as much as this one does.
-    fn wanted(&self, join: &[String]) -> Wanted {
+    /// Returns the worker settings for the other tasks, which match this task's.
+    fn wanted(&self, join: &[String]) -> WorkerSettings {
         let gpus = if self.gpus.is_empty() { "none" } else { "all" };
-        Wanted {
+        WorkerSettings {
             join: join.to_vec(),
             slots: self.workers,
             threads: self.threads,
@@ -323,15 +325,15 @@ impl Run<'_> {
     }
 }
 
-/// How long the job waits for more workers than its minimum: all of them are about to come, unless
-/// one cannot.
+/// The time that the job waits for workers beyond its minimum. It is long because all workers are
+/// about to connect, unless one fails to start.
 const GATHER_MS: &str = "30000";
 
-/// After how long a silent worker counts as dead. Such a worker is of an earlier run, which had
-/// more of them: its processes ended with that run, and ranks without a daemon end after 30 s.
+/// The time after which a silent worker is considered dead. Such a worker belongs to an earlier run
+/// with more workers. Its processes exited with that run, and orphaned ranks exit after 30 s.
 const FALLBACK_AFTER_MS: &str = "40000";
 
-/// A job whose events are followed.
+/// A job whose events are being followed.
 struct FollowedJob<'a> {
     job: &'a str,
     events: Events,

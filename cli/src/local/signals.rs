@@ -1,9 +1,9 @@
-//! Signals that ask for an end: which of them count, when one means "at once", and who decides.
+//! Signal handling: turns termination signals into graceful or immediate stop requests.
 //!
-//! Most senders signal many processes of a run: a terminal its foreground group, Slurm and systemd
-//! every process of a job, `timeout` its child and then its own group. So one process decides, the
-//! one that was started, and the others ignore those signals: its children, and the ranks of any
-//! worker, end by [`PARENT_SIGNAL`], which their parent alone sends them.
+//! Most senders signal several processes of a run. A terminal signals its foreground group, Slurm
+//! and systemd signal every process of a job, and `timeout` signals its child and then its own
+//! group. Therefore only the process that the user started acts on these signals. Its children, and
+//! the ranks of any worker, ignore them and stop only on [`PARENT_SIGNAL`] from their parent.
 
 use std::time::{Duration, Instant};
 
@@ -14,19 +14,19 @@ use tokio::sync::mpsc;
 
 use crate::failure::Failure;
 
-/// The signal by which a parent tells a process of Muster's to end.
+/// The signal with which a parent asks a Muster process to exit.
 pub(crate) const PARENT_SIGNAL: Signal = muster_worker::TO_LEAVE;
 
-/// The kinds of signals that ask for an end.
+/// The kinds of signals that request a stop.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Kind {
     /// Ctrl-C.
     Interrupt,
     /// SIGTERM, which `kill`, service managers and batch systems send.
     Terminate,
-    /// SIGHUP: the terminal was closed, or the session ends.
+    /// SIGHUP: the terminal or session was closed.
     HangUp,
-    /// SIGUSR1 and SIGUSR2: a time limit comes closer, as batch systems are told to warn.
+    /// SIGUSR1 and SIGUSR2, which batch systems can send to warn of a time limit or preemption.
     Warning,
 }
 
@@ -38,40 +38,40 @@ const KINDS: [(Signal, Kind); 5] = [
     (Signal::USR2, Kind::Warning),
 ];
 
-/// A request to end this process.
+/// A request to stop this process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum StopRequest {
-    /// End as soon as nothing is lost by it.
+    /// Stop as soon as no work would be lost.
     Graceful,
-    /// End now.
+    /// Stop without waiting.
     Immediate,
 }
 
-/// The signals so far.
+/// The signals received so far.
 #[derive(Debug, Default)]
 struct RequestHistory {
     was_asked: bool,
-    /// When the last SIGINT came. A person or a program may repeat it, or SIGTERM, to insist.
+    /// The time of the last SIGINT. Repeating SIGINT or SIGTERM forces an immediate stop.
     interrupted: Option<Instant>,
-    /// When the last SIGTERM came.
+    /// The time of the last SIGTERM.
     terminated: Option<Instant>,
 }
 
-/// A second SIGINT this soon is the first one, forwarded by a program: no person presses Ctrl-C as
-/// fast.
+/// A second SIGINT within this time is a forwarded copy of the first, because users do not press
+/// Ctrl-C this fast.
 const CTRL_C_ECHO: Duration = Duration::from_millis(150);
 
-/// A SIGINT this soon after a SIGTERM is that signal, which a launcher may forward as SIGINT.
+/// A SIGINT within this time after a SIGTERM is the same request, forwarded by a launcher.
 const FORWARDED_SIGTERM: Duration = Duration::from_secs(1);
 
-/// A SIGTERM this soon after another request repeats it. `timeout` sends SIGTERM to its child and
-/// then to its group, Slurm to all processes of a job and a moment later again. A launcher that
-/// gets the same Ctrl-C as this process ends its child by SIGTERM, some launchers after they have
-/// waited for a while.
+/// A SIGTERM within this time after another request is a duplicate. `timeout` sends SIGTERM to its
+/// child and then to its group. Slurm sends it to all processes of a job, and again a moment later.
+/// A launcher that receives the same Ctrl-C as this process sends SIGTERM to its child, sometimes
+/// after a delay.
 const SIGTERM_ECHO: Duration = Duration::from_secs(5);
 
 impl RequestHistory {
-    /// The request that a signal makes, if none before it made the same.
+    /// Records a signal and returns its request, or `None` if it duplicates an earlier one.
     fn take(&mut self, kind: Kind, now: Instant) -> Option<StopRequest> {
         let is_first = !std::mem::replace(&mut self.was_asked, true);
         let is_over = |at: Instant, echo: Duration| now.duration_since(at) > echo;
@@ -79,16 +79,16 @@ impl RequestHistory {
             Kind::Interrupt => match (self.interrupted.replace(now), self.terminated) {
                 (Some(at), _) => is_over(at, CTRL_C_ECHO),
                 (None, Some(at)) => is_over(at, FORWARDED_SIGTERM),
-                // Another signal came before: the person was told that the run is ending, and
-                // insists.
+                // After any other signal, the user knows that the run is stopping and wants to
+                // force it.
                 (None, None) => !is_first,
             },
             Kind::Terminate => {
                 let last = self.interrupted.max(self.terminated.replace(now));
                 last.is_some_and(|at| is_over(at, SIGTERM_ECHO))
             }
-            // These never insist: both the system and the shell report a closed terminal, and a
-            // warning asks for no haste.
+            // These never force a stop: both the kernel and the shell report a closed terminal, and
+            // a warning is not urgent.
             Kind::HangUp | Kind::Warning => false,
         };
         match insists {
@@ -98,7 +98,7 @@ impl RequestHistory {
     }
 }
 
-/// The signals that reach the process that decides.
+/// The stop requests received by the top-level process.
 #[derive(Debug)]
 pub(crate) struct Signals {
     received: mpsc::UnboundedReceiver<Kind>,
@@ -106,8 +106,7 @@ pub(crate) struct Signals {
 }
 
 impl Signals {
-    /// Takes the signals from here on, but for those that this process was started to ignore, as
-    /// `nohup` starts it.
+    /// Installs handlers for all stop signals except those inherited as ignored, as under `nohup`.
     pub(crate) fn new() -> Result<Self, Failure> {
         let ignored = Ignored::by_this_process();
         let (sender, received) = mpsc::unbounded_channel();
@@ -134,18 +133,18 @@ impl Signals {
                 return request;
             }
         }
-        // This process ignores all of the signals.
+        // All stop signals are ignored in this process.
         std::future::pending().await
     }
 
-    /// Waits for a request to end at once.
+    /// Waits for an immediate stop request.
     pub(crate) async fn immediate(&mut self) {
         while self.next().await != StopRequest::Immediate {}
     }
 }
 
-/// Has a rank, which has no runtime, ignore all signals but its worker's, upon which it calls
-/// `leave`.
+/// Makes a rank, which has no async runtime, ignore all stop signals except its worker's. That
+/// signal calls `leave`.
 pub(crate) fn listen_in_rank(leave: fn()) -> Result<(), Failure> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_io()
@@ -161,8 +160,8 @@ pub(crate) fn listen_in_rank(leave: fn()) -> Result<(), Failure> {
     Ok(())
 }
 
-/// The requests to end that reach a daemon. `is_child`: the parent decides, and its signal alone
-/// counts.
+/// Returns the shutdown tokens of a daemon. If `is_child` is set, only the parent's signal triggers
+/// them.
 pub(crate) fn shutdown(is_child: bool) -> Result<Shutdown, Failure> {
     let shutdown = Shutdown::default();
     let Shutdown { asked, at_once } = shutdown.clone();
@@ -184,11 +183,10 @@ pub(crate) fn shutdown(is_child: bool) -> Result<Shutdown, Failure> {
     Ok(shutdown)
 }
 
-/// Has this process ignore the signals on which its parent decides, and listens for the parent's
-/// own.
+/// Ignores the stop signals that the parent handles, and listens for [`PARENT_SIGNAL`].
 fn listen_to_parent_only() -> Result<tokio::signal::unix::Signal, Failure> {
     for (number, _) in KINDS {
-        // A process that has once listened for a signal does not end by it any more.
+        // Tokio never uninstalls a handler, so registering one disables the default action.
         drop(signal(kind_of(number))?);
     }
     Ok(signal(kind_of(PARENT_SIGNAL))?)
@@ -198,7 +196,7 @@ fn kind_of(signal: Signal) -> SignalKind {
     SignalKind::from_raw(signal.as_raw())
 }
 
-/// The signals that this process ignores, as bits.
+/// The bit mask of the signals that this process ignores.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Ignored(u64);
 
@@ -208,7 +206,7 @@ impl Ignored {
         Self::parse(&String::from_utf8_lossy(&status))
     }
 
-    /// Reads the line `SigIgn` of `/proc/PID/status`, proc(5).
+    /// Parses the `SigIgn` line of `/proc/PID/status`; see proc(5).
     fn parse(status: &str) -> Self {
         let mut lines = status.lines();
         let mask = lines.find_map(|line| line.strip_prefix("SigIgn:"));
@@ -216,13 +214,13 @@ impl Ignored {
         Self(mask.unwrap_or_default())
     }
 
-    /// Whether this process was started to ignore a signal.
+    /// Whether this process inherited a signal as deliberately ignored.
     fn has(self, signal: Signal) -> bool {
         let is_ignored = |signal: Signal| self.0 >> (signal.as_raw() - 1) & 1 == 1;
-        // Scripts start every command behind `&` with SIGINT and SIGQUIT ignored, and may interrupt
-        // it by SIGINT all the same.
-        let is_behind_ampersand = signal == Signal::INT && is_ignored(Signal::QUIT);
-        is_ignored(signal) && !is_behind_ampersand
+        // Shell scripts start background (`&`) commands with SIGINT and SIGQUIT ignored, but may
+        // still send SIGINT to interrupt them.
+        let is_background_job = signal == Signal::INT && is_ignored(Signal::QUIT);
+        is_ignored(signal) && !is_background_job
     }
 }
 
@@ -230,7 +228,8 @@ impl Ignored {
 mod tests {
     use super::*;
 
-    /// The requests that these signals make, each with the time in milliseconds at which it comes.
+    /// Returns the requests produced by these signals, each given with its arrival time in
+    /// milliseconds.
     fn asked(signals: &[(Kind, u64)]) -> Vec<Option<StopRequest>> {
         let (begun, mut requests) = (Instant::now(), RequestHistory::default());
         let take =
@@ -242,21 +241,22 @@ mod tests {
     const NOW: Option<StopRequest> = Some(StopRequest::Immediate);
 
     #[test]
-    fn a_second_request_ends_at_once_and_an_echo_of_the_first_does_not() {
+    fn second_request_is_immediate_but_a_duplicate_is_not() {
         use Kind::{HangUp, Interrupt, Terminate, Warning};
         for (signals, expected) in [
             (&[(Interrupt, 0), (Interrupt, 400)][..], [END, NOW]),
             (&[(Interrupt, 0), (Terminate, 9_000)], [END, NOW]),
             (&[(Terminate, 0), (Terminate, 9_000)], [END, NOW]),
             (&[(Terminate, 0), (Interrupt, 2_000)], [END, NOW]),
-            // A wrapper that passes it on; `timeout`, Slurm.
+            // Duplicates from a forwarding wrapper, `timeout` or Slurm.
             (&[(Interrupt, 0), (Interrupt, 5)], [END, None]),
             (&[(Terminate, 0), (Terminate, 1_500)], [END, None]),
-            // A launcher that ends its child when it gets the same signal, at once or after a while.
+            // A launcher that gets the same signal and terminates its child, immediately or after a
+            // delay.
             (&[(Interrupt, 0), (Terminate, 1)], [END, None]),
             (&[(Interrupt, 0), (Terminate, 3_000)], [END, None]),
             (&[(Terminate, 0), (Interrupt, 30)], [END, None]),
-            // The end of a session, and a time limit behind its warning.
+            // A closed session, and a time limit that follows its warning.
             (&[(Terminate, 0), (HangUp, 1)], [END, None]),
             (&[(HangUp, 0), (HangUp, 9_000)], [END, None]),
             (&[(Warning, 0), (Terminate, 60_000)], [END, None]),
@@ -266,17 +266,17 @@ mod tests {
         }
         let third = [(Warning, 0), (Terminate, 60_000), (Terminate, 70_000)];
         assert_eq!(asked(&third), [END, None, NOW]);
-        // A second Ctrl-C counts, whatever a launcher made of the first.
+        // A second Ctrl-C counts, however a launcher forwarded the first.
         let through_a_launcher = [(Interrupt, 0), (Terminate, 1), (Interrupt, 600)];
         assert_eq!(asked(&through_a_launcher), [END, None, NOW]);
     }
 
     #[test]
-    fn what_a_process_was_started_to_ignore_is_read_from_its_status() {
+    fn ignored_signals_are_read_from_proc_status() {
         let ignored = |mask: &str| Ignored::parse(&format!("Name:\tmuster\nSigIgn:\t{mask}\n"));
         let nohup = ignored("0000000000000001");
         assert!(nohup.has(Signal::HUP) && !nohup.has(Signal::TERM));
-        // `trap "" INT`, and what stands behind `&` in a script.
+        // `trap "" INT`, and a background command in a script.
         assert!(ignored("0000000000000002").has(Signal::INT));
         assert!(!ignored("0000000000000006").has(Signal::INT));
         assert_eq!(ignored("nonsense"), Ignored::default());

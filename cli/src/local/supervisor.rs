@@ -1,7 +1,7 @@
-//! The supervisor of a local cluster: coordinators and workers as children, started again when they
-//! die. The standard input of each child, and of each of their children, is one pipe, the lifeline,
-//! which only this process holds open, so that none outlives it, however it ends. A worker that
-//! dies alone leaves its ranks at work, for the worker that is started in its place.
+//! Supervises the coordinators and workers of a local cluster, and restarts them when they exit.
+//! All children and grandchildren read one pipe, the lifeline, as standard input. Only this process
+//! holds the write end, so none of them outlives it, however it exits. If only a worker crashes,
+//! its ranks keep running and the restarted worker adopts them.
 
 use std::io::{PipeReader, PipeWriter, pipe};
 use std::net::SocketAddr;
@@ -22,13 +22,13 @@ use super::signals::PARENT_SIGNAL;
 use crate::failure::Failure;
 use crate::startup::OWN_PROGRAM;
 
-/// How long children without anything to save may take to end.
+/// The shutdown timeout for children that have nothing to save.
 pub(crate) const END_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How a child is started.
+/// The command line and log file of a child.
 #[derive(Clone, Debug)]
 pub(crate) struct ChildSpec {
-    /// Its name for people, such as `worker-1`.
+    /// A display name, such as `worker-1`.
     pub(crate) name: String,
     pub(crate) arguments: Vec<String>,
     /// The file that its standard error is appended to.
@@ -38,7 +38,7 @@ pub(crate) struct ChildSpec {
 struct RunningChild {
     child: Child,
     started: Instant,
-    /// The length of its log when it started: what is before that, an older process wrote.
+    /// The length of the log at startup. Earlier content was written by a previous process.
     log_start: u64,
 }
 
@@ -56,13 +56,12 @@ fn spawn(spec: &ChildSpec, lifeline: &PipeReader) -> Result<RunningChild, Failur
         .stdin(lifeline.try_clone()?)
         .stdout(Stdio::piped())
         .stderr(log)
-        // A group of its own, so that signals to this process's group reach only this process.
+        // Use a separate process group, so that signals to this process's group do not reach the
+        // child.
         .process_group(0)
         .kill_on_drop(true)
         .spawn()
-        .map_err(|error| {
-            Failure::failed(format!("the {} cannot be started: {error}", spec.name))
-        })?;
+        .map_err(|error| Failure::failed(format!("cannot start {}: {error}", spec.name)))?;
     Ok(RunningChild {
         child,
         started: Instant::now(),
@@ -70,17 +69,17 @@ fn spawn(spec: &ChildSpec, lifeline: &PipeReader) -> Result<RunningChild, Failur
     })
 }
 
-/// Why a child ended, with the last line that it logged.
+/// Describes a child's exit, including its last log line.
 fn describe_end(spec: &ChildSpec, status: Option<ExitStatus>, log_start: u64) -> String {
     let how = status.map_or_else(
-        || "it could not be waited for".to_owned(),
+        || "exit status unknown".to_owned(),
         |status| status.to_string(),
     );
     let last = last_line(&spec.log, log_start)
         .map(|line| format!(": {line}"))
         .unwrap_or_default();
     format!(
-        "the {} ended ({how}){last}; its log is {}",
+        "{} exited ({how}){last}; its log is {}",
         spec.name,
         spec.log.display()
     )
@@ -96,7 +95,7 @@ fn last_line(log: &Path, start: u64) -> Option<String> {
         .map(str::to_owned)
 }
 
-/// Starts a coordinator, and returns the address on which it serves, and its process id.
+/// Starts a coordinator and returns its address and process id once it is ready.
 pub(crate) async fn start_coordinator(
     spec: &mut ChildSpec,
     supervisor: &mut Supervisor,
@@ -108,10 +107,10 @@ pub(crate) async fn start_coordinator(
             break (running, ready);
         }
         let status = running.child.wait().await.ok();
-        // A coordinator that ended by itself would do so again; a kill says nothing of the next
-        // try.
+        // Retry only after a kill. A coordinator that exited by itself would fail the same way
+        // again.
         let was_killed = status.is_some_and(|status| status.signal().is_some());
-        // However long the coordinator ran, it never served: that counts as a fast failure.
+        // The coordinator never became ready, which counts as a fast failure however long it ran.
         let wait = backoff.wait_after(Duration::ZERO).filter(|_| was_killed);
         let Some(wait) = wait else {
             let end = describe_end(spec, status, running.log_start);
@@ -119,7 +118,7 @@ pub(crate) async fn start_coordinator(
         };
         tokio::time::sleep(wait).await;
     };
-    // A restarted coordinator listens where its workers look for it.
+    // Pin the port, so that workers find a restarted coordinator at the same address.
     for argument in &mut spec.arguments {
         if argument
             .parse()
@@ -128,8 +127,8 @@ pub(crate) async fn start_coordinator(
             argument.clone_from(&ready.addr);
         }
     }
-    if let Some(page) = &ready.dashboard {
-        let address = page.trim_start_matches("http://");
+    if let Some(dashboard_url) = &ready.dashboard {
+        let address = dashboard_url.trim_start_matches("http://");
         spec.arguments
             .extend(["--dashboard".to_owned(), address.to_owned()]);
     }
@@ -137,16 +136,16 @@ pub(crate) async fn start_coordinator(
     Ok(ready)
 }
 
-/// What a coordinator prints when it serves.
+/// The message that a coordinator prints when it is ready.
 #[derive(Debug, serde::Deserialize)]
 pub(crate) struct Ready {
     pub(crate) addr: String,
     pub(crate) pid: u32,
-    /// Where its page is.
+    /// The URL of its dashboard.
     pub(crate) dashboard: Option<String>,
 }
 
-/// The line that a coordinator prints when it serves; `None` when it ends before.
+/// Reads a coordinator's ready message, or returns `None` if it exits first.
 async fn read_ready(running: &mut RunningChild) -> Result<Option<Ready>, Failure> {
     let stdout = running.child.stdout.take();
     let stdout = stdout.ok_or_else(|| Failure::failed("the coordinator has no standard output"))?;
@@ -154,12 +153,12 @@ async fn read_ready(running: &mut RunningChild) -> Result<Option<Ready>, Failure
     Ok(line.and_then(|line| serde_json::from_str(&line).ok()))
 }
 
-/// Children that are ended together.
+/// Children that are stopped together.
 #[derive(Debug, Default)]
 struct ChildGroup {
-    /// Ends all of them.
+    /// Stops all children of the group.
     stop: CancellationToken,
-    /// A task for each child, which restarts it.
+    /// One supervising task per child.
     tasks: Vec<tokio::task::JoinHandle<()>>,
 }
 
@@ -167,28 +166,29 @@ impl ChildGroup {
     async fn end(self) {
         self.stop.cancel();
         for task in self.tasks {
-            // A task that panicked has dropped its child, and so killed it.
+            // A task that panicked has dropped, and therefore killed, its child.
             let _ = task.await;
         }
     }
 }
 
-/// The children of this process, which are restarted until they are ended.
+/// The child processes, which are restarted until they are explicitly stopped.
 #[derive(Debug)]
 pub(crate) struct Supervisor {
     workers: ChildGroup,
     coordinators: ChildGroup,
     worker_end_timeout: Duration,
     failures: mpsc::UnboundedSender<Failure>,
-    /// Children that were given up: without them the command cannot go on.
+    /// Failures of children that will not be restarted. These are fatal for the command.
     pub(crate) failed: mpsc::UnboundedReceiver<Failure>,
-    /// The standard input of all children, who end when it ends; nothing is ever written to it.
+    /// The standard input of all children, which exit when it is closed. Nothing is written to it.
     lifeline: Arc<PipeReader>,
     _lifeline_writer: PipeWriter,
 }
 
 impl Supervisor {
-    /// `worker_end_timeout`: how long a worker may take to end, as its ranks may write checkpoints.
+    /// Creates a supervisor. `worker_end_timeout` limits a worker's shutdown, during which its
+    /// ranks may write checkpoints.
     pub(crate) fn new(worker_end_timeout: Duration) -> Result<Self, Failure> {
         let (failures, failed) = mpsc::unbounded_channel();
         let (lifeline, writer) = pipe()?;
@@ -203,7 +203,7 @@ impl Supervisor {
         })
     }
 
-    /// Starts a worker, and keeps it running. Returns its process id.
+    /// Starts a worker and keeps it running. Returns its process id.
     pub(crate) fn start_worker(&mut self, spec: ChildSpec) -> Result<u32, Failure> {
         let running = spawn(&spec, &self.lifeline)?;
         let pid = running.child.id().unwrap_or_default();
@@ -230,26 +230,26 @@ impl Supervisor {
         tokio::spawn(async move {
             let kept = restart_whenever_ended(spec, running, &lifeline, &stop, end_timeout);
             if let Err(failure) = kept.await {
-                // The command may be ending.
+                // The receiver is gone if the command is exiting.
                 let _ = failures.send(failure);
             }
         })
     }
 
-    /// Asks the workers to end, and waits until they have.
+    /// Asks the workers to exit and waits for them.
     pub(crate) async fn end_workers(&mut self) {
         std::mem::take(&mut self.workers).end().await;
     }
 
-    /// Asks all children to end, and waits until they have: the workers first, since what their ranks
-    /// hold counts when a coordinator knows of it. Those that take too long are killed.
+    /// Asks all children to exit and waits for them, killing any that time out. Workers stop first,
+    /// because their ranks' final state counts only once a coordinator has recorded it.
     pub(crate) async fn end(self) {
         self.workers.end().await;
         self.coordinators.end().await;
     }
 }
 
-/// Starts a child again whenever it ends, until it fails too fast.
+/// Restarts a child whenever it exits, until it has too many fast failures.
 async fn restart_whenever_ended(
     spec: ChildSpec,
     mut running: RunningChild,
@@ -271,7 +271,7 @@ async fn restart_whenever_ended(
             return Err(Failure::failed(format!("{last}; {}", why_given_up())));
         };
         tracing::warn!(
-            "{}; starting it again",
+            "{}; restarting it",
             describe_end(&spec, status, running.log_start)
         );
         tokio::select! {
@@ -285,7 +285,7 @@ async fn restart_whenever_ended(
 async fn end(child: &mut Child, timeout: Duration) {
     let pid = child.id().and_then(|pid| Pid::from_raw(pid.cast_signed()));
     if let Some(pid) = pid {
-        // The child may have ended just now.
+        // The child may have just exited.
         let _ = kill_process(pid, PARENT_SIGNAL);
     }
     if tokio::time::timeout(timeout, child.wait()).await.is_err() {

@@ -1,15 +1,15 @@
-//! Printing: results go to standard output, remarks to standard error. Neither panics when nobody
-//! reads.
+//! Printing helpers. Results go to stdout and diagnostics to stderr. Neither panics on a closed
+//! pipe.
 
 use std::io::{self, IsTerminal as _, Write};
 
-/// Prints a remark to standard error. `eprintln!` would panic where nobody reads it or the disk
-/// behind it is full, and neither is a reason to stop the command.
+/// Prints a line to stderr. `eprintln!` would panic on a closed pipe or a full disk, and neither
+/// should stop the command.
 pub(crate) fn eprint_line(text: &str) {
     let _ = writeln!(std::io::stderr().lock(), "{text}");
 }
 
-/// Prints lines; false when nobody reads any more, such as behind `| head`.
+/// Prints lines to stdout. Returns false if the output is closed, as with `| head`.
 pub(crate) fn print_lines(lines: impl IntoIterator<Item = String>) -> bool {
     let mut stdout = std::io::stdout().lock();
     lines
@@ -17,7 +17,7 @@ pub(crate) fn print_lines(lines: impl IntoIterator<Item = String>) -> bool {
         .all(|line| writeln!(stdout, "{line}").is_ok())
 }
 
-/// A text of a person or a file, with nothing in it that a terminal obeys.
+/// Escapes the control characters in untrusted text, so that it is safe to print to a terminal.
 pub(crate) fn plain(text: &str) -> String {
     let shown = |letter: char| match letter.is_control() {
         true => letter.escape_debug().to_string(),
@@ -26,9 +26,10 @@ pub(crate) fn plain(text: &str) -> String {
     text.chars().map(shown).collect()
 }
 
-/// Standard output for what a model gives: as it is into files and pipes, and as [`plain`] lines on a terminal.
+/// A stdout writer for model output. Writes raw bytes to files and pipes, and [`plain`] lines to a
+/// terminal.
 pub(crate) struct Results {
-    /// On a terminal: the beginning of a character.
+    /// The bytes of an incomplete UTF-8 character, or `None` if stdout is not a terminal.
     begun: Option<Vec<u8>>,
 }
 
@@ -55,7 +56,7 @@ impl Write for Results {
     }
 }
 
-/// Takes all bytes but those at the end that may still become a character.
+/// Drains and escapes all bytes except a trailing incomplete UTF-8 character.
 fn take_text(bytes: &mut Vec<u8>) -> String {
     let open = bytes
         .utf8_chunks()
@@ -73,7 +74,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_terminal_gets_whole_characters_and_no_commands() {
+    fn terminal_output_has_complete_characters_and_no_escape_codes() {
         let mut begun = Vec::new();
         let shown = b"\xc3\xa9\x1b[2J\xff\n".map(|byte| {
             begun.push(byte);

@@ -1,4 +1,4 @@
-//! Curves as text, for a terminal; `svg` has them as a picture.
+//! Plots curves as text for a terminal. [`svg`] plots them as an image.
 
 pub(crate) mod svg;
 
@@ -10,11 +10,11 @@ use ratatui::style::{Color, Style};
 use ratatui::symbols::Marker;
 use ratatui::widgets::{Axis, Chart, Dataset, GraphType, Widget as _};
 
-/// The size of a plot where nobody says another.
+/// The default plot size in columns and rows.
 const SIZE: (u16, u16) = (80, 18);
 
-/// Curves are told apart by these; where there are no colours, by their symbols.
-const LOOKS: [(Color, Marker); 5] = [
+/// The style of each curve. The markers distinguish curves if colors are disabled.
+const STYLES: [(Color, Marker); 5] = [
     (Color::Cyan, Marker::Braille),
     (Color::Yellow, Marker::Dot),
     (Color::Green, Marker::Custom('x')),
@@ -22,10 +22,10 @@ const LOOKS: [(Color, Marker); 5] = [
     (Color::Red, Marker::Custom('+')),
 ];
 
-/// A name with its points.
+/// A curve's name and points.
 pub(crate) type Curve = (String, Vec<(f64, f64)>);
 
-/// Curves over steps, as wide as the terminal. Standard output that is none gets no colours.
+/// Plots curves over steps at the terminal's width. Uses colors only if stdout is a terminal.
 pub(crate) fn plot(curves: &[Curve]) -> String {
     let is_terminal = std::io::stdout().is_terminal();
     let size = is_terminal
@@ -37,7 +37,7 @@ pub(crate) fn plot(curves: &[Curve]) -> String {
 }
 
 fn draw(curves: &[Curve], (width, height): (u16, u16), is_colored: bool) -> String {
-    let looks = LOOKS.iter().cycle();
+    let looks = STYLES.iter().cycle();
     let sets = curves
         .iter()
         .zip(looks)
@@ -52,7 +52,7 @@ fn draw(curves: &[Curve], (width, height): (u16, u16), is_colored: bool) -> Stri
                 .style(Style::new().fg(*color))
         });
     let Some([[first, last], [least, most]]) = bounds(curves) else {
-        return "no step has been made yet".to_owned();
+        return "no steps completed yet".to_owned();
     };
     let area = Rect::new(0, 0, width, height);
     let mut buffer = Buffer::empty(area);
@@ -72,12 +72,12 @@ fn draw(curves: &[Curve], (width, height): (u16, u16), is_colored: bool) -> Stri
     text(&buffer, is_colored)
 }
 
-/// The ranges of the steps and of the values; `None` without a point.
+/// Returns the ranges of the steps and values, or `None` if there are no points.
 fn bounds(curves: &[Curve]) -> Option<[[f64; 2]; 2]> {
     let range = |of: fn(&(f64, f64)) -> f64| {
         let values = || curves.iter().flat_map(|(_, points)| points).map(of);
         let (least, most) = (values().reduce(f64::min)?, values().reduce(f64::max)?);
-        // One value has no range.
+        // Add a margin if all values are equal.
         let margin = if least < most {
             0.0
         } else {
@@ -88,7 +88,7 @@ fn bounds(curves: &[Curve]) -> Option<[[f64; 2]; 2]> {
     Some([range(|point| point.0)?, range(|point| point.1)?])
 }
 
-/// A number in a few digits, however small.
+/// Formats a number compactly, in scientific notation if it is very small or large.
 pub(crate) fn number(value: f64) -> String {
     match value.abs() {
         0.001..10_000.0 => format!("{value:.4}"),
@@ -129,7 +129,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn curves_fit_where_they_are_drawn_and_are_told_apart_without_colours() {
+    fn plot_fits_its_area_and_works_without_colors() {
         let falls = (0..100).map(|step| (f64::from(step), 1.0 / f64::from(step + 1)));
         let curves = [
             ("a".to_owned(), falls.collect::<Vec<_>>()),
@@ -145,7 +145,7 @@ mod tests {
         assert!(drawn.contains('•') && drawn.contains("1.0000"), "{drawn}");
         assert!(!drawn.contains('\x1b'));
         assert!(draw(&curves, (60, 12), true).contains("\x1b[36m"));
-        assert_eq!(draw(&[], (60, 12), true), "no step has been made yet");
+        assert_eq!(draw(&[], (60, 12), true), "no steps completed yet");
         let one = [("a".to_owned(), vec![(1.0, 2.0)])];
         assert!(draw(&one, (60, 12), false).contains("2.2"));
     }

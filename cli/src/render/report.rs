@@ -1,5 +1,5 @@
-//! Reports a run's events: as a progress bar on a terminal, a few lines in a file, JSON for
-//! scripts. JSON and the summary go to standard output, all else to standard error.
+//! Reports a run's events as a progress bar on a terminal, as plain lines in a file, or as JSON.
+//! JSON and the final summary go to stdout, everything else to stderr.
 
 mod learning_check;
 mod progress;
@@ -15,20 +15,23 @@ use self::progress::Progress;
 use crate::render::output::{eprint_line, print_lines};
 use crate::render::show::{self, short};
 
-/// How events are reported.
+/// The planner's reason for the world with which a job starts at step 0.
+const FIRST_WORLD: &str = "first world";
+
+/// The format in which events are reported.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum OutputFormat {
     Json,
-    /// A progress bar, with remarks above it.
+    /// A progress bar with messages above it.
     Terminal,
-    /// Lines alone, for files and terminals without a cursor.
+    /// Plain lines, for files and terminals without cursor control.
     Lines,
 }
 
 impl OutputFormat {
-    /// The format that suits standard error. A terminal that cannot move its cursor is treated as a
-    /// file.
-    pub(crate) fn for_people() -> Self {
+    /// Returns the human-readable format for stderr. A terminal without cursor control is treated
+    /// as a file.
+    pub(crate) fn for_stderr() -> Self {
         let name = std::env::var_os("TERM").unwrap_or_default();
         let has_cursor = !name.is_empty() && name != "dumb";
         match has_cursor && std::io::stderr().is_terminal() {
@@ -38,23 +41,24 @@ impl OutputFormat {
     }
 }
 
-/// Turns a run's events into lines for people. Knows nothing of progress bars and streams.
+/// Formats a run's events as human-readable lines, without doing any IO.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct EventFormatter {
     progress: Progress,
     learning: LearningCheck,
-    /// Ranks lost since the job was submitted.
+    /// The number of ranks lost since the job was submitted.
     num_lost: u64,
     /// The step of the newest evaluation.
     evaluated: Option<u64>,
-    /// Whether its ranks run a program.
+    /// Whether the job runs a program.
     is_program: bool,
-    /// Of a job that is evaluated all the time: when that was last told, in seconds. Its checkpoints are not told.
-    evaluation_told: Option<f64>,
+    /// The time in seconds at which an evaluation was last printed, if evaluations are throttled.
+    /// Checkpoints are then not printed.
+    last_evaluation_s: Option<f64>,
 }
 
 impl EventFormatter {
-    /// For a job whose model tells so many classes apart; 0 where that is not known.
+    /// Creates a formatter for a model with this many classes, or 0 if unknown.
     pub(crate) fn with_classes(num_classes: u32) -> Self {
         Self {
             learning: LearningCheck::with_classes(num_classes),
@@ -62,7 +66,7 @@ impl EventFormatter {
         }
     }
 
-    /// For a job that runs a program, which has no steps that Muster knows of.
+    /// Creates a formatter for a program whose steps are not visible to Muster.
     pub(crate) fn of_program() -> Self {
         Self {
             is_program: true,
@@ -70,15 +74,15 @@ impl EventFormatter {
         }
     }
 
-    /// Tells one evaluation a second, if `is_sparing`.
-    pub(crate) fn sparing(self, is_sparing: bool) -> Self {
+    /// Limits evaluations to one line per second if `is_throttled` is set.
+    pub(crate) fn throttled(self, is_throttled: bool) -> Self {
         Self {
-            evaluation_told: is_sparing.then_some(0.0),
+            last_evaluation_s: is_throttled.then_some(0.0),
             ..self
         }
     }
 
-    /// The lines for an event, with those on the run's progress; mostly none or one.
+    /// Returns the lines for an event, including a progress line if one is due.
     pub(crate) fn lines(&mut self, event: &Event) -> Vec<String> {
         let is_due = self.progress.take(event);
         let mut lines = self.remarks(event);
@@ -88,11 +92,11 @@ impl EventFormatter {
         lines
     }
 
-    /// The lines for an event, without the run's progress.
+    /// Returns the lines for an event, without progress lines.
     fn remarks(&mut self, event: &Event) -> Vec<String> {
         self.learning.take(&event.what);
         if let What::Submitted { .. } = event.what {
-            // The progress before belongs to another submission, which may have come further.
+            // Earlier progress belongs to another submission, which may have reached a later step.
             self.progress = Progress::default();
             self.num_lost = 0;
         }
@@ -101,25 +105,27 @@ impl EventFormatter {
                 step,
                 skipped: Some(why),
                 ..
-            } => vec![format!("step {step} made no update: {why}")],
+            } => vec![format!("skipped the update of step {step}: {why}")],
             What::Finished { state, reason, .. } if self.is_program => {
                 let why = if reason.is_empty() { "" } else { ": " };
                 vec![format!("{} {state}{why}{reason}", event.job)]
             }
             What::Finished { .. } => self.summary(event),
-            // The first world of a program is what was asked for.
+            // The first start of a program needs no message.
             What::Generation { reason, .. } if self.is_program => match reason.as_str() {
-                "first world" => Vec::new(),
-                reason => vec![format!("starts again: {reason}")],
+                FIRST_WORLD => Vec::new(),
+                reason => vec![format!("restarting: {reason}")],
             },
             what => {
                 self.num_lost += u64::from(matches!(what, What::Lost { .. }));
                 if let What::Evaluated { step, .. } = what {
                     self.evaluated = Some(*step);
                 }
-                match (what, &mut self.evaluation_told) {
-                    (What::Evaluated { .. }, Some(told)) if event.time >= *told + 1.0 => {
-                        *told = event.time;
+                match (what, &mut self.last_evaluation_s) {
+                    (What::Evaluated { .. }, Some(last_printed))
+                        if event.time >= *last_printed + 1.0 =>
+                    {
+                        *last_printed = event.time;
                     }
                     (What::Evaluated { .. } | What::Checkpoint { .. }, Some(_)) => {
                         return Vec::new();
@@ -132,7 +138,7 @@ impl EventFormatter {
     }
 }
 
-/// Prints events as they come.
+/// Prints events as they arrive.
 pub(crate) struct Reporter {
     format: OutputFormat,
     bar: ProgressBar,
@@ -147,7 +153,7 @@ impl Reporter {
             ProgressDrawTarget::hidden()
         };
         let bar = ProgressBar::with_draw_target(None, target);
-        // The bar takes the rest of the line beside the message.
+        // The bar fills the width that the message leaves.
         let style = ProgressStyle::with_template("{wide_bar} {pos}/{len}  {msg}");
         bar.set_style(style.unwrap_or_else(|_| ProgressStyle::default_bar()));
         Self {
@@ -157,8 +163,8 @@ impl Reporter {
         }
     }
 
-    /// Prints a remark for people; JSON leaves it out.
-    pub(crate) fn say(&self, text: &str) {
+    /// Prints a message, except in JSON mode.
+    pub(crate) fn print_message(&self, text: &str) {
         match self.format {
             OutputFormat::Json => {}
             OutputFormat::Terminal => self.bar.suspend(|| eprint_line(text)),
@@ -170,7 +176,7 @@ impl Reporter {
     pub(crate) fn event(&mut self, event: &Event, json: &str) {
         let lines = match self.format {
             OutputFormat::Json => {
-                // A reader that went away is no reason to stop training.
+                // A closed pipe must not stop training.
                 print_lines([json.to_owned()]);
                 return;
             }
@@ -180,14 +186,14 @@ impl Reporter {
         if let What::Finished { .. } = event.what {
             self.bar.finish_and_clear();
             if self.formatter.is_program {
-                // Standard output is the program's.
+                // Stdout is reserved for the program's output.
                 lines.iter().for_each(|line| eprint_line(line));
             } else {
                 print_lines(lines);
             }
             return;
         }
-        lines.iter().for_each(|line| self.say(line));
+        lines.iter().for_each(|line| self.print_message(line));
         if self.format == OutputFormat::Terminal && matches!(event.what, What::Step { .. }) {
             let progress = &mut self.formatter.progress;
             progress.take(event);
@@ -198,35 +204,36 @@ impl Reporter {
     }
 }
 
-/// An event in one line, if people want to know of it.
+/// Describes an event in one line, or returns `None` if it is not shown.
 fn describe(what: &What) -> Option<String> {
     match what {
         What::Submitted { from_step: 0, .. }
         | What::Step { .. }
         | What::Rank { .. }
         | What::Finished { .. } => None,
-        What::Submitted { from_step, .. } => Some(format!("goes on from step {from_step}")),
+        What::Submitted { from_step, .. } => Some(format!("resuming from step {from_step}")),
         What::Generation {
             generation,
             world_size,
-            from_step,
             reason,
             ..
         } => {
             let ranks = if *world_size == 1 { "rank" } else { "ranks" };
-            Some(format!(
-                "world {generation}: {world_size} {ranks} from step {from_step} ({reason})"
-            ))
+            Some(match reason.as_str() {
+                FIRST_WORLD => format!("started with {world_size} {ranks}"),
+                // The reason is a sentence that names the step.
+                _ => format!("{reason} (world {generation}, {world_size} {ranks})"),
+            })
         }
         What::Partition { name, reason, .. } => Some(format!("partition: {name} ({reason})")),
-        // A program evaluates by itself.
+        // A program runs its own evaluation.
         What::Evaluated { metrics, .. } if metrics.is_empty() => None,
         What::Evaluated { step, metrics } => {
-            Some(format!("step {step}: held-out {}", numbers(metrics)))
+            Some(format!("step {step}: validation {}", numbers(metrics)))
         }
-        What::Checkpoint { step, .. } => Some(format!("step {step}: checkpoint")),
+        What::Checkpoint { step, .. } => Some(format!("step {step}: checkpoint saved")),
         What::Damaged { step, reason } => Some(format!(
-            "the checkpoint of step {step} is damaged: {reason}"
+            "the checkpoint of step {step} is corrupt: {reason}"
         )),
         What::Unwritten {
             step,
@@ -235,16 +242,17 @@ fn describe(what: &What) -> Option<String> {
             reason,
             ..
         } => Some(format!(
-            "step {step}: no checkpoint, since rank {rank} on {worker} cannot write its files: {reason}"
+            "step {step}: checkpoint failed because rank {rank} on {worker} cannot write \
+             its files: {reason}"
         )),
-        What::Distrusted { worker, reason } => {
-            Some(format!("worker {worker} is used no more: {reason}"))
-        }
+        What::Distrusted { worker, reason } => Some(format!(
+            "worker {worker} is excluded from the job: {reason}"
+        )),
         What::Lost {
             rank,
             worker,
             reason,
-        } => Some(format!("rank {rank} on {worker} is lost: {reason}")),
+        } => Some(format!("lost rank {rank} on {worker}: {reason}")),
     }
 }
 
@@ -257,7 +265,7 @@ fn numbers(metrics: &BTreeMap<String, f64>) -> String {
 }
 
 impl EventFormatter {
-    /// The end of a run in a few lines.
+    /// Formats the final summary of a run.
     fn summary(&self, event: &Event) -> Vec<String> {
         let What::Finished {
             state,
@@ -283,7 +291,7 @@ impl EventFormatter {
         } else {
             format!(": {reason}")
         };
-        // A run that failed was mostly some steps behind the state that is left of it.
+        // A failed run usually got a few steps past its last saved state.
         let reached = self.progress.step.max(*step);
         let mut lines = vec![format!("{} {state} at step {reached}{why}", event.job)];
         let (mut metrics, mut best) = (metrics.clone(), BTreeMap::new());
@@ -299,10 +307,10 @@ impl EventFormatter {
             );
         }
         if !metrics.is_empty() {
-            // A run that is interrupted was mostly evaluated some steps before.
+            // An interrupted run was usually last evaluated at an earlier step.
             let of = self.evaluated.filter(|evaluated| *evaluated != reached);
             let of = of.map_or_else(String::new, |step| format!(", at step {step}"));
-            lines.push(format!("held-out    {}{of}", numbers(&metrics)));
+            lines.push(format!("validation  {}{of}", numbers(&metrics)));
         }
         if let Some(step) = best_step {
             lines.push(format!("best        {}, at step {step}", numbers(&best)));
@@ -311,14 +319,14 @@ impl EventFormatter {
         if state == "completed"
             && let Some(problem) = self.learning.problem(&metrics)
         {
-            lines.push(format!("learned     {problem}"));
+            lines.push(format!("warning     {problem}"));
         }
-        #[expect(clippy::cast_precision_loss, reason = "a rate for people")]
+        #[expect(clippy::cast_precision_loss, reason = "the rate is only displayed")]
         let rate = *steps_run as f64 / wall_s.max(f64::MIN_POSITIVE);
         let lost = match self.num_lost {
             0 => String::new(),
-            1 => ", 1 rank was lost".to_owned(),
-            num => format!(", {num} ranks were lost"),
+            1 => ", 1 rank lost".to_owned(),
+            num => format!(", {num} ranks lost"),
         };
         lines.push(format!("time        {wall_s:.1} s, {steps_run} steps run, {rate:.0} steps/s, goodput {goodput:.2}{lost}"));
         if rank_time.total_s() > 0.0 {
@@ -326,48 +334,46 @@ impl EventFormatter {
         }
         match steps_skipped {
             0 => {}
-            1 => lines.push("skipped     1 step, whose gradient was not finite".to_owned()),
-            num => lines.push(format!(
-                "skipped     {num} steps, whose gradients were not finite"
-            )),
+            1 => lines.push("skipped     1 step with a non-finite gradient".to_owned()),
+            num => lines.push(format!("skipped     {num} steps with non-finite gradients")),
         }
         if !peak_memory_bytes.is_empty() {
             lines.push(format!("memory      {}", peak_memory(peak_memory_bytes)));
         }
         if !arena_hash.is_empty() {
             lines.push(format!(
-                "bits        parameters {}, samples {}",
+                "hashes      parameters {}, samples {}",
                 short(arena_hash),
                 short(trace)
             ));
         }
         match (path.is_empty(), reached == *step) {
             (false, true) => lines.push(format!("checkpoint  {path}")),
-            (false, false) => lines.push(format!("checkpoint  {path}, of step {step}")),
+            (false, false) => lines.push(format!("checkpoint  {path} (step {step})")),
             (true, false) => {
-                lines.push("checkpoint  none: it begins anew when it is run again".to_owned());
+                lines.push("checkpoint  none; a rerun starts from the beginning".to_owned());
             }
             (true, true) => {}
         }
         if state == "interrupted" {
-            lines.push("the same command goes on from here".to_owned());
+            lines.push("run the same command to resume".to_owned());
         }
         lines
     }
 }
 
-/// The peak memory of each rank in words; of many ranks, the range.
+/// Formats the peak memory of each rank, or its range if there are many ranks.
 fn peak_memory(bytes: &[u64]) -> String {
     const MAX_NAMED: usize = 8;
     let mib = |bytes: &u64| (bytes >> 20).to_string();
     match (bytes.iter().min(), bytes.iter().max()) {
         (Some(least), Some(most)) if bytes.len() > MAX_NAMED => {
             let (num, least, most) = (bytes.len(), mib(least), mib(most));
-            format!("at most {least} to {most} MiB on each of {num} ranks")
+            format!("peak {least} to {most} MiB across {num} ranks")
         }
         _ => {
             let all: Vec<String> = bytes.iter().map(mib).collect();
-            format!("at most {} MiB, by rank", all.join(", "))
+            format!("peak {} MiB per rank", all.join(", "))
         }
     }
 }

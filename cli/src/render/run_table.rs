@@ -1,4 +1,4 @@
-//! Runs as a table: what each reached, and the settings in which they differ.
+//! Formats runs as a table of their results and the settings that differ between them.
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
@@ -9,26 +9,26 @@ use crate::places::Settings;
 use crate::render::output::plain;
 use crate::render::{plot, show};
 
-/// The most settings that get a column, and the most characters of a value.
+/// The maximum number of setting columns, and the maximum length of a value.
 const MAX_COLUMNS: usize = 4;
 const MAX_VALUE: usize = 20;
 
-/// A run in a list.
+/// One row of the table.
 #[derive(Clone, Debug, Default, Serialize)]
-pub(crate) struct Listed {
+pub(crate) struct RunSummary {
     pub(crate) job: String,
     /// `local` or `cluster`.
     pub(crate) place: &'static str,
     pub(crate) state: String,
     pub(crate) reason: String,
     pub(crate) step: u64,
-    /// As the event `finished` has them.
+    /// The metrics from the `finished` event.
     pub(crate) metrics: BTreeMap<String, f64>,
     pub(crate) settings: Settings,
 }
 
-impl Listed {
-    /// Of the parameters that commands use.
+impl RunSummary {
+    /// Returns a metric of the parameters that commands load: the best if kept, or else the last.
     fn metric(&self, name: &str) -> Option<f64> {
         let value = self
             .metrics
@@ -37,7 +37,7 @@ impl Listed {
         value.copied().filter(|value| value.is_finite())
     }
 
-    /// Completed runs come first, the best one of them at the top.
+    /// Orders completed runs first, and then by quality, best first.
     pub(crate) fn rank(&self, other: &Self, is_by_accuracy: bool) -> Ordering {
         let key = |run: &Self| {
             (
@@ -52,7 +52,7 @@ impl Listed {
     }
 }
 
-/// The keys in which runs differ, of which anything is known.
+/// Returns the keys that differ between runs, ignoring runs whose settings are unknown.
 pub(crate) fn differing<'a>(settings: impl Iterator<Item = &'a Settings>) -> BTreeSet<&'a str> {
     let known: Vec<&Settings> = settings.filter(|one| !one.is_empty()).collect();
     let mut keys: BTreeSet<&str> = known
@@ -64,11 +64,11 @@ pub(crate) fn differing<'a>(settings: impl Iterator<Item = &'a Settings>) -> BTr
     keys
 }
 
-/// The value of a setting, as short as a cell has to be.
+/// Returns a setting's value, shortened to fit a cell.
 pub(crate) fn cell(settings: &Settings, key: &str) -> String {
     let value = plain(settings.get(key).map_or("", String::as_str));
     match value.chars().count() > MAX_VALUE {
-        // Readings begin alike.
+        // `data.reading` values share a long prefix, so show a hash instead.
         true if key == "data.reading" => format!("#{:08x}", crc32c::crc32c(value.as_bytes())),
         true => value
             .chars()
@@ -79,11 +79,12 @@ pub(crate) fn cell(settings: &Settings, key: &str) -> String {
     }
 }
 
-pub(crate) fn table(runs: &[Listed]) -> String {
+pub(crate) fn table(runs: &[RunSummary]) -> String {
     let mut keys: Vec<&str> = differing(runs.iter().map(|run| &run.settings))
         .into_iter()
         .collect();
-    // What people chose comes before what was found in their files, and what all have before what some have.
+    // Put the user's choices before data-derived keys, and keys that all runs have before the
+    // others.
     keys.sort_by_cached_key(|key| {
         (
             key.starts_with("data."),
@@ -94,7 +95,7 @@ pub(crate) fn table(runs: &[Listed]) -> String {
     });
     let others = keys.split_off(keys.len().min(MAX_COLUMNS));
     let is_mixed = runs.iter().any(|run| run.place != runs[0].place);
-    let row = |run: &Listed| {
+    let row = |run: &RunSummary| {
         let own = [
             if is_mixed {
                 format!("{} ({})", run.job, run.place)
@@ -124,8 +125,6 @@ pub(crate) fn table(runs: &[Listed]) -> String {
     let text = show::table(&head, &runs.iter().map(row).collect::<Vec<_>>());
     match others.len() {
         0 => text,
-        number => format!(
-            "{text}\nsettings that differ beside these: {number}; `muster compare A B` has them"
-        ),
+        number => format!("{text}\nother settings that differ: {number}; see `muster compare A B`"),
     }
 }

@@ -1,10 +1,10 @@
-//! Turns views into aligned text for people. `muster-client` turns them into JSON for scripts.
+//! Formats job and worker views as aligned text. `muster-client` formats them as JSON.
 
 use muster_cluster::partition::bytes;
 use muster_proto::event::RankTime;
 use muster_proto::v1;
 
-/// Rows in columns as wide as their widest cell.
+/// Formats rows as a table whose columns are as wide as their widest cell.
 pub(crate) fn table(head: &[&str], rows: &[Vec<String>]) -> String {
     let width_of = |column: usize, title: &str| {
         let cells = rows
@@ -36,8 +36,8 @@ pub(crate) fn table(head: &[&str], rows: &[Vec<String>]) -> String {
     lines.join("\n")
 }
 
-/// Puts running jobs first, then those that wait, in the order in which they are served, then those that
-/// are over, the newest first.
+/// Sorts running jobs first, then queued jobs in scheduling order, then finished jobs, newest
+/// first.
 pub(crate) fn sort(jobs: &mut [v1::JobView]) {
     jobs.sort_by(|one, other| {
         let place = |job: &v1::JobView| match job.state.as_str() {
@@ -55,10 +55,10 @@ pub(crate) fn sort(jobs: &mut [v1::JobView]) {
     });
 }
 
-/// The list of jobs.
+/// Formats the list of jobs.
 pub(crate) fn jobs(jobs: &[v1::JobView]) -> String {
     if jobs.is_empty() {
-        return "no jobs; `muster submit JOB.toml` submits one".to_owned();
+        return "no jobs; submit one with `muster submit JOB.toml`".to_owned();
     }
     let row = |job: &v1::JobView| {
         vec![
@@ -71,10 +71,7 @@ pub(crate) fn jobs(jobs: &[v1::JobView]) -> String {
         ]
     };
     let rows: Vec<Vec<String>> = jobs.iter().map(row).collect();
-    table(
-        &["JOB", "STATE", "STEP", "WORKERS", "LOSS", "REASON"],
-        &rows,
-    )
+    table(&["JOB", "STATE", "STEP", "RANKS", "LOSS", "REASON"], &rows)
 }
 
 fn progress(job: &v1::JobView) -> String {
@@ -101,7 +98,7 @@ fn loss(job: &v1::JobView) -> String {
     }
 }
 
-/// A time of a rank in a step; empty where it is not known.
+/// Formats a per-step time, or returns an empty string if it is unknown.
 fn millis(micros: u32) -> String {
     match micros {
         0 => String::new(),
@@ -109,10 +106,10 @@ fn millis(micros: u32) -> String {
     }
 }
 
-/// One job, with its ranks, standbys, checkpoints and worlds.
+/// Formats one job with its ranks, standbys, checkpoints and worlds.
 pub(crate) fn job(job: &v1::JobView) -> String {
     let mut text = format!(
-        "job {}: {}{}\nstep {}, history {}, generation {}, workers {}\nidentity {}",
+        "job {}: {}{}\nstep {}, history {}, generation {}, ranks {}\nidentity {}",
         job.job,
         job.state,
         if job.reason.is_empty() {
@@ -127,7 +124,7 @@ pub(crate) fn job(job: &v1::JobView) -> String {
         job.identity,
     );
     if !job.owner.is_empty() {
-        // Any program may write a submission, with any name in it.
+        // The owner is an arbitrary string supplied by the client.
         text += &format!("\nsubmitted by {}", job.owner.escape_debug());
     }
     if let Some(time) = job.rank_time {
@@ -135,7 +132,7 @@ pub(crate) fn job(job: &v1::JobView) -> String {
     }
     for distrusted in &job.distrusted {
         let v1::DistrustedView { worker, reason } = distrusted;
-        text += &format!("\nworker {worker} is used no more: {reason}");
+        text += &format!("\nworker {worker} is excluded from the job: {reason}");
     }
     if !job.ranks.is_empty() {
         let row = |rank: &v1::RankView| {
@@ -157,7 +154,7 @@ pub(crate) fn job(job: &v1::JobView) -> String {
             "\n\n{}",
             table(
                 &[
-                    "RANK", "WORKER", "PID", "STATE", "SHARDS", "COMPUTES", "AWAITED"
+                    "RANK", "WORKER", "PID", "STATE", "SHARDS", "COMPUTE", "AWAITED"
                 ],
                 &rows
             )
@@ -180,7 +177,7 @@ pub(crate) fn job(job: &v1::JobView) -> String {
         let rows: Vec<Vec<String>> = job.standbys.iter().map(row).collect();
         text += &format!(
             "\n\n{}",
-            table(&["WAITING", "WORKER", "PID", "STATE", "WHY"], &rows)
+            table(&["STANDBY", "WORKER", "PID", "STATE", "REASON"], &rows)
         );
     }
     if !job.manifests.is_empty() {
@@ -196,7 +193,7 @@ pub(crate) fn job(job: &v1::JobView) -> String {
         let rows: Vec<Vec<String>> = job.manifests.iter().map(row).collect();
         text += &format!(
             "\n\n{}",
-            table(&["CHECKPOINT", "BYTES", "ARENA", "FOLDER"], &rows)
+            table(&["CHECKPOINT", "BYTES", "PARAMS HASH", "FOLDER"], &rows)
         );
     }
     if !job.ledger.is_empty() {
@@ -213,7 +210,7 @@ pub(crate) fn job(job: &v1::JobView) -> String {
         text += &format!(
             "\n\n{}",
             table(
-                &["GENERATION", "HISTORY", "FROM STEP", "RANKS", "WHY"],
+                &["GENERATION", "HISTORY", "FROM STEP", "RANKS", "REASON"],
                 &rows
             )
         );
@@ -221,7 +218,7 @@ pub(crate) fn job(job: &v1::JobView) -> String {
     text
 }
 
-/// Which rank computes what of a divided model, and why.
+/// Formats the assignment of a partitioned model's sections to ranks, and the reason for it.
 fn arrangement(arrangement: &v1::Arrangement) -> String {
     let row = |(rank, field): (usize, &v1::Field)| {
         vec![
@@ -234,13 +231,12 @@ fn arrangement(arrangement: &v1::Arrangement) -> String {
     let rows: Vec<Vec<String>> = arrangement.fields.iter().enumerate().map(row).collect();
     let mut text = format!("partition: {} ({})\n", arrangement.name, arrangement.reason);
     if let fewest @ 2.. = arrangement.fewest_ranks {
-        text +=
-            &format!("the job keeps {fewest} ranks at least: fewer have no room for the model\n");
+        text += &format!("the job needs at least {fewest} ranks for the model to fit in memory\n");
     }
-    text + &table(&["RANK", "SECTIONS", "NEEDS", "HAS"], &rows)
+    text + &table(&["RANK", "SECTIONS", "MEMORY NEEDED", "AVAILABLE"], &rows)
 }
 
-/// Where the time of a job's ranks went: all of it, and each part of it.
+/// Formats the total time of a job's ranks and its breakdown.
 pub(crate) fn rank_time(time: &RankTime) -> String {
     let total_s = time.total_s();
     let share = |seconds: f64| 100.0 * seconds / total_s.max(f64::MIN_POSITIVE);
@@ -251,7 +247,7 @@ pub(crate) fn rank_time(time: &RankTime) -> String {
     format!("{total_s:.1} s: {}", parts.join(", "))
 }
 
-/// A line for a rank that is slower than the others, with what it is slow in.
+/// Returns a line for a straggler, which names the phase in which it is slow.
 fn slow(rank: &v1::RankView) -> Option<String> {
     let v1::RankView {
         rank,
@@ -262,11 +258,14 @@ fn slow(rank: &v1::RankView) -> Option<String> {
     } = rank;
     let times = f64::from(*slow_percent) / 100.0;
     (!slow_in.is_empty()).then(|| {
-        format!("\nrank {rank} on {worker} is slow: {slow_in} takes it {times:.1} times as long as the others")
+        format!(
+            "\nrank {rank} on {worker} is a straggler: {slow_in} takes {times:.1} times as long \
+             as on the other ranks"
+        )
     })
 }
 
-/// The state of a process that waits to enter a world, with how much of the job's state it has.
+/// Formats a standby's state, including its state transfer progress.
 fn standby_state(standby: &v1::StandbyView) -> String {
     match standby.bytes_total {
         0 => standby.state.clone(),
@@ -278,18 +277,18 @@ fn standby_state(standby: &v1::StandbyView) -> String {
     }
 }
 
-/// The first digits of a hash.
+/// Abbreviates a hash.
 pub(crate) fn short(hash: &str) -> String {
     hash.chars().take(12).collect()
 }
 
-/// The list of workers.
+/// Formats the list of workers.
 pub(crate) fn nodes(nodes: &[v1::NodeView]) -> String {
     if nodes.is_empty() {
-        return "no workers; `muster worker --join ADDRESS` starts one".to_owned();
+        return "no workers; start one with `muster worker --join ADDRESS`".to_owned();
     }
     let row = |node: &v1::NodeView| {
-        #[expect(clippy::cast_precision_loss, reason = "a duration for people")]
+        #[expect(clippy::cast_precision_loss, reason = "the duration is only displayed")]
         let seconds = node.last_seen_ms_ago as f64 / 1000.0;
         let mut state = if node.connected {
             "connected".to_owned()
@@ -327,7 +326,7 @@ pub(crate) fn nodes(nodes: &[v1::NodeView]) -> String {
     text
 }
 
-/// A row for each GPU of a worker.
+/// Returns one row for each GPU of a worker.
 fn gpus(node: &v1::NodeView) -> impl Iterator<Item = Vec<String>> {
     node.gpus.iter().map(|view| {
         let gpu = view.gpu.clone().unwrap_or_default();
@@ -347,7 +346,7 @@ fn gpus(node: &v1::NodeView) -> impl Iterator<Item = Vec<String>> {
     })
 }
 
-/// A worker, with its GPU where `device` is one.
+/// Formats a worker's name, followed by the device if that is a GPU.
 fn place(worker: &str, device: &str) -> String {
     if device.starts_with("cuda") {
         format!("{worker}/{device}")
@@ -356,7 +355,7 @@ fn place(worker: &str, device: &str) -> String {
     }
 }
 
-/// One line of a rank's output.
+/// Formats one line of a rank's output.
 pub(crate) fn log(line: &v1::LogRecord) -> String {
     format!("[g{} rank {}] {}", line.generation, line.rank, line.text)
 }

@@ -28,7 +28,7 @@ pub struct CheckedJob {
 
 impl JobFile {
     /// Validates the job's keys. If the job has `model.from`, `locate` receives its value and the
-    /// path that the value would mean, and finds the model; see [`crate::model_at_path`].
+    /// path that the value denotes, and finds the model; see [`crate::model_at_path`].
     ///
     /// # Errors
     /// Returns an error if a key is missing or invalid, or the saved model cannot be used.

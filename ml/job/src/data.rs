@@ -1,5 +1,5 @@
-//! Completes what a job file says of its data: the data file is read once, and the values found
-//! there are added to the draft.
+//! Completes a job's data settings. The data file is read once, and the values detected in it are
+//! added to the draft.
 
 use std::path::Path;
 
@@ -13,7 +13,7 @@ use muster_models::{FAMILIES, Takes};
 
 use crate::error::Error;
 
-/// The findings about a job's data file.
+/// The result of inspecting a job's data file.
 #[derive(Debug)]
 pub(crate) struct InspectedData {
     /// BLAKE3 of the file, in hex.
@@ -24,15 +24,15 @@ pub(crate) struct InspectedData {
     pub(crate) remarks: Vec<String>,
 }
 
-/// Placeholders for the values that only the data file can say, so that all others can be checked
-/// before that file is read.
+/// Returns placeholders for the values that come from the data file, so that all other keys can be
+/// checked before that file is read.
 pub(crate) fn placeholders(draft: &JobDraft, hints: &DataHints) -> Vec<Override> {
     let mut placeholders = Vec::new();
     if hints.format.is_tokens() {
         return placeholders;
     }
     if hints.num_features.is_none() {
-        // The smallest image that each of its convolutions can halve.
+        // The smallest image that every convolution of the model can halve.
         let side = match draft.value("model.channels") {
             Some(Value::Wholes(channels)) => 1 << channels.len().min(12),
             _ => 4,
@@ -50,7 +50,7 @@ pub(crate) fn placeholders(draft: &JobDraft, hints: &DataHints) -> Vec<Override>
     placeholders
 }
 
-/// What the model of a job learns from. A family that there is not is refused for that alone.
+/// Returns the kind of input that the job's model takes. An unknown family is reported elsewhere.
 fn takes(draft: &JobDraft) -> Takes {
     let family = FAMILIES
         .iter()
@@ -58,16 +58,16 @@ fn takes(draft: &JobDraft) -> Takes {
     family.map_or(Takes::Rows, |family| family.takes())
 }
 
-/// The format of the data, for a model of tokens whose job names none.
+/// Detects the data format for a language model whose job specifies none.
 pub(crate) fn format(draft: &JobDraft, base_dir: &Path) -> Option<Override> {
     let is_open = takes(draft) == Takes::Tokens && draft.value("data.format").is_none();
     let source = base_dir.join(draft.text("data.source").filter(|_| is_open)?);
-    // A file that cannot be read is refused for that, later.
+    // An unreadable file is reported later.
     let name = format_of(&source).map_or("text", |format| format.name);
     (name != "csv").then(|| Override::found("data.format", name))
 }
 
-/// Reads the data file of a job, and finds out what it holds.
+/// Reads a job's data file and detects its contents.
 pub(crate) fn inspect(
     source: &Path,
     draft: &JobDraft,
@@ -80,7 +80,7 @@ pub(crate) fn inspect(
         Error(format!("{place}: {reason}"))
     };
     let digest = muster_data::digest_file(source).map_err(about_file)?;
-    // A fault inside the data file is reported by its line there, not by the line of the job file.
+    // An error inside the data file is reported at its line in that file, not in the job file.
     let mut found = look(source, &digest, hints)?;
     if let Some(Card {
         inputs: Some(inputs),
@@ -122,8 +122,8 @@ fn overrides(
             overrides.push(Override::found("data.num_classes", &number));
         }
     }
-    // A job that wants something of its file says that the file was looked at, whatever was found.
-    // So does one that was submitted before, whose file may have been saved in another form since.
+    // A job with data hints always records the result of the inspection, even if it is empty. So
+    // does a resubmitted job, whose file may since have been saved in another form.
     let has_reading = draft.value("data.reading").is_some();
     if !found.reading.is_empty() || has_hints(draft) || has_reading {
         overrides.push(Override::found("data.reading", &found.reading));
@@ -131,7 +131,7 @@ fn overrides(
     Ok(overrides)
 }
 
-/// The shape of a sample, for a job that does not say it.
+/// Infers the sample shape for a job that does not specify it.
 fn shape(draft: &JobDraft, num_features: usize, saved: Option<&Card>) -> Result<Vec<usize>, Error> {
     let fits = |card: &&Card| {
         card.inputs
@@ -146,14 +146,14 @@ fn shape(draft: &JobDraft, num_features: usize, saved: Option<&Card>) -> Result<
                 draft.missing("data.shape", "shape = [1, 8, 16]"),
             );
             Error(format!(
-                "{place}: {num_features} features are no square image, and {missing}"
+                "{place}: {num_features} features do not form a square image, and {missing}"
             ))
         }),
         (None, _) => Ok(vec![num_features]),
     }
 }
 
-/// The square image of one channel or three that has so many values.
+/// Returns the shape of the square image with one or three channels that has this many values.
 #[must_use]
 pub fn image_shape(num_features: usize) -> Option<[usize; 3]> {
     let shapes = [1, 3].map(|channels| {

@@ -1,5 +1,5 @@
-//! Which checkpoints a job may go on from that no log knows: those that lie in its own folder and
-//! describe themselves. Asked by the command line, for a new machine or a state folder that is gone.
+//! Finds self-describing checkpoints in a job's checkpoint directory that no coordinator log
+//! records. This lets a job resume on a new machine, or after its state directory is lost.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -9,12 +9,14 @@ use muster_cluster::job::JobSpec;
 use muster_proto::v1;
 use muster_trainer::checkpoint::{self, Description};
 
-/// The newest whole checkpoint in the folder that the job names, and those before it; `None` where
-/// there is none, or the job names no folder. Others of its name, which it cannot go on from, are passed
-/// over: a person who tries several seeds has one folder for all of them.
+/// Returns the newest complete checkpoint in the job's `checkpoint.folder`, together with its
+/// predecessors. Returns `None` if there is none or the key is unset. Checkpoints with the same job
+/// name but incompatible settings are skipped, because runs with several seeds may share one
+/// directory.
 ///
-/// `project` is the folder of the job's file. A job that is called after it has another name when the
-/// folder is renamed: then what lies in the project counts, if it is of a job with the same bits.
+/// `project` is the job file's directory. A job named after that directory changes its name when
+/// the directory is renamed. Checkpoints inside the project are then accepted under any name if the
+/// job identity matches.
 pub(crate) fn resumable_checkpoints(spec: &JobSpec, project: &Path) -> Option<v1::Found> {
     let folder = spec.checkpoint.folder.as_ref()?;
     let settings = spec.work.table.settings();
@@ -34,7 +36,8 @@ pub(crate) fn resumable_checkpoints(spec: &JobSpec, project: &Path) -> Option<v1
     Some((&found).into())
 }
 
-/// The settings of a job by the newest checkpoint that it left in a folder of checkpoints, by key; none where there is none.
+/// Returns a job's settings by key, from its newest checkpoint in `folder`. The map is empty if
+/// there is no checkpoint.
 #[must_use]
 pub fn checkpoint_settings(folder: &Path, job: &JobName) -> BTreeMap<String, String> {
     let newest = checkpoint::newest(folder, Some(job), |one| one.job == *job);
@@ -66,7 +69,7 @@ mod tests {
         muster_models::check(&draft.unwrap(), Path::new("/"), "d1be57").unwrap()
     }
 
-    /// Writes a checkpoint of a job, as the cluster of that name does.
+    /// Writes a checkpoint of a job as the named cluster would.
     fn write(spec: &JobSpec, cluster: &str, step: u64, stamp_ms: u64) {
         let folder = spec.checkpoint.folder.as_ref().unwrap();
         let folder = folder.join(format!("digits-{cluster}"));
@@ -96,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn a_job_goes_on_from_its_own_checkpoint_behind_newer_ones_of_another_seed() {
+    fn job_resumes_from_its_own_checkpoint_despite_newer_ones_of_another_seed() {
         let folder = tempfile::tempdir().unwrap();
         let of = |set: &str| spec(folder.path(), set);
         write(&of("train.seed=1"), "0a", 300, 1_000);
@@ -108,7 +111,7 @@ mod tests {
         assert_eq!(step("train.seed=1"), Some(300));
         assert_eq!(step("train.seed=9"), Some(500));
         assert_eq!(step("train.seed=2"), None);
-        // Rates do not make it another job.
+        // A different learning rate does not prevent resuming.
         write(&of("optimizer.learning_rate=0.1"), "0c", 700, 3_000);
         assert_eq!(step("optimizer.learning_rate=0.2"), Some(700));
     }

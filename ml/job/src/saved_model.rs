@@ -1,4 +1,5 @@
-//! Completes a job that starts from a saved model: where that is, its hash, and what it says of itself.
+//! Completes a fine-tuning job from the saved model in `model.from`: its path, its digest, and the
+//! settings in its model card.
 
 use std::path::{Path, PathBuf};
 
@@ -30,8 +31,9 @@ pub fn model_at_path(_name: &str, path: &Path) -> Result<ModelLocation, String> 
     })
 }
 
-/// How a model's inputs are made, and which it has not seen. Shape and classes are those of the new data.
-const OF_DATA: [&str; 7] = [
+/// The inherited `data` keys, which define preprocessing and the validation split. The shape and
+/// classes come from the new data.
+const INHERITED_DATA_KEYS: [&str; 7] = [
     "format",
     "vocabulary",
     "columns",
@@ -41,7 +43,7 @@ const OF_DATA: [&str; 7] = [
     "holdout",
 ];
 
-/// Adds to `set` what a job takes over, and returns the description of its saved model.
+/// Adds the inherited settings to `set`, and returns the saved model's card.
 pub(crate) fn inherit(
     draft: &JobDraft,
     base_dir: &Path,
@@ -60,7 +62,8 @@ pub(crate) fn inherit(
     let located = locate(from, &base_dir.join(from)).map_err(refused)?;
     if located.is_running {
         return Err(refused(format!(
-            "job {from} runs, and its checkpoints come and go; start from a file of `muster export {from} FILE`"
+            "job {from} is still running, so its checkpoints may be deleted; start from a \
+             file written by `muster export {from} FILE`"
         )));
     }
     let saved =
@@ -78,18 +81,19 @@ pub(crate) fn inherit(
         .filter(|family| *family != card.family)
     {
         return Err(refused(format!(
-            "{from:?} is a model of the family {:?}, and model.family is {family:?}; change one of the two keys",
+            "{from:?} belongs to the model family {:?}, but model.family is {family:?}; \
+             change one of the two keys",
             card.family
         )));
     }
-    // No shape tells how many there were.
+    // A different number of heads would not show up as a tensor shape mismatch.
     if let Some((heads, saved)) = draft
         .value("model.heads")
         .zip(card.settings.get("model.heads"))
         && heads.describe() != *saved
     {
         return Err(refused(format!(
-            "{from:?} has model.heads = {saved}; leave that key out"
+            "{from:?} has model.heads = {saved}; remove that key from the job"
         )));
     }
     let options = FAMILIES
@@ -101,7 +105,7 @@ pub(crate) fn inherit(
         .chain(["family"])
         .map(|name| format!("model.{name}"));
     let mut keys: Vec<String> = of_model
-        .chain(OF_DATA.map(|name| format!("data.{name}")))
+        .chain(INHERITED_DATA_KEYS.map(|name| format!("data.{name}")))
         .collect();
     if has_label(draft, base_dir, &card) {
         keys.push("data.label".to_owned());
@@ -111,7 +115,7 @@ pub(crate) fn inherit(
     Ok(Some(card))
 }
 
-/// Whether the job's table has the model's columns, that of its classes among them.
+/// Whether the job's table has the saved model's columns, including its label column.
 fn has_label(draft: &JobDraft, base_dir: &Path, card: &Card) -> bool {
     let source = base_dir.join(draft.text("data.source").unwrap_or_default());
     let rows = card

@@ -1,4 +1,4 @@
-//! Whether a job can be trained at all, and what it costs: asked by the command line before anything is started.
+//! Checks that a job can be trained, and estimates its memory and time, before anything is started.
 
 use std::path::Path;
 use std::time::Instant;
@@ -17,8 +17,8 @@ use crate::error::Error;
 pub(crate) fn validate(spec: &JobSpec) -> Result<Vec<String>, Error> {
     let recipe = Recipe::of(spec).map_err(Error::of)?;
     let dataset = Dataset::load(&recipe.data).map_err(Error::of)?;
-    if let Some(fault) = fault_of_length(&recipe, &dataset) {
-        return Err(Error(fault));
+    if let Some(problem) = length_error(&recipe, &dataset) {
+        return Err(Error(problem));
     }
     let warnings = warnings(&recipe, &dataset);
     let trainer = without_state(&recipe, dataset)?;
@@ -29,28 +29,28 @@ pub(crate) fn validate(spec: &JobSpec) -> Result<Vec<String>, Error> {
     Ok(warnings)
 }
 
-/// A trainer that has no parameters: they may be more than this machine has room for.
+/// Builds a trainer without allocating parameters, which may not fit in this machine's memory.
 fn without_state(recipe: &Recipe, dataset: Dataset) -> Result<Trainer, Error> {
-    // Whether the model fits the data is the same on every device, and this machine may have no other.
+    // The check gives the same result on every device, and this machine may have only a CPU.
     let learner = muster_models::build(recipe, Device::Cpu).map_err(Error::of)?;
     Trainer::divided(recipe, learner, dataset).map_err(Error::of)
 }
 
-/// Refuses more stages than a model has sections.
+/// Checks that there are no more pipeline stages than the model has sections.
 fn check_stages(partition: Partition, model: &Model) -> Result<(), Error> {
     let number = model.sections.len();
     match partition.stages() {
         Some(stages) if stages as usize > number => Err(Error(format!(
-            "workers.stages = {stages} is more than the {number} sections that this model can be cut into ({}); write \
-             stages = {number} or fewer, or leave it out",
+            "workers.stages = {stages} exceeds the {number} sections that this model can be \
+             split into ({}); set stages = {number} or fewer, or remove the key",
             model.names(&(0..number))
         ))),
         _ => Ok(()),
     }
 }
 
-/// The sizes of a job's model; and the times of its sections on so many threads of this machine, where `is_timed` wants
-/// them for these sizes.
+/// Returns the sizes of a job's model. If `is_timed` returns true for these sizes, also profiles
+/// each section with `num_threads` local threads.
 ///
 /// # Errors
 /// Returns an error if the data cannot be loaded or the model cannot be built.
@@ -69,15 +69,16 @@ pub fn costs(
     Ok((model, trial.map(|trial| trial.timings)))
 }
 
-/// What is wrong with a text that has no two windows, one to train on and one to evaluate.
-fn fault_of_length(recipe: &Recipe, dataset: &Dataset) -> Option<String> {
+/// Returns an error message if a text is shorter than two windows, one for training and one for
+/// validation.
+fn length_error(recipe: &Recipe, dataset: &Dataset) -> Option<String> {
     let num_windows = dataset.train_len() + dataset.heldout_len();
     let is_short = recipe.data.format.is_tokens() && num_windows < 2;
     let context = recipe.data.shape.first().copied().unwrap_or(1);
     is_short.then(|| {
         format!(
-            "{}: {} tokens are too few for model.context = {context}, which needs {} at least; use a longer text \
-             or a shorter context",
+            "{}: {} tokens are too few for model.context = {context}, which needs at least \
+             {}; use a longer text or a shorter context",
             recipe.data.source.display(),
             dataset.samples().num_tokens(),
             2 * u64::from(context) + 1
@@ -93,8 +94,8 @@ fn warnings(recipe: &Recipe, dataset: &Dataset) -> Vec<String> {
     );
     if batch > samples {
         warnings.push(format!(
-            "warning: a step has more samples (train.global_batch_size = {batch}) than there are to train on \
-             ({samples}): each is read several times a step; use a smaller batch"
+            "warning: train.global_batch_size = {batch} exceeds the number of training \
+             samples ({samples}), so samples repeat within a step; use a smaller batch"
         ));
     }
     const MOST: usize = 5;
@@ -113,18 +114,18 @@ fn warnings(recipe: &Recipe, dataset: &Dataset) -> Vec<String> {
         };
         let list: Vec<String> = absent.iter().take(MOST).map(name).collect();
         warnings.push(format!(
-            "warning: no sample to train on has the {is} {}{rest}: a model cannot learn what it never sees; use more \
-             rows, or a smaller data.holdout",
+            "warning: the training set has no samples of {is} {}{rest}, so the model cannot \
+             learn them; use more rows, or a smaller data.holdout",
             list.join(", ")
         ));
     }
     warnings
 }
 
-/// Whether checkpoints can be written to a folder. Leaves nothing behind that was not there.
+/// Checks that checkpoints can be written to a directory, without leaving any files behind.
 ///
 /// # Errors
-/// When not; the text says why.
+/// Returns an error if the directory is not writable.
 pub fn check_checkpoint_folder(folder: &Path) -> Result<(), Error> {
     checkpoint::check_writable(folder).map_err(Error::of)
 }

@@ -1,6 +1,6 @@
-//! `muster chaos`: kills or pauses processes of a job, or cuts the links of a worker, at random, so
-//! that users see how their own cluster copes. Bounded in time; touches only processes of this
-//! machine whose roles it has verified ([`victims`], [`links`]).
+//! `muster chaos`: fault injection. Randomly kills or pauses a job's processes, or partitions a
+//! worker from the network, so that users can test their own cluster. The run is bounded, and it
+//! only affects local processes whose role has been verified ([`victims`], [`links`]).
 
 mod links;
 mod rng;
@@ -23,72 +23,70 @@ use crate::connect::ClusterArguments;
 use crate::failure::{Failure, INTERRUPTED, Outcome};
 use crate::render::output::{eprint_line, print_lines};
 
-/// Kill processes of a job at random on this machine, to see it survive
+/// Inject faults: randomly kill, pause or partition a job's local processes
 #[derive(Debug, Args)]
 #[command(
-    after_help = "This KILLS processes, with SIGKILL and without asking: ranks of the job, and with \
-                  --what the workers that run them and the coordinator. It sees only processes of \
-                  this machine and this user. Ranks are started again by the cluster; a worker or a \
-                  coordinator only if something on this machine does so, as `muster train` or a \
-                  service manager. It ends with the job, after --for or --kills, or with Ctrl-C, \
-                  and continues what it paused and mends what it cut unless it is killed with SIGKILL \
-                  itself. --partition takes the right to trace these processes, as root has. The \
-                  coordinator of a `muster train` is where its workers are told to --join, as \
-                  `pgrep -af 'muster worker'` shows.\n\n\
-                  Examples: muster chaos digits --kill-every 2s; \
-                  muster chaos digits --kill-every 500ms --what rank,worker --kills 10 --seed 7; \
-                  muster chaos digits --kill-every 5s --pause --for 2m; \
-                  muster chaos digits --kill-every 10s --partition"
+    after_help = "This KILLS processes with SIGKILL, without confirmation: the job's ranks and, with \
+         --what, their workers and the coordinator. Only this user's processes on this machine \
+         are affected. The cluster restarts ranks. A worker or coordinator is restarted only if \
+         something on this machine supervises it, such as `muster train` or a service \
+         manager.\n\nThe command stops when the job finishes, when --for or --kills is reached, \
+         or on Ctrl-C. It then resumes paused processes and restores cut links, unless it is \
+         itself killed with SIGKILL. --partition requires permission to trace the processes, \
+         which root has. To find the coordinator of a `muster train` run, see the --join \
+         argument in `pgrep -af 'muster worker'`.\n\nExamples: muster chaos digits --kill-every \
+         2s; muster chaos digits --kill-every 500ms --what rank,worker --kills 10 --seed 7; \
+         muster chaos digits --kill-every 5s --pause --for 2m; muster chaos digits --kill-every \
+         10s --partition"
 )]
 pub(crate) struct Chaos {
     /// The job's name
     job: String,
-    /// The mean time between two acts, such as 500ms, 2s or 1m; each waiting time is drawn from an
-    /// exponential distribution
+    /// Mean time between faults, such as 500ms, 2s or 1m; intervals are exponentially distributed
     #[arg(long, value_name = "TIME", value_parser = duration)]
     kill_every: Duration,
-    /// Which processes
+    /// Kinds of processes to target
     #[arg(long, value_delimiter = ',', default_value = "rank")]
     what: Vec<ProcessKind>,
-    /// Stop each process for up to 3 s (SIGSTOP), and continue it, instead of killing it
+    /// Pause each process for up to 3 s (SIGSTOP) instead of killing it
     #[arg(long)]
     pause: bool,
-    /// Cut a worker's daemon and its ranks off from the coordinator and from all other ranks for up
-    /// to 3 s, instead of killing anything: what they are sent is dropped. A new connection lives for
-    /// some milliseconds before it is cut, too
+    /// Instead of killing, disconnect a worker and its ranks from the coordinator and all other
+    /// ranks for up to 3 s by dropping incoming packets. New connections are cut within a few
+    /// milliseconds
     #[arg(long, conflicts_with_all = ["pause", "what"])]
     partition: bool,
-    /// End after this long [default: 60s, unless --kills is given]
+    /// Stop after this long [default: 60s, unless --kills is given]
     #[arg(long = "for", value_name = "TIME", value_parser = duration)]
     max_duration: Option<Duration>,
-    /// End after so many acts
+    /// Stop after this many faults
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     kills: Option<u32>,
-    /// Draws the times and the victims
+    /// Random seed for the intervals and targets
     #[arg(long, default_value_t = 0)]
     seed: u64,
     #[command(flatten)]
     to: ClusterArguments,
-    /// Print one JSON object a line
+    /// Print one JSON object per line
     #[arg(long)]
     json: bool,
 }
 
-/// How long the command runs where neither --for nor --kills is given.
+/// The run time if neither --for nor --kills is given.
 const DEFAULT_BOUND: Duration = Duration::from_secs(60);
 
-/// The longest pause of a process, and the longest cut.
+/// The maximum duration of a pause or partition.
 const MAX_PAUSE: Duration = Duration::from_secs(3);
 
-/// How often new connections are looked for, and cut, while a worker is cut off.
-const CUT_EVERY: Duration = Duration::from_millis(10);
+/// The interval at which new connections are found and cut during a partition.
+const CUT_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Why the command ends.
+/// The reason that the command stops.
 enum EndReason {
     JobEnded(String),
-    TimeIsOver,
+    TimeLimitReached,
     Interrupted,
-    EnoughActs,
+    FaultLimitReached,
 }
 
 impl Chaos {
@@ -97,26 +95,26 @@ impl Chaos {
         let job = client.job(&self.job).await?;
         if job.outcome.is_some() {
             return Err(Failure::bad_input(format!(
-                "job {} has ended ({}); there is nothing to strike",
+                "job {} has already finished ({}); it has no processes to target",
                 self.job, job.state
             )));
         }
         self.warn();
         let run = RunState {
             start: Instant::now(),
-            num_acts: Cell::new(0),
+            num_faults: Cell::new(0),
         };
-        let end = self.strike(&client, &run).await;
+        let end = self.inject_faults(&client, &run).await;
         let (reason, code) = match &end {
-            Ok(EndReason::JobEnded(state)) => (format!("the job has ended ({state})"), 0),
-            Ok(EndReason::TimeIsOver) => ("the time is over".to_owned(), 0),
-            Ok(EndReason::EnoughActs) => ("it was enough".to_owned(), 0),
+            Ok(EndReason::JobEnded(state)) => (format!("the job has finished ({state})"), 0),
+            Ok(EndReason::TimeLimitReached) => ("the time limit was reached".to_owned(), 0),
+            Ok(EndReason::FaultLimitReached) => ("the fault limit was reached".to_owned(), 0),
             Ok(EndReason::Interrupted) => ("it was interrupted".to_owned(), INTERRUPTED),
             Err(failure) => (failure.text.clone(), 1),
         };
-        let (seconds, num_acts) = (run.start.elapsed().as_secs_f64(), run.num_acts.get());
+        let (seconds, num_faults) = (run.start.elapsed().as_secs_f64(), run.num_faults.get());
         print_lines([if self.json {
-            json!({ "event": "ended", "after_s": seconds, "acts": num_acts, "reason": reason })
+            json!({ "event": "ended", "after_s": seconds, "acts": num_faults, "reason": reason })
                 .to_string()
         } else {
             let verb = match (self.pause, self.partition) {
@@ -124,7 +122,7 @@ impl Chaos {
                 (_, true) => "cut",
                 _ => "killed",
             };
-            format!("{seconds:.1} s: ends, since {reason}; {verb} {num_acts} times")
+            format!("{seconds:.1} s: stopping because {reason}; {verb} {num_faults} times")
         }]);
         match end {
             Ok(_) => Ok(ExitCode::from(code)),
@@ -132,7 +130,7 @@ impl Chaos {
         }
     }
 
-    /// Prints what is about to happen.
+    /// Prints a warning that describes the faults to be injected.
     fn warn(&self) {
         let names: Vec<&str> = self.what.iter().map(|what| what.as_str()).collect();
         let (verb, whose) = match (self.pause, self.partition) {
@@ -146,8 +144,8 @@ impl Chaos {
             (None, kills) => format!("{} times", kills.unwrap_or_default()),
         };
         eprint_line(&format!(
-            "{verb} of job {} on this machine ({whose}), every {:?} on average, {bound}; Ctrl-C ends \
-             it",
+            "{verb} of job {} on this machine ({whose}), every {:?} on average, {bound}; \
+             press Ctrl-C to stop",
             self.job, self.kill_every
         ));
     }
@@ -157,8 +155,8 @@ impl Chaos {
             .or_else(|| self.kills.is_none().then_some(DEFAULT_BOUND))
     }
 
-    /// Strikes again and again, until there is a reason to end.
-    async fn strike(&self, client: &Client, run: &RunState) -> Result<EndReason, Failure> {
+    /// Injects faults until a stop condition is met.
+    async fn inject_faults(&self, client: &Client, run: &RunState) -> Result<EndReason, Failure> {
         let mut rng = Rng::new(self.seed);
         let mut signals = [
             signal(SignalKind::interrupt())?,
@@ -167,40 +165,40 @@ impl Chaos {
         ];
         let [interrupt, terminate, hangup] = &mut signals;
         let bound = self.bound();
-        let acts = async {
+        let faults = async {
             loop {
                 tokio::time::sleep(rng.wait(self.kill_every)).await;
                 let job = client.job(&self.job).await?;
                 let coordinator = client.nodes().await?.coordinator_pid;
                 let is_here = client.is_on_this_machine().await;
                 let coordinator = is_here.then_some(coordinator);
-                let struck = if self.partition {
+                let injected = if self.partition {
                     let worker = rng.one_of(victims::workers(&job, coordinator));
                     self.partition(worker, &job, run, &mut rng).await?
                 } else {
                     let victim = rng.victim(victims::victims(&self.what, &job, coordinator));
                     self.act(victim, &job, run, &mut rng).await?
                 };
-                if !struck {
-                    eprint_line("no process of the job is here now");
+                if !injected {
+                    eprint_line("the job currently has no process on this machine");
                 }
-                if Some(run.num_acts.get()) == self.kills {
-                    return Ok(EndReason::EnoughActs);
+                if Some(run.num_faults.get()) == self.kills {
+                    return Ok(EndReason::FaultLimitReached);
                 }
             }
         };
         tokio::select! {
-            end = acts => end,
+            end = faults => end,
             end = client.wait_for_end(&self.job) => Ok(EndReason::JobEnded(end?.state)),
-            () = time_is_over(bound) => Ok(EndReason::TimeIsOver),
+            () = time_is_over(bound) => Ok(EndReason::TimeLimitReached),
             _ = interrupt.recv() => Ok(EndReason::Interrupted),
             _ = terminate.recv() => Ok(EndReason::Interrupted),
             _ = hangup.recv() => Ok(EndReason::Interrupted),
         }
     }
 
-    /// Kills or pauses one process; returns false where there is none. However a pause ends, the
-    /// process is continued.
+    /// Kills or pauses one process, or returns false if there is none. A paused process is always
+    /// resumed, even if this future is dropped.
     async fn act(
         &self,
         victim: Option<Victim>,
@@ -211,26 +209,26 @@ impl Chaos {
         let Some(victim) = victim else {
             return Ok(false);
         };
-        let target = ActTarget {
+        let target = FaultTarget {
             kind: victim.kind,
             name: &victim.name,
             pid: victim.pid,
         };
         if !self.pause {
             let event = if victim.kill()? { "killed" } else { "missed" };
-            self.say(event, &target, job, run, None);
+            self.report_fault(event, &target, job, run, None);
             return Ok(true);
         }
         let length = rng.up_to(MAX_PAUSE);
         let stopped = victim.stop()?;
-        self.say("paused", &target, job, run, Some(length));
+        self.report_fault("paused", &target, job, run, Some(length));
         tokio::time::sleep(length).await;
         drop(stopped);
         Ok(true)
     }
 
-    /// Cuts the links of one worker; returns false where there is none. However the partition ends,
-    /// the links are mended.
+    /// Cuts the links of one worker, or returns false if there is none. The links are always
+    /// restored, even if this future is dropped.
     async fn partition(
         &self,
         worker: Option<WorkerProcesses>,
@@ -247,15 +245,15 @@ impl Chaos {
         partition
             .extend(&worker.inside, &worker.others)
             .map_err(Failure::failed)?;
-        let name = format!("{} at {} ends of connections", worker.name, partition.len());
-        let target = ActTarget {
+        let name = format!("{} ({} sockets)", worker.name, partition.len());
+        let target = FaultTarget {
             kind: ProcessKind::Worker,
             name: if self.json { &worker.name } else { &name },
             pid: worker.pid,
         };
-        self.say("cut", &target, job, run, Some(length));
+        self.report_fault("cut", &target, job, run, Some(length));
         while tokio::time::Instant::now() < end {
-            tokio::time::sleep(CUT_EVERY).await;
+            tokio::time::sleep(CUT_INTERVAL).await;
             partition
                 .extend(&worker.inside, &worker.others)
                 .map_err(Failure::failed)?;
@@ -263,19 +261,19 @@ impl Chaos {
         Ok(true)
     }
 
-    /// Prints an act that begins now, and counts it, however it will end.
-    fn say(
+    /// Prints and counts a fault as it starts.
+    fn report_fault(
         &self,
         event: &str,
-        target: &ActTarget<'_>,
+        target: &FaultTarget<'_>,
         job: &v1::JobView,
         run: &RunState,
         length: Option<Duration>,
     ) {
-        run.num_acts.set(run.num_acts.get() + 1);
+        run.num_faults.set(run.num_faults.get() + 1);
         let after_s = run.start.elapsed().as_secs_f64();
         let for_s = length.map(|length| length.as_secs_f64());
-        let ActTarget { kind, name, pid } = target;
+        let FaultTarget { kind, name, pid } = target;
         print_lines([if self.json {
             json!({
                 "event": event, "after_s": after_s, "what": kind.as_str(), "name": name,
@@ -292,14 +290,14 @@ impl Chaos {
     }
 }
 
-/// The start of the command, and its acts so far.
+/// The command's start time and the number of faults injected so far.
 struct RunState {
     start: Instant,
-    num_acts: Cell<u32>,
+    num_faults: Cell<u32>,
 }
 
-/// The process that an act strikes, as it is printed.
-struct ActTarget<'a> {
+/// The target of a fault, for display.
+struct FaultTarget<'a> {
     kind: ProcessKind,
     name: &'a str,
     pid: u32,
@@ -314,7 +312,7 @@ async fn time_is_over(bound: Option<Duration>) {
 
 /// Parses a time such as `500ms`, `2s` or `1m`.
 fn duration(text: &str) -> Result<Duration, String> {
-    let expected = || "expected a time above zero, such as 500ms, 2s or 1m".to_owned();
+    let expected = || "expected a positive duration, such as 500ms, 2s or 1m".to_owned();
     let digits = text
         .find(|c: char| c.is_ascii_alphabetic())
         .unwrap_or(text.len());
@@ -338,7 +336,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_are_read_as_people_write_them() {
+    fn parses_durations_with_units() {
         for (text, milliseconds) in [("500ms", 500), ("2s", 2_000), ("0.5s", 500), ("1m", 60_000)] {
             assert_eq!(duration(text), Ok(Duration::from_millis(milliseconds)));
         }

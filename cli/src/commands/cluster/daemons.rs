@@ -19,19 +19,17 @@ use crate::local::signals;
 use crate::render::output::print_lines;
 use crate::startup::{self, OWN_PROGRAM, prepare_process};
 
-/// Run a coordinator, the replicated truth of a cluster; or look after a group of them
+/// Run a coordinator (the replicated control plane), or manage a group of them
 #[derive(Debug, Args)]
 #[command(
     args_conflicts_with_subcommands = true,
     subcommand_negates_reqs = true,
-    after_help = "\
-Examples: muster coordinator --data /var/lib/muster --listen 10.0.0.1:4600
-          muster coordinator --data /var/lib/muster --id 1 \\
-              --peers 1=10.0.0.1:4600,2=10.0.0.2:4600,3=10.0.0.3:4600
-          muster coordinator status --coordinator 10.0.0.1:4600,10.0.0.2:4600
-
-A group of 3 goes on without any one of them, a group of 5 without any two. Every member is given the \
-same --peers when it is first started; its data folder knows them from then on."
+    after_help = "Examples: muster coordinator --data /var/lib/muster --listen 10.0.0.1:4600\n          \
+         muster coordinator --data /var/lib/muster --id 1 \\\n              --peers \
+         1=10.0.0.1:4600,2=10.0.0.2:4600,3=10.0.0.3:4600\n          muster coordinator status \
+         --coordinator 10.0.0.1:4600,10.0.0.2:4600\n\nA group of 3 tolerates the failure of one \
+         member, and a group of 5 tolerates two. Pass the same --peers to every member on its \
+         first start. The list is then stored in its data directory."
 )]
 pub(crate) struct CoordinatorCommand {
     #[command(subcommand)]
@@ -46,7 +44,7 @@ impl CoordinatorCommand {
             (Some(group), _) => group.run().await,
             (None, Some(coordinator)) => coordinator.run().await,
             (None, None) => Err(Failure::bad_input(
-                "--data is missing: where does it keep its log?",
+                "--data is required: specify the directory for the coordinator's log",
             )),
         }
     }
@@ -54,20 +52,20 @@ impl CoordinatorCommand {
 
 #[derive(Debug, Args)]
 struct Coordinator {
-    /// Where it keeps its log, snapshots and the jobs' events
+    /// Directory for the replicated log, snapshots and job events
     #[arg(long, value_name = "FOLDER")]
     data: PathBuf,
-    /// Where it listens; port 0 takes a free one [default: the address by which its
-    /// group knows it, or 127.0.0.1:4600]
+    /// Address to listen on; port 0 picks a free port [default: this member's address in the group,
+    /// or 127.0.0.1:4600]
     #[arg(long, value_name = "HOST:PORT", value_parser = address)]
     listen: Option<String>,
-    /// Its number in the group [default: as its data folder says, or 1]
+    /// Member number in the group [default: the number stored in --data, or 1]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     id: Option<u64>,
-    /// All members that found the group, this one included
+    /// All initial members of the group, including this one
     #[arg(long, value_name = "N=HOST:PORT", value_delimiter = ',', value_parser = member)]
     peers: Vec<(u64, String)>,
-    /// Members of a group that exists, and that has taken this one in (`muster coordinator add`)
+    /// Join an existing group through these members, after `muster coordinator add`
     #[arg(
         long,
         value_name = "HOST:PORT",
@@ -75,38 +73,38 @@ struct Coordinator {
         conflicts_with = "peers"
     )]
     join: Vec<String>,
-    /// The members are where --peers says now, and not where they were
+    /// Replace the stored member addresses with those in --peers
     #[arg(long, requires = "peers")]
     moved: bool,
-    /// The folder of checkpoints of jobs that name none; the same for all members of a group
-    /// [default: checkpoints in --data]
+    /// Checkpoint directory for jobs that specify none; must be the same for all members [default:
+    /// checkpoints in --data]
     #[arg(long, value_name = "FOLDER")]
     checkpoints: Option<PathBuf>,
-    /// A machine from which nothing comes for so long is missed; all other times follow from it
+    /// Heartbeat timeout for failure detection; all other timeouts are derived from it
     #[arg(long, value_name = "MS", default_value_t = Timeouts::default().detect_ms, value_parser = clap::value_parser!(u64).range(200..=60_000))]
     detect_ms: u64,
-    /// How long a job that has its fewest workers waits for more before it begins
+    /// Time that a job with its minimum number of ranks waits for more before it starts
     #[arg(long, value_name = "MS", default_value_t = Timeouts::default().gather_ms, value_parser = clap::value_parser!(u64).range(..=600_000))]
     gather_ms: u64,
-    /// After how long of nothing but silence a machine counts as dead, so that a job whose state
-    /// nobody else holds falls back to its last checkpoint
+    /// Time after which an unresponsive machine is considered dead. A job whose state exists only
+    /// there then falls back to its last checkpoint
     #[arg(long, value_name = "MS", default_value_t = Timeouts::default().fallback_after_ms, value_parser = clap::value_parser!(u64).range(1_000..=86_400_000))]
     fallback_after_ms: u64,
-    /// Serve every user of this machine, not only the one who started it
+    /// Accept requests from all users of this machine, not only the one who started the coordinator
     #[arg(long)]
     open: bool,
-    /// Where the cluster's page is, and numbers for Prometheus at /metrics; none for nowhere
-    /// [default: http://127.0.0.1, 80 ports above its own]
+    /// Address of the dashboard and of Prometheus metrics (/metrics); `none` disables both
+    /// [default: 127.0.0.1, at the coordinator's port plus 80]
     #[arg(long, value_name = "HOST:PORT")]
     dashboard: Option<String>,
-    /// Tell a command, or an address, of job-ended, job-failed, worker-gone, no-spare or disk; may be
-    /// repeated. `muster coordinator test-hooks` tries them
+    /// Run a command or call a webhook on job-ended, job-failed, worker-gone, no-spare or disk; may
+    /// be repeated. Test with `muster coordinator test-hooks`
     #[arg(long, value_name = "WHEN,...=COMMAND")]
     hook: Vec<Hook>,
-    /// Print one line of JSON with the address and the process id once it serves
+    /// Print one JSON line with the address and process id when ready
     #[arg(long)]
     ready_json: bool,
-    /// End when standard input ends
+    /// Exit when standard input is closed
     #[arg(long, hide = true)]
     tree: bool,
 }
@@ -120,8 +118,8 @@ impl Coordinator {
         if self.fallback_after_ms < 2 * self.detect_ms {
             let (after, detect) = (self.fallback_after_ms, self.detect_ms);
             return Err(Failure::bad_input(format!(
-                "--fallback-after-ms {after}: expected at least twice --detect-ms {detect}, since a \
-                 machine is given up only after it was missed"
+                "--fallback-after-ms {after}: expected at least twice --detect-ms {detect}, \
+                 because a machine must miss its heartbeats before it is considered dead"
             )));
         }
         let ready_json = self.ready_json;
@@ -154,30 +152,30 @@ impl Coordinator {
             understand: muster_job::resolver(),
         };
         let dashboard = Dashboard::listen(self.dashboard.as_deref(), self.tree).await?;
-        // Until the coordinator ends, commands without an address find it.
+        // While the coordinator runs, commands can find it without an address.
         let mut announcement = None;
         let ready = |address: SocketAddr| {
             if !self.tree {
                 announcement = announce("coordinator", &[address.to_string()]);
             }
-            let page = dashboard.serve(address, users);
-            let page = page.map(|page| format!("http://{page}"));
-            let line = match (ready_json, page) {
-                (true, page) => {
+            let url = dashboard.serve(address, users);
+            let url = url.map(|url| format!("http://{url}"));
+            let line = match (ready_json, url) {
+                (true, url) => {
                     let (address, pid) = (address.to_string(), std::process::id());
-                    serde_json::json!({ "event": "ready", "addr": address, "pid": pid, "dashboard": page }).to_string()
+                    serde_json::json!({ "event": "ready", "addr": address, "pid": pid, "dashboard": url }).to_string()
                 }
-                (false, Some(page)) => {
-                    format!("coordinator serves on {address}, and its page at {page}")
+                (false, Some(url)) => {
+                    format!("coordinator listening on {address}, dashboard at {url}")
                 }
-                (false, None) => format!("coordinator serves on {address}"),
+                (false, None) => format!("coordinator listening on {address}"),
             };
             print_lines([line]);
         };
         let shutdown = signals::shutdown(self.tree)?;
         let served = tokio::select! {
             served = muster_coordinator::serve_users(users, options, shutdown.asked, ready) => served,
-            // Nothing is lost: all that was acknowledged is on disk.
+            // No data is lost: every acknowledged write is already on disk.
             () = shutdown.at_once.cancelled() => Ok(()),
         };
         drop(announcement);
@@ -192,17 +190,16 @@ impl Coordinator {
     }
 }
 
-/// Run a worker: lend this machine's devices to a cluster
+/// Add this machine's CPUs and GPUs to a cluster
 #[derive(Debug, Args)]
-#[command(after_help = "\
-Examples: muster worker --join 10.0.0.1:4600
-          muster worker --join 10.0.0.1:4600 --host gpu-7 --devices 2 --gpus 0,2
-
-GPUs are counted from 0 in CUDA's order, among those that CUDA_VISIBLE_DEVICES leaves, or else \
-GPU_DEVICE_ORDINAL, SLURM_STEP_GPUS or SLURM_JOB_GPUS. Each holds one rank at a time, and is lent by one \
-worker of a machine.")]
+#[command(
+    after_help = "Examples: muster worker --join 10.0.0.1:4600\n          muster worker --join 10.0.0.1:4600 \
+     --host gpu-7 --devices 2 --gpus 0,2\n\nGPUs are numbered from 0 in CUDA's order, among \
+     those selected by CUDA_VISIBLE_DEVICES, or else by GPU_DEVICE_ORDINAL, SLURM_STEP_GPUS or \
+     SLURM_JOB_GPUS. Each GPU runs one rank at a time and belongs to one worker."
+)]
 pub(crate) struct Worker {
-    /// Where coordinators are; the one that leads is found from any of them
+    /// Coordinator addresses; any of them redirects to the leader
     #[arg(
         long,
         value_name = "HOST:PORT,...",
@@ -210,41 +207,42 @@ pub(crate) struct Worker {
         value_delimiter = ','
     )]
     pub(crate) join: Vec<String>,
-    /// Its name, one of its own in the cluster [default: SLURMD_NODENAME, or this machine's name]
+    /// Worker name, unique in the cluster [default: SLURMD_NODENAME, or the host name]
     #[arg(long)]
     name: Option<String>,
-    /// How many ranks it holds at once on its processors
+    /// Number of ranks that can run concurrently on the CPU
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
     devices: u32,
-    /// Which GPUs it lends beside them: none, all, or indices
+    /// GPUs to offer in addition: none, all, or a list of indices
     #[arg(long, value_name = "none|all|0,2", default_value = "all")]
     gpus: muster_worker::devices::Choice,
-    /// Lend GPUs that other workers of this machine lend, too, if all of them say so: for tests on one
-    /// machine, since ranks that share a GPU are no faster than one, and talk over its loopback interface
+    /// Share GPUs with other local workers that also pass this flag. For single-machine tests:
+    /// ranks that share a GPU are no faster than one rank, and communicate over the loopback
+    /// interface
     #[arg(long)]
     share_gpus: bool,
-    /// The name or address under which other machines reach this one [default: the address by
-    /// which it reaches the coordinators]
+    /// Host name or address at which other machines reach this one [default: the local address used
+    /// to reach the coordinators]
     #[arg(long, value_name = "HOST")]
     host: Option<String>,
-    /// Without --host: the network interface at whose address other machines reach this one, such as ib0
+    /// Without --host, advertise the address of this network interface, such as ib0
     #[arg(long, value_name = "NAME", env = "MUSTER_INTERFACE")]
     interface: Option<String>,
-    /// Where it keeps the ranks' logs, and what a restarted worker needs to take its ranks back
-    /// [default: worker/NAME in MUSTER_STATE, or in muster of the XDG state folder]
+    /// Directory for rank logs and for the state that lets a restarted worker adopt its ranks
+    /// [default: worker/NAME in MUSTER_STATE, or in muster in the XDG state directory]
     #[arg(long, value_name = "FOLDER")]
     state: Option<PathBuf>,
-    /// How many threads a rank computes with [default: its share of the processors]
+    /// Compute threads per rank [default: an equal share of the cores]
     #[arg(long, value_name = "N", value_parser = at_least_one::<std::num::NonZero<usize>>)]
     threads: Option<std::num::NonZero<usize>>,
-    /// Serve numbers of this machine for Prometheus here, as /metrics; coordinators have those of all
-    /// workers
+    /// Serve this machine's Prometheus metrics at /metrics on this address; coordinators serve
+    /// those of all workers
     #[arg(long, value_name = "HOST:PORT", value_parser = address)]
     metrics: Option<String>,
-    /// How long its ranks go on without it
+    /// Time that ranks keep running after they lose their worker
     #[arg(long, value_name = "MS", default_value_t = 30_000, hide = true)]
     orphan_ms: u64,
-    /// End when standard input ends
+    /// Exit when standard input is closed
     #[arg(long, hide = true)]
     tree: bool,
 }
@@ -255,8 +253,8 @@ impl Worker {
         if self.tree {
             muster_rank::end_with_the_tree()?;
         }
-        let name = self.name.unwrap_or_else(startup::name_of_this_machine);
-        // The name becomes that of a folder.
+        let name = self.name.unwrap_or_else(startup::machine_name);
+        // The name is also used as a directory name.
         if let Err(error) = muster_cluster::ids::WorkerName::new(&name) {
             return Err(Failure::bad_input(format!("--name {name}: {error}")));
         }
@@ -296,10 +294,10 @@ impl Worker {
     }
 }
 
-/// Run one rank of a job; started by workers
+/// Run one rank of a job (started by workers)
 #[derive(Debug, Args)]
 pub(crate) struct Rank {
-    /// Print what decides this program's bits, and end
+    /// Print this binary's numerics class and exit
     #[arg(long)]
     probe: bool,
 }

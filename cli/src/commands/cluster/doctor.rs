@@ -1,6 +1,6 @@
-//! `muster doctor`: checks this machine, and advises what to do about each fault. [`gather`]
-//! collects [`facts`] without judging them; [`mod@judge`] judges them without looking at the
-//! machine; [`compute`] tests what GPUs compute, where that is asked for.
+//! `muster doctor`: checks this machine and suggests a fix for each problem. [`gather`] collects
+//! the [`facts`], and [`mod@judge`] evaluates them without any IO. On request, [`compute`] verifies
+//! the results that GPUs compute.
 
 mod compute;
 mod facts;
@@ -25,36 +25,33 @@ use finding::{Finding, Status};
 use judge::judge;
 use muster_cluster::Device;
 
-/// Check this machine, and say what to do about what is found
+/// Check this machine's CPUs, GPUs, disk, clock and network, and suggest fixes
 #[derive(Debug, Args)]
-#[command(after_help = "\
-Examples: muster doctor
-          muster doctor --coordinator 10.0.0.1:4600 --peer 10.0.0.2:4600 --peer 10.0.0.3:4600
-          muster doctor --json
-          muster doctor --compute --nccl 2
-
-Where the device code of CUDA's maths functions (libdevice.10.bc) is looked for: in \
-$CUDA_PATH/nvvm/libdevice if CUDA_PATH is set, else in the same folder of /usr/local/cuda, /opt/cuda, \
-/usr/lib/cuda and /usr. One in a Python package (site-packages/nvidia/...) or a toolkit elsewhere is \
-pointed to: set CUDA_PATH to the folder that holds its nvvm.
-
-Exit code: 0 nothing fails, 1 something does.")]
+#[command(
+    after_help = "Examples: muster doctor\n          muster doctor --coordinator 10.0.0.1:4600 --peer \
+     10.0.0.2:4600 --peer 10.0.0.3:4600\n          muster doctor --json\n          muster doctor \
+     --compute --nccl 2\n\nCUDA's math library (libdevice.10.bc) is loaded from \
+     $CUDA_PATH/nvvm/libdevice if CUDA_PATH is set, or else from the same subdirectory of \
+     /usr/local/cuda, /opt/cuda, /usr/lib/cuda or /usr. To use a copy in a Python package \
+     (site-packages/nvidia/...) or another toolkit, set CUDA_PATH to the directory that contains \
+     its nvvm.\n\nExit code: 0 if no check fails, 1 otherwise."
+)]
 pub(crate) struct Doctor {
-    /// Compare this machine's clock with that of the coordinator that leads
+    /// Compare this machine's clock with the leading coordinator's
     #[arg(long, value_name = "HOST:PORT,...", value_delimiter = ',')]
     coordinator: Vec<String>,
-    /// Connect to this address, such as another machine's coordinator; may be repeated
+    /// Test the connection to this address, such as a remote coordinator; may be repeated
     #[arg(long, value_name = "HOST:PORT")]
     peer: Vec<String>,
-    /// The folder that would keep state [default: muster in the XDG state folder]
+    /// State directory to check [default: muster in the XDG state directory]
     #[arg(long, value_name = "FOLDER", env = "MUSTER_STATE")]
     state: Option<PathBuf>,
-    /// Compute on each GPU, beside the host: every operation of the models, and the kernels that move
-    /// a job's state; takes about a minute the first time, since kernels are compiled
+    /// Run every model operation and state kernel on each GPU, and compare the results with the
+    /// CPU's; the first run takes about a minute to compile kernels
     #[arg(long)]
     compute: bool,
-    /// Run this many ranks of NCCL's self-check on the GPUs, one of which is killed; more ranks than
-    /// GPUs share them
+    /// Run the NCCL self-check with this many ranks, one of which is killed; ranks share GPUs if
+    /// there are too few
     #[arg(long, value_name = "RANKS", value_parser = clap::value_parser!(u32).range(1..=64))]
     nccl: Option<u32>,
     /// Print one JSON object
@@ -79,7 +76,7 @@ impl Doctor {
 }
 
 impl Doctor {
-    /// The findings of computations on the GPUs, where the user asked for some.
+    /// Runs the GPU checks that the user requested.
     fn test_gpus(&self, facts: &Facts) -> Vec<Finding> {
         if !self.compute && self.nccl.is_none() {
             return Vec::new();
@@ -88,7 +85,7 @@ impl Doctor {
             return vec![Finding {
                 check: "compute",
                 status: Status::Fail,
-                found: "this build of muster has no CUDA".to_owned(),
+                found: "this build of muster has no CUDA support".to_owned(),
                 advice: "build it with `cargo build --release --features cuda`".to_owned(),
             }];
         }
@@ -101,8 +98,8 @@ impl Doctor {
             return vec![Finding {
                 check: "compute",
                 status: Status::Fail,
-                found: "there is no GPU to compute on".to_owned(),
-                advice: "see what is said of GPUs above".to_owned(),
+                found: "no GPU is available".to_owned(),
+                advice: "see the GPU checks above".to_owned(),
             }];
         }
         let mut findings = Vec::new();
@@ -118,7 +115,7 @@ impl Doctor {
     }
 }
 
-/// A table of the findings, and then their advice in the same order.
+/// Formats the findings as a table, followed by their advice in the same order.
 fn as_text(findings: &[Finding]) -> String {
     let row = |one: &Finding| {
         vec![
@@ -128,13 +125,13 @@ fn as_text(findings: &[Finding]) -> String {
         ]
     };
     let rows: Vec<Vec<String>> = findings.iter().map(row).collect();
-    let mut text = table(&["", "CHECK", "FOUND"], &rows);
+    let mut text = table(&["", "CHECK", "RESULT"], &rows);
     let advised = findings.iter().filter(|one| !one.advice.is_empty());
     let advice: Vec<String> = advised
         .map(|one| format!("{} {}: {}", one.status.as_str(), one.check, one.advice))
         .collect();
     if advice.is_empty() {
-        text += "\n\nnothing to do";
+        text += "\n\nno problems found";
     } else {
         text += "\n\n";
         text += &advice.join("\n");

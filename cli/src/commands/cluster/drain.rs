@@ -11,31 +11,31 @@ use crate::connect::ClusterArguments;
 use crate::failure::{Failure, Outcome};
 use crate::render::output::{eprint_line, print_lines};
 
-/// Free a worker of ranks, so that its machine can be stopped; or give it back
+/// Move all ranks off a worker for maintenance, or return it to service
 #[derive(Debug, Args)]
 #[command(
-    after_help = "The ranks there leave at a step boundary: no step is lost. A job that would have \
-                  fewer than workers.min ranks keeps them there until other workers have room.\n\n\
-                  Examples: muster drain gpu-7 --wait; muster drain gpu-7 --undo"
+    after_help = "Ranks leave at a step boundary, so no step is lost. A job that would drop below \
+         workers.min ranks keeps them until other workers have capacity.\n\nExamples: muster \
+         drain gpu-7 --wait; muster drain gpu-7 --undo"
 )]
 pub(crate) struct Drain {
-    /// The worker's name, as `muster nodes` prints it
+    /// The worker's name, as listed by `muster nodes`
     #[arg(value_name = "NODE")]
     worker: String,
-    /// Give it back: jobs may use it again
+    /// Return the worker to service
     #[arg(long)]
     undo: bool,
-    /// Return when no job has a process there any more
+    /// Wait until no job has a process on the worker
     #[arg(long, conflicts_with = "undo")]
     wait: bool,
     #[command(flatten)]
     to: ClusterArguments,
-    /// Print the answer as JSON
+    /// Print the response as JSON
     #[arg(long)]
     json: bool,
 }
 
-/// How often a worker that is to become free is checked.
+/// The polling interval while waiting for a worker to drain.
 const CHECK_EVERY: Duration = Duration::from_millis(200);
 
 impl Drain {
@@ -52,7 +52,7 @@ impl Drain {
             tokio::time::sleep(CHECK_EVERY).await;
             let node = self.node(&client).await?;
             if node.drains != last_reason && !node.jobs.is_empty() && !self.json {
-                eprint_line(&format!("still waits: {}", node.drains));
+                eprint_line(&format!("still waiting: {}", node.drains));
                 last_reason = node.drains;
             }
             jobs = node.jobs;
@@ -66,17 +66,20 @@ impl Drain {
             })
             .to_string()]);
         } else if has_waited {
-            print_lines([format!("worker {} is free", self.worker)]);
+            print_lines([format!("worker {} is drained", self.worker)]);
         }
         Ok(ExitCode::SUCCESS)
     }
 
-    /// The worker, as long as it drains.
+    /// Returns the worker's status, or an error if it has stopped draining.
     async fn node(&self, client: &Client) -> Result<v1::NodeView, Failure> {
         let nodes = client.nodes().await?.nodes;
         let node = nodes.into_iter().find(|node| node.worker == self.worker);
         node.filter(|node| node.draining).ok_or_else(|| {
-            Failure::failed(format!("worker {} was given back meanwhile", self.worker))
+            Failure::failed(format!(
+                "worker {} was returned to service while waiting",
+                self.worker
+            ))
         })
     }
 }

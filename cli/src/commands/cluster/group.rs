@@ -1,5 +1,5 @@
-//! `muster coordinator status`, `add`, `remove`, `transfer`, `backup` and `restore`: the commands
-//! that manage a group.
+//! `muster coordinator status`, `add`, `remove`, `transfer`, `test-hooks`, `backup` and `restore`:
+//! management of a coordinator group.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
@@ -18,7 +18,7 @@ use crate::connect::ClusterArguments;
 use crate::failure::{Failure, Outcome};
 use crate::render::output::print_lines;
 
-/// The exit code of `status` where a member does not answer or nobody leads.
+/// The exit code of `status` if a member is unreachable or there is no leader.
 const UNHEALTHY: u8 = 3;
 
 /// The commands that manage a group of coordinators.
@@ -47,12 +47,13 @@ impl GroupCommand {
     }
 }
 
-/// Show the members of a group: who leads, how far each is, and how its disk does
+/// Show the leader, and each member's replication lag and disk usage
 #[derive(Debug, Args)]
-#[command(after_help = "\
-Example: muster coordinator status --coordinator 10.0.0.1:4600
-
-Exit code: 0 all members answer and one leads, 2 no member answers, 3 one does not answer or nobody leads.")]
+#[command(
+    after_help = "Example: muster coordinator status --coordinator 10.0.0.1:4600\n\nExit code: 0 if all \
+     members respond and there is a leader, 2 if no member responds, 3 if a member does not \
+     respond or there is no leader."
+)]
 pub(crate) struct Status {
     #[command(flatten)]
     to: ClusterArguments,
@@ -61,35 +62,35 @@ pub(crate) struct Status {
     json: bool,
 }
 
-/// Take a member into the group; it votes once it has caught up
+/// Add a member to the group; it votes once it has caught up
 #[derive(Debug, Args)]
 #[command(after_help = "Example: muster coordinator add 10.0.0.4:4600
 then, on that machine: muster coordinator --id 4 --listen 10.0.0.4:4600 --data FOLDER --join 10.0.0.1:4600")]
 pub(crate) struct Add {
-    /// Where the new member will be reached
+    /// The address of the new member
     #[arg(value_name = "HOST:PORT")]
     address: String,
-    /// Its number, which no member had before [default: the next one]
+    /// Member number, which must never have been used [default: the next unused number]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     id: Option<u64>,
     #[command(flatten)]
     to: ClusterArguments,
 }
 
-/// Take a member out of the group, such as one whose disk is lost
+/// Remove a member from the group, for example after its disk is lost
 #[derive(Debug, Args)]
 #[command(after_help = "Example: muster coordinator remove 3")]
 pub(crate) struct Remove {
-    /// Its number
+    /// The member's number
     #[arg(value_name = "N")]
     id: u64,
     #[command(flatten)]
     to: ClusterArguments,
 }
 
-/// Have every hook told that it is tried, and say what came of it
+/// Send a test event to each hook or webhook and print the results
 #[derive(Debug, Args)]
-#[command(after_help = "Exit code: 0 all took it, 1 one failed.")]
+#[command(after_help = "Exit code: 0 if all hooks succeed, 1 otherwise.")]
 pub(crate) struct TestHooks {
     #[command(flatten)]
     to: ClusterArguments,
@@ -99,7 +100,8 @@ impl TestHooks {
     async fn run(self) -> Outcome {
         let failures = self.to.client_for_lasting_cluster()?.test_hooks().await?;
         if failures.is_empty() {
-            let what = "the coordinator that leads has no hooks; `muster coordinator --hook` gives it some";
+            let what =
+                "the leading coordinator has no hooks; add them with `muster coordinator --hook`";
             return Err(Failure::bad_input(what));
         }
         print_lines(failures.iter().map(|(hook, why)| match why.as_str() {
@@ -113,50 +115,51 @@ impl TestHooks {
     }
 }
 
-/// Have another member lead
+/// Transfer leadership to another member
 #[derive(Debug, Args)]
 #[command(after_help = "Example: muster coordinator transfer 2")]
 pub(crate) struct Transfer {
-    /// Its number [default: the member that is furthest]
+    /// The new leader's number [default: the most up-to-date member]
     #[arg(value_name = "N")]
     id: Option<u64>,
     #[command(flatten)]
     to: ClusterArguments,
 }
 
-/// Write all that a group knows into a folder: jobs, worlds, checkpoints' manifests, events
+/// Back up the group's state: jobs, worlds, checkpoint manifests and events
 #[derive(Debug, Args)]
-#[command(after_help = "Example: muster coordinator backup /backup/2026-11-25
-
-The files of checkpoints are not in it: they are where jobs keep them.")]
+#[command(
+    after_help = "Example: muster coordinator backup /backup/2026-11-25\n\nCheckpoint files are not \
+     included. They stay in each job's checkpoint directory."
+)]
 pub(crate) struct Backup {
-    /// An empty folder, or one that is made
+    /// An empty or new directory
     #[arg(value_name = "DIR")]
     folder: PathBuf,
     #[command(flatten)]
     to: ClusterArguments,
 }
 
-/// Make the data folder of a coordinator whose group begins with a backup
+/// Create a coordinator's data directory from a backup
 #[derive(Debug, Args)]
-#[command(after_help = "\
-Examples: muster coordinator restore /backup/2026-11-25 --data /var/lib/muster
-          muster coordinator restore /backup/2026-11-25 --data /var/lib/muster --id 1 \\
-              --peers 1=10.0.0.1:4600,2=10.0.0.2:4600,3=10.0.0.3:4600
-
-Every member of a group is made from the same backup, and is then started as usual. The old group must not \
-run any more: both would lead the same workers.")]
+#[command(
+    after_help = "Examples: muster coordinator restore /backup/2026-11-25 --data /var/lib/muster\n          \
+     muster coordinator restore /backup/2026-11-25 --data /var/lib/muster --id 1 \
+     \\\n              --peers 1=10.0.0.1:4600,2=10.0.0.2:4600,3=10.0.0.3:4600\n\nRestore every \
+     member from the same backup, then start them as usual. Stop the old group first, or both \
+     groups will control the same workers."
+)]
 pub(crate) struct Restore {
-    /// What `muster coordinator backup` wrote
+    /// A directory written by `muster coordinator backup`
     #[arg(value_name = "DIR")]
     backup: PathBuf,
-    /// The data folder to make; empty, or not there
+    /// The data directory to create; must be empty or not exist
     #[arg(long, value_name = "FOLDER")]
     data: PathBuf,
-    /// Its number in the group [default: 1]
+    /// Member number in the group [default: 1]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     id: Option<u64>,
-    /// All members of the group, this one included
+    /// All members of the group, including this one
     #[arg(long, value_name = "N=HOST:PORT", value_delimiter = ',', value_parser = member)]
     peers: Vec<(u64, String)>,
 }
@@ -164,11 +167,13 @@ pub(crate) struct Restore {
 impl Backup {
     async fn run(self) -> Outcome {
         let pieces = self.to.client()?.backup().await?;
-        let understand = muster_job::resolver();
-        let written = muster_coordinator::receive_backup(pieces, &self.folder, &understand).await;
+        let resolver = muster_job::resolver();
+        let written = muster_coordinator::receive_backup(pieces, &self.folder, &resolver).await;
         let index = written.map_err(|error| failure(&error))?;
         let folder = self.folder.display();
-        print_message(format!("{folder} holds all through entry {index}"))
+        print_message(format!(
+            "backed up the log through entry {index} to {folder}"
+        ))
     }
 }
 
@@ -187,7 +192,8 @@ impl Restore {
         let num_jobs = restored.map_err(|error| failure(&error))?;
         let data = self.data.display();
         print_message(format!(
-            "{data} begins with {num_jobs} jobs; start it: muster coordinator --data {data}"
+            "restored {num_jobs} jobs to {data}; start the coordinator with: muster \
+             coordinator --data {data}"
         ))
     }
 }
@@ -221,9 +227,9 @@ fn headline(status: &GroupStatus) -> String {
     let best = status.best_answer();
     let cluster = status.cluster_id();
     let leader = match status.leader_id() {
-        Some(leader) if status.leader.is_some() => format!("member {leader} leads"),
-        Some(leader) => format!("member {leader} is said to lead, and does not answer"),
-        None => "nobody leads".to_owned(),
+        Some(leader) if status.leader.is_some() => format!("member {leader} is the leader"),
+        Some(leader) => format!("member {leader} is reported as the leader but does not respond"),
+        None => "no leader".to_owned(),
     };
     format!(
         "cluster {}: {leader}, term {}, {} entries committed",
@@ -243,15 +249,15 @@ fn member_lines(
     } = member;
     let lag = status
         .lag(*id, answer)
-        .map_or_else(|| "lag unknown".to_owned(), |lag| format!("{lag} behind"));
+        .map_or_else(|| "lag unknown".to_owned(), |lag| format!("lag {lag}"));
     let Some(answer) = answer else {
         return vec![format!(
-            "member {id}  {address}  {kind}  does not answer  {lag}"
+            "member {id}  {address}  {kind}  not responding  {lag}"
         )];
     };
     let seen = status.seen_by_leader(*id);
     let state = if seen.and_then(|member| member.needs_snapshot) == Some(true) {
-        "  is sent a snapshot"
+        "  receiving a snapshot"
     } else {
         ""
     };
@@ -317,8 +323,8 @@ impl Remove {
             Ok(message) => return print_message(message),
             Err(error) => error,
         };
-        // The answer may be lost, as where the removed member led: the group's present members
-        // decide.
+        // The response may be lost, for example if the removed member was the leader. Ask the
+        // remaining members whether the removal took effect.
         let others = before.members.iter().filter(|member| member.id != self.id);
         let others: Vec<_> = others
             .map(|member| tokio::spawn(ask_member(member.address.clone())))
@@ -326,17 +332,14 @@ impl Remove {
         for answer in others {
             let answer = answer.await.unwrap_or_default();
             if answer.is_some_and(|group| is_removed(self.id, &before, &group)) {
-                return print_message(format!(
-                    "member {} does not belong to the group any more",
-                    self.id
-                ));
+                return print_message(format!("member {} was removed from the group", self.id));
             }
         }
         Err(error.into())
     }
 }
 
-/// Whether this number was a member's before, at least once, and is none's now.
+/// Whether this member number was assigned at some point and is absent from the current group.
 fn is_removed(id: u64, before: &v1::GroupReply, now: &v1::GroupReply) -> bool {
     let was_one = id <= before.newest_member;
     let is_newer = now.committed >= before.committed;
@@ -355,7 +358,7 @@ fn print_message(message: String) -> Outcome {
     Ok(ExitCode::SUCCESS)
 }
 
-/// A size in words.
+/// Formats a size in binary units.
 fn size(bytes: u64) -> String {
     match bytes {
         0..0x400 => format!("{bytes} B"),

@@ -10,13 +10,13 @@ use crate::failure::Outcome;
 use crate::render::output::print_lines;
 use crate::render::show;
 
-/// List the workers
+/// List the workers of a cluster
 #[derive(Debug, Args)]
 #[command(after_help = "Example: muster nodes --json")]
 pub(crate) struct Nodes {
     #[command(flatten)]
     at: ReadArguments,
-    /// Print one JSON object a line
+    /// Print one JSON object per line
     #[arg(long)]
     json: bool,
 }

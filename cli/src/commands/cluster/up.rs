@@ -1,4 +1,4 @@
-//! `muster up`: a cluster on this machine that stays until it is stopped, for development.
+//! `muster up`: runs a local development cluster until it is stopped.
 
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
@@ -18,49 +18,47 @@ use crate::local::{
 use crate::render::output::{eprint_line, print_lines};
 use crate::startup::raise_open_files;
 
-/// How long the cluster may take to be ready.
+/// The time limit for the cluster to become ready.
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Between two looks at whether the cluster is ready.
+/// The polling interval while waiting for the cluster to become ready.
 const READY_WAIT: Duration = Duration::from_millis(50);
 
-/// How long the ranks of its jobs may take to write their last checkpoints. A second request to end
-/// does not wait for them.
+/// The time that ranks get to write their final checkpoints at shutdown. A second stop request
+/// skips this wait.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// Run a whole cluster on this machine until it is stopped
+/// Run a local cluster until it is stopped
 #[derive(Debug, Args)]
-#[command(after_help = "\
-Examples: muster up --workers 2
-          muster up --workers 4 --coordinators 3 --json
-
-Jobs are submitted to it as to any cluster: muster submit JOB.toml. Ctrl-C ends all of it, its jobs behind a \
-checkpoint; the same command goes on with them from there. A second Ctrl-C ends it at once. SIGTERM, SIGHUP, \
-SIGUSR1 and SIGUSR2 do what Ctrl-C does.")]
+#[command(
+    after_help = "Examples: muster up --workers 2\n          muster up --workers 4 --coordinators 3 \
+     --json\n\nSubmit jobs as on any cluster: muster submit JOB.toml. Ctrl-C checkpoints all \
+     jobs and stops the cluster. Run the same command to resume them. A second Ctrl-C stops \
+     immediately. SIGTERM, SIGHUP, SIGUSR1 and SIGUSR2 act like Ctrl-C."
+)]
 pub(crate) struct Up {
-    /// How many workers, with one slot for a rank on processors each; GPUs are dealt among them
+    /// Number of workers, each with one CPU rank slot; GPUs are distributed among them
     #[arg(long, value_name = "N", default_value_t = 1)]
     workers: u32,
-    /// How many coordinators: 3 go on without any one of them [default: as many as before, or 1]
+    /// Number of coordinators; 3 tolerate one failure [default: as in the last run, or 1]
     #[arg(long, value_name = "N", value_parser = one_three_or_five)]
     coordinators: Option<u32>,
-    /// Where the first coordinator listens; the others on the ports above. 0 takes free ones
+    /// Port of the first coordinator; the others use the following ports. 0 picks free ports
     #[arg(long, value_name = "PORT", default_value_t = 4600)]
     port: u16,
-    /// How many threads a rank computes with [default: its share of the processors]
+    /// Compute threads per rank [default: an equal share of the cores]
     #[arg(long, value_name = "N", value_parser = at_least_one::<std::num::NonZero<usize>>)]
     threads: Option<std::num::NonZero<usize>>,
-    /// Where it keeps its state and, unless jobs say otherwise, their checkpoints
-    /// [default: muster in the XDG state folder]
+    /// Directory for the cluster's state and, by default, job checkpoints [default: muster in the
+    /// XDG state directory]
     #[arg(long, value_name = "FOLDER", env = "MUSTER_STATE")]
     state: Option<PathBuf>,
-    /// Print one line of JSON once it is ready
+    /// Print one JSON line when the cluster is ready
     #[arg(long)]
     json: bool,
 }
 
-/// The GPUs that one of several workers lends, as its `--gpus` takes them: each GPU goes to one
-/// worker.
+/// Returns the `--gpus` value for one worker. GPUs are assigned to workers round-robin.
 fn gpus_of_worker(num_gpus: usize, number: u32, workers: u32) -> String {
     let step = workers.max(1) as usize;
     let gpus = (number as usize..num_gpus).step_by(step);
@@ -83,7 +81,8 @@ impl Up {
             outcome = self.run_cluster(&folder, &mut supervisor) => outcome,
             _ = signals.next() => {
                 eprint_line(
-                    "ending: jobs go on from here with the same command; Ctrl-C again ends at once",
+                    "stopping; run the same command to resume the jobs, or press Ctrl-C \
+                     again to stop immediately",
                 );
                 Ok(ExitCode::SUCCESS)
             }
@@ -95,7 +94,7 @@ impl Up {
         outcome
     }
 
-    /// Starts the cluster, and returns only when a part of it fails.
+    /// Starts the cluster. Returns only if one of its processes fails.
     async fn run_cluster(&self, folder: &Path, supervisor: &mut Supervisor) -> Outcome {
         let coordinators = CoordinatorGroup {
             folder: folder.to_owned(),
@@ -110,8 +109,8 @@ impl Up {
         let members = coordinators.start(supervisor).await?;
         let join = addresses(&members);
         let _announcement = announce("up", &join);
-        let processors = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
-        let share = (processors / self.workers.max(1) as usize).max(1);
+        let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
+        let share = (cores / self.workers.max(1) as usize).max(1);
         let threads = self
             .threads
             .map_or(share, std::num::NonZero::get)
@@ -141,7 +140,7 @@ impl Up {
         }
     }
 
-    /// Waits until a coordinator leads and all workers are connected.
+    /// Waits until a leader is elected and all workers are connected.
     async fn until_ready(&self, folder: &Path, join: &[String]) -> Result<(), Failure> {
         let options = Options {
             timeout: READY_TIMEOUT,
@@ -158,7 +157,8 @@ impl Up {
             }
             if start.elapsed() > READY_TIMEOUT {
                 return Err(Failure::failed(format!(
-                    "only {num_connected} of {} workers came; their logs are in the state folder",
+                    "only {num_connected} of {} workers connected; see their logs in the \
+                     state directory",
                     self.workers
                 )));
             }
@@ -167,7 +167,7 @@ impl Up {
     }
 
     fn print_ready(&self, members: &[Member], workers: &[(String, u32)]) {
-        let page = members.first().and_then(|member| member.dashboard.clone());
+        let dashboard_url = members.first().and_then(|member| member.dashboard.clone());
         if self.json {
             let members: Vec<_> = members
                 .iter()
@@ -183,7 +183,7 @@ impl Up {
                 "event": "ready",
                 "coordinators": members,
                 "workers": workers,
-                "dashboard": page,
+                "dashboard": dashboard_url,
             });
             print_lines([line.to_string()]);
             return;
@@ -202,12 +202,15 @@ impl Up {
                 .iter()
                 .map(|(name, pid)| format!("{name}  pid {pid}")),
         );
-        lines.extend(page.map(|page| format!("page         {page}")));
+        lines.extend(dashboard_url.map(|dashboard_url| format!("dashboard    {dashboard_url}")));
         let all = addresses(members).join(",");
         lines.push(if all == "127.0.0.1:4600" {
-            "ready: muster submit JOB.toml; Ctrl-C ends all of it".to_owned()
+            "ready: muster submit JOB.toml; Ctrl-C stops the cluster".to_owned()
         } else {
-            format!("ready: export MUSTER_COORDINATOR={all}, then muster submit JOB.toml; Ctrl-C ends all of it")
+            format!(
+                "ready: export MUSTER_COORDINATOR={all}, then muster submit JOB.toml; Ctrl-C \
+                 stops the cluster"
+            )
         });
         print_lines(lines);
     }
@@ -218,7 +221,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_gpu_is_dealt_to_one_worker() {
+    fn each_gpu_is_assigned_to_one_worker() {
         let deal = |num_gpus, workers| -> Vec<String> {
             let numbers = 0..workers;
             numbers

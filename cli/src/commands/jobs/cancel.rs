@@ -9,17 +9,17 @@ use crate::connect::ClusterArguments;
 use crate::failure::Outcome;
 use crate::render::output::print_lines;
 
-/// End a job at the next step boundary, behind a checkpoint
+/// Save a checkpoint and stop a job at the next step boundary
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Example: muster cancel digits; the same submission goes on from the checkpoint."
+    after_help = "Submit the same job again to resume from the checkpoint.\n\nExample: muster cancel digits"
 )]
 pub(crate) struct Cancel {
     /// The job's name
     job: String,
     #[command(flatten)]
     to: ClusterArguments,
-    /// Print the answer as JSON
+    /// Print the response as JSON
     #[arg(long)]
     json: bool,
 }

@@ -1,5 +1,5 @@
-//! `muster job abandon-state`: tells the cluster what only an operator can know of a job's lost
-//! machines.
+//! `muster job abandon-state`: lets an operator declare that a job's unreachable machines are
+//! permanently lost.
 
 use std::process::ExitCode;
 
@@ -9,7 +9,7 @@ use crate::connect::ClusterArguments;
 use crate::failure::Outcome;
 use crate::render::output::print_lines;
 
-/// Decide for a job what only an operator can know
+/// Intervene in a job that is waiting for lost machines
 #[derive(Debug, Args)]
 pub(crate) struct Job {
     #[command(subcommand)]
@@ -21,20 +21,20 @@ enum JobCommand {
     AbandonState(AbandonState),
 }
 
-/// Say that the machines which a job waits for will not come back, nor what their ranks hold
+/// Stop waiting for unreachable machines and fall back to the last checkpoint
 #[derive(Debug, Args)]
 #[command(
-    after_help = "A job whose last holders are silent waits for them, since silence is no death: they \
-                  may come back with steps that no checkpoint has. With this it waits no longer, and \
-                  falls back to its last committed checkpoint. What was done above it is void, also \
-                  where the machines come back later.\n\nExample: muster job abandon-state digits"
+    after_help = "If the only ranks that hold a job's state stop responding, the job waits, because they \
+         may return with steps that are in no checkpoint. This command ends the wait and falls \
+         back to the last committed checkpoint. Later steps are discarded, even if the machines \
+         return.\n\nExample: muster job abandon-state digits"
 )]
 struct AbandonState {
     /// The job's name
     job: String,
     #[command(flatten)]
     to: ClusterArguments,
-    /// Print the answer as JSON
+    /// Print the response as JSON
     #[arg(long)]
     json: bool,
 }

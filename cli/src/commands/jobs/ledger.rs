@@ -1,6 +1,6 @@
-//! `muster ledger`: which world ran which steps of a job, and with `--verify` the proof that the
-//! ledger, the checkpoints and the data agree. `muster-client` checks the list of worlds by itself;
-//! `muster-rank` reads the data and the files.
+//! `muster ledger`: lists the steps that each world (set of ranks) of a job ran. `--verify` checks
+//! that the ledger, the checkpoints and the data agree: `muster-client` validates the list of
+//! worlds, and `muster-rank` reads the data and checkpoint files.
 
 use std::process::ExitCode;
 
@@ -15,33 +15,34 @@ use crate::failure::{Failure, Outcome};
 use crate::render::output::print_lines;
 use crate::render::show;
 
-/// Tell which worlds ran which steps of a job, and prove it
+/// Audit which ranks ran which steps, and verify the data and checkpoints
 #[derive(Debug, Args)]
 #[command(
-    after_help = "A world runs steps FROM..TO: its state has seen FROM steps at its start and TO at \
-                  its end. Steps are void where a later history went on below them.\n\n\
-                  --verify reads the data and the checkpoints, which must be reachable from here. It \
-                  computes the trace of the samples again and compares it with every committed \
-                  checkpoint, counts that each epoch had each sample exactly once, checks the BLAKE3 \
-                  of the data and of every checkpoint file, that the worlds follow each other, and \
-                  that each is as its event told when it began. Steps above the newest checkpoint \
-                  are not proved yet. Exit code: 0 all is so, 1 something differs, and is named.\n\n\
-                  Examples: muster ledger digits; muster ledger digits --verify"
+    after_help = "A world (the ranks of a job at one time) runs steps FROM..TO: FROM steps were complete \
+         when it started, and TO when it ended. Steps are void if a later history resumed from \
+         an earlier step.\n\n--verify reads the data and the checkpoints, which must be \
+         accessible from this machine. It recomputes the sample trace and compares it with every \
+         committed checkpoint, checks that each epoch used each sample exactly once, and checks \
+         the BLAKE3 hashes of the data and of every checkpoint file. It also checks that the \
+         worlds are contiguous and match their start events. Steps after the newest checkpoint \
+         are not verified.\n\nExit code: 0 if everything matches, 1 if not (the differences are \
+         printed).\n\nExamples: muster ledger digits; muster ledger digits --verify"
 )]
 pub(crate) struct Ledger {
     /// The job's name
     job: String,
-    /// Compute the trace again and compare it, the data and the checkpoints with the ledger
+    /// Check the sample trace, the data and the checkpoints against the ledger
     #[arg(long)]
     verify: bool,
     #[command(flatten)]
     at: ReadArguments,
-    /// Print one JSON object a line
+    /// Print one JSON object per line
     #[arg(long)]
     json: bool,
 }
 
-/// A running job may retire a checkpoint while it is read; then the ledger is asked again.
+/// A running job may delete an old checkpoint during verification, which is then retried with the
+/// newer ledger.
 const MAX_TRIES: u32 = 5;
 
 impl Ledger {
@@ -61,7 +62,7 @@ impl Ledger {
                     print_lines([if self.json {
                         as_json(&verified).to_string()
                     } else {
-                        in_words(&verified)
+                        as_text(&verified)
                     }]);
                     return Ok(ExitCode::SUCCESS);
                 }
@@ -86,11 +87,11 @@ impl Ledger {
             let worlds = muster_client::json::worlds(ledger);
             print_lines(worlds.iter().map(ToString::to_string));
         } else if ledger.worlds.is_empty() {
-            print_lines([format!("job {} had no world yet", self.job)]);
+            print_lines([format!("job {} has not started any ranks yet", self.job)]);
         } else {
             let worlds = ledger.worlds.iter().zip(spans(ledger));
             let rows: Vec<Vec<String>> = worlds.map(|(world, span)| row(world, span)).collect();
-            let head = ["HISTORY", "GENERATION", "STEPS", "RANKS", "WHY"];
+            let head = ["HISTORY", "GENERATION", "STEPS", "RANKS", "REASON"];
             print_lines([show::table(&head, &rows)]);
         }
     }
@@ -106,7 +107,7 @@ fn row(world: &v1::WorldRecord, span: Span) -> Vec<String> {
     if span.last > span.counts_to && span.is_void {
         steps += &format!(" ({beyond} void)");
     } else if span.last > span.counts_to {
-        steps += &format!(" ({beyond} applied again)");
+        steps += &format!(" ({beyond} reapplied)");
     }
     vec![
         world.history.to_string(),
@@ -129,10 +130,10 @@ fn as_json(verified: &Verified) -> Value {
     })
 }
 
-fn in_words(verified: &Verified) -> String {
+fn as_text(verified: &Verified) -> String {
     if verified.checkpoints.is_empty() && verified.step == 0 {
-        return "verified: the data is the job's; no checkpoint is committed yet, so no step is \
-                proved"
+        return "verified: the data matches the job; no checkpoint is committed yet, so no step was \
+             verified"
             .to_owned();
     }
     let steps: Vec<String> = verified.checkpoints.iter().map(u64::to_string).collect();
@@ -141,10 +142,9 @@ fn in_words(verified: &Verified) -> String {
         rest => format!(", and {rest} of the next epoch once"),
     };
     format!(
-        "verified up to step {}: trace {}\n\
-         samples: each of {} exactly once in each of {} epochs{rest} (a batch may end one epoch and \
-         begin the next; no tail is dropped)\n\
-         checkpoints: the files of step {} are whole",
+        "verified up to step {}: trace {}\nsamples: each of {} exactly once in each of {} \
+         epochs{rest} (a batch may span two epochs; no sample is dropped)\ncheckpoints: the \
+         files of step {} are intact",
         verified.step,
         show::short(&verified.trace),
         verified.num_samples,
@@ -158,7 +158,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_world_is_a_row_that_says_what_of_it_counts() {
+    fn row_marks_void_and_reapplied_steps() {
         let rank = |rank, worker: &str, shards_start, shards_end| v1::Placement {
             rank,
             worker: worker.to_owned(),
@@ -190,11 +190,11 @@ mod tests {
                 "rank 1 is gone"
             ]
         );
-        assert_eq!(row(&world, span(false))[2], "3..5 (5..9 applied again)");
+        assert_eq!(row(&world, span(false))[2], "3..5 (5..9 reapplied)");
     }
 
     #[test]
-    fn what_is_proved_is_said_in_numbers() {
+    fn verification_summary_has_the_counts() {
         let verified = Verified {
             step: 40,
             trace: "0123456789abcdef".to_owned(),
@@ -203,14 +203,14 @@ mod tests {
             num_of_next_epoch: 60,
             checkpoints: vec![20, 40],
         };
-        let text = in_words(&verified);
+        let text = as_text(&verified);
         assert!(
             text.starts_with("verified up to step 40: trace 0123456789ab\n")
                 && text
                     .contains("each of 100 exactly once in each of 25 epochs, and 60 of the next")
-                && text.ends_with("the files of step 20, 40 are whole"),
+                && text.ends_with("the files of step 20, 40 are intact"),
             "{text}"
         );
-        assert!(in_words(&Verified::default()).contains("no step is proved"));
+        assert!(as_text(&Verified::default()).contains("no step was verified"));
     }
 }

@@ -12,17 +12,16 @@ use crate::local::past_runs;
 use crate::render::output::{eprint_line, print_lines};
 use crate::render::show;
 
-/// List the jobs, and why each that waits does so
+/// List jobs, with the reason that each queued job is waiting
 #[derive(Debug, Args)]
-#[command(after_help = "\
-Running jobs come first, then waiting ones in the order in which they are served, then those that are over, \
-the newest first.
-
-Example: muster ps --coordinator 10.0.0.1:4600,10.0.0.2:4600")]
+#[command(
+    after_help = "Running jobs come first, then waiting jobs in scheduling order, then finished jobs, newest \
+     first.\n\nExample: muster ps --coordinator 10.0.0.1:4600,10.0.0.2:4600"
+)]
 pub(crate) struct Ps {
     #[command(flatten)]
     at: ReadArguments,
-    /// Print one JSON object a line
+    /// Print one JSON object per line
     #[arg(long)]
     json: bool,
 }
@@ -33,7 +32,8 @@ impl Ps {
             let runs = past_runs::find(None);
             if !runs.is_empty() {
                 eprint_line(
-                    "no cluster of yours runs on this machine; these are runs of `muster train`",
+                    "no cluster of yours is running on this machine; showing runs of \
+                     `muster train`",
                 );
                 self.print(&runs);
                 return Ok(ExitCode::SUCCESS);

@@ -8,21 +8,21 @@ use crate::connect::ClusterArguments;
 use crate::failure::Outcome;
 use crate::render::output::print_lines;
 
-/// Change how many ranks a job may have, while it runs
+/// Resize a running job (elastic scaling)
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Ranks enter and leave at a step boundary; no step is lost, and the bits stay the \
-                  same.\n\nExample: muster scale digits 4"
+    after_help = "Ranks join and leave at a step boundary. No step is lost, and results stay bitwise \
+         identical.\n\nExample: muster scale digits 4"
 )]
 pub(crate) struct Scale {
     /// The job's name
     job: String,
-    /// The most ranks from now on; workers.min of the job file to its logical_shards
+    /// The new maximum number of ranks, between the job's workers.min and logical_shards
     #[arg(value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     max: u32,
     #[command(flatten)]
     to: ClusterArguments,
-    /// Print the answer as JSON
+    /// Print the response as JSON
     #[arg(long)]
     json: bool,
 }

@@ -12,7 +12,7 @@ use crate::render::output::{eprint_line, print_lines};
 use crate::render::{plot, show};
 use crate::steps::Steps;
 
-/// Show one job: its ranks, checkpoints and worlds
+/// Show a job's status, ranks, checkpoints and membership changes
 #[derive(Debug, Args)]
 #[command(after_help = "Examples: muster show digits; muster show digits --plot")]
 pub(crate) struct Show {
@@ -23,7 +23,7 @@ pub(crate) struct Show {
     /// Print one JSON object
     #[arg(long)]
     json: bool,
-    /// Draw the loss over the steps instead, with that of held-out samples
+    /// Plot the training and validation loss instead
     #[arg(long, conflicts_with = "json")]
     plot: bool,
 }
@@ -50,7 +50,8 @@ impl Show {
             (Some(Ok(job)), _) => job,
             (_, Some(run)) => {
                 eprint_line(
-                    "a run of `muster train` on this machine, which is over; --plot draws its curves",
+                    "this is a past run of `muster train` on this machine; use --plot to \
+                     see its curves",
                 );
                 print_lines([match self.json {
                     true => json::job(&run).to_string(),

@@ -13,7 +13,7 @@ use crate::failure::{Failure, Outcome};
 use crate::jobfile::{JobArguments, JobRequest, prepare};
 use crate::render::output::print_lines;
 
-/// Submit a job to a cluster
+/// Submit a job or a hyperparameter sweep to a cluster
 #[derive(Debug, Args)]
 #[command(
     after_help = "Example: muster submit examples/digits/job.toml --coordinator 10.0.0.1:4600 --set train.seed=7"
@@ -23,7 +23,7 @@ pub(crate) struct Submit {
     job: JobArguments,
     #[command(flatten)]
     to: ClusterArguments,
-    /// Print the answer as JSON
+    /// Print the response as JSON
     #[arg(long)]
     json: bool,
 }
@@ -36,7 +36,7 @@ impl Submit {
         }
         let (_, jobs) = sweep::variants(&self.job, Path::new(""))?;
         for (number, job) in jobs.iter().enumerate() {
-            // Exit code 2 would say that nothing was changed.
+            // Exit code 2 would wrongly imply that nothing was changed.
             self.submit(&job.prepared).await.map_err(|failure| {
                 if number > 0 {
                     Failure::failed(failure.text)
@@ -60,11 +60,11 @@ impl Submit {
             return Ok(ExitCode::SUCCESS);
         }
         print_lines([match reply.status() {
-            v1::SubmitStatus::Resumed => format!("job {job} goes on from step {step}"),
+            v1::SubmitStatus::Resumed => format!("job {job} resumes from step {step}"),
             v1::SubmitStatus::AlreadyFinished => {
-                format!("job {job} finished before, at step {step}; --fresh starts over")
+                format!("job {job} already finished at step {step}; use --fresh to start over")
             }
-            v1::SubmitStatus::AlreadyRunning => format!("job {job} is running already"),
+            v1::SubmitStatus::AlreadyRunning => format!("job {job} is already running"),
             v1::SubmitStatus::Queued | v1::SubmitStatus::Unspecified => {
                 format!("job {job} is queued")
             }

@@ -6,7 +6,7 @@ use crate::connect::ClusterArguments;
 use crate::failure::{Outcome, exit_code_of};
 use crate::render::output::print_lines;
 
-/// Wait for the end of a job
+/// Wait for a job to finish
 #[derive(Debug, Args)]
 #[command(after_help = "Exit code: 0 completed, 1 failed or cancelled, 130 interrupted.")]
 pub(crate) struct Wait {

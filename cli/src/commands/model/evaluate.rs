@@ -1,4 +1,5 @@
-//! `muster evaluate`: in this process, or as the ranks of a program that is this command once more.
+//! `muster evaluate`: evaluates a model in this process, or on several ranks that each run this
+//! command on a share of the samples.
 
 mod report;
 
@@ -18,7 +19,7 @@ use crate::local::Signals;
 use crate::local::child_run::ChildRun;
 use crate::render::output::print_lines;
 
-/// Show how right a model is: by class, what it confuses, and the rows that it is most wrong about
+/// Evaluate a model: per-class metrics, confusion matrix and worst errors
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples: muster evaluate iris
@@ -26,24 +27,25 @@ Examples: muster evaluate iris
 pub(crate) struct Evaluate {
     #[command(flatten)]
     model: ModelArguments,
-    /// A table with classes, or a text [default: the samples that the job held out]
+    /// A labelled table or a text file [default: the job's validation set]
     data: Option<PathBuf>,
-    /// DATA is the file that the model learnt from: use the samples that were held out
+    /// Treat DATA as the training file and evaluate only its validation split
     #[arg(long)]
     held_out: bool,
-    /// How many of the wrong rows are shown
+    /// Number of misclassified rows to show
     #[arg(long, value_name = "N", default_value_t = 10)]
     worst: usize,
-    /// Spread the samples over so many ranks, for the same numbers [default: the threads of this process]
+    /// Distribute the samples over this many ranks; results are identical [default: use threads in
+    /// this process]
     #[arg(long, value_name = "N", value_parser = at_least_one::<NonZero<u16>>)]
     workers: Option<NonZero<u16>>,
-    /// Other machines for these ranks, as with `muster train`
+    /// Additional machines for the ranks, as in `muster train`
     #[arg(long, value_name = "HOST", value_delimiter = ',', requires = "workers")]
     hosts: Vec<String>,
     /// Print one JSON object
     #[arg(long)]
     json: bool,
-    /// Be one of the ranks, and leave the result in this folder
+    /// Run as one of the ranks and write the result to this directory
     #[arg(long, hide = true, requires = "workers")]
     share_in: Option<PathBuf>,
 }
@@ -57,8 +59,8 @@ impl Evaluate {
             (None, Some(source)) => Samples::HeldOut(Path::new(source)),
             (None, None) => {
                 return Err(Failure::bad_input(
-                    "an exported model does not know where its data is; name a file, \
-                         with --held-out if it learnt from that one",
+                    "an exported model does not record its data source; specify a data \
+                     file, with --held-out if the model was trained on it",
                 ));
             }
         };
@@ -71,7 +73,7 @@ impl Evaluate {
                 .ok()
                 .and_then(|rank| rank.parse().ok())
                 .unwrap_or(0);
-            // A fault of the data is a result: no other try would mend it.
+            // Report a data error as a result, because a restart would not fix it.
             let share = of_rank(rank).map_err(|failure| failure.text);
             fs::write(
                 folder.join(rank.to_string()),
@@ -94,7 +96,7 @@ impl Evaluate {
         let folder = tempfile::Builder::new()
             .prefix("evaluate-")
             .tempdir_in(&state)?;
-        // All ranks have the same parameters, though their job may go on.
+        // Export once so that all ranks use the same parameters, even if the job is still training.
         let file = folder.path().join("model.safetensors");
         model.export(&file, false)?;
         let (Samples::HeldOut(data) | Samples::All(data)) = samples;
@@ -152,10 +154,10 @@ impl Evaluate {
             let expected = if card.vocabulary.is_some() {
                 "more tokens than model.context"
             } else {
-                "rows with their classes"
+                "labelled rows"
             };
             return Err(Failure::bad_input(format!(
-                "{}: there is nothing to evaluate; expected {expected}",
+                "{}: nothing to evaluate; expected {expected}",
                 path.display()
             )));
         }

@@ -1,4 +1,4 @@
-//! `muster predict`.
+//! `muster predict`: batch inference on a table.
 
 use std::io::Write as _;
 use std::path::PathBuf;
@@ -10,22 +10,22 @@ use super::{ModelArguments, ended};
 use crate::failure::Outcome;
 use crate::render::output::{Results, eprint_line};
 
-/// Print the class of each row of a table
+/// Predict the class of each row of a table
 #[derive(Debug, Args)]
-#[command(after_help = "\
-Columns are found by their names, or without a header by their places; the label may be there or not. Rows count \
-from 1. At a row that cannot be read the output ends, with exit code 2.
-
-Example: muster predict iris new.csv > classes.csv")]
+#[command(
+    after_help = "Columns are matched by name, or by position if there is no header. The label column is \
+     optional. Rows are numbered from 1. Output stops at the first unreadable row, with exit \
+     code 2.\n\nExample: muster predict iris new.csv > classes.csv"
+)]
 pub(crate) struct Predict {
     #[command(flatten)]
     model: ModelArguments,
-    /// A table of any size, in any form that a job reads
+    /// A table of any size, in any format that jobs can read
     data: PathBuf,
-    /// Add the probability of every class
+    /// Also print the probability of every class
     #[arg(long)]
     probabilities: bool,
-    /// Print one JSON object a line instead of CSV
+    /// Print one JSON object per line instead of CSV
     #[arg(long)]
     json: bool,
 }

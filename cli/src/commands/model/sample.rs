@@ -1,4 +1,4 @@
-//! `muster sample`.
+//! `muster sample`: text generation with a language model.
 
 use std::ffi::OsString;
 use std::io::Write as _;
@@ -13,7 +13,7 @@ use crate::arguments::at_least_one;
 use crate::failure::{Failure, Outcome};
 use crate::render::output::Results;
 
-/// Have a language model go on with a text
+/// Generate text from a prompt
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples: muster sample letters --prompt 'And God said' --temperature 0.8 --top-k 40
@@ -21,10 +21,10 @@ Examples: muster sample letters --prompt 'And God said' --temperature 0.8 --top-
 pub(crate) struct Sample {
     #[command(flatten)]
     model: ModelArguments,
-    /// The beginning, whose bytes are tokens [default: a line break]
+    /// The prompt; each byte is one token [default: a newline]
     #[arg(long, value_name = "TEXT", allow_hyphen_values = true)]
     prompt: Option<OsString>,
-    /// The beginning as a tokenizer's ids; ids are printed, too
+    /// The prompt as token ids; the output is then also printed as ids
     #[arg(
         long,
         value_name = "ID,...",
@@ -32,22 +32,22 @@ pub(crate) struct Sample {
         conflicts_with = "prompt"
     )]
     ids: Vec<u32>,
-    /// How many tokens to write
+    /// Number of tokens to generate
     #[arg(long, short = 'n', value_name = "N", default_value_t = 200)]
     tokens: u64,
-    /// Below 1 likely tokens get likelier; 0 takes the likeliest
+    /// Sampling temperature: values below 1 favor likely tokens, and 0 is greedy decoding
     #[arg(long, value_name = "T", default_value_t = 1.0, value_parser = temperature, allow_negative_numbers = true)]
     temperature: f64,
-    /// Draw among so many of the likeliest tokens
+    /// Sample only from the K most likely tokens
     #[arg(long, value_name = "K", value_parser = at_least_one::<NonZero<usize>>)]
     top_k: Option<NonZero<usize>>,
-    /// Draw among the likeliest tokens that have this probability together
+    /// Sample only from the most likely tokens whose probabilities add up to P (nucleus sampling)
     #[arg(long, value_name = "P", default_value_t = 1.0, value_parser = share)]
     top_p: f64,
-    /// The same seed gives the same text
+    /// Random seed; the same seed generates the same text
     #[arg(long, value_name = "N", default_value_t = 0)]
     seed: u64,
-    /// Print each new token with its probability, one JSON object a line
+    /// Print each new token with its probability, one JSON object per line
     #[arg(long)]
     json: bool,
 }
@@ -77,8 +77,8 @@ impl Sample {
         if prompt.is_empty() {
             if let Some(size @ 257..) = model.card().vocabulary.filter(|_| !model.is_of_bytes()) {
                 return Err(Failure::bad_input(format!(
-                    "the model's vocabulary is {size} ids of a tokenizer, and no bytes; \
-                         give the prompt as such ids, e.g. --ids 464,3290"
+                    "the model's vocabulary consists of {size} tokenizer ids, not bytes; \
+                     pass the prompt as ids, e.g. --ids 464,3290"
                 )));
             }
             prompt.extend(

@@ -1,4 +1,5 @@
-//! The page of a cluster: each coordinator serves one that shows it, and `muster dashboard` one that may change it.
+//! Serving the web dashboard. Each coordinator serves a read-only one, and `muster dashboard`
+//! serves one that can also control the cluster.
 
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::path::Path;
@@ -20,46 +21,50 @@ use crate::local::Signals;
 use crate::render::output::print_lines;
 use crate::startup::{resolve_listen_address, secret};
 
-/// Where the page is, from the port of its coordinator on.
-const ABOVE: u16 = 80;
+/// The offset of the dashboard's default port from its coordinator's port.
+const PORT_OFFSET: u16 = 80;
 
-/// How long the page waits for a leader before it says that there is none.
-const PATIENCE: Duration = Duration::from_secs(2);
+/// The time that the dashboard waits for a leader before it reports that there is none.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// From here on systems give out ports by themselves: one that is near may be another program's tomorrow.
-const FIRST_OF_SYSTEM: u16 = 32_768;
+/// The start of the ephemeral port range. A fixed port in this range could collide with another
+/// program's.
+const FIRST_EPHEMERAL_PORT: u16 = 32_768;
 
-/// Open a cluster's page here, with buttons that act on it
+/// Serve the web dashboard locally, with controls for jobs and workers
 #[derive(Debug, Args)]
-#[command(after_help = "\
-Prints the address of the page, and serves it until Ctrl-C to your own programs on this machine. The address has a key: \
-who knows it may cancel and scale jobs, and drain workers, as you may. Coordinators serve the same page without buttons.
-
-Examples: muster dashboard
-          muster dashboard --coordinator 10.0.0.1:4600 --port 8080")]
-pub(crate) struct Page {
+#[command(
+    after_help = "Prints the dashboard's URL and serves it until Ctrl-C, only to your own processes on this \
+     machine. The URL contains a key that allows cancelling and scaling jobs and draining \
+     workers on your behalf. Coordinators serve a read-only version of the same \
+     dashboard.\n\nExamples: muster dashboard\n          muster dashboard --coordinator \
+     10.0.0.1:4600 --port 8080"
+)]
+pub(crate) struct DashboardCommand {
     #[command(flatten)]
     to: ClusterArguments,
-    /// The port of 127.0.0.1 where it is; 0 takes a free one
+    /// Port to listen on at 127.0.0.1; 0 picks a free port
     #[arg(long, value_name = "PORT", default_value_t = 0)]
     port: u16,
 }
 
-impl Page {
+impl DashboardCommand {
     pub(crate) async fn run(self) -> Outcome {
         let client = self.to.client()?;
-        // Whether there is a cluster is told now, and not in the browser.
+        // Report an unreachable cluster here rather than in the browser.
         client.nodes().await?;
         let listener = tokio::net::TcpListener::bind((Ipv4Addr::LOCALHOST, self.port)).await;
         let listener = listener.map_err(|error| {
             let port = self.port;
-            Failure::bad_input(format!("--port {port}: cannot listen there: {error}"))
+            Failure::bad_input(format!(
+                "--port {port}: cannot listen on this port: {error}"
+            ))
         })?;
         let (address, key) = (listener.local_addr()?, secret()?);
         print_lines([format!("http://{address}/#key={key}")]);
         let powers = Powers {
             key,
-            understands: Arc::new(understand),
+            understands: Arc::new(resolve_job),
         };
         let admits = Arc::new(|stream: &_| muster_coordinator::admits(Users::Own, stream));
         let mut signals = Signals::new()?;
@@ -71,8 +76,9 @@ impl Page {
     }
 }
 
-/// Understands a job file that was written in the page. Its paths begin where this command was started.
-fn understand(text: &str) -> Result<Understood, String> {
+/// Resolves a job file entered in the dashboard. Its paths are relative to this command's working
+/// directory.
+fn resolve_job(text: &str) -> Result<Understood, String> {
     let arguments = JobArguments {
         file: "job.toml".into(),
         ..JobArguments::default()
@@ -99,17 +105,18 @@ fn understand(text: &str) -> Result<Understood, String> {
     })
 }
 
-/// Where the page of a coordinator is to be served.
+/// The location at which a coordinator serves its dashboard.
 #[derive(Debug)]
 pub(crate) enum Dashboard {
     Nowhere,
-    /// At a loopback address near the coordinator's.
+    /// A loopback address with a port derived from the coordinator's.
     Nearby,
     At(TcpListener),
 }
 
 impl Dashboard {
-    /// Listens where `--dashboard` says. A coordinator that is started again goes on without its page, if need be.
+    /// Binds the `--dashboard` address. If it is taken, a supervised coordinator falls back to
+    /// [`Self::Nearby`] so that it can still restart.
     pub(crate) async fn listen(at: Option<&str>, is_supervised: bool) -> Result<Self, Failure> {
         let address = match at {
             None => return Ok(Self::Nearby),
@@ -121,19 +128,19 @@ impl Dashboard {
             Ok(listener) => Ok(Self::At(listener)),
             Err(_) if is_supervised => Ok(Self::Nearby),
             Err(error) => Err(Failure::bad_input(format!(
-                "--dashboard {address}: cannot listen there: {error}"
+                "--dashboard {address}: cannot listen on this address: {error}"
             ))),
         }
     }
 
-    /// Serves the page from now on, and says where.
+    /// Starts serving the dashboard in the background and returns its address.
     pub(crate) fn serve(self, coordinator: SocketAddr, users: Users) -> Option<SocketAddr> {
         let listener = match self {
             Self::Nowhere => return None,
             Self::At(listener) => Ok(listener),
             Self::Nearby => {
-                let near = coordinator.port().saturating_add(ABOVE);
-                let near = if near < FIRST_OF_SYSTEM { near } else { 0 };
+                let near = coordinator.port().saturating_add(PORT_OFFSET);
+                let near = if near < FIRST_EPHEMERAL_PORT { near } else { 0 };
                 let bind = |port| TcpListener::bind((Ipv4Addr::LOCALHOST, port));
                 bind(near).or_else(|_| bind(0))
             }
@@ -146,11 +153,11 @@ impl Dashboard {
         let (listener, address) = match served {
             Ok(served) => served,
             Err(error) => {
-                tracing::warn!("no page of this cluster is served: {error}");
+                tracing::warn!("cannot serve the dashboard: {error}");
                 return None;
             }
         };
-        // Who may ask the coordinator may see its page.
+        // The dashboard admits the same users as the coordinator.
         let users = match coordinator.ip().is_loopback() {
             true => users,
             false => Users::All,
@@ -160,21 +167,21 @@ impl Dashboard {
             own.set_ip(Ipv4Addr::LOCALHOST.into());
         }
         let options = Options {
-            timeout: PATIENCE,
+            timeout: LEADER_TIMEOUT,
             ..Options::default()
         };
         let client = Client::new(vec![own.to_string()], options).ok()?;
         let admits = Arc::new(move |stream: &_| muster_coordinator::admits(users, stream));
         tokio::spawn(async move {
             if let Err(error) = muster_dashboard::serve(listener, client, admits, None).await {
-                tracing::warn!("the page of this cluster is served no more: {error}");
+                tracing::warn!("the dashboard server stopped: {error}");
             }
         });
         Some(address)
     }
 }
 
-/// Serves what a worker says of its machine from now on.
+/// Starts serving a worker's machine metrics in the background.
 pub(crate) async fn serve_numbers(
     address: &str,
     worker: &str,
@@ -185,15 +192,17 @@ pub(crate) async fn serve_numbers(
         .map_err(Failure::bad_input)?;
     let listener = tokio::net::TcpListener::bind(resolved).await;
     let listener = listener.map_err(|error| {
-        Failure::bad_input(format!("--metrics {address}: cannot listen there: {error}"))
+        Failure::bad_input(format!(
+            "--metrics {address}: cannot listen on this address: {error}"
+        ))
     })?;
     let worker = worker.to_owned();
-    // The text has names that the library took before.
+    // The metric names are fixed and valid, so encoding is not expected to fail.
     let numbers = move || metrics::of_worker(&worker, &machine.borrow()).unwrap_or_default();
     let admits = Arc::new(|stream: &_| muster_coordinator::admits(Users::All, stream));
     tokio::spawn(async move {
         if let Err(error) = muster_dashboard::serve_numbers(listener, admits, numbers).await {
-            tracing::warn!("no numbers are served any more: {error}");
+            tracing::warn!("the metrics server stopped: {error}");
         }
     });
     Ok(())

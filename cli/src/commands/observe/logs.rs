@@ -13,28 +13,28 @@ use crate::failure::Outcome;
 use crate::render::output::print_lines;
 use crate::render::show;
 
-/// Print what happens to a job, as `muster train` does, and what its ranks print
+/// Print a job's events and the output of its ranks
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Lines of ranks begin with their world and rank, such as [g1 rank 0]; --rank prints only \
-                  those of one.\n\nExamples: muster logs digits --follow; muster logs digits --rank 0; \
-                  muster logs digits --events"
+    after_help = "Events are formatted as in `muster train`. Each line of rank output starts with its \
+         generation and rank, such as [g1 rank 0].\n\nExamples: muster logs digits --follow; \
+         muster logs digits --rank 0; muster logs digits --events"
 )]
 pub(crate) struct Logs {
     /// The job's name
     job: String,
     #[command(flatten)]
     to: ClusterArguments,
-    /// Stay, and print what comes
+    /// Keep printing new lines as they arrive
     #[arg(long, short)]
     follow: bool,
-    /// Only the output of this rank
+    /// Print only the output of this rank
     #[arg(long, conflicts_with = "events")]
     rank: Option<u32>,
-    /// The job's events instead, one JSON object a line
+    /// Print only the job's events, one JSON object per line
     #[arg(long)]
     events: bool,
-    /// Print only what ranks printed, one JSON object a line
+    /// Print only rank output, one JSON object per line
     #[arg(long)]
     json: bool,
 }

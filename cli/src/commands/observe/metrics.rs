@@ -1,4 +1,4 @@
-//! `muster metrics`: the numbers of jobs' steps, for other programs.
+//! `muster metrics`: exports per-step metrics for other tools.
 
 mod parquet;
 mod tensorboard;
@@ -16,24 +16,24 @@ use crate::failure::{Failure, Outcome};
 use crate::render::output::eprint_line;
 use crate::steps::Steps;
 
-/// Write the numbers of jobs' steps as a table, or for TensorBoard
+/// Export per-step metrics as CSV, Parquet or TensorBoard files
 #[derive(Debug, Args)]
-#[command(after_help = "\
-A row is a step that counts, with what was evaluated behind it. Runs of `muster train` that are over have theirs, too.
-
-Examples: muster metrics digits > digits.csv
-          muster metrics digits digits-2 --parquet runs.parquet
-          muster metrics digits --tensorboard runs; tensorboard --logdir runs")]
+#[command(
+    after_help = "Each row is a committed step, including any validation that ran after it. Past runs of \
+     `muster train` can be exported too.\n\nExamples: muster metrics digits > \
+     digits.csv\n          muster metrics digits digits-2 --parquet runs.parquet\n          \
+     muster metrics digits --tensorboard runs; tensorboard --logdir runs"
+)]
 pub(crate) struct Metrics {
     /// The jobs' names
     #[arg(value_name = "JOB", required = true)]
     jobs: Vec<String>,
     #[command(flatten)]
     at: ReadArguments,
-    /// Write a Parquet file instead of CSV to standard output
+    /// Write a Parquet file instead of printing CSV
     #[arg(long, value_name = "FILE", conflicts_with = "tensorboard")]
     parquet: Option<PathBuf>,
-    /// Write event files of TensorBoard, in a folder for each job
+    /// Write TensorBoard event files, in one subdirectory per job
     #[arg(long, value_name = "FOLDER")]
     tensorboard: Option<PathBuf>,
 }
@@ -46,7 +46,7 @@ impl Metrics {
         }
         let unwritten = |path: &Path| {
             let path = path.display().to_string();
-            move |error: io::Error| Failure::failed(format!("{path}: cannot be written: {error}"))
+            move |error: io::Error| Failure::failed(format!("cannot write {path}: {error}"))
         };
         if let Some(folder) = &self.tensorboard {
             for steps in &jobs {
@@ -59,7 +59,7 @@ impl Metrics {
             parquet::write(BufWriter::new(file), &jobs).map_err(unwritten(path))?;
         } else {
             match write_csv(BufWriter::new(io::stdout().lock()), &jobs) {
-                // Who reads may have read enough.
+                // A closed pipe, as with `head`, is not an error.
                 Err(error) if error.kind() != io::ErrorKind::BrokenPipe => {
                     return Err(unwritten(Path::new("standard output"))(error));
                 }
@@ -70,7 +70,7 @@ impl Metrics {
     }
 }
 
-/// The names of all numbers of these jobs, in the order in which they came.
+/// Returns the names of all metrics of these jobs, in order of first appearance.
 pub(crate) fn names(jobs: &[Steps]) -> Vec<&str> {
     let mut names: Vec<&str> = Vec::new();
     for name in jobs.iter().flat_map(|steps| &steps.names) {
@@ -110,7 +110,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn jobs_with_other_numbers_share_a_table() {
+    fn jobs_with_different_metrics_share_a_table() {
         let mut digits = Steps::new("digits");
         digits.put(1, 10.5, "loss", 0.5);
         digits.put(2, 11.5, "loss", f64::NAN);

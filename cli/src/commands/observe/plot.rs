@@ -1,4 +1,4 @@
-//! `muster plot`.
+//! `muster plot`: plots the metrics of runs.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -12,7 +12,7 @@ use crate::render::output::print_lines;
 use crate::render::plot::{Curve, plot, svg};
 use crate::steps::Steps;
 
-/// Draw the curves of runs, in the terminal or as a picture
+/// Plot training curves in the terminal or as SVG
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples: muster plot iris
@@ -21,22 +21,23 @@ pub(crate) struct Plot {
     /// The jobs' names
     #[arg(value_name = "JOB", required = true)]
     jobs: Vec<String>,
-    /// The numbers that are drawn; `muster metrics JOB` has all names [default: loss,held_out_loss]
+    /// Metrics to plot; `muster metrics JOB` lists all names [default: loss,held_out_loss]
     #[arg(long, value_name = "NAME", value_delimiter = ',')]
     metric: Vec<String>,
-    /// Write a picture: to this file, or to standard output
+    /// Write an SVG image to this file, or to standard output if no file is given
     #[arg(long, value_name = "FILE.svg", value_parser = picture, num_args = 0..=1, default_missing_value = "-")]
     svg: Option<PathBuf>,
     #[command(flatten)]
     places: Places,
 }
 
-/// Else a job's name, or a data file, would be written to.
+/// Requires the `.svg` extension, so that a job name or data file is never mistaken for the output
+/// file.
 fn picture(text: &str) -> Result<PathBuf, &'static str> {
     let is_one = text == "-" || text.to_lowercase().ends_with(".svg");
     is_one
         .then(|| text.into())
-        .ok_or("expected a file that ends with .svg")
+        .ok_or("expected a file name that ends with .svg")
 }
 
 impl Plot {
@@ -62,7 +63,7 @@ impl Plot {
         if let Some(file) = self.svg.filter(|file| file.as_os_str() != "-") {
             let refused = |error| {
                 Failure::bad_input(format!(
-                    "--svg {}: {error}; name another file",
+                    "--svg {}: {error}; choose another file",
                     file.display()
                 ))
             };
@@ -74,10 +75,12 @@ impl Plot {
     }
 }
 
-/// Refuses a number that no job has.
+/// Returns an error if none of the jobs has this metric.
 pub(crate) fn expect_metric(jobs: &[Steps], metric: &str) -> Result<(), Failure> {
     if jobs.iter().all(|steps| steps.rows.is_empty()) {
-        return Err(Failure::bad_input("none of these jobs has made a step yet"));
+        return Err(Failure::bad_input(
+            "none of these jobs has completed a step yet",
+        ));
     }
     let mut names = names(jobs);
     if names.contains(&metric) {
@@ -85,7 +88,7 @@ pub(crate) fn expect_metric(jobs: &[Steps], metric: &str) -> Result<(), Failure>
     }
     names.sort_unstable();
     Err(Failure::bad_input(format!(
-        "--metric {metric}: none of these jobs has it; they have {}",
+        "--metric {metric}: none of these jobs has this metric; available: {}",
         names.join(", ")
     )))
 }

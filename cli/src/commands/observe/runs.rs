@@ -1,4 +1,4 @@
-//! `muster runs`: the runs of this machine and of a cluster in one list.
+//! `muster runs`: lists local and cluster runs in one table.
 
 use std::process::ExitCode;
 
@@ -9,21 +9,22 @@ use crate::failure::{Failure, Outcome};
 use crate::local::past_runs;
 use crate::places::{Places, Settings, settings_at};
 use crate::render::output::{eprint_line, print_lines};
-use crate::render::run_table::{Listed, table};
+use crate::render::run_table::{RunSummary, table};
 
-/// List runs, here and on a cluster, with their held-out metrics and the settings that differ
+/// List local and cluster runs with their validation metrics and settings
 #[derive(Debug, Args)]
-#[command(after_help = "\
-Metrics are those at the end of a run: of the step BEST, where it keeps its best parameters.
-
-Example: muster runs iris --sort accuracy")]
+#[command(
+    after_help = "Only settings that differ between the runs are shown. Metrics are those at the end of each \
+     run, or at step BEST for a run that keeps its best parameters.\n\nExample: muster runs iris \
+     --sort accuracy"
+)]
 pub(crate) struct Runs {
-    /// Only runs whose names begin so
+    /// List only runs whose names start with this prefix
     prefix: Option<String>,
-    /// The best first [default: the newest first]
+    /// Sort by this metric, best first [default: newest first]
     #[arg(long, value_name = "METRIC", value_parser = ["accuracy", "loss"])]
     sort: Option<String>,
-    /// Print one JSON object a line, with all settings
+    /// Print one JSON object per line, with all settings
     #[arg(long)]
     json: bool,
     #[command(flatten)]
@@ -50,12 +51,12 @@ impl Runs {
             runs.push(listed("local", self.places.settings_here(&view.job), view));
         }
         runs.sort_by_key(|(time_ms, _)| std::cmp::Reverse(*time_ms));
-        let mut runs: Vec<Listed> = runs.into_iter().map(|(_, run)| run).collect();
+        let mut runs: Vec<RunSummary> = runs.into_iter().map(|(_, run)| run).collect();
         if let Some(metric) = &self.sort {
             runs.sort_by(|one, other| one.rank(other, metric == "accuracy"));
         }
         if runs.is_empty() {
-            eprint_line("there is no such run; `muster train JOB.toml` makes one");
+            eprint_line("no matching runs; start one with `muster train JOB.toml`");
         } else {
             print(&runs, self.json);
         }
@@ -67,7 +68,7 @@ impl Runs {
             .starts_with(self.prefix.as_deref().unwrap_or_default())
     }
 
-    async fn of_cluster(&self) -> Result<Vec<(u64, Listed)>, Failure> {
+    async fn of_cluster(&self) -> Result<Vec<(u64, RunSummary)>, Failure> {
         let mut runs = Vec::new();
         if let Some(client) = self.places.at.lasting_client()? {
             for view in client
@@ -87,8 +88,8 @@ impl Runs {
     }
 }
 
-/// A run with its time.
-fn listed(place: &'static str, settings: Option<Settings>, view: v1::JobView) -> (u64, Listed) {
+/// Returns a run's table entry together with its submission time.
+fn listed(place: &'static str, settings: Option<Settings>, view: v1::JobView) -> (u64, RunSummary) {
     let v1::JobView {
         job,
         state,
@@ -104,7 +105,7 @@ fn listed(place: &'static str, settings: Option<Settings>, view: v1::JobView) ->
     );
     (
         submitted_ms,
-        Listed {
+        RunSummary {
             job,
             place,
             state,
@@ -116,7 +117,7 @@ fn listed(place: &'static str, settings: Option<Settings>, view: v1::JobView) ->
     )
 }
 
-pub(crate) fn print(runs: &[Listed], is_json: bool) {
+pub(crate) fn print(runs: &[RunSummary], is_json: bool) {
     match is_json {
         true => print_lines(runs.iter().map(|run| serde_json::json!(run).to_string())),
         false => print_lines([table(runs)]),

@@ -1,4 +1,4 @@
-//! `muster stacks`: what the processes of a job are doing at this moment.
+//! `muster stacks`: prints the current stack traces of a job's processes.
 
 use std::collections::BTreeMap;
 use std::process::ExitCode;
@@ -12,16 +12,16 @@ use crate::connect::ClusterArguments;
 use crate::failure::{Failure, Outcome};
 use crate::render::output::{eprint_line, print_lines};
 
-/// How long the workers may take for it.
-const PATIENCE: Duration = Duration::from_secs(30);
+/// The time limit for the workers to collect the stacks.
+const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Show what the processes of a job are doing at this moment
+/// Print the current stack traces of a job's processes
 #[derive(Debug, Args)]
-#[command(after_help = "\
-For programs of Python it has the frames of all threads, where py-spy is installed on their machines (pip install py-spy). \
-All of it is in the job's log, too.
-
-Example: muster stacks digits")]
+#[command(
+    after_help = "For Python programs this includes the frames of all threads, if py-spy is installed on \
+     their machines (pip install py-spy). The output is also written to the job's \
+     log.\n\nExample: muster stacks digits"
+)]
 pub(crate) struct Stacks {
     /// The job's name
     job: String,
@@ -36,16 +36,16 @@ impl Stacks {
             job: self.job.clone(),
             ..v1::LogsRequest::default()
         };
-        // Only what comes from now on.
+        // Skip the existing log lines.
         let (mut known, mut from) = (client.logs(request.clone()), 0);
         while let Some(line) = known.next().await? {
             from = line.seq + 1;
         }
         let reply = client.tell_stacks(&self.job).await?;
         for rank in &reply.silent {
-            eprint_line(&format!("rank {rank}: its worker is not heard"));
+            eprint_line(&format!("rank {rank}: its worker is not responding"));
         }
-        // By rank: its lines so far.
+        // The lines received so far from each rank that has not finished.
         let ranks = reply.ranks.into_iter().map(|rank| (rank, Vec::new()));
         let mut missing: BTreeMap<u32, Vec<String>> = ranks.collect();
         let mut lines = client.logs(v1::LogsRequest {
@@ -53,7 +53,7 @@ impl Stacks {
             follow: true,
             ..request
         });
-        let told = timeout(PATIENCE, async {
+        let received = timeout(TIMEOUT, async {
             while !missing.is_empty() {
                 let Some(line) = lines.next().await? else {
                     break;
@@ -72,15 +72,15 @@ impl Stacks {
             }
             Ok::<(), muster_client::Error>(())
         });
-        match told.await {
-            Ok(told) => told?,
+        match received.await {
+            Ok(received) => received?,
             Err(_) => {
                 let ranks: Vec<String> = missing.keys().map(ToString::to_string).collect();
                 print_lines(missing.into_values().flatten());
                 return Err(Failure::failed(format!(
-                    "not all came of rank {} in {} s",
+                    "did not receive the complete stacks of rank {} within {} s",
                     ranks.join(", "),
-                    PATIENCE.as_secs()
+                    TIMEOUT.as_secs()
                 )));
             }
         }

@@ -1,4 +1,4 @@
-//! `muster top`: a cluster in a terminal, as it is now.
+//! `muster top`: a live terminal view of a cluster.
 
 use std::io::IsTerminal as _;
 use std::process::ExitCode;
@@ -21,11 +21,12 @@ use crate::commands::observe::watched::Watched;
 use crate::connect::ClusterArguments;
 use crate::failure::{Failure, Outcome};
 
-/// A cluster as it is now, in this terminal
+/// Monitor a cluster live in the terminal
 #[derive(Debug, Args)]
-#[command(after_help = "\
-Arrow keys choose a job, Enter shows its curves, Esc goes back, q leaves. `muster ps` and `muster nodes` print the same \
-for scripts.")]
+#[command(
+    after_help = "Arrow keys select a job, Enter shows its curves, Esc goes back, and q quits. In scripts, \
+     use `muster ps` and `muster nodes`."
+)]
 pub(crate) struct Top {
     #[command(flatten)]
     to: ClusterArguments,
@@ -34,12 +35,11 @@ pub(crate) struct Top {
 impl Top {
     pub(crate) async fn run(self) -> Outcome {
         if !std::io::stdout().is_terminal() {
-            let what =
-                "top needs a terminal; `muster ps` and `muster nodes` print the same for scripts";
+            let what = "top needs a terminal; in scripts, use `muster ps` and `muster nodes`";
             return Err(Failure::bad_input(what));
         }
         let client = self.to.client()?;
-        // Whether there is a cluster is told before the screen is taken.
+        // Report an unreachable cluster before taking over the screen.
         client.nodes().await?;
         let mut terminal = ratatui::try_init()?;
         let outcome = show(&mut terminal, &client).await;
@@ -48,7 +48,7 @@ impl Top {
     }
 }
 
-/// What the terminal sends, from a thread that waits for it.
+/// Reads terminal events on a dedicated thread.
 fn keys() -> mpsc::Receiver<Event> {
     let (sender, receiver) = mpsc::channel(16);
     std::thread::spawn(move || {
@@ -83,20 +83,20 @@ async fn show(terminal: &mut ratatui::DefaultTerminal, client: &Client) -> Outco
                 let now = serde_json::from_str(&newest.borrow_and_update().whole).unwrap_or_default();
                 screen.update(now);
             }
-            // For the curves.
+            // Redraw to update the curves.
             _ = ticks.tick() => {}
         }
     }
 }
 
-/// What is shown.
+/// The state of the view.
 #[derive(Debug, Default)]
 struct Screen {
     cluster: Value,
-    /// Those that go on first, then the newest.
+    /// Running jobs, then queued jobs, then the rest, each newest first.
     jobs: Vec<Value>,
     chosen: TableState,
-    /// The job that is open, by its name.
+    /// The name and curves of the job whose details are open.
     open: Option<(String, Watched)>,
 }
 
@@ -115,7 +115,7 @@ fn rows<'a>(value: &'a Value, name: &str) -> &'a [Value] {
         .unwrap_or_default()
 }
 
-/// A state in the colour that it has everywhere.
+/// Returns a cell with the state in its standard color.
 fn state(state: &str) -> Cell<'static> {
     let color = match state {
         "running" | "completed" | "connected" | "leader" | "follower" => Color::Green,
@@ -128,7 +128,7 @@ fn state(state: &str) -> Cell<'static> {
 impl Screen {
     fn update(&mut self, cluster: Value) {
         if cluster["error"].is_string() {
-            // While nobody leads, jobs and workers are those of before.
+            // While there is no leader, keep showing the last known jobs and workers.
             self.cluster["error"] = cluster["error"].clone();
             if cluster["group"].is_object() {
                 self.cluster["group"] = cluster["group"].clone();
@@ -150,7 +150,7 @@ impl Screen {
         }
     }
 
-    /// Does what a key says; `true` where that is the end.
+    /// Handles a key press. Returns `true` to quit.
     fn press(&mut self, key: KeyCode, client: &Client) -> bool {
         match key {
             KeyCode::Char('q') => return true,
@@ -185,7 +185,7 @@ impl Screen {
             "Esc back  q quit"
         } else {
             self.draw_cluster(frame, middle);
-            "↑↓ choose  Enter open  q quit"
+            "↑↓ select  Enter open  q quit"
         };
         frame.render_widget(Line::from(keys).dim(), bottom);
     }
@@ -267,11 +267,11 @@ impl Screen {
             Constraint::Fill(1),
         ];
         let table = Table::new(lines, widths)
-            .header(Row::new(["JOB", "STATE", "STEPS", "RANKS", "LOSS", "WHY"]).dim())
+            .header(Row::new(["JOB", "STATE", "STEPS", "RANKS", "LOSS", "REASON"]).dim())
             .row_highlight_style(Style::new().reversed());
         frame.render_stateful_widget(table, above, &mut self.chosen);
         let workers = rows(&self.cluster, "workers").iter().map(|worker| {
-            let heard = match (worker["connected"] == true, worker["draining"] == true) {
+            let status = match (worker["connected"] == true, worker["draining"] == true) {
                 (false, _) => "gone",
                 (true, true) => "draining",
                 (true, false) => "connected",
@@ -279,7 +279,7 @@ impl Screen {
             let jobs: Vec<String> = rows(worker, "jobs").iter().map(text).collect();
             Row::new(vec![
                 Cell::from(text(&worker["worker"])),
-                state(heard),
+                state(status),
                 Cell::from(format!(
                     "{}/{}",
                     whole(&worker["busy"]),
@@ -334,8 +334,10 @@ impl Screen {
         );
         frame.render_widget(Line::from(of_job).bold(), facts);
 
-        let both = [("loss", Color::Cyan), ("held-out loss", Color::Yellow)];
-        let both = both.map(|(name, color)| (name, color, points(name)));
+        let both = [
+            ("loss", Color::Cyan, points("loss")),
+            ("validation loss", Color::Yellow, points("held-out loss")),
+        ];
         let all = || both.iter().flat_map(|(.., points)| points);
         let most = all().map(|(_, loss)| *loss).fold(0.0, f64::max);
         let last = all().map(|(step, _)| *step).fold(1.0, f64::max);
@@ -384,7 +386,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_cluster_fits_a_terminal_of_80_by_24() {
+    fn cluster_view_fits_80_by_24_terminal() {
         let job = |name: &str, state: &str, submitted_ms: u64| {
             json!({
                 "job": name, "state": state, "step": 40, "total_steps": 100, "world_size": 2, "workers": { "max": 2 },
@@ -416,6 +418,6 @@ mod tests {
         );
         assert!(lines[4].starts_with("waits"), "{shown}");
         assert_eq!(lines[22], "worker-1             gone        0/2");
-        assert_eq!(lines[23], "↑↓ choose  Enter open  q quit");
+        assert_eq!(lines[23], "↑↓ select  Enter open  q quit");
     }
 }

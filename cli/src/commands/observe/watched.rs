@@ -1,4 +1,4 @@
-//! The curves of a job as they grow, for a screen that waits for nothing.
+//! Polls a job's curves in the background, so that drawing never blocks.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -7,19 +7,19 @@ use muster_client::Client;
 use muster_client::curves::{Curves, Of};
 use tokio::task::AbortHandle;
 
-/// Between two questions to the cluster.
-const EVERY: Duration = Duration::from_millis(500);
+/// The polling interval.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// A job's curves, which grow until this is dropped.
+/// A job's curves, which are updated until this is dropped.
 #[derive(Debug)]
 pub(crate) struct Watched {
     curves: Arc<Mutex<Curves>>,
-    asks: AbortHandle,
+    poller: AbortHandle,
 }
 
 impl Drop for Watched {
     fn drop(&mut self) {
-        self.asks.abort();
+        self.poller.abort();
     }
 }
 
@@ -27,23 +27,23 @@ impl Watched {
     pub(crate) fn of(client: Client, job: String) -> Self {
         let curves = Arc::<Mutex<Curves>>::default();
         let shown = Arc::clone(&curves);
-        let asks = tokio::spawn(async move {
+        let poller = tokio::spawn(async move {
             let (of, mut newest) = (Of::Job(job), Curves::default());
             loop {
-                // While nobody leads, what is known stays.
+                // While there is no leader, keep the last known curves.
                 if newest.update(&client, &of).await.is_ok() {
                     lock(&shown).clone_from(&newest);
                 }
-                tokio::time::sleep(EVERY).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
         });
         Self {
             curves,
-            asks: asks.abort_handle(),
+            poller: poller.abort_handle(),
         }
     }
 
-    /// What is known by now.
+    /// Returns the latest curves.
     pub(crate) fn curves(&self) -> MutexGuard<'_, Curves> {
         lock(&self.curves)
     }

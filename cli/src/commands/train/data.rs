@@ -1,4 +1,4 @@
-//! `muster data`: shows what a data file holds, and the section of a job file for it.
+//! `muster data`: summarizes a data file and prints a `[data]` section for it.
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -15,19 +15,18 @@ use crate::failure::Outcome;
 use crate::render::output::print_lines;
 use crate::render::show;
 
-/// Show what a data file holds, without training: columns, classes, what is missing, and what a job file
-/// says of it
+/// Inspect a data file: columns, classes, missing values and job settings
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples: muster data iris.csv
           muster data titanic.csv --set data.label=Survived --set data.missing=mean")]
 pub(crate) struct Data {
-    /// A table, a text or a file of tokens; may be packed by gzip, zstd, bzip2 or zip
+    /// A table, text or token file; may be compressed with gzip, zstd, bzip2 or zip
     file: PathBuf,
-    /// What to take it for [default: what it looks like]
+    /// The file's format [default: detected from the file]
     #[arg(long, value_name = "FORMAT", value_parser = PossibleValuesParser::new(FORMATS.map(|one| one.name)))]
     format: Option<String>,
-    /// A key of the section data of a job file, such as data.label=species; may be repeated
+    /// Set a key of the job file's data section, such as data.label=species; may be repeated
     #[arg(long, value_name = "KEY=VALUE")]
     set: Vec<String>,
     /// Print one JSON object
@@ -47,7 +46,7 @@ impl Data {
         }
         let draft = JobDraft::parse(muster_models::schema(), "", "--set", "data", &set)?;
         let hints = muster_data::spec::hints(&draft)?;
-        // --set may name the format, too.
+        // --set can override the format.
         let format = hints.format;
         let found = look::find(&self.file, &hints)?;
         let section = section(&self.file, format, &self.set, &found);
@@ -64,7 +63,7 @@ impl Data {
     }
 }
 
-/// The section `data` of a job file for this data: as short as possible.
+/// Returns the shortest `[data]` section that reads this file.
 fn section(file: &Path, format: &Format, set: &[String], found: &Found) -> String {
     let name = file.file_name().unwrap_or_default().to_string_lossy();
     let text = |text: &str| serde_json::Value::from(text).to_string();
@@ -72,13 +71,13 @@ fn section(file: &Path, format: &Format, set: &[String], found: &Found) -> Strin
         .iter()
         .filter_map(|text| text.trim().strip_prefix("data.")?.split_once('='));
     let given = given.map(|(key, value)| (key.trim(), value.trim()));
-    // The first lines say these two, and no key may stand there twice.
+    // These two keys are written first, and TOML forbids duplicate keys.
     let given: Vec<(&str, &str)> = given
         .filter(|(key, _)| !matches!(*key, "source" | "format"))
         .collect();
     let is_given = |key: &str| given.iter().any(|(other, _)| *other == key);
     let mut lines = vec!["[data]".to_owned(), format!("source = {}", text(&name))];
-    // A job that names no format has the first one.
+    // The first format is the default.
     if format != FORMATS[0] {
         lines.push(format!("format = {}", text(format.name)));
     }
@@ -106,12 +105,12 @@ fn section(file: &Path, format: &Format, set: &[String], found: &Found) -> Strin
     lines.join("\n")
 }
 
-/// The column with the classes, as a job file names it.
+/// Returns the label column as a TOML value for `data.label`.
 pub(crate) fn label_of(found: &Found) -> Option<String> {
     let (number, label) = (1..)
         .zip(&found.columns)
         .find(|(_, column)| column.role == Role::Label)?;
-    // A job file reads a number, `first` and `last` as a place, not as a name.
+    // A job file treats numbers, `first` and `last` as positions, not as names.
     let name = label.name.as_str();
     let is_place = name.parse::<f64>().is_ok() || ["first", "last"].contains(&name);
     Some(if is_place { json!(number) } else { json!(name) }.to_string())
@@ -176,7 +175,7 @@ fn as_text(file: &Path, found: &Found, section: &str) -> String {
             format!("line {line}: ")
         };
         parts.push(format!(
-            "A job cannot learn from it like this: {place}{fault}"
+            "Cannot train on this file with these settings: {place}{fault}"
         ));
     } else {
         parts.push(format!("In a job file:\n\n{section}"));

@@ -1,4 +1,4 @@
-//! `muster init`: writes a job file for a data file, once it is known to train.
+//! `muster init`: generates a job file for a data file, and validates it before writing it.
 
 mod draft;
 
@@ -16,21 +16,22 @@ use crate::failure::{Failure, Outcome};
 use crate::jobfile::{JobArguments, prepare_text};
 use crate::render::output::{eprint_line, plain, print_lines};
 
-/// Write a job file for a data file, with what was seen in it
+/// Generate a job file for a data file
 #[derive(Debug, Args)]
 #[command(
     after_help = "Example: muster init iris.csv; muster train iris.toml; muster predict iris new.csv"
 )]
 pub(crate) struct Init {
-    /// A table, a text or a file of tokens
+    /// A table, text or token file
     data: PathBuf,
-    /// The job file, after which the job is called [default: as the data file, with .toml, in this folder]
+    /// The job file to write, which also names the job [default: the data file's name with .toml,
+    /// in the current directory]
     #[arg(long, short, value_name = "JOB.toml")]
     output: Option<PathBuf>,
-    /// The column with the classes, by name or number [default: found in the file]
+    /// The label column, by name or number [default: detected from the file]
     #[arg(long, value_name = "COLUMN")]
     label: Option<String>,
-    /// What is trained [default: mlp; cnn for pictures, gpt for texts]
+    /// The model family [default: mlp; cnn for images, gpt for text]
     #[arg(long, value_parser = PossibleValuesParser::new(FAMILIES.iter().map(|family| family.name())))]
     family: Option<String>,
 }
@@ -46,7 +47,7 @@ impl Init {
             true => self.data.clone(),
             false => std::path::absolute(&self.data)?,
         };
-        let wanted = draft::Wanted {
+        let options = draft::DraftOptions {
             name: &name,
             data: &self.data,
             source: &source.to_string_lossy(),
@@ -54,8 +55,8 @@ impl Init {
             family: self.family.as_deref(),
         };
         let (text, usage) = match format_of(&self.data)? {
-            format if format.is_tokens() => (wanted.of_tokens(format)?, format!("sample {name}")),
-            format => (wanted.of_table(format)?, format!("predict {name} NEW.csv")),
+            format if format.is_tokens() => (options.of_tokens(format)?, format!("sample {name}")),
+            format => (options.of_table(format)?, format!("predict {name} NEW.csv")),
         };
         let job = JobArguments {
             file,
@@ -67,12 +68,12 @@ impl Init {
             Ok(()) => {}
             Err(error) if error.kind() == ErrorKind::AlreadyExists => {
                 return Err(Failure::bad_input(format!(
-                    "{shown} is there already; remove it, or name another file with --output"
+                    "{shown} already exists; remove it, or choose another file with --output"
                 )));
             }
             Err(error) => {
                 return Err(Failure::bad_input(format!(
-                    "{shown}: {error}; name another file with --output"
+                    "{shown}: {error}; choose another file with --output"
                 )));
             }
         }
@@ -82,13 +83,14 @@ impl Init {
             .iter()
             .for_each(|remark| eprint_line(remark));
         print_lines([format!(
-            "wrote {shown}, which says what was chosen and why. Next:\n  muster train {shown}\n  muster {usage}"
+            "wrote {shown}; its comments explain each setting. Next:\n  muster train \
+             {shown}\n  muster {usage}"
         )]);
         Ok(ExitCode::SUCCESS)
     }
 }
 
-/// A file's name up to its first point, as far as a job may be called so.
+/// Derives a valid job name from a file name, up to its first dot.
 fn name_of(file: &Path) -> String {
     let name = file.file_prefix().unwrap_or_default().to_string_lossy();
     let words = name.split(|letter: char| !letter.is_ascii_alphanumeric() && letter != '_');

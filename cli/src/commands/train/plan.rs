@@ -1,4 +1,4 @@
-//! `muster plan`: asks the planner what the ranks of a job would ask it, for ranks that a person describes.
+//! `muster plan`: runs the partition planner offline, for ranks described on the command line.
 
 use std::num::NonZero;
 use std::path::PathBuf;
@@ -18,50 +18,48 @@ use crate::jobfile::{JobArguments, prepare};
 use crate::render::output::{eprint_line, print_lines};
 use crate::render::show::table;
 
-/// That of a message in a local network.
+/// The assumed message latency on a local network.
 const LATENCY_S: f64 = 1e-4;
 
-/// Show how a job's model would be divided over ranks, with memory and time; trains nothing
+/// Estimate memory and step time for data, sharded and pipeline parallelism
 #[derive(Debug, Args)]
-#[command(after_help = "\
-Examples: muster plan examples/gpt2/job.toml
-          muster plan job.toml --workers 8 --memory 16GB --link 1Gbit
-
-Times are those of this machine's processors, on which one layer of each kind is tried. Without --memory the ranks \
-share this machine, as under `muster train`.
-
-Exit code: 0 the model fits, 1 it does not, 2 the input is wrong.")]
+#[command(
+    after_help = "Examples: muster plan examples/gpt2/job.toml\n          muster plan job.toml --workers 8 \
+     --memory 16GB --link 1Gbit\n\nShows how the model would be partitioned over the ranks, \
+     without training it. Times are measured by running one layer of each kind on this machine's \
+     CPU. Without --memory, the ranks are assumed to share this machine, as in `muster \
+     train`.\n\nExit code: 0 the model fits, 1 it does not fit, 2 invalid input."
+)]
 pub(crate) struct Plan {
     /// The job file
     #[arg(value_name = "JOB.toml")]
     file: PathBuf,
-    /// Replace a value of the job file, such as workers.partition=stages; may be repeated
+    /// Override a job file key, such as workers.partition=stages; may be repeated
     #[arg(long, value_name = "KEY=VALUE")]
     set: Vec<String>,
-    /// How many ranks [default: one per processor, within the job's range]
+    /// Number of ranks [default: one per core, within the job's range]
     #[arg(long, value_name = "N", value_parser = at_least_one::<NonZero<u32>>)]
     workers: Option<NonZero<u32>>,
-    /// The memory of each rank's machine, such as 16GB
+    /// Memory of each rank's machine, such as 16GB
     #[arg(long, value_name = "SIZE", value_parser = size)]
     memory: Option<u64>,
-    /// The memory of each rank's GPU, for ranks on GPUs
+    /// Memory of each rank's GPU, for GPU ranks
     #[arg(long, value_name = "SIZE", value_parser = size)]
     gpu_memory: Option<u64>,
-    /// What a link between two ranks carries in a second, such as 1Gbit or 125MB
+    /// Bandwidth per second between two ranks, such as 1Gbit or 125MB
     #[arg(long, value_name = "SIZE", value_parser = size, default_value = "10Gbit")]
     link: u64,
-    /// How many threads each computes with [default: its share of the processors]
+    /// Compute threads per rank [default: an equal share of the cores]
     #[arg(long, value_name = "N", value_parser = at_least_one::<NonZero<u16>>)]
     threads: Option<NonZero<u16>>,
-    /// Print a line of JSON for each partition, the best one first
+    /// Print one JSON line per partition, best first
     #[arg(long)]
     json: bool,
 }
 
 impl Plan {
     pub(crate) fn run(self) -> Outcome {
-        let processors =
-            std::thread::available_parallelism().map_or(1, |number| number.get() as u32);
+        let cores = std::thread::available_parallelism().map_or(1, |number| number.get() as u32);
         let job = JobArguments {
             file: self.file,
             set: self.set,
@@ -69,7 +67,7 @@ impl Plan {
         };
         let prepared = prepare(&job, |workers| {
             Ok(Some(self.workers.map_or(
-                processors.clamp(workers.min, workers.max),
+                cores.clamp(workers.min, workers.max),
                 NonZero::get,
             )))
         })?;
@@ -77,18 +75,19 @@ impl Plan {
         let spec = &prepared.job.spec;
         if prepared.job.is_program() {
             return refused(
-                "each rank of a program has all of its state, so there is nothing to plan",
+                "every rank of a program holds the full state, so there is nothing to plan",
             );
         }
         if matches!(spec.workers.device, DeviceSpec::Cuda(_)) && self.gpu_memory.is_none() {
             return refused(
-                "the job runs on GPUs; say how large they are, such as --gpu-memory 24GB",
+                "the job runs on GPUs; specify their memory, such as --gpu-memory 24GB",
             );
         }
-        let workers = divided(spec.workers);
+        let workers = with_partitioning(spec.workers);
         if workers != spec.workers {
             eprint_line(&format!(
-                "as the job is written, each rank has the whole model, in about {}; with workers.partition = \"auto\":",
+                "as configured, each rank holds the whole model and needs about {}; with \
+                 workers.partition = \"auto\":",
                 bytes(muster_models::rank_bytes(spec))
             ));
         }
@@ -103,10 +102,8 @@ impl Plan {
         };
         let threads = self
             .threads
-            .map_or((processors / num_sharing).max(1), |threads| {
-                threads.get().into()
-            });
-        let is_timed = |model: &Model| self.gpu_memory.is_none() && can_be_tried(model, free);
+            .map_or((cores / num_sharing).max(1), |threads| threads.get().into());
+        let is_timed = |model: &Model| self.gpu_memory.is_none() && can_be_profiled(model, free);
         let (model, timings) = muster_job::costs(spec, threads as usize, is_timed)?;
         let room = Room {
             host_bytes: self.memory.unwrap_or(free / u64::from(num_sharing)),
@@ -120,8 +117,7 @@ impl Plan {
             bytes_per_s: self.link as f64,
         };
         for rank in &mut setting.ranks {
-            rank.crowd =
-                (f64::from(num_sharing) / f64::from((processors / threads).max(1))).max(1.0);
+            rank.crowd = (f64::from(num_sharing) / f64::from((cores / threads).max(1))).max(1.0);
         }
         let is_timed = timings.is_some();
         let timings = timings.unwrap_or_else(|| Timings::by_size(&model));
@@ -145,8 +141,9 @@ impl Plan {
     }
 }
 
-/// What a job says of its workers, with `partition = "auto"` where its model is whole.
-fn divided(mut workers: WorkersSpec) -> WorkersSpec {
+/// Returns the job's `[workers]` settings, with `partition = "auto"` if the model is not
+/// partitioned.
+fn with_partitioning(mut workers: WorkersSpec) -> WorkersSpec {
     if !workers.partition.is_divided() {
         workers.partition = Partition::Auto;
     }
@@ -156,8 +153,8 @@ fn divided(mut workers: WorkersSpec) -> WorkersSpec {
     workers
 }
 
-/// Whether each section can be computed in half of the memory that is free.
-fn can_be_tried(model: &Model, free_bytes: u64) -> bool {
+/// Whether every section can be profiled within half of the free memory.
+fn can_be_profiled(model: &Model, free_bytes: u64) -> bool {
     model.sections.iter().all(|section| {
         let activations = section.kept_bytes + section.recorded_bytes + section.passing_bytes;
         3 * (section.parameter_bytes + model.tied_bytes) + activations < free_bytes / 2
@@ -179,7 +176,7 @@ impl Planned<'_> {
     fn text(&self) -> String {
         let memory = |host: u64, device: u64| match device {
             0 => bytes(host),
-            _ => format!("{}, and {} of a GPU", bytes(host), bytes(device)),
+            _ => format!("{} host, {} GPU", bytes(host), bytes(device)),
         };
         let (model, best, room) = (self.model, &self.choice.best, self.setting.least_room());
         let mut text = format!(
@@ -205,7 +202,7 @@ impl Planned<'_> {
             ]
         });
         text += &table(
-            &["PARTITION", "A STEP", "FULLEST RANK", "OF ITS MEMORY"],
+            &["PARTITION", "STEP TIME", "PEAK PER RANK", "MEMORY USED"],
             &candidates.collect::<Vec<_>>(),
         );
         if best.fits() {
@@ -219,16 +216,16 @@ impl Planned<'_> {
                     if need.waits_for_checkpoints {
                         "between steps"
                     } else {
-                        "beside steps"
+                        "in background"
                     }
                     .to_owned(),
                 ]
             });
             let ranks = table(
-                &["RANK", "SECTIONS", "SHARDS", "NEEDS", "CHECKPOINTS"],
+                &["RANK", "SECTIONS", "SHARDS", "MEMORY", "CHECKPOINTS"],
                 &ranks.collect::<Vec<_>>(),
             );
-            text += &format!("\n\nas {}:\n{ranks}", best.arrangement);
+            text += &format!("\n\nranks for {}:\n{ranks}", best.arrangement);
         }
         text
     }
@@ -247,7 +244,7 @@ impl Planned<'_> {
     }
 }
 
-/// The bytes of a size such as `16GB`, `1.5 GiB` or `10Gbit/s`.
+/// Parses a size such as `16GB`, `1.5 GiB` or `10Gbit/s` into bytes.
 fn size(text: &str) -> Result<u64, String> {
     let text = text.trim().trim_end_matches("/s");
     let (number, unit) = text.split_at(text.find(char::is_alphabetic).unwrap_or(text.len()));
@@ -280,7 +277,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sizes_are_read_as_people_write_them() {
+    fn parses_sizes_with_units() {
         for (text, bytes) in [
             ("16GB", 16_000_000_000),
             ("1.5 GiB", 3 << 29),

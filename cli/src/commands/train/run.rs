@@ -1,4 +1,5 @@
-//! `muster run`: a program on several ranks of this machine, as `torchrun` starts it. It becomes a job like any other.
+//! `muster run`: launches a program on several local ranks, like `torchrun`. The program runs as an
+//! ordinary job.
 
 use std::path::Path;
 use std::str::FromStr;
@@ -13,29 +14,29 @@ use crate::failure::{Failure, Outcome};
 use crate::jobfile::{prepare_program, unclaimed};
 use crate::local::is_in_use;
 use crate::local::local_job::{LocalJob, LocalOptions};
-use crate::local::tasks::{Meeting, over_all_tasks};
+use crate::local::tasks::{Rendezvous, over_all_tasks};
 use crate::render::output::eprint_line;
 use crate::startup::raise_open_files;
 
-/// Run a program on several ranks of this machine, as torchrun does
+/// Launch a program on several ranks, as a fault-tolerant torchrun replacement
 #[derive(Debug, Args)]
-#[command(after_help = "\
-Examples: muster run --nproc 4 -- python train.py --lr 0.1
-          muster run --nproc gpu -- python -m package.train
-
-Each rank finds its place by the variables that torchrun sets. Where one fails, all begin anew, from what the program \
-has saved itself; a program that fails before its ranks have found each other does not begin anew. Ctrl-C ends all \
-ranks (SIGINT, SIGTERM after 20 s, SIGKILL after 30 s), a second one at once. On a cluster a job file does the same: \
-[program], in `muster job-reference --program`.
-
-Exit code: 0 all ranks ended with 0, 2 the input is wrong, 130 interrupted; else that of the program that failed.")]
+#[command(
+    after_help = "Examples: muster run --nproc 4 -- python train.py --lr 0.1\n          muster run --nproc \
+     gpu -- python -m package.train\n\nEach rank gets the environment variables that torchrun \
+     sets. If a rank fails, all ranks restart from the program's own checkpoint. A program that \
+     fails before the rendezvous completes is not restarted. Ctrl-C stops all ranks (SIGINT, \
+     then SIGTERM after 20 s and SIGKILL after 30 s), and a second Ctrl-C stops them \
+     immediately. To run a program on a cluster, use a job file with a [program] section: see \
+     `muster job-reference --program`.\n\nExit code: 0 all ranks exited with 0, 2 invalid input, \
+     130 interrupted; otherwise the exit code of the failed program."
+)]
 pub(crate) struct Run {
-    /// How many ranks: a number; MIN:MAX, to go on with fewer while some cannot be started, as all
-    /// programs with --shards do; gpu, one for each GPU; or auto, one for each GPU, else for each processor
-    /// [default: 1, or as many as the tasks of a Slurm step]
+    /// Number of ranks: N; MIN:MAX for an elastic job that continues with fewer ranks if some
+    /// cannot start (always the case with --shards); gpu for one per GPU; or auto for one per GPU,
+    /// or per core without GPUs [default: 1, or the number of tasks in a Slurm step]
     #[arg(long, value_name = "N")]
     nproc: Option<NumRanks>,
-    /// The same for each machine, as torchrun has it
+    /// Number of ranks per machine, as in torchrun
     #[arg(
         long,
         alias = "nproc_per_node",
@@ -44,29 +45,30 @@ pub(crate) struct Run {
         conflicts_with = "nproc"
     )]
     nproc_per_node: Option<NumRanks>,
-    /// The job's name [default: after the program]
+    /// The job's name [default: derived from the program]
     #[arg(long)]
     name: Option<String>,
-    /// How often all ranks begin anew because one failed
+    /// Maximum number of times that all ranks restart after a failure
     #[arg(long, alias = "max_restarts", value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u32).range(..=1_000_000))]
     max_restarts: u32,
-    /// Cut each step into so many shards, for a program that trains with muster.Run: its steps are never lost, and end in
-    /// the same bits for any number of ranks
+    /// Split each step into this many logical shards, for a program that trains with muster.Run. No
+    /// step is ever lost, and results are bitwise identical for any number of ranks
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     shards: Option<u32>,
-    /// With --shards: start over, whatever was there under the job's name
+    /// With --shards: discard any earlier run with this name and start over
     #[arg(long, requires = "shards")]
     fresh: bool,
-    /// OMP_NUM_THREADS of each rank [default: what it is here, else 1]
+    /// OMP_NUM_THREADS for each rank [default: its current value, or 1]
     #[arg(long, value_name = "N", value_parser = at_least_one::<std::num::NonZero<u32>>)]
     threads: Option<std::num::NonZero<u32>>,
-    /// Python modules to import once, and not at each start [default: torch, where the script names it]
+    /// Python modules to import once instead of at every restart [default: torch, if the script
+    /// mentions it]
     #[arg(long, value_name = "MODULE", value_delimiter = ',')]
     preload: Option<Vec<String>>,
-    /// Tell each rank its place in this framework's variables, too
+    /// Also set this framework's environment variables for each rank
     #[arg(long, value_name = "FRAMEWORK", value_parser = clap::builder::PossibleValuesParser::new(Framework::NAMES))]
     env: Option<String>,
-    /// Print only what these ranks print
+    /// Print only the output of these ranks
     #[arg(long, value_name = "RANK", value_delimiter = ',')]
     ranks: Vec<u32>,
     #[command(flatten)]
@@ -76,14 +78,14 @@ pub(crate) struct Run {
     command: Vec<String>,
 }
 
-/// How many ranks a program has.
+/// The requested number of ranks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum NumRanks {
     Number(u32),
     Between(u32, u32),
-    /// One for each GPU.
+    /// One per GPU.
     Gpus,
-    /// One for each GPU, or else for each processor.
+    /// One per GPU, or one per core without GPUs.
     Auto,
 }
 
@@ -115,16 +117,16 @@ impl Run {
             self.here.state().map(Path::to_owned),
             self.here.hosts().to_vec(),
         );
-        over_all_tasks(state.as_deref(), &hosts, async |meeting| {
-            self.run_here(meeting).await
+        over_all_tasks(state.as_deref(), &hosts, async |rendezvous| {
+            self.run_here(rendezvous).await
         })
         .await
     }
 
-    async fn run_here(self, meeting: Option<&Meeting>) -> Outcome {
+    async fn run_here(self, rendezvous: Option<&Rendezvous>) -> Outcome {
         let folder = std::env::current_dir()?;
         check_program(&self.command[0], &folder)?;
-        let num_tasks = meeting.map_or(1, |meeting| meeting.num_tasks);
+        let num_tasks = rendezvous.map_or(1, |rendezvous| rendezvous.num_tasks);
         let (min, max, num_gpus) = self.num_ranks(num_tasks)?;
         let here = std::env::var("OMP_NUM_THREADS").ok();
         let here = here.and_then(|threads| threads.parse().ok());
@@ -157,20 +159,20 @@ impl Run {
             prepared: prepare_program(&text, &name, folder, self.fresh)?,
             options: self.here,
             name_option: "--name",
-            workers: meeting.map_or(max, |meeting| meeting.share(max)),
+            workers: rendezvous.map_or(max, |rendezvous| rendezvous.share(max)),
             gpus: (0..num_gpus).collect(),
             shares_gpus: false,
             threads: threads as usize,
             coordinators: None,
             shown_ranks: self.ranks,
             warnings: Vec::new(),
-            meeting,
+            rendezvous,
         };
         job.run().await
     }
 
-    /// The name of a job that was given none. A program of the same name that was started in another folder is another
-    /// job, which may have steps.
+    /// Chooses the default job name. A program with the same name started in another directory is a
+    /// different job, whose saved steps must not be reused.
     fn unclaimed_name(&self, folder: &Path) -> Result<String, Failure> {
         let first = name_of(&self.command);
         let in_folder = folder.file_name().unwrap_or_default().to_string_lossy();
@@ -180,26 +182,29 @@ impl Run {
         if let Some(other) = other {
             let other = other.display();
             let what = format!(
-                "{name}: named after this folder, too, since a program of {other} has the shorter name"
+                "{name}: the name includes this directory, because a program in {other} has \
+                 the shorter name"
             );
             eprint_line(&what);
         }
         if self.shards.is_some() || !is_in_use(&runs.join(&name)) {
             return Ok(name);
         }
-        // Nothing is kept of a program without shards: it may run several times at once.
+        // A program without shards keeps no state, so several copies may run at once.
         let mut numbered = (2..).map(|number| format!("{name}-{number}"));
         let free = numbered.find(|name| !is_in_use(&runs.join(name)));
         Ok(free.unwrap_or(name))
     }
 
-    /// The fewest and the most ranks on so many machines, and how many GPUs they get on each.
+    /// Returns the minimum and maximum number of ranks over all machines, and the number of GPUs
+    /// used per machine.
     fn num_ranks(&self, num_machines: u32) -> Result<(u32, u32, u32), Failure> {
         let (min, max, num_gpus) = self.asked_ranks(num_machines)?;
         let asked = self.nproc.or(self.nproc_per_node);
-        let says_min = matches!(asked, Some(NumRanks::Between(..)));
-        // Steps of muster.Run need no rank in particular: those that are left need not wait for the one that comes.
-        let min = if self.shards.is_some() && !says_min {
+        let has_explicit_min = matches!(asked, Some(NumRanks::Between(..)));
+        // muster.Run steps do not depend on any particular rank, so survivors need not wait for a
+        // replacement.
+        let min = if self.shards.is_some() && !has_explicit_min {
             1
         } else {
             min
@@ -226,15 +231,15 @@ impl Run {
             Some(NumRanks::Gpus) => match gpus() {
                 (0, why) => {
                     let why = why.unwrap_or_else(|| "this machine has no GPU".to_owned());
-                    let what = format!("--nproc gpu: {why}; say how many ranks");
+                    let what = format!("--nproc gpu: {why}; specify a number of ranks");
                     Err(Failure::bad_input(what))
                 }
                 (number, _) => Ok((on_all(number), on_all(number), number)),
             },
             Some(NumRanks::Auto) => match gpus() {
                 (0, _) => {
-                    let processors = std::thread::available_parallelism();
-                    let number = processors.map_or(1, std::num::NonZero::get);
+                    let cores = std::thread::available_parallelism();
+                    let number = cores.map_or(1, std::num::NonZero::get);
                     let number = u32::try_from(number).unwrap_or(u32::MAX);
                     Ok((on_all(number), on_all(number), 0))
                 }
@@ -244,34 +249,34 @@ impl Run {
     }
 }
 
-/// Refuses a program that is not there, before anything is started.
+/// Checks that the program exists before any process is started.
 fn check_program(program: &str, folder: &Path) -> Result<(), Failure> {
     if program.starts_with('-') {
         return Err(Failure::bad_input(format!(
-            "{program}: there is no such option; `muster run --help` lists all. --nproc N says how many ranks, and nothing \
-             has to be said of where they meet"
+            "{program}: unknown option; see `muster run --help`. Use --nproc N for the \
+             number of ranks; rendezvous options are not needed"
         )));
     }
-    let is_there = match program.contains('/') {
+    let exists = match program.contains('/') {
         true => folder.join(program).is_file(),
         false => {
             let path = std::env::var_os("PATH").unwrap_or_default();
             std::env::split_paths(&path).any(|folder| folder.join(program).is_file())
         }
     };
-    if is_there {
+    if exists {
         return Ok(());
     }
     let hint = match folder.join(program).is_file() {
-        true => format!("; write ./{program}, or the interpreter before it"),
+        true => format!("; write ./{program}, or put its interpreter before it"),
         false => String::new(),
     };
     Err(Failure::bad_input(format!(
-        "{program}: there is no such program{hint}"
+        "{program}: program not found{hint}"
     )))
 }
 
-/// A job is called after its script, its module or its program.
+/// Derives a job name from the script, module or executable.
 fn name_of(command: &[String]) -> String {
     let is_python = Path::new(&command[0])
         .file_name()
@@ -287,7 +292,7 @@ fn name_of(command: &[String]) -> String {
     as_name(&stem.to_string_lossy())
 }
 
-/// A text with all that no name of a job may have replaced.
+/// Replaces all characters that are invalid in a job name.
 fn as_name(text: &str) -> String {
     let plain = |one: char| match one.is_ascii_alphanumeric() || "-_.".contains(one) {
         true => one,
@@ -305,7 +310,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_job_is_called_after_what_it_runs() {
+    fn job_is_named_after_its_program() {
         for (command, name) in [
             (&["python", "-u", "a/train gpt.py", "--x"][..], "train-gpt"),
             (&["python3.11", "-m", "package.train"], "package.train"),

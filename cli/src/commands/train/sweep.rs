@@ -1,4 +1,5 @@
-//! Several values for one `--set` are as many jobs, and several such settings a job for each combination.
+//! Expands a hyperparameter sweep (grid search): `--set` options with several values yield one job
+//! per combination.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -15,27 +16,29 @@ const MAX_NAME: usize = 63;
 /// Keys with one value each.
 type Values = Vec<(String, String)>;
 
-/// One of the jobs.
+/// One job of a sweep.
 pub(crate) struct Variant {
-    /// In what it differs from the others.
+    /// The values of the swept keys.
     pub(crate) values: Values,
-    /// All that it sets, its name included.
+    /// All overrides, including the job's name.
     pub(crate) set: Vec<String>,
     pub(crate) prepared: JobRequest,
 }
 
 /// Whether any setting has several values.
 pub(crate) fn is_sweep(job: &JobArguments) -> bool {
-    job.set.iter().any(|setting| several(setting).is_some())
+    job.set
+        .iter()
+        .any(|setting| swept_values(setting).is_some())
 }
 
-/// The jobs, each of them checked, and what their names begin with.
+/// Returns the common name prefix and the validated jobs of a sweep.
 pub(crate) fn variants(job: &JobArguments, runs: &Path) -> Result<(String, Vec<Variant>), Failure> {
-    let (text, mut said) = (muster_job::read_text(&job.file)?, BTreeSet::new());
+    let (text, mut printed) = (muster_job::read_text(&job.file)?, BTreeSet::new());
     let fixed: Vec<String> = job
         .set
         .iter()
-        .filter(|setting| several(setting).is_none())
+        .filter(|setting| swept_values(setting).is_none())
         .cloned()
         .collect();
     let base = jobfile::name_in(&job.file, &fixed, runs)?;
@@ -53,7 +56,7 @@ pub(crate) fn variants(job: &JobArguments, runs: &Path) -> Result<(String, Vec<V
             .job
             .remarks
             .iter()
-            .filter(|remark| said.insert((*remark).clone()))
+            .filter(|remark| printed.insert((*remark).clone()))
             .for_each(|remark| eprint_line(remark));
         Ok(Variant {
             values,
@@ -61,7 +64,7 @@ pub(crate) fn variants(job: &JobArguments, runs: &Path) -> Result<(String, Vec<V
             prepared,
         })
     };
-    let all = combinations(&job.set).map_err(|fault| Failure::bad_input(plain(&fault)))?;
+    let all = combinations(&job.set).map_err(|error| Failure::bad_input(plain(&error)))?;
     let all = all
         .into_iter()
         .map(variant)
@@ -69,8 +72,9 @@ pub(crate) fn variants(job: &JobArguments, runs: &Path) -> Result<(String, Vec<V
     Ok((base, all))
 }
 
-/// The key and the values of a setting that has several. In texts and lists of them a comma means something else.
-fn several(setting: &str) -> Option<(&str, Vec<&str>)> {
+/// Splits a setting with several values into its key and values. Keys that take strings are never
+/// split, because their values may contain commas.
+fn swept_values(setting: &str) -> Option<(&str, Vec<&str>)> {
     let (key, text) = setting.split_once('=')?;
     let kind = muster_models::schema().find(key.trim()).first()?.kind;
     let mut depth = 0_i64;
@@ -88,7 +92,7 @@ fn several(setting: &str) -> Option<(&str, Vec<&str>)> {
 
 fn combinations(set: &[String]) -> Result<Vec<Values>, String> {
     let mut all = vec![Values::new()];
-    for (key, values) in set.iter().filter_map(|setting| several(setting)) {
+    for (key, values) in set.iter().filter_map(|setting| swept_values(setting)) {
         if set
             .iter()
             .filter(|other| other.split('=').next().map(str::trim) == Some(key))
@@ -96,18 +100,18 @@ fn combinations(set: &[String]) -> Result<Vec<Values>, String> {
             > 1
         {
             return Err(format!(
-                "--set {key} is given twice; give all of its values at once"
+                "--set {key} is given twice; list all of its values in one option"
             ));
         }
         let mut seen = BTreeSet::new();
         if let Some(twice) = values.iter().find(|value| !seen.insert(**value)) {
             return Err(format!(
-                "--set {key} has {twice:?} twice, which would be the same run; leave one out"
+                "--set {key} lists {twice:?} twice, which would repeat a run; remove one"
             ));
         }
         if all.len() * values.len() > MAX_RUNS {
             return Err(format!(
-                "--set {key} makes {} runs; expected at most {MAX_RUNS}",
+                "--set {key} would create {} runs; expected at most {MAX_RUNS}",
                 all.len() * values.len()
             ));
         }
@@ -122,7 +126,8 @@ fn combinations(set: &[String]) -> Result<Vec<Values>, String> {
     Ok(all)
 }
 
-/// It depends on the job's own values alone, so that a sweep with more of them goes on.
+/// Names a job after its own values only, so that a sweep extended with more values reuses existing
+/// runs.
 fn name(base: &str, values: &Values) -> String {
     let mut name = base.to_owned();
     for (key, value) in values {
@@ -158,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn each_combination_has_a_name_of_its_own() {
+    fn each_combination_has_a_unique_name() {
         let expected = [
             "a-hidden-8-seed-1",
             "a-hidden-8-seed-2",
@@ -174,13 +179,13 @@ mod tests {
     }
 
     #[test]
-    fn commas_of_one_value_make_no_runs() {
+    fn commas_inside_one_value_do_not_start_a_sweep() {
         let set = "data.columns=a,b data.label=a,b data.source=a,b.csv data.shape=[1,8,8] program.command=a,b";
         assert_eq!(names("a", set).unwrap(), ["a"]);
     }
 
     #[test]
-    fn the_same_run_twice_and_too_many_are_refused() {
+    fn duplicate_and_excessive_runs_are_rejected() {
         assert!(names("a", "train.seed=1,1").unwrap_err().contains("twice"));
         assert!(
             names("a", "train.seed=1,2 train.seed=3")

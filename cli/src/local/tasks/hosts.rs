@@ -1,4 +1,4 @@
-//! Further machines of a run that no batch system starts on them: each is told over ssh to lend itself.
+//! Starts the other tasks of a multi-machine run over ssh, for use without a batch system.
 
 use std::process::Stdio;
 
@@ -7,10 +7,10 @@ use tokio::task::JoinSet;
 
 use super::task::{Task, ports};
 use crate::failure::Failure;
-use crate::startup::{name_of_this_machine, secret};
+use crate::startup::{machine_name, secret};
 
-/// What decides which programs are found: the same as here.
-const PASSED_ON: [&str; 5] = [
+/// The variables forwarded to remote tasks, so that they find the same programs and state.
+const FORWARDED_VARIABLES: [&str; 5] = [
     "PATH",
     "PYTHONPATH",
     "LD_LIBRARY_PATH",
@@ -18,22 +18,23 @@ const PASSED_ON: [&str; 5] = [
     "MUSTER_STATE",
 ];
 
-/// Tells a process on another machine which task it is.
+/// The variable that passes a remote process its task description.
 const TASK: &str = "MUSTER_TASK";
 
-/// Of a machine that is reached over ssh, the address from which it is.
+/// The variable in which sshd provides the client's address.
 const CONNECTION: &str = "SSH_CONNECTION";
 
-/// The first task of a run with these further machines.
+/// Returns the first task of a run with these additional hosts.
 pub(super) fn first_task(hosts: &[String]) -> Result<Task, Failure> {
     if let Some(host) = hosts.iter().find(|host| {
         host.starts_with('-') || host.chars().any(char::is_whitespace) || host.is_empty()
     }) {
         return Err(Failure::bad_input(format!(
-            "--hosts: {host:?} is no machine; give names as ssh takes them, such as --hosts gpu2,gpu3"
+            "--hosts: {host:?} is not a valid host; use ssh host names, such as --hosts \
+             gpu2,gpu3"
         )));
     }
-    // Nobody else may join by chance, nor by guessing.
+    // A random step name prevents other processes from joining by accident or by guessing.
     let step = secret()?;
     Ok(Task {
         number: 0,
@@ -41,13 +42,13 @@ pub(super) fn first_task(hosts: &[String]) -> Result<Task, Failure> {
         number_here: 0,
         ports: ports(u64::from(std::process::id())),
         step,
-        // Beside the address from which ssh comes, which may be that of a machine between.
-        hosts: vec![name_of_this_machine()],
+        // Remote tasks also try the ssh client's address, but that may belong to a jump host.
+        hosts: vec![machine_name()],
     })
 }
 
-/// The task that this process was told to be, if it was.
-pub(super) fn told() -> Result<Option<Task>, String> {
+/// Returns the task passed to this process in its environment, if any.
+pub(super) fn task_from_env() -> Result<Option<Task>, String> {
     let Ok(text) = std::env::var(TASK) else {
         return Ok(None);
     };
@@ -59,16 +60,16 @@ pub(super) fn told() -> Result<Option<Task>, String> {
     Ok(Some(task))
 }
 
-/// A text as one word of a shell.
+/// Quotes a string as a single shell word.
 fn word(text: &str) -> String {
     format!("'{}'", text.replace('\'', r"'\''"))
 }
 
-/// Starts the other tasks, each on its machine.
+/// Starts one task on each host.
 pub(super) fn start(hosts: &[String], first: &Task) -> Result<JoinSet<Failure>, Failure> {
     let program = std::env::current_exe()?;
     let program = word(&program.display().to_string());
-    let variables = PASSED_ON.iter().filter_map(|name| {
+    let variables = FORWARDED_VARIABLES.iter().filter_map(|name| {
         let value = std::env::var(name).ok()?;
         Some(format!("{name}={}", word(&value)))
     });
@@ -77,14 +78,14 @@ pub(super) fn start(hosts: &[String], first: &Task) -> Result<JoinSet<Failure>, 
     for (host, number) in hosts.iter().zip(1..) {
         let task = Task {
             number,
-            // Of two names of one machine both may lend it.
+            // Two host names may refer to the same machine, so keep the worker names distinct.
             number_here: number - 1,
             ..first.clone()
         };
         let task = word(&serde_json::json!(task).to_string());
         let command = format!("{variables} {TASK}={task} exec {program} run -- true");
         let ssh = Command::new("ssh")
-            // The tasks meet over IPv4.
+            // The rendezvous uses IPv4.
             .args([
                 "-4",
                 "-T",
@@ -98,13 +99,13 @@ pub(super) fn start(hosts: &[String], first: &Task) -> Result<JoinSet<Failure>, 
             ])
             .stdin(Stdio::null())
             .stdout(Stdio::null())
-            // Ctrl-C is for the run, which tells the others.
+            // Only the first task handles Ctrl-C. It then notifies the others.
             .process_group(0)
             .kill_on_drop(true)
             .spawn();
         let ssh = ssh.map_err(|error| {
             Failure::failed(format!(
-                "--hosts needs the program ssh, which cannot be started: {error}"
+                "--hosts requires ssh, which cannot be started: {error}"
             ))
         })?;
         others.spawn(ended(host.clone(), ssh));
@@ -112,15 +113,15 @@ pub(super) fn start(hosts: &[String], first: &Task) -> Result<JoinSet<Failure>, 
     Ok(others)
 }
 
-/// Why a machine lends itself no more.
+/// Waits for a host's ssh session to exit, and describes that as a failure.
 async fn ended(host: String, mut ssh: Child) -> Failure {
     let how = match ssh.wait().await {
         Ok(status) => status.to_string(),
         Err(error) => error.to_string(),
     };
     Failure::failed(format!(
-        "--hosts: {host} does not take part (ssh: {how}); `ssh {host}` must work without a question, and {} must be there, \
-         too",
+        "--hosts: {host} did not join (ssh: {how}); `ssh {host}` must work without a \
+         prompt, and {} must exist on that host",
         std::env::current_exe().unwrap_or_default().display()
     ))
 }

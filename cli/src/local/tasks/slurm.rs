@@ -1,11 +1,13 @@
-//! What Slurm says of a step, srun(1): which task this is, and where the first one is.
+//! Reads this process's task number and the first task's host from the Slurm environment; see
+//! srun(1).
 
 use super::task::{Task, ports};
 
-/// This process's task, by the variables of its environment; `None` where it is alone.
+/// Returns this process's task from the environment, or `None` if it is not part of a multi-task
+/// step.
 ///
 /// # Errors
-/// Where they make no sense; the text says which.
+/// Returns an error if a variable is missing or invalid.
 pub(super) fn task(variable: &dyn Fn(&str) -> Option<String>) -> Result<Option<Task>, String> {
     let number = |name: &str| {
         let Some(text) = variable(name) else {
@@ -22,7 +24,8 @@ pub(super) fn task(variable: &dyn Fn(&str) -> Option<String>) -> Result<Option<T
     let step = number("SLURM_STEP_ID")?.unwrap_or_default();
     let nodes = variable("SLURM_STEP_NODELIST").unwrap_or_default();
     let first = first_host(&nodes);
-    // A machine may have no address by its name in Slurm. Where the batch script runs `srun`, that is the first one.
+    // A Slurm node name may not resolve. The node that runs `srun` from a batch script is the first
+    // node.
     let launched_from = variable("SLURM_LAUNCH_NODE_IPADDR");
     Ok(Some(Task {
         number: number("SLURM_PROCID")?.ok_or("SLURM_PROCID is missing; srun sets it")?,
@@ -34,7 +37,7 @@ pub(super) fn task(variable: &dyn Fn(&str) -> Option<String>) -> Result<Option<T
     }))
 }
 
-/// The first host of a list such as `gpu[07-12,20],login`.
+/// Returns the first host of a list such as `gpu[07-12,20],login`.
 fn first_host(list: &str) -> Option<String> {
     let mut host = String::new();
     let mut rest = list;
@@ -71,7 +74,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_step_of_several_tasks_is_one_run() {
+    fn only_a_multi_task_step_forms_a_run() {
         let of = |variables: &[(&str, &str)]| {
             task(&|name| {
                 let found = variables.iter().find(|(known, _)| *known == name);
@@ -79,7 +82,7 @@ mod tests {
             })
         };
         assert_eq!(of(&[]), Ok(None));
-        // A batch script has these, and is no step of several tasks.
+        // A batch script has these variables but is not a multi-task step.
         assert_eq!(
             of(&[("SLURM_NTASKS", "3"), ("SLURM_PROCID", "0")]),
             Ok(None)

@@ -1,33 +1,34 @@
-//! The identity of one task in a multi-machine run, and the ports on which tasks meet.
+//! The identity of one task in a multi-machine run, and the rendezvous ports.
 
 use serde::{Deserialize, Serialize};
 
-/// This process among the tasks that were started together.
+/// This process's position among the tasks that were started together.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Task {
-    /// Its number, from 0.
+    /// The task's index, from 0.
     pub(super) number: u32,
-    /// How many there are, two at least.
+    /// The number of tasks, at least two.
     pub(super) num_tasks: u32,
-    /// Its number among those of this machine.
+    /// The task's index among those on this machine.
     pub(super) number_here: u32,
-    /// The name of the step, which no other meeting has.
+    /// The step name, which uniquely identifies the run.
     pub(super) step: String,
-    /// Where the first task may be: names or addresses.
+    /// The candidate host names or addresses of the first task.
     pub(super) hosts: Vec<String>,
-    /// The ports at which it may be, in the order in which it tries them.
+    /// The candidate ports of the first task, in the order in which it tries them.
     pub(super) ports: Vec<u16>,
 }
 
-/// The ports of meetings lie below those that systems give out by themselves.
+/// The start of the rendezvous port range, which is below the ephemeral range.
 const FIRST_PORT: u64 = 20_000;
 const NUM_PORTS: u64 = 10_000;
 
-/// How many ports the first task tries: other programs may have some.
+/// The number of ports that the first task tries, because some may be in use.
 const NUM_TRIED: u64 = 8;
 
-/// The ports of a meeting with this number.
-pub(super) fn ports(meeting: u64) -> Vec<u16> {
-    let ports = (0..NUM_TRIED).map(|tried| FIRST_PORT + (meeting % NUM_PORTS + tried) % NUM_PORTS);
+/// Derives the candidate ports from a number that identifies the run.
+pub(super) fn ports(rendezvous: u64) -> Vec<u16> {
+    let ports =
+        (0..NUM_TRIED).map(|tried| FIRST_PORT + (rendezvous % NUM_PORTS + tried) % NUM_PORTS);
     ports.filter_map(|port| u16::try_from(port).ok()).collect()
 }

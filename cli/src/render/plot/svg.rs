@@ -1,9 +1,9 @@
-//! Curves as a picture.
+//! Plots curves as an SVG image.
 
 use super::{Curve, bounds};
 use crate::render::output::plain;
 
-/// The edges of the curves' area, from the lowest value to the highest.
+/// The pixel bounds of the plot area, from the lowest value to the highest.
 const ACROSS: [f64; 2] = [70.0, 770.0];
 const UP: [f64; 2] = [380.0, 20.0];
 const COLORS: [&str; 7] = [
@@ -78,7 +78,8 @@ pub(crate) fn draw(curves: &[Curve]) -> String {
     parts.join("\n") + "\n</svg>"
 }
 
-/// The lowest and the highest point of each pixel across: a spike stays, however long the run.
+/// Downsamples to the minimum and maximum of each pixel column, which preserves spikes in long
+/// runs.
 fn extremes(points: &[(f64, f64)]) -> impl Iterator<Item = (f64, f64)> {
     points
         .chunks(
@@ -96,7 +97,7 @@ fn extremes(points: &[(f64, f64)]) -> impl Iterator<Item = (f64, f64)> {
         })
 }
 
-/// A few round numbers in a range, with their labels.
+/// Returns round tick values in a range, with their labels.
 fn ticks([least, most]: [f64; 2]) -> impl Iterator<Item = (f64, String)> {
     let rough = (most - least) / 8.0;
     let power = 10_f64.powf(rough.log10().floor());
@@ -119,7 +120,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_long_run_is_a_small_picture_with_its_spike_and_a_name_stays_text() {
+    fn long_run_is_downsampled_with_its_spike_and_names_are_escaped() {
         let points = (0..=100_000).map(|step| (f64::from(step), f64::from(step == 50_000)));
         let drawn = draw(&[("<b>&".to_owned(), points.collect())]);
         assert!(drawn.len() < 30_000);

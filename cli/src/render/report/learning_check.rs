@@ -1,36 +1,37 @@
-//! Whether a model that was trained to its end learned anything, and if not, the likely cause. The
-//! loss decides: a model that predicts the same for every sample has the loss of a guess.
+//! Detects a completed run whose model learned nothing, and suggests the likely cause. The test
+//! compares the loss with the chance-level loss of a uniform prediction.
 
 use std::collections::BTreeMap;
 
 use muster_proto::event::What;
 
-/// A loss above this part of the loss of guessing is no better than a guess.
+/// A loss above this fraction of the chance-level loss is no better than guessing.
 const AS_GOOD_AS_GUESSING: f64 = 0.98;
 
-/// A model whose loss fell below this part of the loss of guessing had learned something.
+/// A loss below this fraction of the chance-level loss shows that the model learned something.
 const LEARNED: f64 = 0.9;
 
-/// A loss above so many times the loss of guessing did not come from the model's first values.
+/// A loss above this multiple of the chance-level loss is too high to come from weight
+/// initialization.
 const DIVERGED: f64 = 3.0;
 
-/// A gradient with a norm below this moves nothing.
+/// A gradient norm below this is effectively zero.
 const NO_GRADIENT: f64 = 1e-6;
 
 /// The weight of the newest step in the smoothed loss.
 const SMOOTHING: f64 = 0.1;
 
-/// The loss of a run over its steps, from which its learning is judged.
+/// Statistics of a run's training loss, used to diagnose a failure to learn.
 #[derive(Clone, Debug, Default)]
 pub(super) struct LearningCheck {
-    /// The loss of a guess, by which all classes are equally likely; `None` where the classes are
-    /// not known.
+    /// The chance-level loss of a uniform prediction, or `None` if the number of classes is
+    /// unknown.
     guessing: Option<f64>,
     /// The smoothed loss.
     loss: Option<f64>,
-    /// The least smoothed loss, and its step.
+    /// The lowest smoothed loss and its step.
     least: Option<(f64, u64)>,
-    /// The largest loss of a single step, and that step.
+    /// The highest single-step loss and its step.
     most: Option<(f64, u64)>,
     /// The highest learning rate so far.
     learning_rate: f64,
@@ -39,7 +40,7 @@ pub(super) struct LearningCheck {
 }
 
 impl LearningCheck {
-    /// For a model that tells so many classes apart; 0 where that is not known.
+    /// Creates a check for a model with this many classes, or 0 if unknown.
     pub(super) fn with_classes(num_classes: u32) -> Self {
         Self {
             guessing: (num_classes > 1).then(|| f64::from(num_classes).ln()),
@@ -59,7 +60,7 @@ impl LearningCheck {
             return;
         };
         if !loss.is_finite() {
-            // Such a step made no update, and its loss would spoil the smoothed one for good.
+            // This step was skipped, and its loss would permanently poison the smoothed loss.
             return;
         }
         let smoothed = self
@@ -77,8 +78,7 @@ impl LearningCheck {
         self.grad_norm = *grad_norm;
     }
 
-    /// Why a model with these metrics of held-out samples is of no use; `None` where it has
-    /// learned.
+    /// Diagnoses a model with these validation metrics, or returns `None` if it has learned.
     pub(super) fn problem(&self, metrics: &BTreeMap<String, f64>) -> Option<String> {
         let (guessing, loss) = (self.guessing?, *metrics.get("loss")?);
         if loss < AS_GOOD_AS_GUESSING * guessing || self.has_learned(loss, guessing) {
@@ -87,22 +87,21 @@ impl LearningCheck {
         let right = metrics
             .get("accuracy")
             .map_or_else(String::new, |accuracy| {
-                format!("{:.1} % right, ", accuracy * 100.0)
+                format!("accuracy {:.1} %, ", accuracy * 100.0)
             });
         Some(format!(
-            "nothing: {right}loss {loss:.2}, and guessing has {guessing:.2}; {}",
+            "the model learned nothing: {right}loss {loss:.2} (chance level {guessing:.2}); {}",
             self.cause(guessing)
         ))
     }
 
-    /// Whether the model has learned, if only its training samples by heart. Such a model is sure
-    /// of its predictions, and has more loss than a guess for each held-out sample that it takes
-    /// for another class.
+    /// Whether the model has learned, even if it only overfits. An overfitted model is
+    /// overconfident, so each misclassified validation sample has a loss above chance level.
     fn has_learned(&self, held_out: f64, guessing: f64) -> bool {
         match self.loss {
             Some(loss) => loss < LEARNED * guessing,
-            // No step was seen, as where the job had finished before: a loss as that of a guess is
-            // a problem, and any higher one says nothing.
+            // No step was observed, for example because the job had already finished. A loss near
+            // chance level is then a problem, but a higher one is inconclusive.
             None => held_out > guessing / AS_GOOD_AS_GUESSING,
         }
     }
@@ -120,10 +119,11 @@ impl LearningCheck {
         }
         if most.0 > DIVERGED * guessing {
             let (most, step) = most;
-            // The first step comes before every update.
+            // The first step's loss is computed before any update.
             return match step {
                 1 => format!(
-                    "the loss began at {most:.1}: features are likely too large, scale them to about 1"
+                    "the loss started at {most:.1}: features are likely too large, so scale \
+                     them to about 1"
                 ),
                 _ => format!("the loss rose to {most:.1} at step {step}: {too_high}"),
             };
@@ -131,8 +131,8 @@ impl LearningCheck {
         if self.loss.is_some() && self.grad_norm < NO_GRADIENT {
             return format!("its gradients are 0: {too_high}");
         }
-        "try another optimizer.learning_rate and more steps, and see whether the features say anything of \
-         the label"
+        "try another optimizer.learning_rate and more steps, and check that the features \
+         are informative about the label"
             .to_owned()
     }
 }
@@ -141,7 +141,7 @@ impl LearningCheck {
 mod tests {
     use super::*;
 
-    /// The problem of a run with these losses and gradient norms, whose held-out loss is `end`.
+    /// Diagnoses a run with these losses and gradient norms, and a final validation loss of `end`.
     fn problem_of(steps: &[(f64, f64)], end: f64) -> Option<String> {
         let mut learning = LearningCheck::with_classes(10);
         for (step, (loss, grad_norm)) in (1u64..).zip(steps) {
@@ -158,24 +158,24 @@ mod tests {
     }
 
     #[test]
-    fn a_model_that_is_better_than_guessing_is_not_complained_of() {
+    fn model_better_than_chance_gets_no_warning() {
         assert_eq!(problem_of(&[(2.3, 1.0), (0.5, 1.0)], 0.6), None);
         let unknown = LearningCheck::with_classes(0);
         assert_eq!(unknown.problem(&[("loss".to_owned(), 9.0)].into()), None);
     }
 
     #[test]
-    fn a_model_that_knows_its_training_samples_by_heart_is_not_complained_of() {
+    fn overfitted_model_gets_no_warning() {
         assert_eq!(
             problem_of(&[(2.3, 1.0), (0.01, 1.0), (0.01, 1.0)], 4.0),
             None
         );
-        assert_eq!(problem_of(&[], 4.0), None, "nobody saw its steps");
+        assert_eq!(problem_of(&[], 4.0), None, "no steps were observed");
         assert!(problem_of(&[], 2.31).is_some());
     }
 
     #[test]
-    fn a_step_that_was_skipped_says_nothing_of_learning() {
+    fn skipped_steps_are_ignored() {
         let step = |loss: &str| {
             let json = format!(
                 r#"{{"event":"step","step":1,"loss":{loss},"metrics":{{}},"samples_per_s":1.0,
@@ -188,12 +188,12 @@ mod tests {
         for loss in ["null", "0.01", "null", "0.01"] {
             learning.take(&step(loss));
         }
-        let by_heart = [("loss".to_owned(), 4.0)];
-        assert_eq!(learning.problem(&by_heart.into()), None);
+        let overfitted = [("loss".to_owned(), 4.0)];
+        assert_eq!(learning.problem(&overfitted.into()), None);
     }
 
     #[test]
-    fn a_model_that_guesses_is_told_with_the_likely_cause() {
+    fn chance_level_model_is_reported_with_the_likely_cause() {
         for (steps, cause) in [
             (
                 &[(1.0, 1.0), (19.0, 1.0)][..],
@@ -208,8 +208,9 @@ mod tests {
             (&[(2.3, 1.0), (2.3, 1.0)], "another optimizer.learning_rate"),
         ] {
             let problem = problem_of(steps, 2.31).unwrap();
-            let begins =
-                problem.starts_with("nothing: 8.9 % right, loss 2.31, and guessing has 2.30; ");
+            let begins = problem.starts_with(
+                "the model learned nothing: accuracy 8.9 %, loss 2.31 (chance level 2.30); ",
+            );
             assert!(begins && problem.contains(cause), "{problem}");
         }
     }

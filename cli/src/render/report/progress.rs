@@ -1,12 +1,11 @@
-//! The progress of a run and the time that is left, in few enough words for a terminal of 80
-//! columns.
+//! Tracks a run's progress and estimated time remaining, formatted to fit 80 columns.
 
 use muster_proto::event::{Event, What};
 
-/// The weight of the newest step in the smoothed time of a step.
+/// The weight of the newest step in the smoothed step time.
 const SMOOTHING: f64 = 0.05;
 
-/// A file gets a line on progress after so many seconds, if none was due before.
+/// The maximum interval in seconds between progress lines in a file.
 const EVERY_S: f64 = 60.0;
 
 #[derive(Clone, Debug, Default)]
@@ -15,15 +14,15 @@ pub(super) struct Progress {
     pub(super) total: u64,
     loss: f64,
     samples_per_s: f64,
-    /// The smoothed time of a step, in seconds.
+    /// The smoothed step time in seconds.
     step_s: Option<f64>,
-    /// The last line in a file: which tenth of the steps was reached then, and when that was (that
-    /// of the first step before there is one), in seconds since the epoch.
+    /// The tenth of the run reached at the last progress line, and that line's time in seconds
+    /// since the epoch. Before the first line, this is the time of the first step.
     last_line: (u64, f64),
 }
 
 impl Progress {
-    /// Takes an event; returns whether a line in a file is due.
+    /// Records an event and returns whether a progress line is due.
     pub(super) fn take(&mut self, event: &Event) -> bool {
         let What::Step {
             step,
@@ -57,12 +56,12 @@ impl Progress {
         is_due
     }
 
-    /// The progress as a line of its own.
+    /// Formats the progress as a standalone line.
     pub(super) fn line(&self) -> String {
         format!("step {}/{}  {}", self.step, self.total, self.text())
     }
 
-    /// The message beside the progress bar.
+    /// Formats the message next to the progress bar.
     pub(super) fn text(&self) -> String {
         let (loss, rate) = (self.loss, self.samples_per_s);
         let text = format!("loss {loss:.4}  {rate:.0} samples/s");
@@ -74,19 +73,19 @@ impl Progress {
 
     fn left_s(&self) -> Option<f64> {
         let left = self.total.checked_sub(self.step).filter(|left| *left > 0)?;
-        #[expect(clippy::cast_precision_loss, reason = "a time for people")]
+        #[expect(clippy::cast_precision_loss, reason = "the estimate is only displayed")]
         let left = left as f64;
         Some(left * self.step_s?)
     }
 }
 
-/// A time in its two largest units.
+/// Formats a duration in its two largest units.
 fn span(seconds: f64) -> String {
     const UNITS: [(u64, &str); 4] = [(86_400, "d"), (3_600, "h"), (60, "min"), (1, "s")];
     #[expect(
         clippy::cast_possible_truncation,
         clippy::cast_sign_loss,
-        reason = "it saturates, and a time is not negative"
+        reason = "the cast saturates, and a duration is never negative"
     )]
     let seconds = seconds.ceil() as u64;
     let largest = UNITS.iter().position(|(unit, _)| seconds >= *unit);
@@ -115,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_is_told_at_every_tenth_and_every_minute() {
+    fn progress_line_is_due_every_tenth_and_every_minute() {
         let mut progress = Progress::default();
         let due = [
             (1, 100.0),
@@ -135,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn a_time_has_its_two_largest_units() {
+    fn duration_uses_its_two_largest_units() {
         let spans = [0.2, 59.0, 60.0, 119.5, 3_600.0, 90_061.0].map(span);
         assert_eq!(spans, ["1 s", "59 s", "1 min", "2 min", "1 h", "1 d 1 h"]);
     }

@@ -1,4 +1,4 @@
-//! Jobs and workers as people see them.
+//! Tests of the job and worker tables.
 
 use super::*;
 
@@ -49,7 +49,7 @@ fn a_job_is_shown_with_its_ranks_checkpoints_and_worlds() {
         }],
         distrusted: vec![v1::DistrustedView {
             worker: "b".to_owned(),
-            reason: "rank 1 computes wrongly".to_owned(),
+            reason: "rank 1 computed wrong results".to_owned(),
         }],
         manifests: vec![v1::Manifest {
             step: 25,
@@ -71,28 +71,28 @@ fn a_job_is_shown_with_its_ranks_checkpoints_and_worlds() {
     assert_eq!(
         job(&view),
         "job digits: running\n\
-         step 50/200, history 1, generation 2, workers 1 of 1\n\
+         step 50/200, history 1, generation 2, ranks 1 of 1\n\
          identity abc\n\
          submitted by ada\n\
-         rank time 10.0 s: useful 75.0 % (7.5 s), healing 0.0 % (0.0 s), \
+         rank time 10.0 s: useful 75.0 % (7.5 s), recovery 0.0 % (0.0 s), \
          waiting for a world 0.0 % (0.0 s), waiting for a checkpoint 0.0 % (0.0 s), \
          data 0.0 % (0.0 s), queued 25.0 % (2.5 s)\n\
-         worker b is used no more: rank 1 computes wrongly\n\
+         worker b is excluded from the job: rank 1 computed wrong results\n\
          \n\
-         RANK  WORKER  PID  STATE    SHARDS  COMPUTES  AWAITED\n\
+         RANK  WORKER  PID  STATE    SHARDS  COMPUTE  AWAITED\n\
          0     a       77   running  0..8    12.0 ms\n\
-         rank 0 on a is slow: computing takes it 2.3 times as long as the others\n\
+         rank 0 on a is a straggler: computing takes 2.3 times as long as on the other ranks\n\
          \n\
-         CHECKPOINT  BYTES  ARENA         FOLDER\n\
+         CHECKPOINT  BYTES  PARAMS HASH   FOLDER\n\
          25          123    0123456789ab  /c\n\
          \n\
-         GENERATION  HISTORY  FROM STEP  RANKS  WHY\n\
+         GENERATION  HISTORY  FROM STEP  RANKS  REASON\n\
          2           1        25         1      rank 1 is gone"
     );
 }
 
 #[test]
-fn a_silent_worker_says_for_how_long() {
+fn silent_worker_shows_the_time_since_its_last_heartbeat() {
     let node = v1::NodeView {
         worker: "a".to_owned(),
         num_devices: 2,
@@ -109,7 +109,7 @@ fn a_silent_worker_says_for_how_long() {
 }
 
 #[test]
-fn a_worker_s_gpus_are_shown_with_the_jobs_that_have_them() {
+fn gpus_are_shown_with_their_jobs() {
     let view = |index, job: &str| v1::GpuView {
         gpu: Some(v1::Gpu {
             index,
@@ -143,7 +143,7 @@ fn a_worker_s_gpus_are_shown_with_the_jobs_that_have_them() {
 }
 
 #[test]
-fn a_drained_worker_says_whether_it_is_free_yet() {
+fn draining_and_drained_workers_are_distinguished() {
     let mut node = v1::NodeView {
         worker: "a".to_owned(),
         connected: true,
@@ -159,13 +159,13 @@ fn a_drained_worker_says_whether_it_is_free_yet() {
 }
 
 #[test]
-fn an_empty_list_says_how_to_fill_it() {
+fn empty_list_suggests_a_command() {
     assert!(jobs(&[]).contains("muster submit"));
     assert!(nodes(&[]).contains("muster worker --join"));
 }
 
 #[test]
-fn a_waiting_job_says_why() {
+fn queued_job_shows_its_reason() {
     let view = v1::JobView {
         job: "digits".to_owned(),
         state: "queued".to_owned(),
@@ -182,7 +182,7 @@ fn a_waiting_job_says_why() {
 }
 
 #[test]
-fn running_jobs_come_first_then_waiting_ones_in_their_order() {
+fn running_jobs_sort_before_queued_and_finished_jobs() {
     let job = |name: &str, state: &str, submitted_ms| v1::JobView {
         job: name.to_owned(),
         state: state.to_owned(),

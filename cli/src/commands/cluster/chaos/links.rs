@@ -1,12 +1,12 @@
-//! Cuts the links of a machine's processes for a while, as a broken cable would: what comes to them
-//! from others is dropped before they see it, so that connections stand and say nothing. No process
-//! is stopped, no rule of the machine's network is changed, and what happens among them goes on.
+//! Simulates a network partition, like an unplugged cable. Packets from outside a set of processes
+//! are dropped, so connections stay open but silent. No process is stopped, no firewall rule is
+//! changed, and traffic within the set continues.
 //!
-//! Each socket is taken hold of in its process (`pidfd_getfd`), which a system lets those do who may
-//! trace that process, and gets a filter that drops everything. Where the other end is of this
-//! machine and known, it gets one too. With another machine at the other end, what is sent still
-//! arrives there until nothing more may be under way unacknowledged. Ranks that share memory have a
-//! socket, too, by which they wake each other and give signs of life; their memory cannot be cut.
+//! Each socket is duplicated from its process with `pidfd_getfd`, which requires ptrace permission,
+//! and gets a filter that drops every packet. If the peer is a known local process, its socket is
+//! filtered too. A remote peer keeps receiving data until the TCP window fills. Ranks that
+//! communicate through shared memory also have a socket for wakeups and heartbeats. That socket is
+//! cut, but the shared memory cannot be.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -17,25 +17,25 @@ use rustix::io::Errno;
 use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open};
 use socket2::{SockFilter, Socket, Type};
 
-/// One instruction (`BPF_RET | BPF_K`): of every packet, nothing is kept.
+/// A single BPF instruction (`BPF_RET | BPF_K`) that drops every packet.
 const DROP_ALL: [SockFilter; 1] = [SockFilter::new(0x06, 0, 0, 0)];
 
-/// A process whose links are cut, or one that may be at the other end of such a link.
+/// A process whose links are cut, or a possible peer of such a link.
 #[derive(Debug)]
 pub(super) struct Process {
     pid: u32,
     process: OwnedFd,
 }
 
-/// A network partition: the links that are cut until this is dropped.
+/// A network partition. The links are restored on drop.
 #[derive(Debug, Default)]
 pub(super) struct Partition {
     sockets: Vec<FilteredSocket>,
-    /// The inodes of all sockets that were filtered so far.
+    /// The inodes of all sockets filtered so far.
     known: BTreeSet<u64>,
 }
 
-/// A socket with a filter, which is removed when this is dropped.
+/// A socket with a filter that is removed on drop.
 #[derive(Debug)]
 struct FilteredSocket(Socket);
 
@@ -52,21 +52,21 @@ struct Link {
     inode: u64,
     socket: Socket,
     local: End,
-    /// `None` for a socket that listens.
+    /// `None` for a listening socket.
     peer: Option<End>,
 }
 
 impl Process {
-    /// The process with this id, if there is one.
+    /// Opens the process with this id, if it exists.
     pub(super) fn open(pid: u32) -> Option<Self> {
         let process = pidfd_open(raw(pid)?, PidfdFlags::empty()).ok()?;
         Some(Self { pid, process })
     }
 
-    /// The sockets of the process that are connected or listen.
+    /// Returns the process's connected and listening sockets.
     fn links(&self) -> Result<Vec<Link>, Errno> {
         let mut links = Vec::new();
-        // The process may have ended, or be another user's.
+        // The process may have exited or may belong to another user.
         let Ok(files) = std::fs::read_dir(format!("/proc/{}/fd", self.pid)) else {
             return Ok(links);
         };
@@ -78,7 +78,7 @@ impl Process {
             let Some(number) = number else { continue };
             match pidfd_getfd(self.process.as_fd(), number, PidfdGetfdFlags::empty()) {
                 Ok(socket) => links.extend(Link::new(self.pid, inode, Socket::from(socket))),
-                // The file was closed, or the process has ended, since the folder was read.
+                // The file was closed, or the process exited, after the directory was read.
                 Err(Errno::BADF | Errno::SRCH) => {}
                 Err(error) => return Err(error),
             }
@@ -87,12 +87,12 @@ impl Process {
     }
 }
 
-/// A process id for the system's calls.
+/// Converts a process id to the type that system calls take.
 pub(super) fn raw(pid: u32) -> Option<Pid> {
     Pid::from_raw(i32::try_from(pid).ok()?)
 }
 
-/// The inode of a socket, if this open file of a process is one.
+/// Returns the inode of a `/proc/PID/fd` entry if it is a socket.
 fn inode_of(file: &std::path::Path) -> Option<u64> {
     let link = std::fs::read_link(file).ok()?;
     let number = link.to_str()?.strip_prefix("socket:[")?.strip_suffix(']')?;
@@ -128,8 +128,8 @@ impl Link {
 }
 
 impl Partition {
-    /// Cuts the links that `inside` has with anyone else and that are not cut yet: `others` are the
-    /// processes that may be at their other ends.
+    /// Cuts all remaining links between `inside` and any other process. `others` lists the possible
+    /// local peers of those links.
     pub(super) fn extend(&mut self, inside: &[Process], others: &[Process]) -> Result<(), String> {
         let all = |processes: &[Process]| {
             let links = processes.iter().map(Process::links);
@@ -138,9 +138,8 @@ impl Partition {
         };
         let mine = all(inside).map_err(explain)?;
         let ends: BTreeSet<End> = mine.iter().map(|link| link.local).collect();
-        // A connection among the processes inside has both of its ends in `mine`, and stays.
-        // Listening sockets stay, too: connections from inside come in there, and each accepted one
-        // has a socket of its own.
+        // Keep internal connections, which have both ends in `mine`. Keep listening sockets too:
+        // they accept internal connections, and each accepted connection has a separate socket.
         let mut cut_addresses = BTreeSet::new();
         for link in mine {
             let Some(peer) = link.peer else { continue };
@@ -157,7 +156,7 @@ impl Partition {
         Ok(())
     }
 
-    /// How many ends of connections are cut.
+    /// Returns the number of filtered sockets.
     pub(super) fn len(&self) -> usize {
         self.sockets.len()
     }
@@ -165,7 +164,7 @@ impl Partition {
     fn filter(&mut self, link: Link) -> Result<(), String> {
         if self.known.insert(link.inode) {
             let attached = link.socket.attach_filter(&DROP_ALL);
-            attached.map_err(|error| format!("cannot filter what a socket is sent: {error}"))?;
+            attached.map_err(|error| format!("cannot attach a socket filter: {error}"))?;
             self.sockets.push(FilteredSocket(link.socket));
         }
         Ok(())
@@ -174,19 +173,19 @@ impl Partition {
 
 impl Drop for FilteredSocket {
     fn drop(&mut self) {
-        // The connection may have ended, and then nobody misses what is dropped.
+        // This fails if the connection has closed, in which case the filter is harmless.
         let _ = self.0.detach_filter();
     }
 }
 
 fn explain(error: Errno) -> String {
-    let what = "cannot reach into the sockets of another process";
+    let what = "cannot access the sockets of another process";
     match error {
         Errno::PERM | Errno::ACCESS => format!(
-            "{what}: this user may not trace it; run it as root, or as the same user where \
-             /proc/sys/kernel/yama/ptrace_scope is 0"
+            "{what}: this user may not trace it; run as root, or as the same user with \
+             /proc/sys/kernel/yama/ptrace_scope set to 0"
         ),
-        Errno::NOSYS => format!("{what}: that takes Linux 5.6"),
+        Errno::NOSYS => format!("{what}: Linux 5.6 or later is required"),
         error => format!("{what}: {error}"),
     }
 }

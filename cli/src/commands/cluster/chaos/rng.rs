@@ -1,10 +1,10 @@
-//! The random numbers of `muster chaos`: the same seed draws the same ones.
+//! The seeded, reproducible random number generator of `muster chaos`.
 
 use std::time::Duration;
 
 use super::victims::{ProcessKind, Victim};
 
-/// SplitMix64 (Steele, Lea and Flood 2014): every seed is a good one.
+/// SplitMix64 (Steele, Lea and Flood 2014), which has no weak seeds.
 #[derive(Debug)]
 pub(super) struct Rng(u64);
 
@@ -21,30 +21,30 @@ impl Rng {
         z ^ (z >> 31)
     }
 
-    /// A number of at least 0 and below 1.
+    /// Returns a uniform sample from `[0, 1)`.
     #[expect(clippy::cast_precision_loss, reason = "53 bits fit")]
     fn fraction(&mut self) -> f64 {
         (self.next() >> 11) as f64 / (1_u64 << 53) as f64
     }
 
-    /// A waiting time from an exponential distribution with this mean.
+    /// Samples a delay from an exponential distribution with this mean.
     pub(super) fn wait(&mut self, mean: Duration) -> Duration {
-        // The fraction is below 1, so the logarithm is finite: at most 37 means.
+        // The fraction is below 1, so the logarithm is finite: at most 37 times the mean.
         mean.mul_f64(-(1.0 - self.fraction()).ln())
     }
 
-    /// A time up to this one, each as likely.
+    /// Samples a duration uniformly between zero and `most`.
     pub(super) fn up_to(&mut self, most: Duration) -> Duration {
         most.mul_f64(self.fraction())
     }
 
     fn below(&mut self, len: usize) -> usize {
-        // The remainder's bias is below 2^-50 for the few there are.
+        // The modulo bias is below 2^-50 for lengths this small.
         usize::try_from(self.next() % len.max(1) as u64).unwrap_or_default()
     }
 
-    /// One of these processes: first a kind is drawn, each as likely, and then one of that kind. A
-    /// job has many ranks and one coordinator, which would otherwise mostly be spared.
+    /// Picks a process kind uniformly, then a process of that kind. Otherwise the single
+    /// coordinator would rarely be picked among a job's many ranks.
     pub(super) fn victim(&mut self, mut victims: Vec<Victim>) -> Option<Victim> {
         let mut kinds: Vec<ProcessKind> = victims.iter().map(|victim| victim.kind).collect();
         kinds.sort_unstable();
@@ -54,7 +54,7 @@ impl Rng {
         self.one_of(victims)
     }
 
-    /// One of these, each as likely.
+    /// Picks one element uniformly.
     pub(super) fn one_of<T>(&mut self, mut all: Vec<T>) -> Option<T> {
         let index = self.below(all.len());
         (index < all.len()).then(|| all.swap_remove(index))
@@ -66,7 +66,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_seed_draws_the_same_again_and_another_one_others() {
+    fn sequence_depends_only_on_the_seed() {
         let draw = |seed| {
             let mut rng = Rng::new(seed);
             [(); 4].map(|()| rng.wait(Duration::from_secs(2)))
@@ -76,12 +76,12 @@ mod tests {
     }
 
     #[test]
-    fn waiting_times_have_the_mean_that_was_asked_for() {
+    fn delays_have_the_requested_mean() {
         const NUM: u32 = 20_000;
         let (mut rng, mean) = (Rng::new(1), Duration::from_secs(2));
         let waits: Vec<Duration> = (0..NUM).map(|_| rng.wait(mean)).collect();
         let average = waits.iter().sum::<Duration>().as_secs_f64() / f64::from(NUM);
-        // The deviation of the average is 2 s / sqrt(20000) = 0.014 s; five of them.
+        // The standard error is 2 s / sqrt(20000) = 0.014 s. Allow five times that.
         assert!((average - 2.0).abs() < 0.071, "{average}");
         // 1/e of an exponential distribution is above its mean.
         let num_above = waits.iter().filter(|wait| **wait > mean).count();

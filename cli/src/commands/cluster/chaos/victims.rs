@@ -1,6 +1,6 @@
-//! Which processes `muster chaos` may strike, and how. The coordinator names process ids, which may
-//! be of other machines: a process is held by a descriptor first, so that its id cannot become
-//! another process's, and is struck only if its command line has the expected role.
+//! Finds and signals the processes that `muster chaos` may target. The coordinator reports process
+//! ids that may belong to other machines. Each process is therefore opened as a pidfd first, which
+//! guards against id reuse, and is targeted only if its command line has the expected role.
 
 use std::collections::BTreeMap;
 use std::os::fd::OwnedFd;
@@ -13,7 +13,7 @@ use rustix::process::{PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 use super::links::{Process, raw};
 use crate::failure::Failure;
 
-/// The kinds of processes that may be struck.
+/// The kinds of processes that can be targeted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
 pub(super) enum ProcessKind {
     Rank,
@@ -22,7 +22,7 @@ pub(super) enum ProcessKind {
 }
 
 impl ProcessKind {
-    /// The role on the process's command line.
+    /// Returns the subcommand that this kind of process runs.
     pub(super) fn as_str(self) -> &'static str {
         match self {
             ProcessKind::Rank => "rank",
@@ -32,22 +32,22 @@ impl ProcessKind {
     }
 }
 
-/// A process of this machine that may be struck.
+/// A local process that can be targeted.
 #[derive(Debug)]
 pub(super) struct Victim {
     pub(super) kind: ProcessKind,
     pub(super) pid: u32,
-    /// For people, such as `rank 1 on b`.
+    /// A display name, such as `rank 1 on b`.
     pub(super) name: String,
     process: OwnedFd,
 }
 
-/// The processes of a worker on this machine, and those that they may be connected with.
+/// The processes of a local worker, and their possible peers.
 #[derive(Debug)]
 pub(super) struct WorkerProcesses {
-    /// For people, such as `worker b`.
+    /// A display name, such as `worker b`.
     pub(super) name: String,
-    /// The id of the worker's daemon, or of a rank where the daemon is not known.
+    /// The process id of the worker daemon, or of a rank if the daemon is unknown.
     pub(super) pid: u32,
     /// The daemon and its ranks.
     pub(super) inside: Vec<Process>,
@@ -55,12 +55,12 @@ pub(super) struct WorkerProcesses {
     pub(super) others: Vec<Process>,
 }
 
-/// A process that is stopped until this is dropped.
+/// A stopped process, which is resumed on drop.
 #[derive(Debug)]
 pub(super) struct Stopped<'a>(&'a Victim);
 
-/// The processes of these kinds of a job that are here now, in an order that only the job decides.
-/// `coordinator`: the process id of the leader, if it is on this machine.
+/// Returns the job's local processes of the given kinds, in an order that depends only on the job.
+/// `coordinator` is the leader's process id if it runs on this machine.
 pub(super) fn victims(
     kinds: &[ProcessKind],
     job: &v1::JobView,
@@ -91,7 +91,7 @@ pub(super) fn victims(
     victims
 }
 
-/// The workers of a job that have ranks here, by name.
+/// Returns the workers that run ranks of the job on this machine, sorted by name.
 pub(super) fn workers(job: &v1::JobView, coordinator: Option<u32>) -> Vec<WorkerProcesses> {
     let mut pids: BTreeMap<&str, Vec<u32>> = BTreeMap::new();
     for (found, worker) in ranks(job) {
@@ -99,7 +99,7 @@ pub(super) fn workers(job: &v1::JobView, coordinator: Option<u32>) -> Vec<Worker
         let daemon = daemon_of(found.pid);
         let daemon = daemon.and_then(|pid| Victim::find(ProcessKind::Worker, pid, name(), None));
         let of_worker = pids.entry(worker).or_default();
-        // The daemon first: its process id is the one that is shown.
+        // The daemon comes first, because the first process id is the one displayed.
         let daemon = daemon.map(|daemon| daemon.pid);
         of_worker.extend(daemon.filter(|pid| !of_worker.contains(pid)));
         of_worker.push(found.pid);
@@ -120,7 +120,7 @@ pub(super) fn workers(job: &v1::JobView, coordinator: Option<u32>) -> Vec<Worker
     workers.collect()
 }
 
-/// The ranks of a job that are here, and then its standbys, each with its worker.
+/// Returns the job's local ranks followed by its standbys, each with its worker's name.
 fn ranks(job: &v1::JobView) -> impl Iterator<Item = (Victim, &str)> {
     let of_job = Some(job.job.as_str());
     let ranks = job.ranks.iter().filter_map(move |rank| {
@@ -137,16 +137,16 @@ fn ranks(job: &v1::JobView) -> impl Iterator<Item = (Victim, &str)> {
 }
 
 impl Victim {
-    /// The process with this id, if it is a `muster` of this kind, and of this job where one is
-    /// given.
+    /// Opens the process with this id if it is a `muster` process of this kind and, when `job` is
+    /// given, belongs to that job.
     fn find(kind: ProcessKind, pid: u32, name: String, job: Option<&str>) -> Option<Self> {
         let process = pidfd_open(raw(pid)?, PidfdFlags::empty()).ok()?;
-        let is_it = is_muster(&read(pid, "cmdline")?, kind.as_str())
+        let has_role = is_muster(&read(pid, "cmdline")?, kind.as_str())
             && job.is_none_or(|job| {
                 let mark = format!("MUSTER_RANK_JOB={job}");
                 read(pid, "environ").is_some_and(|all| split_at_nul(&all).any(|one| one == mark))
             });
-        is_it.then_some(Self {
+        has_role.then_some(Self {
             kind,
             pid,
             name,
@@ -154,14 +154,14 @@ impl Victim {
         })
     }
 
-    /// Kills the process; returns false where it has ended meanwhile.
+    /// Kills the process. Returns false if it has already exited.
     pub(super) fn kill(&self) -> Result<bool, Failure> {
         self.send(Signal::KILL)
     }
 
     /// Stops the process until the returned value is dropped.
     pub(super) fn stop(&self) -> Result<Stopped<'_>, Failure> {
-        // Made first: whatever happens from here on, the process is continued.
+        // Create the guard first, so that the process is resumed on every path.
         let stopped = Stopped(self);
         self.send(Signal::STOP)?;
         Ok(stopped)
@@ -181,7 +181,7 @@ impl Victim {
 
 impl Drop for Stopped<'_> {
     fn drop(&mut self) {
-        // The process may have been ended meanwhile.
+        // The process may have been terminated in the meantime.
         let _ = self.0.send(Signal::CONT);
     }
 }
@@ -203,8 +203,8 @@ fn is_muster(command: &str, role: &str) -> bool {
     program == "muster" && words.next() == Some(role)
 }
 
-/// The present daemon of a rank's worker, which need not be the one that started the rank: its
-/// process id is in the file by which the rank finds it.
+/// Returns the process id of a rank's current worker daemon, which may differ from the one that
+/// started the rank. The id is read from the file that the rank uses to find its daemon.
 fn daemon_of(rank: u32) -> Option<u32> {
     let environment = read(rank, "environ")?;
     let mut variables = split_at_nul(&environment);
@@ -221,7 +221,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_process_that_is_what_it_was_said_to_be_is_struck() {
+    fn only_processes_with_the_expected_role_are_targeted() {
         assert!(is_muster("/usr/bin/muster\0rank\0", "rank"));
         assert!(is_muster("muster\0worker\0--join\0a:1\0", "worker"));
         for other in [
@@ -233,7 +233,7 @@ mod tests {
         ] {
             assert!(!is_muster(other, "rank"), "{other:?}");
         }
-        // An id that belongs to another process here: this test's own.
+        // A process id that belongs to an unrelated local process: the test itself.
         let me = v1::RankView {
             pid: std::process::id(),
             ..Default::default()
@@ -253,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn a_process_is_continued_whatever_ends_its_pause_and_ends_when_it_is_killed() {
+    fn paused_process_resumes_on_drop_and_exits_when_killed() {
         let mut child = std::process::Command::new("sleep")
             .arg("100")
             .spawn()
@@ -267,15 +267,19 @@ mod tests {
         };
         let is_stopped = || read(pid, "status").unwrap().contains("State:\tT");
         let stopped = victim.stop().unwrap();
-        muster_tests::eventually(std::time::Duration::from_secs(10), "the stop", || {
-            is_stopped().then_some(())
-        });
+        muster_tests::eventually(
+            std::time::Duration::from_secs(10),
+            "the process to stop",
+            || is_stopped().then_some(()),
+        );
         drop(stopped);
-        muster_tests::eventually(std::time::Duration::from_secs(10), "the end of it", || {
-            (!is_stopped()).then_some(())
-        });
+        muster_tests::eventually(
+            std::time::Duration::from_secs(10),
+            "the process to resume",
+            || (!is_stopped()).then_some(()),
+        );
         assert!(victim.kill().unwrap());
         assert_eq!(child.wait().unwrap().signal(), Some(9));
-        assert!(!victim.kill().unwrap(), "it has ended");
+        assert!(!victim.kill().unwrap(), "the process has already exited");
     }
 }

@@ -1,15 +1,15 @@
-//! Compares what a device computes, operations and kernels, with the host's results. Whether
-//! drivers and libraries are there at all is checked elsewhere, without them.
+//! Compares the results of a device's operations and kernels with the host's. Drivers and libraries
+//! are checked separately, without computing anything.
 
 use muster_cluster::Device;
 use muster_models::{Checked, Twin};
 
 use super::finding::{Finding, Status};
 
-/// The number of values that the kernels are tested with: as many as 16 MiB hold.
+/// The number of values that each kernel is tested with (16 MiB).
 const NUM_ELEMENTS: usize = 4 << 20;
 
-/// Tests a device; a finding for each operation and kernel.
+/// Tests a device and returns one finding per operation and kernel.
 pub(super) fn findings(device: Device) -> Vec<Finding> {
     match muster_models::tensors(device) {
         Err(error) => vec![Finding {
@@ -31,16 +31,18 @@ pub(super) fn findings(device: Device) -> Vec<Finding> {
 fn of_operation(device: Device, checked: &Checked) -> Finding {
     let found = match &checked.difference {
         Ok(difference) => format!(
-            "{device}, {}: {difference:.1e} from the host, {:.0e} is rounding",
+            "{device}, {}: differs from the host by {difference:.1e} (tolerance {:.0e})",
             checked.name, checked.tolerance
         ),
         Err(reason) => format!("{device}, {}: {reason}", checked.name),
     };
     let advice = match checked.is_good() {
         true => String::new(),
-        false => "models that use this operation do not train on this device: report it with the \
-                  versions above, and write workers.device = \"cpu\" meanwhile"
-            .to_owned(),
+        false => {
+            "models that use this operation cannot train on this device; report this with the \
+             versions above, and set workers.device = \"cpu\" as a workaround"
+                .to_owned()
+        }
     };
     let status = if checked.is_good() {
         Status::Ok
@@ -60,13 +62,21 @@ fn of_kernel(device: Device, twin: &Twin) -> Finding {
     let (status, found) = match &twin.is_same {
         Ok(true) => (
             Status::Ok,
-            format!("{device}, {name}: the host's bits, {:.1?}", twin.time),
+            format!(
+                "{device}, {name}: bitwise identical to the host, {:.1?}",
+                twin.time
+            ),
         ),
-        Ok(false) => (Status::Fail, format!("{device}, {name}: other bits")),
+        Ok(false) => (
+            Status::Fail,
+            format!("{device}, {name}: differs from the host"),
+        ),
         Err(reason) => (Status::Fail, format!("{device}, {name}: {reason}")),
     };
     let advice = match status {
-        Status::Fail => "no job runs rightly on this device: report it with the versions above",
+        Status::Fail => {
+            "jobs cannot run correctly on this device; report this with the versions above"
+        }
         _ => "",
     };
     Finding {
@@ -84,7 +94,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_wrong_operation_and_a_kernel_with_other_bits_fail_with_advice() {
+    fn wrong_operation_or_kernel_fails_with_advice() {
         let operation = |difference| Checked {
             name: "relu",
             difference,

@@ -1,4 +1,4 @@
-//! The facts about a machine: plain values, so that a test can write down any machine.
+//! Facts about a machine, as plain values so that tests can describe any machine.
 
 use std::path::PathBuf;
 
@@ -19,18 +19,19 @@ pub(super) struct Facts {
 
 #[derive(Clone, Debug)]
 pub(super) struct System {
-    /// The system's name and version.
+    /// The operating system's name and version.
     pub(super) name: String,
     pub(super) kernel: String,
     pub(super) architecture: String,
-    pub(super) processor: String,
-    /// The processors that this process may use.
-    pub(super) num_processors: usize,
-    /// The features of the processor that decide how fast it computes.
+    pub(super) cpu_model: String,
+    /// The number of cores that this process may use.
+    pub(super) num_cores: usize,
+    /// The CPU features that affect compute speed.
     pub(super) features: Vec<&'static str>,
-    /// The memory that ranks may use, by the limits of control groups too.
+    /// The memory available to ranks, taking cgroup limits into account.
     pub(super) memory: Memory,
-    /// The numerics class, which decides the bits of ranks on the processors; or why it is not known.
+    /// The numerics class, which determines the exact results of CPU ranks, or the reason that it
+    /// is unknown.
     pub(super) class: Result<NumericsClass, String>,
 }
 
@@ -43,30 +44,30 @@ pub(super) struct Gpus {
     pub(super) libdevice: Libdevice,
 }
 
-/// The disk of the state folder.
+/// The disk that holds the state directory.
 #[derive(Clone, Debug)]
 pub(super) struct Disk {
     pub(super) folder: PathBuf,
-    /// The number by which the kernel knows the kind of file system.
+    /// The kernel's magic number for the file system type.
     pub(super) magic: Option<u64>,
     pub(super) free_bytes: Option<u64>,
-    /// The median time of a small write that reaches the disk, in microseconds; or why none did.
+    /// The median latency of a small synced write in microseconds, or the write error.
     pub(super) sync_us: Result<u64, String>,
 }
 
 #[derive(Clone, Debug)]
 pub(super) struct Clock {
-    /// Whether a service keeps the clock right; `None` where that is not known.
+    /// Whether a time service synchronizes the clock, or `None` if unknown.
     pub(super) is_synchronized: Option<bool>,
-    /// The difference to the coordinator's clock, where a coordinator was named.
+    /// The offset from the coordinator's clock, if a coordinator was specified.
     pub(super) coordinator: Option<Result<Drift, String>>,
 }
 
-/// How far this clock is ahead of a coordinator's.
+/// The amount by which this clock is ahead of a coordinator's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Drift {
     pub(super) ms: i64,
-    /// Half of the time that the question took: so much of the difference may be due to that.
+    /// The measurement uncertainty: half of the request's round-trip time.
     pub(super) uncertain_ms: u64,
 }
 
@@ -78,20 +79,20 @@ pub(super) struct Peer {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct PeerLink {
-    /// How long a connection takes, the shortest of some.
+    /// The shortest connection time over several attempts.
     pub(super) connect_us: u64,
-    /// The largest packet that the way there takes, as far as the kernel knows.
+    /// The path MTU, as far as the kernel knows it.
     pub(super) mtu: Option<u32>,
 }
 
-/// The system's limits for a process.
+/// The resource limits of a process.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Limits {
-    /// Files that a process may have open at once, since daemons raise their own limit as far as they may;
-    /// `None`: any number.
+    /// The hard limit on open files, because daemons raise their soft limit to it. `None` means
+    /// unlimited.
     pub(super) open_files: Option<u64>,
-    /// Bytes that may be pinned in memory; `None`: any number.
+    /// The limit on locked (pinned) memory. `None` means unlimited.
     pub(super) locked_bytes: Option<u64>,
-    /// The size of `/dev/shm`; `None` where there is none.
+    /// The size of `/dev/shm`, if it exists.
     pub(super) shm_bytes: Option<u64>,
 }

@@ -1,12 +1,12 @@
-//! The result of a check, with the verdict and the advice that go with it.
+//! The result of a check: its status and advice.
 
 /// The verdict of a check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Status {
     Ok,
-    /// Muster works, but the checked thing could be better, or its state is not known.
+    /// Muster works, but the configuration is suboptimal or could not be determined.
     Warn,
-    /// Muster does not work with it.
+    /// Muster cannot work until this is fixed.
     Fail,
 }
 
@@ -27,7 +27,7 @@ pub(super) struct Finding {
     pub(super) check: &'static str,
     pub(super) status: Status,
     pub(super) found: String,
-    /// What to do, in one sentence; empty where there is nothing to do.
+    /// A suggested fix in one sentence, or empty if none is needed.
     pub(super) advice: String,
 }
 
@@ -65,7 +65,7 @@ fn finding(
     }
 }
 
-/// A size as people read it.
+/// Formats a size for display.
 pub(super) fn size(bytes: u64) -> String {
     #[expect(clippy::cast_precision_loss, reason = "one digit is shown")]
     let bytes = bytes as f64;

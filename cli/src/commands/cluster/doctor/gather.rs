@@ -1,5 +1,5 @@
-//! Collects the facts about this machine. A fact that cannot be had is left out or says why; none of it
-//! is judged here.
+//! Collects facts about this machine without evaluating them. A fact that cannot be determined is
+//! omitted or holds the error.
 
 use std::fs::{self, File};
 use std::io::Write as _;
@@ -16,17 +16,17 @@ use rustix::process::{Resource, getrlimit};
 use super::facts::{Clock, Disk, Drift, Facts, Gpus, Limits, Peer, PeerLink, System};
 use crate::failure::Failure;
 
-/// How long an answer over the network may take.
+/// The timeout for network requests.
 const TIMEOUT: Duration = Duration::from_secs(3);
 
-/// How many connections are made to a peer. The quickest counts: the others had to wait for
-/// something that has to do with neither machine.
+/// The number of connections made to a peer. The fastest one counts, because slower ones include
+/// delays unrelated to either machine.
 const NUM_CONNECTIONS: u32 = 3;
 
-/// How many small writes are timed.
+/// The number of small writes that are timed.
 const NUM_SYNCS: usize = 16;
 
-/// The features that decide how fast processors compute, as the kernel names them.
+/// The CPU features that affect compute speed, as named in `/proc/cpuinfo`.
 const FEATURES: [&str; 6] = ["avx2", "fma", "avx512f", "amx_tile", "asimd", "sve"];
 
 pub(super) async fn gather(
@@ -39,8 +39,7 @@ pub(super) async fn gather(
         named => Some(drift(named).await),
     };
     let (folder, peers) = (folder.to_owned(), peers.to_vec());
-    // Gathering loads libraries and waits for disks and connections, which would block a thread of
-    // the runtime.
+    // Loading libraries and waiting for disks and connections would block a runtime thread.
     let gathered = tokio::task::spawn_blocking(move || Facts {
         system: system(),
         gpus: Gpus {
@@ -59,7 +58,7 @@ pub(super) async fn gather(
     });
     gathered
         .await
-        .map_err(|error| Failure::failed(format!("this machine could not be looked at: {error}")))
+        .map_err(|error| Failure::failed(format!("cannot inspect this machine: {error}")))
 }
 
 fn system() -> System {
@@ -83,8 +82,8 @@ fn system() -> System {
         ),
         kernel: uname.release().to_string_lossy().into_owned(),
         architecture: uname.machine().to_string_lossy().into_owned(),
-        processor: field(&["model name", "Model"]),
-        num_processors: std::thread::available_parallelism().map_or(1, std::num::NonZero::get),
+        cpu_model: field(&["model name", "Model"]),
+        num_cores: std::thread::available_parallelism().map_or(1, std::num::NonZero::get),
         features: FEATURES
             .into_iter()
             .filter(|feature| flags.contains(feature))
@@ -95,7 +94,7 @@ fn system() -> System {
 }
 
 fn disk(folder: &Path) -> Disk {
-    // The folder is not made here: if it does not exist yet, it will be on the disk of its nearest
+    // Do not create the directory. If it is missing, it will be on the same disk as its nearest
     // ancestor.
     let there = folder.ancestors().find(|path| path.is_dir());
     let there = there.unwrap_or(Path::new("/"));
@@ -105,7 +104,7 @@ fn disk(folder: &Path) -> Disk {
         folder: there.to_owned(),
         #[expect(
             clippy::cast_sign_loss,
-            reason = "the kernel's numbers are bit patterns of 32 bits"
+            reason = "file system magic numbers are 32-bit patterns"
         )]
         magic: system.map(|system| (system.f_type as u64) & 0xffff_ffff),
         free_bytes: free.map(|free| free.f_bavail.saturating_mul(free.f_frsize)),
@@ -113,7 +112,7 @@ fn disk(folder: &Path) -> Disk {
     }
 }
 
-/// The median time of a write of 4 KiB that reaches the disk. Leaves nothing behind.
+/// Measures the median latency of a synced 4 KiB write, using a temporary file.
 fn sync_us(folder: &Path) -> std::io::Result<u64> {
     let path = folder.join(format!(".muster-doctor-{}", std::process::id()));
     let file = File::create_new(&path)?;
@@ -138,8 +137,8 @@ fn micros(time: Duration) -> u64 {
     u64::try_from(time.as_micros()).unwrap_or(u64::MAX)
 }
 
-/// Whether a service keeps the clock right: systemd's own leaves a file, and `timedatectl` knows
-/// the others.
+/// Whether a time service synchronizes the clock. systemd-timesyncd creates a marker file, and
+/// `timedatectl` reports on other services.
 fn is_synchronized() -> Option<bool> {
     if Path::new("/run/systemd/timesync/synchronized").exists() {
         return Some(true);
@@ -154,25 +153,23 @@ fn is_synchronized() -> Option<bool> {
     }
 }
 
-/// How far this clock is ahead of the leading coordinator's.
+/// Measures how far this clock is ahead of the leading coordinator's.
 async fn drift(coordinators: &[String]) -> Result<Drift, String> {
     let options = Options {
         timeout: TIMEOUT,
-        advice: "is that the address of a coordinator?".to_owned(),
+        advice: "check that this is a coordinator's address".to_owned(),
         ..Options::default()
     };
     let text = |error: Error| error.to_string();
     let client = Client::new(coordinators.to_vec(), options).map_err(text)?;
-    // The first question finds the leader and connects; the second one is timed.
+    // The first request finds the leader and connects. Only the second is timed.
     client.nodes().await.map_err(text)?;
     let start = Instant::now();
     let before = SystemTime::now();
     let reply = client.nodes().await.map_err(text)?;
     let half = start.elapsed() / 2;
     if reply.now_ms == 0 {
-        return Err(
-            "the coordinator is of an older build, which does not tell its time".to_owned(),
-        );
+        return Err("the coordinator is an older build that does not report its time".to_owned());
     }
     let middle = before + half;
     let middle = middle.duration_since(SystemTime::UNIX_EPOCH);
@@ -193,7 +190,9 @@ fn connect(address: &str) -> Result<PeerLink, String> {
     let mut addresses = address
         .to_socket_addrs()
         .map_err(|error| error.to_string())?;
-    let to = addresses.next().ok_or("it names no address")?;
+    let to = addresses
+        .next()
+        .ok_or("the name does not resolve to an address")?;
     let mut link: Option<PeerLink> = None;
     for _ in 0..NUM_CONNECTIONS {
         let start = Instant::now();
@@ -209,7 +208,7 @@ fn connect(address: &str) -> Result<PeerLink, String> {
             mtu: mtu.ok(),
         });
     }
-    link.ok_or_else(|| "no connection was tried".to_owned())
+    link.ok_or_else(|| "no connection was attempted".to_owned())
 }
 
 fn limits() -> Limits {

@@ -1,5 +1,4 @@
-//! Judges the facts about a machine: a finding for each, with advice where something is to be done.
-//! Does not look at the machine itself.
+//! Turns facts about a machine into findings, with advice for each problem. Performs no IO.
 
 mod gpus;
 
@@ -8,7 +7,7 @@ use muster_worker::memory::Memory;
 use super::facts::{Clock, Disk, Facts, Limits, Peer, System};
 use super::finding::{Finding, fail, ok, size, warn};
 
-/// Judges a machine, from its hardware to its links.
+/// Evaluates a machine's hardware, disk, clock, network links and limits.
 pub(super) fn judge(facts: &Facts) -> Vec<Finding> {
     let mut findings = system(&facts.system);
     findings.extend(gpus::gpus(&facts.gpus));
@@ -22,7 +21,7 @@ pub(super) fn judge(facts: &Facts) -> Vec<Finding> {
 
 const GIB: u64 = 1 << 30;
 
-/// A time as people read it.
+/// Formats a duration for display.
 fn time(us: u64) -> String {
     #[expect(clippy::cast_precision_loss, reason = "two digits are shown")]
     let us = us as f64;
@@ -38,41 +37,41 @@ fn system(system: &System) -> Vec<Finding> {
         name,
         kernel,
         architecture,
-        processor,
-        num_processors,
+        cpu_model,
+        num_cores,
         features,
         memory,
         class,
     } = system;
     let features = match features.as_slice() {
-        [] => "no vector instructions that are known".to_owned(),
+        [] => "no known vector instructions".to_owned(),
         known => known.join(", "),
     };
-    let processors = format!("{num_processors} x {processor} ({features})");
+    let cores = format!("{num_cores} x {cpu_model} ({features})");
     let is_slow = architecture == "x86_64" && !system.features.contains(&"avx2");
     let mut findings = vec![
         ok("system", format!("{name}, Linux {kernel}, {architecture}")),
         if is_slow {
-            let advice = "ranks on these processors compute several times more slowly than with AVX2; in a \
-                          virtual machine, let it see its host's processor";
-            warn("processors", processors, advice)
+            let advice = "ranks on this CPU are several times slower than with AVX2; in a virtual \
+                 machine, pass through the host's CPU model";
+            warn("processors", cores, advice)
         } else {
-            ok("processors", processors)
+            ok("processors", cores)
         },
     ];
     findings.push(match class {
         Ok(class) => ok(
             "numerics",
             format!(
-                "canary {}, features {}; machines of one job are alike in both",
+                "canary {}, features {}; both must match on all machines of a job",
                 crate::render::show::short(&class.canary),
                 class.cpu
             ),
         ),
         Err(error) => fail(
             "numerics",
-            format!("this program cannot read its own file: {error}"),
-            "let this user read the file of the program",
+            format!("cannot read the muster executable: {error}"),
+            "give this user read access to the executable",
         ),
     });
     findings.push(self::memory(memory));
@@ -80,19 +79,19 @@ fn system(system: &System) -> Vec<Finding> {
 }
 
 fn memory(memory: &Memory) -> Finding {
-    /// With less, the smallest job of the examples and its daemons begin to swap.
+    /// Below this, the smallest example job and its daemons start to swap.
     const LITTLE: u64 = GIB;
     let (Some(all), Some(available)) = (memory.all_bytes, memory.available_bytes) else {
-        return warn("memory", "/proc/meminfo does not tell", "mount /proc");
+        return warn("memory", "/proc/meminfo is unavailable", "mount /proc");
     };
     let mut found = format!("{} of {} available", size(available), size(all));
-    let mut advice = "end what needs it, or train where there is more".to_owned();
+    let mut advice = "stop other processes, or use a machine with more memory".to_owned();
     if let Some(limit) = &memory.limit {
         let group = limit.group.display();
-        found += &format!(", the limit of the control group {group}");
+        found += &format!(", limited by cgroup {group}");
         advice = format!(
-            "ranks that need more are killed: raise the limit ({group}; --mem of Slurm, MemoryMax= of a \
-             service, --memory of a container)"
+            "ranks that exceed it are killed: raise the limit ({group}; --mem in Slurm, \
+             MemoryMax= in systemd, --memory for a container)"
         );
     }
     if available < LITTLE {
@@ -102,7 +101,7 @@ fn memory(memory: &Memory) -> Finding {
     }
 }
 
-/// The name of a file system by its number in the kernel (`include/uapi/linux/magic.h`).
+/// Returns the name of a file system from its magic number (`include/uapi/linux/magic.h`).
 fn file_system(magic: u64) -> Option<&'static str> {
     let known = [
         (0xef53, "ext4"),
@@ -125,10 +124,10 @@ fn file_system(magic: u64) -> Option<&'static str> {
 }
 
 fn disk(disk: &Disk) -> Vec<Finding> {
-    /// A few checkpoints of a small model; below it, the next one may not fit.
+    /// Enough for a few checkpoints of a small model. Below this, the next one may not fit.
     const LITTLE: u64 = GIB;
     const SOME: u64 = 10 * GIB;
-    /// Each commit of a coordinator waits for a write; at more, a group is slower than its heartbeats.
+    /// Every coordinator commit waits for a sync. Above this, commits are slower than heartbeats.
     const SLOW_US: u64 = 20_000;
     let folder = disk.folder.display();
     let kind = disk.magic.and_then(file_system);
@@ -138,28 +137,28 @@ fn disk(disk: &Disk) -> Vec<Finding> {
         (None, None) => "unknown file system".to_owned(),
     };
     let on = format!("{folder} ({name})");
-    let elsewhere = "name another folder with --state or MUSTER_STATE";
+    let elsewhere = "choose another directory with --state or MUSTER_STATE";
     let mut findings = vec![match kind {
         Some("tmpfs" | "ramfs") => warn(
             "state folder",
             on,
-            format!("it is in memory, and gone after a reboot; {elsewhere}"),
+            format!("this file system is in memory and is lost on reboot; {elsewhere}"),
         ),
         Some("nfs" | "cifs" | "smb2" | "9p") => warn(
             "state folder",
             on,
             format!(
-                "a coordinator's log must be on a disk of its own machine, since it is locked and synced \
-                 there; {elsewhere} (checkpoints may stay on a shared one)"
+                "a coordinator's log must be on a local disk, because it relies on locks \
+                 and syncs; {elsewhere} (checkpoints may stay on shared storage)"
             ),
         ),
         _ => ok("state folder", on),
     }];
     findings.push(match disk.free_bytes {
-        None => warn("disk space", "the system does not tell", "look with df"),
+        None => warn("disk space", "unknown", "check with df"),
         Some(free) => {
             let found = format!("{} free", size(free));
-            let advice = format!("make room, or {elsewhere}");
+            let advice = format!("free up space, or {elsewhere}");
             match free {
                 free if free < LITTLE => fail("disk space", found, advice),
                 free if free < SOME => warn("disk space", found, advice),
@@ -169,11 +168,11 @@ fn disk(disk: &Disk) -> Vec<Finding> {
     });
     findings.push(match &disk.sync_us {
         Ok(us) => {
-            let found = format!("a small write reaches the disk in {}", time(*us));
+            let found = format!("a small synced write takes {}", time(*us));
             if *us > SLOW_US {
                 let advice = format!(
-                    "coordinators here would be slow, since each entry of their log waits for that; \
-                     {elsewhere}, on a solid-state disk"
+                    "coordinators would be slow here, because every log entry waits for a \
+                     sync; {elsewhere}, on a solid-state disk"
                 );
                 warn("disk sync", found, advice)
             } else {
@@ -182,25 +181,22 @@ fn disk(disk: &Disk) -> Vec<Finding> {
         }
         Err(error) => fail(
             "disk sync",
-            format!("nothing can be written to {folder}: {error}"),
-            format!("let this user write there, or {elsewhere}"),
+            format!("cannot write to {folder}: {error}"),
+            format!("give this user write access, or {elsewhere}"),
         ),
     });
     findings
 }
 
 fn clock(clock: &Clock) -> Vec<Finding> {
-    /// Nothing is decided by comparing clocks of machines; people compare logs and events.
+    /// Muster never compares clocks across machines, but users compare timestamps in logs and
+    /// events.
     const FAR_MS: u64 = 500;
-    let keep = "run chrony or systemd-timesyncd, or have the host of this container do it";
+    let keep = "run chrony or systemd-timesyncd (on the host, if this is a container)";
     let mut findings = vec![match clock.is_synchronized {
         Some(true) => ok("clock", "synchronized"),
         Some(false) => warn("clock", "not synchronized", keep),
-        None => warn(
-            "clock",
-            "nobody here tells whether it is synchronized",
-            keep,
-        ),
+        None => warn("clock", "cannot determine whether it is synchronized", keep),
     }];
     match &clock.coordinator {
         None => {}
@@ -217,9 +213,8 @@ fn clock(clock: &Clock) -> Vec<Finding> {
                 drift.uncertain_ms
             );
             findings.push(if apart > FAR_MS + drift.uncertain_ms {
-                let advice = format!(
-                    "times in logs of both machines do not fit each other: {keep}, on both"
-                );
+                let advice =
+                    format!("log timestamps of the two machines will not line up: {keep}, on both");
                 warn("coordinator", found, advice)
             } else {
                 ok("coordinator", found)
@@ -230,9 +225,10 @@ fn clock(clock: &Clock) -> Vec<Finding> {
 }
 
 fn peer(peer: &Peer) -> Finding {
-    /// Ranks exchange thousands of messages a step's reduction waits for; more is another city.
+    /// A step's all-reduce waits for thousands of messages. Above this, the peer is in another
+    /// city.
     const FAR_US: u64 = 10_000;
-    /// Ethernet's; a smaller one is a tunnel's.
+    /// The Ethernet MTU. A smaller one indicates a tunnel.
     const USUAL_MTU: u32 = 1_500;
     let address = &peer.address;
     let link = match &peer.link {
@@ -241,21 +237,21 @@ fn peer(peer: &Peer) -> Finding {
             return fail(
                 "peer",
                 format!("{address}: {error}"),
-                "see that something listens there, and that no firewall is between",
+                "check that something listens on that address and that no firewall blocks it",
             );
         }
     };
     let mtu = link
         .mtu
-        .map_or_else(String::new, |mtu| format!(", packets of {mtu} bytes"));
+        .map_or_else(String::new, |mtu| format!(", MTU {mtu} bytes"));
     let found = format!("{address}: connects in {}{mtu}", time(link.connect_us));
     if link.connect_us > FAR_US {
         let advice =
-            "a step waits for several round trips; use machines that are nearer to each other";
+            "each step waits for several round trips; use machines that are closer together";
         warn("peer", found, advice)
     } else if link.mtu.is_some_and(|mtu| mtu < USUAL_MTU) {
-        let advice = "a tunnel on the way makes packets small; where machines share a network, use its \
-                      own addresses";
+        let advice = "a tunnel reduces the packet size; if the machines share a network, use their \
+             addresses on that network";
         warn("peer", found, advice)
     } else {
         ok("peer", found)
@@ -263,11 +259,11 @@ fn peer(peer: &Peer) -> Finding {
 }
 
 fn limits(limits: &Limits, uses_gpus: bool) -> Vec<Finding> {
-    /// A coordinator has a connection per worker and client, a rank one per peer.
+    /// A coordinator has one connection per worker and client, and a rank has one per peer.
     const FEW_FILES: u64 = 4_096;
-    /// Collectives of GPUs pin about so much memory for the network.
+    /// GPU collectives pin about this much memory for network transfers.
     const LITTLE_LOCKED: u64 = 64 << 20;
-    /// Ranks of one machine exchange vectors of GPUs there; containers often have 64 MB.
+    /// GPU ranks on one machine exchange data through `/dev/shm`. Containers often have only 64 MB.
     const LITTLE_SHARED: u64 = GIB;
     let Limits {
         open_files,
@@ -275,13 +271,11 @@ fn limits(limits: &Limits, uses_gpus: bool) -> Vec<Finding> {
         shm_bytes,
     } = limits;
     let files = match open_files {
-        None => ok("open files", "any number"),
+        None => ok("open files", "unlimited"),
         Some(number) if *number < FEW_FILES => warn(
             "open files",
             number.to_string(),
-            format!(
-                "large clusters need more: ulimit -Hn {FEW_FILES}, or LimitNOFILE= of a service"
-            ),
+            format!("large clusters need more: ulimit -Hn {FEW_FILES}, or LimitNOFILE= in systemd"),
         ),
         Some(number) => ok("open files", number.to_string()),
     };
@@ -289,25 +283,26 @@ fn limits(limits: &Limits, uses_gpus: bool) -> Vec<Finding> {
         Some(bytes) if uses_gpus && *bytes < LITTLE_LOCKED => warn(
             "locked memory",
             size(*bytes),
-            "GPUs that exchange over InfiniBand need more: ulimit -l unlimited, or --ulimit memlock=-1 of \
-             a container",
+            "GPUs that communicate over InfiniBand need more: ulimit -l unlimited, or \
+             --ulimit memlock=-1 for a container",
         ),
         Some(bytes) => ok("locked memory", size(*bytes)),
-        None => ok("locked memory", "any amount"),
+        None => ok("locked memory", "unlimited"),
     };
     let shared = match shm_bytes {
         Some(bytes) if uses_gpus && *bytes < LITTLE_SHARED => warn(
             "shared memory",
             format!("/dev/shm has {}", size(*bytes)),
-            "GPUs of one machine exchange through it: --shm-size=1g of a container, or a larger tmpfs",
+            "GPUs on one machine communicate through it: use --shm-size=1g for a container, \
+             or a larger tmpfs",
         ),
         Some(bytes) => ok("shared memory", format!("/dev/shm has {}", size(*bytes))),
         None if uses_gpus => warn(
             "shared memory",
-            "there is no /dev/shm",
-            "mount a tmpfs there: GPUs of one machine exchange through it",
+            "/dev/shm does not exist",
+            "mount a tmpfs there: GPUs on one machine communicate through it",
         ),
-        None => ok("shared memory", "there is no /dev/shm"),
+        None => ok("shared memory", "/dev/shm does not exist"),
     };
     vec![files, locked, shared]
 }

@@ -1,5 +1,4 @@
-//! NCCL among processes of this machine, a rank each: the phases of its self-check, the last of which
-//! loses a rank.
+//! Runs the NCCL self-check with one local process per rank. Its last phase kills a rank.
 
 use std::net::SocketAddr;
 use std::process::{Command, ExitCode};
@@ -15,10 +14,10 @@ use crate::failure::{Failure, Outcome};
 use crate::render::output::print_lines;
 use crate::startup::OWN_PROGRAM;
 
-/// All phases of all ranks, a slow network included.
+/// The time limit for the whole check, with a margin for a slow network.
 const DEADLINE: Duration = Duration::from_secs(300);
 
-/// One rank of the check, as `muster doctor --nccl` starts it
+/// Run one rank of the NCCL self-check (started by `muster doctor --nccl`)
 #[derive(Debug, Args)]
 pub(crate) struct NcclRank {
     rank: u32,
@@ -43,7 +42,7 @@ impl NcclRank {
     }
 }
 
-/// Runs the self-check with `size` ranks on `devices`, which are dealt to them in turn.
+/// Runs the self-check with `size` ranks, assigned to `devices` round-robin.
 pub(super) fn findings(size: u32, devices: &[u32]) -> Vec<Finding> {
     let result = run(size, devices);
     let finding = |status, found: String, advice: &str| Finding {
@@ -60,14 +59,14 @@ pub(super) fn findings(size: u32, devices: &[u32]) -> Vec<Finding> {
         Err(error) => vec![finding(
             Status::Fail,
             format!("{error:#}"),
-            "run it again with NCCL_DEBUG=INFO, which says what NCCL tried",
+            "rerun with NCCL_DEBUG=INFO to see what NCCL tried",
         )],
     }
 }
 
 fn run(size: u32, devices: &[u32]) -> anyhow::Result<Vec<String>> {
     if devices.is_empty() {
-        bail!("there is no GPU for a rank to use");
+        bail!("no GPU is available for the ranks");
     }
     let is_shared = devices.len() < size as usize;
     let command = |rank: RankId, address: SocketAddr| {
@@ -86,7 +85,7 @@ fn run(size: u32, devices: &[u32]) -> anyhow::Result<Vec<String>> {
         // The self-check kills the last rank.
         let is_victim = size > 1 && rank.rank.0 == size - 1 && rank.status.code().is_none();
         if !rank.status.success() && !is_victim {
-            failed.push(format!("rank {} ended with {}", rank.rank, rank.status));
+            failed.push(format!("rank {} failed with {}", rank.rank, rank.status));
         }
     }
     if failed.is_empty() {

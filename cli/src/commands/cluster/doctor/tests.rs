@@ -1,4 +1,4 @@
-//! The findings for machines whose facts are written down here.
+//! Tests of the findings for synthetic machines.
 
 use expect_test::expect;
 use muster_cluster::command::NumericsClass;
@@ -10,15 +10,15 @@ use super::finding::{Finding, Status};
 use super::judge::judge;
 use super::{as_json, as_text};
 
-/// A machine without a GPU and without a fault.
+/// Returns a healthy machine without a GPU.
 fn plain() -> Facts {
     Facts {
         system: System {
             name: "Debian GNU/Linux 13 (trixie)".to_owned(),
             kernel: "6.12.0".to_owned(),
             architecture: "x86_64".to_owned(),
-            processor: "AMD EPYC 9654".to_owned(),
-            num_processors: 16,
+            cpu_model: "AMD EPYC 9654".to_owned(),
+            num_cores: 16,
             features: vec!["avx2", "fma", "avx512f"],
             memory: Memory {
                 all_bytes: Some(64 << 30),
@@ -66,7 +66,7 @@ fn plain() -> Facts {
     }
 }
 
-/// The same with two GPUs and all that they need.
+/// Returns a healthy machine with two GPUs and all their libraries.
 fn with_gpus() -> Facts {
     let gpu = |uuid: &str, other: &str| Gpu {
         name: "NVIDIA H200".to_owned(),
@@ -99,51 +99,51 @@ fn with_gpus() -> Facts {
     facts
 }
 
-/// The findings that are not `Ok`.
-fn faults(facts: &Facts) -> Vec<Finding> {
+/// Returns the findings that are not `Ok`.
+fn problems(facts: &Facts) -> Vec<Finding> {
     let mut findings = judge(facts);
     findings.retain(|one| one.status != Status::Ok);
     findings
 }
 
-/// The only fault of a machine, as its status and its check; its advice holds `advice`.
-fn only_fault(facts: &Facts, advice: &str) -> (Status, &'static str) {
-    let faults = faults(facts);
-    let [fault] = faults.as_slice() else {
-        panic!("one fault was expected: {faults:?}");
+/// Returns the status and check name of the only problem, whose advice must contain `advice`.
+fn only_problem(facts: &Facts, advice: &str) -> (Status, &'static str) {
+    let problems = problems(facts);
+    let [problem] = problems.as_slice() else {
+        panic!("expected exactly one problem: {problems:?}");
     };
-    assert!(fault.advice.contains(advice), "{fault:?}");
-    (fault.status, fault.check)
+    assert!(problem.advice.contains(advice), "{problem:?}");
+    (problem.status, problem.check)
 }
 
 #[test]
-fn a_plain_machine_has_nothing_to_do() {
+fn healthy_machine_has_no_problems() {
     expect![[r#"
-            CHECK          FOUND
+            CHECK          RESULT
         ok  system         Debian GNU/Linux 13 (trixie), Linux 6.12.0, x86_64
         ok  processors     16 x AMD EPYC 9654 (avx2, fma, avx512f)
-        ok  numerics       canary 0123456789ab, features x86_64:feed; machines of one job are alike in both
+        ok  numerics       canary 0123456789ab, features x86_64:feed; both must match on all machines of a job
         ok  memory         64.4 GB of 68.7 GB available
         ok  GPUs           none: this machine has no NVIDIA driver
-        ok  CUDA           this build is without it, and needs none of its libraries
+        ok  CUDA           not supported by this build, so its libraries are not needed
         ok  state folder   /home/a/.local/state/muster (ext4)
         ok  disk space     500.0 GB free
-        ok  disk sync      a small write reaches the disk in 850 us
+        ok  disk sync      a small synced write takes 850 us
         ok  clock          synchronized
         ok  open files     1048576
-        ok  locked memory  any amount
+        ok  locked memory  unlimited
         ok  shared memory  /dev/shm has 34.4 GB
 
-        nothing to do"#]]
+        no problems found"#]]
     .assert_eq(&as_text(&judge(&plain())));
 }
 
 #[test]
-fn a_machine_with_gpus_shows_each_and_what_they_need() {
+fn gpus_and_their_libraries_are_listed() {
     let findings = judge(&with_gpus());
     let text = as_text(&findings[4..11]);
     expect![[r#"
-            CHECK         FOUND
+            CHECK         RESULT
         ok  driver        580.65.06, for CUDA up to 13.0
         ok  GPU           cuda:0 NVIDIA H200, 150.8 GB, 150.1 GB free, compute capability 9.0, PCI 00000000:18:00.0, NVLink to 1
         ok  GPU           cuda:1 NVIDIA H200, 150.8 GB, 150.1 GB free, compute capability 9.0, PCI 00000000:18:00.0, NVLink to 0
@@ -152,13 +152,13 @@ fn a_machine_with_gpus_shows_each_and_what_they_need() {
         ok  libnvrtc      /usr/lib/libnvrtc.so
         ok  libnccl       2.28.9, /usr/lib/libnccl.so
 
-        nothing to do"#]]
+        no problems found"#]]
     .assert_eq(&text);
-    assert_eq!(faults(&with_gpus()), []);
+    assert_eq!(problems(&with_gpus()), []);
 }
 
 #[test]
-fn what_a_gpu_lacks_comes_with_what_to_do() {
+fn gpu_problems_come_with_advice() {
     let with = |change: fn(&mut Facts)| {
         let mut facts = with_gpus();
         change(&mut facts);
@@ -170,20 +170,23 @@ fn what_a_gpu_lacks_comes_with_what_to_do() {
             cuda: (12, 4),
         });
     });
-    assert_eq!(only_fault(&facts, "driver 580"), (Status::Fail, "driver"));
+    assert_eq!(only_problem(&facts, "driver 580"), (Status::Fail, "driver"));
 
     let facts = with(|facts| facts.gpus.libraries[0].loaded = None);
-    assert_eq!(only_fault(&facts, "--gpus all"), (Status::Fail, "libcuda"));
+    assert_eq!(
+        only_problem(&facts, "--gpus all"),
+        (Status::Fail, "libcuda")
+    );
 
-    // A Python package has it under a name that is not asked for.
+    // A Python package provides the library under a name that the loader does not look up.
     let facts = with(|facts| {
         let nccl = &mut facts.gpus.libraries[3];
         nccl.loaded = None;
         nccl.elsewhere = Some("/venv/nvidia/nccl/lib/libnccl.so.2".into());
     });
-    let advice =
-        "LD_LIBRARY_PATH: /venv/nvidia/nccl/lib, and make a link libnccl.so to libnccl.so.2";
-    assert_eq!(only_fault(&facts, advice), (Status::Warn, "libnccl"));
+    let advice = "LD_LIBRARY_PATH: /venv/nvidia/nccl/lib, and create a symlink libnccl.so to \
+         libnccl.so.2";
+    assert_eq!(only_problem(&facts, advice), (Status::Warn, "libnccl"));
 
     let facts = with(|facts| {
         facts.gpus.libdevice = Libdevice {
@@ -192,34 +195,34 @@ fn what_a_gpu_lacks_comes_with_what_to_do() {
         };
     });
     let advice = "export CUDA_PATH=/venv/nvidia/cu13";
-    assert_eq!(only_fault(&facts, advice), (Status::Warn, "libdevice"));
+    assert_eq!(only_problem(&facts, advice), (Status::Warn, "libdevice"));
 
     let facts = with(|facts| facts.gpus.inventory.visible[1].is_divided = true);
-    assert_eq!(only_fault(&facts, "-mig 0"), (Status::Warn, "MIG"));
+    assert_eq!(only_problem(&facts, "-mig 0"), (Status::Warn, "MIG"));
     let facts = with(|facts| facts.gpus.inventory.visible[1].is_persistent = Some(false));
     assert_eq!(
-        only_fault(&facts, "nvidia-smi -pm 1"),
+        only_problem(&facts, "nvidia-smi -pm 1"),
         (Status::Warn, "persistence")
     );
     let facts = with(|facts| facts.limits.shm_bytes = Some(64 << 20));
     assert_eq!(
-        only_fault(&facts, "--shm-size"),
+        only_problem(&facts, "--shm-size"),
         (Status::Warn, "shared memory")
     );
     let facts = with(|facts| facts.limits.locked_bytes = Some(8 << 20));
     assert_eq!(
-        only_fault(&facts, "ulimit -l"),
+        only_problem(&facts, "ulimit -l"),
         (Status::Warn, "locked memory")
     );
 }
 
 #[test]
-fn gpus_that_cannot_be_used_are_a_fault_only_where_they_are_wanted() {
+fn unusable_gpus_are_a_problem_only_if_expected() {
     let mut facts = with_gpus();
     facts.gpus.has_cuda = false;
     facts.gpus.inventory.why_none = Some("this build of muster has no CUDA".to_owned());
     assert_eq!(
-        only_fault(&facts, "a build with CUDA"),
+        only_problem(&facts, "a build with CUDA"),
         (Status::Warn, "GPUs")
     );
 
@@ -227,19 +230,19 @@ fn gpus_that_cannot_be_used_are_a_fault_only_where_they_are_wanted() {
     facts.gpus.inventory.visible.clear();
     facts.gpus.inventory.why_none = Some("CUDA_VISIBLE_DEVICES=\"\" hides all".to_owned());
     assert_eq!(
-        only_fault(&facts, "unset or correct"),
+        only_problem(&facts, "unset or correct"),
         (Status::Warn, "GPUs")
     );
 
     let mut facts = plain();
     facts.gpus.has_cuda = true;
-    let faults = faults(&facts);
-    assert_eq!(faults[0].check, "GPUs");
-    assert!(faults[0].advice.contains("install NVIDIA's driver"));
+    let problems = problems(&facts);
+    assert_eq!(problems[0].check, "GPUs");
+    assert!(problems[0].advice.contains("install NVIDIA's driver"));
 }
 
 #[test]
-fn the_state_folder_must_be_a_disk_of_this_machine() {
+fn state_directory_must_be_on_a_local_disk() {
     let with = |change: fn(&mut Disk)| {
         let mut facts = plain();
         change(&mut facts.disk);
@@ -247,41 +250,41 @@ fn the_state_folder_must_be_a_disk_of_this_machine() {
     };
     let facts = with(|disk| disk.magic = Some(0x0102_1994));
     assert_eq!(
-        only_fault(&facts, "gone after a reboot"),
+        only_problem(&facts, "lost on reboot"),
         (Status::Warn, "state folder")
     );
     let facts = with(|disk| disk.magic = Some(0x6969));
     assert_eq!(
-        only_fault(&facts, "its own machine"),
+        only_problem(&facts, "on a local disk"),
         (Status::Warn, "state folder")
     );
     let facts = with(|disk| disk.free_bytes = Some(5 << 30));
     assert_eq!(
-        only_fault(&facts, "make room"),
+        only_problem(&facts, "free up space"),
         (Status::Warn, "disk space")
     );
     let facts = with(|disk| disk.free_bytes = Some(1 << 20));
     assert_eq!(
-        only_fault(&facts, "make room"),
+        only_problem(&facts, "free up space"),
         (Status::Fail, "disk space")
     );
     let facts = with(|disk| disk.sync_us = Ok(45_000));
     assert_eq!(
-        only_fault(&facts, "solid-state"),
+        only_problem(&facts, "solid-state"),
         (Status::Warn, "disk sync")
     );
     let facts = with(|disk| disk.sync_us = Err("read-only file system".to_owned()));
     assert_eq!(
-        only_fault(&facts, "let this user write"),
+        only_problem(&facts, "give this user write access"),
         (Status::Fail, "disk sync")
     );
 }
 
 #[test]
-fn clocks_and_links_are_judged_by_what_they_cost() {
+fn clock_drift_and_slow_links_are_reported() {
     let mut facts = plain();
     facts.clock.is_synchronized = None;
-    assert_eq!(only_fault(&facts, "chrony"), (Status::Warn, "clock"));
+    assert_eq!(only_problem(&facts, "chrony"), (Status::Warn, "clock"));
 
     let drifts = |ms| {
         let mut facts = plain();
@@ -289,18 +292,18 @@ fn clocks_and_links_are_judged_by_what_they_cost() {
         facts.clock.coordinator = Some(Ok(Drift { ms, uncertain_ms }));
         facts
     };
-    assert_eq!(faults(&drifts(-480)), []);
+    assert_eq!(problems(&drifts(-480)), []);
     let far = drifts(-2_000);
-    assert_eq!(only_fault(&far, "on both"), (Status::Warn, "coordinator"));
+    assert_eq!(only_problem(&far, "on both"), (Status::Warn, "coordinator"));
     assert!(
-        faults(&far)[0]
+        problems(&far)[0]
             .found
             .contains("2000 ms behind the coordinator's")
     );
     let mut facts = plain();
     facts.clock.coordinator = Some(Err("none answers".to_owned()));
     assert_eq!(
-        only_fault(&facts, "--coordinator"),
+        only_problem(&facts, "--coordinator"),
         (Status::Fail, "coordinator")
     );
 
@@ -313,22 +316,25 @@ fn clocks_and_links_are_judged_by_what_they_cost() {
         facts
     };
     let link = |connect_us, mtu| Ok(PeerLink { connect_us, mtu });
-    assert_eq!(faults(&peer(link(180, Some(9_000)))), []);
-    assert_eq!(faults(&peer(link(180, None))), []);
+    assert_eq!(problems(&peer(link(180, Some(9_000)))), []);
+    assert_eq!(problems(&peer(link(180, None))), []);
     let far = peer(link(34_000, Some(1_500)));
-    assert_eq!(only_fault(&far, "nearer"), (Status::Warn, "peer"));
+    assert_eq!(
+        only_problem(&far, "closer together"),
+        (Status::Warn, "peer")
+    );
     let tunnel = peer(link(180, Some(1_380)));
-    assert_eq!(only_fault(&tunnel, "tunnel"), (Status::Warn, "peer"));
+    assert_eq!(only_problem(&tunnel, "tunnel"), (Status::Warn, "peer"));
     let none = peer(Err("connection refused".to_owned()));
-    assert_eq!(only_fault(&none, "firewall"), (Status::Fail, "peer"));
+    assert_eq!(only_problem(&none, "firewall"), (Status::Fail, "peer"));
 }
 
 #[test]
-fn little_memory_and_old_processors_are_told() {
+fn low_memory_old_cpus_and_low_limits_are_reported() {
     let mut facts = plain();
     facts.system.memory.available_bytes = Some(200 << 20);
     assert_eq!(
-        only_fault(&facts, "end what needs it"),
+        only_problem(&facts, "stop other processes"),
         (Status::Warn, "memory")
     );
     facts.system.memory.limit = Some(Limit {
@@ -336,25 +342,25 @@ fn little_memory_and_old_processors_are_told() {
         group: "/sys/fs/cgroup/a".into(),
     });
     assert_eq!(
-        only_fault(&facts, "raise the limit (/sys/fs/cgroup/a;"),
+        only_problem(&facts, "raise the limit (/sys/fs/cgroup/a;"),
         (Status::Warn, "memory")
     );
     let mut facts = plain();
     facts.system.features = Vec::new();
-    assert_eq!(only_fault(&facts, "AVX2"), (Status::Warn, "processors"));
-    // Processors of another kind have no AVX2 to lack.
+    assert_eq!(only_problem(&facts, "AVX2"), (Status::Warn, "processors"));
+    // AVX2 does not apply to other architectures.
     facts.system.architecture = "aarch64".to_owned();
-    assert_eq!(faults(&facts), []);
+    assert_eq!(problems(&facts), []);
     let mut facts = plain();
     facts.limits.open_files = Some(1_024);
     assert_eq!(
-        only_fault(&facts, "ulimit -Hn"),
+        only_problem(&facts, "ulimit -Hn"),
         (Status::Warn, "open files")
     );
 }
 
 #[test]
-fn scripts_get_every_finding_and_one_word() {
+fn json_has_all_findings_and_an_overall_status() {
     let mut facts = plain();
     let all = as_json(&judge(&facts));
     assert_eq!(all["ok"], true);
@@ -364,5 +370,5 @@ fn scripts_get_every_finding_and_one_word() {
     let all = as_json(&judge(&facts));
     assert_eq!(all["ok"], false);
     let text = as_text(&judge(&facts));
-    assert!(text.contains("FAIL disk space: make room"), "{text}");
+    assert!(text.contains("FAIL disk space: free up space"), "{text}");
 }

@@ -1,4 +1,4 @@
-//! An evaluation for people, and for scripts.
+//! Formats an evaluation as text or JSON.
 
 use muster_inference::Card;
 use muster_inference::evaluate::{Evaluation, Mistake, OfClass};
@@ -7,7 +7,8 @@ use serde_json::{Value, json};
 use crate::render::output::plain;
 use crate::render::show::table;
 
-/// Of more classes people get so many of the most frequent confusions instead of a matrix.
+/// The largest confusion matrix shown. With more classes, this many of the most frequent confusions
+/// are listed instead.
 const MAX_MATRIX: usize = 20;
 
 fn percent(share: f64) -> String {
@@ -18,7 +19,7 @@ pub(super) fn text(card: &Card, found: &Evaluation, is_held_out: bool) -> String
     let which = format!(
         "{}{}",
         found.num_samples,
-        if is_held_out { " held-out" } else { "" }
+        if is_held_out { " validation" } else { "" }
     );
     let numbers = format!(
         "accuracy {}, loss {:.4}",
@@ -33,7 +34,7 @@ pub(super) fn text(card: &Card, found: &Evaluation, is_held_out: bool) -> String
     }
     let left_out = match found.num_left_out {
         0 => String::new(),
-        number => format!("; left out for a missing value: {number}"),
+        number => format!("; skipped because of missing values: {number}"),
     };
     let names: Vec<String> = card.classes.iter().map(|name| plain(name)).collect();
     let class = |(name, one): (&String, OfClass)| {
@@ -67,7 +68,7 @@ pub(super) fn text(card: &Card, found: &Evaluation, is_held_out: bool) -> String
     if !found.worst.is_empty() {
         let rows: Vec<_> = found.worst.iter().map(mistake).collect();
         parts.push(format!(
-            "most wrong:\n{}",
+            "worst errors:\n{}",
             table(&["ROW", "CLASS", "PREDICTED", "PROBABILITY", "LOSS"], &rows)
         ));
     }
@@ -92,7 +93,7 @@ fn confusion(names: &[String], found: &Evaluation) -> String {
             })
             .collect();
         return format!(
-            "most confused:\n{}",
+            "most frequent confusions:\n{}",
             table(&["CLASS", "PREDICTED", "ROWS"], &rows)
         );
     }
@@ -108,7 +109,7 @@ fn confusion(names: &[String], found: &Evaluation) -> String {
         .chain(names.iter().map(String::as_str))
         .collect();
     format!(
-        "confusion matrix, a row for each class and a column for each prediction:\n{}",
+        "confusion matrix (rows: true class, columns: prediction):\n{}",
         table(&head, &rows)
     )
 }

@@ -1,6 +1,6 @@
-//! The merged log of a job: its events, in the lines of `muster train`, and the output of its
-//! ranks, from two streams of a coordinator. Records that exist already are merged by time, new
-//! ones are printed as they come.
+//! Merges a job's two coordinator streams: its events, formatted as in `muster train`, and the
+//! output of its ranks. Existing records are merged by time. New records are printed as they
+//! arrive.
 
 use muster_client::{Client, Error, json};
 use muster_proto::v1;
@@ -10,7 +10,7 @@ use crate::failure::Failure;
 use crate::render::report::EventFormatter;
 use crate::render::show;
 
-/// New records that are buffered for printing; with more, the streams wait.
+/// The number of new records buffered for printing before the streams are blocked.
 const MAX_BUFFERED: usize = 256;
 
 enum Record {
@@ -23,14 +23,14 @@ struct MergedLog<'a> {
     client: &'a Client,
     job: &'a str,
     formatter: EventFormatter,
-    /// The sequence number of the first event that is not printed yet.
+    /// The sequence number of the next event to print.
     next_event: u64,
-    /// The same for the lines of ranks.
+    /// The sequence number of the next line of rank output to print.
     next_line: u64,
 }
 
-/// Prints all records of a job so far, and, where `follow` is set, those that come. `print` returns
-/// false when nobody reads any more.
+/// Prints all existing records of a job and, if `follow` is set, new ones. `print` returns false
+/// once the output is closed.
 pub(super) async fn print_log(
     client: &Client,
     job: &str,
@@ -66,7 +66,7 @@ impl MergedLog<'_> {
         }
     }
 
-    /// Prints the records that exist, by time; returns false when nobody reads any more.
+    /// Prints the existing records in time order. Returns false if the output is closed.
     async fn print_known(
         &mut self,
         print: &mut impl FnMut(String) -> bool,
@@ -96,8 +96,8 @@ impl MergedLog<'_> {
         }
     }
 
-    /// The records from now on. Each stream is read by a task of its own, since a read must not be
-    /// cancelled when the other stream has a record first.
+    /// Streams new records. Each stream has its own task, because a read must not be cancelled when
+    /// the other stream yields a record first.
     fn follow(&self) -> mpsc::Receiver<Result<Record, Error>> {
         let (sender, receiver) = mpsc::channel(MAX_BUFFERED);
         let mut events = self.client.events(self.job, self.next_event, true);
@@ -124,7 +124,7 @@ impl MergedLog<'_> {
         receiver
     }
 
-    /// Prints one record; returns false when nobody reads any more.
+    /// Prints one record. Returns false if the output is closed.
     fn print_record(&mut self, record: Record, print: &mut impl FnMut(String) -> bool) -> bool {
         let lines = match record {
             Record::Line(line) => {
@@ -141,8 +141,8 @@ impl MergedLog<'_> {
     }
 }
 
-/// The time of an event, in seconds since the epoch; 0 for one that only a later build knows, which
-/// prints nothing.
+/// Returns an event's time in seconds since the epoch, or 0 for an unknown event from a newer
+/// build, which is not printed.
 fn time_of(record: &v1::EventRecord) -> f64 {
     json::event(record).map_or(0.0, |event| event.time)
 }

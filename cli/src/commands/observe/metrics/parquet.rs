@@ -1,6 +1,6 @@
-//! A table as a Parquet file of the simplest kind, which every reader takes: one row group, columns without compression and
-//! without levels, where NaN is a number that is not there. The footer is written in Thrift's compact protocol
-//! (`parquet.thrift` of apache/parquet-format has its fields).
+//! A minimal Parquet writer that every reader supports: one row group of uncompressed columns
+//! without definition levels, with NaN for missing values. The footer uses Thrift's compact
+//! protocol. Its fields are defined in `parquet.thrift` in apache/parquet-format.
 
 use std::io::{self, Write};
 
@@ -12,7 +12,7 @@ const INT64: i64 = 2;
 const DOUBLE: i64 = 5;
 const BYTE_ARRAY: i64 = 6;
 
-/// The encoding of values one behind the other.
+/// The encoding that stores values back to back.
 const PLAIN: i64 = 0;
 
 /// A column that has been written.
@@ -78,7 +78,7 @@ pub(super) fn write(mut to: impl Write, jobs: &[Steps]) -> io::Result<()> {
     to.flush()
 }
 
-/// A struct of Thrift's compact protocol.
+/// A struct encoded in Thrift's compact protocol.
 #[derive(Default)]
 struct Struct {
     bytes: Vec<u8>,
@@ -98,7 +98,7 @@ fn zigzag(number: i64) -> u64 {
 }
 
 impl Struct {
-    /// The head of a field: how far it is from the one before, and its type.
+    /// Writes a field header: the delta from the previous field id, and the type.
     fn field(&mut self, id: u8, kind: u8) -> &mut Vec<u8> {
         self.bytes.push((id - self.last) << 4 | kind);
         self.last = id;
@@ -125,7 +125,7 @@ impl Struct {
         self
     }
 
-    /// A list of elements of one type, each encoded.
+    /// Writes a list of already encoded elements of one type.
     fn list(mut self, id: u8, kind: u8, elements: Vec<Vec<u8>>) -> Self {
         let bytes = self.field(id, 9);
         match u8::try_from(elements.len()) {
@@ -160,7 +160,7 @@ fn whole(number: usize) -> i64 {
     i64::try_from(number).unwrap_or(i64::MAX)
 }
 
-/// `PageHeader` with a `DataPageHeader`.
+/// Encodes a `PageHeader` with a `DataPageHeader`.
 fn page_header(num_rows: usize, num_bytes: usize) -> Vec<u8> {
     const RLE: i64 = 3;
     let page = Struct::default()
@@ -175,7 +175,7 @@ fn page_header(num_rows: usize, num_bytes: usize) -> Vec<u8> {
     header.inner(5, page).end()
 }
 
-/// `FileMetaData`.
+/// Encodes the `FileMetaData`.
 fn footer(columns: &[Column], num_rows: usize) -> Vec<u8> {
     const STRUCT: u8 = 12;
     let root = Struct::default()
@@ -187,7 +187,7 @@ fn footer(columns: &[Column], num_rows: usize) -> Vec<u8> {
             .i32(1, column.kind)
             .i32(3, 0)
             .text(4, &column.name);
-        // Bytes are a text in UTF-8.
+        // Mark byte arrays as UTF-8 strings.
         let is_text = column.kind == BYTE_ARRAY;
         if is_text {
             field.i32(6, 0).end()

@@ -1,5 +1,5 @@
-//! Event files of TensorBoard: records as TFRecord has them, each an `Event` of
-//! `tensorflow/core/util/event.proto`, of which scalars need a few fields.
+//! A writer for TensorBoard event files. Each TFRecord holds an `Event` from
+//! `tensorflow/core/util/event.proto`. Only the fields needed for scalars are defined.
 
 use std::fs::{self, File};
 use std::io::{self, BufWriter, Write};
@@ -15,7 +15,7 @@ struct Event {
     wall_time: f64,
     #[prost(int64, tag = "2")]
     step: i64,
-    /// Of the first event alone.
+    /// Set only in the first event.
     #[prost(string, optional, tag = "3")]
     file_version: Option<String>,
     #[prost(message, optional, tag = "5")]
@@ -36,10 +36,10 @@ struct Value {
     simple_value: f32,
 }
 
-/// Writes the file of a job into its folder, in the place of an older one.
+/// Writes a job's event file to `folder`, replacing any previous one.
 pub(super) fn write(folder: &Path, steps: &Steps) -> io::Result<()> {
     fs::create_dir_all(folder)?;
-    // TensorBoard takes files for what their names have in the middle.
+    // TensorBoard recognizes event files by the "tfevents" in their names.
     let file = File::create(folder.join("events.out.tfevents.0.muster"))?;
     let mut file = BufWriter::new(file);
     let first = Event {
@@ -69,7 +69,7 @@ pub(super) fn write(folder: &Path, steps: &Steps) -> io::Result<()> {
     file.flush()
 }
 
-/// A record: its length, the checksum of that, the event, the checksum of that.
+/// Writes one record: the length, its checksum, the event, and its checksum.
 fn write_record(to: &mut impl Write, event: &Event) -> io::Result<()> {
     let data = event.encode_to_vec();
     let length = (data.len() as u64).to_le_bytes();
@@ -79,7 +79,7 @@ fn write_record(to: &mut impl Write, event: &Event) -> io::Result<()> {
     to.write_all(&checksum(&data).to_le_bytes())
 }
 
-/// CRC-32C, turned and moved, so that the checksum of data which has checksums in it stays a good one.
+/// Computes TFRecord's masked CRC-32C, which stays robust for data that itself contains checksums.
 fn checksum(bytes: &[u8]) -> u32 {
     crc32c::crc32c(bytes)
         .rotate_right(15)
@@ -91,14 +91,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_record_is_what_tensorboard_writes_itself() {
+    fn record_matches_tensorboard_output() {
         let event = Event {
             file_version: Some("brain.Event:2".to_owned()),
             ..Event::default()
         };
         let mut record = Vec::new();
         write_record(&mut record, &event).unwrap();
-        // By `RecordWriter` of the package tensorboard.
+        // Generated with `RecordWriter` from the tensorboard package.
         let head = [15, 0, 0, 0, 0, 0, 0, 0, 109, 83, 43, 9];
         let written = [&head[..], b"\x1a\x0dbrain.Event:2", &[252, 152, 81, 41]].concat();
         assert_eq!(record, written);

@@ -1,4 +1,4 @@
-//! The text of a first job file: each choice with its reason.
+//! Generates the text of a starter job file, with a comment that explains each choice.
 
 use std::path::Path;
 
@@ -10,16 +10,16 @@ use muster_job::image_shape;
 use crate::failure::Failure;
 use crate::render::output::plain;
 
-/// What is the same for all data: the defaults, written out.
-const COURSE: &str = r#"# This share of the samples is not learnt from, and says how good the model is.
+/// The settings that do not depend on the data: the defaults, written out.
+const TRAINING_DEFAULTS: &str = r#"# The fraction of the samples reserved for validation.
 holdout = 0.2
 
 [train]
-# Samples in a step, and the slices of it that ranks share: so many ranks at most.
+# Each step's batch is split into logical shards. Their number is the maximum number of ranks.
 global_batch_size = 32
 logical_shards = 4
-# The held-out samples are evaluated once an epoch, and the best parameters are kept.
-# Training ends when `patience` evaluations in a row were no better.
+# Validation runs once per epoch, and the best parameters are kept.
+# Early stopping: training ends after `patience` evaluations in a row without improvement.
 epochs = 200
 best = "loss"
 patience = 10
@@ -29,39 +29,39 @@ kind = "adamw"
 learning_rate = 0.001
 "#;
 
-/// What the command line says.
-pub(super) struct Wanted<'a> {
+/// The options from the command line.
+pub(super) struct DraftOptions<'a> {
     pub(super) name: &'a str,
     pub(super) data: &'a Path,
-    /// The same file, as seen from the job's.
+    /// The same path as it is written in the job file.
     pub(super) source: &'a str,
     pub(super) label: Option<&'a str>,
     pub(super) family: Option<&'a str>,
 }
 
-/// A string of TOML.
+/// Quotes a TOML string.
 fn quoted(text: &str) -> String {
     serde_json::Value::from(text)
         .to_string()
         .replace('\x7f', "\\u007f")
 }
 
-fn explained(reason: &str, lines: &str) -> String {
+fn with_comment(reason: &str, lines: &str) -> String {
     format!("# {}\n{lines}\n", plain(reason))
 }
 
-impl Wanted<'_> {
+impl DraftOptions<'_> {
     pub(super) fn of_tokens(&self, format: &'static Format) -> Result<String, Failure> {
         let found = look::find(self.data, &DataHints::of(format))?;
         let (family, context) = (
             self.family.unwrap_or("gpt"),
             (found.number / 64).clamp(1, 64),
         );
-        let model = explained(
-            "A language model that is small enough for a processor; it looks back for `context` tokens.",
+        let model = with_comment(
+            "A language model small enough for a CPU. It attends to the last `context` tokens.",
             &format!("family = {family:?}\nlayers = 2\nheads = 4\nwidth = 96\ncontext = {context}"),
         );
-        let data = explained(
+        let data = with_comment(
             &format!("{}: {}.", format.name, format.about),
             &format!(
                 "format = {:?}\nvocabulary = {}",
@@ -87,7 +87,7 @@ impl Wanted<'_> {
                 let concerns_label = error.concerns_label();
                 let mut failure = Failure::from(error);
                 if concerns_label {
-                    failure.text += " (here: --label COLUMN)";
+                    failure.text += " (with this command, use --label COLUMN)";
                 }
                 failure
             })
@@ -104,9 +104,10 @@ impl Wanted<'_> {
                     .map(|at| found.columns[*at].name.clone())
                     .collect::<Vec<_>>()
             });
-            data += &explained(
+            data += &with_comment(
                 &format!(
-                    "Left out, as names, codes or the label once more: {}.",
+                    "Excluded because they look like names, identifiers or copies of the \
+                     label: {}.",
                     listed(&unfit)
                 ),
                 &format!(
@@ -125,26 +126,27 @@ impl Wanted<'_> {
             .filter(|[.., side]| *side >= 8)
             .zip(found.brightest);
         data += &match image {
-            Some((shape, brightest)) => explained(
+            Some((shape, brightest)) => with_comment(
                 &format!(
-                    "Rows look like pictures, with pixels from 0 to {brightest}: [channels, height, width]."
+                    "Rows look like images with pixel values from 0 to {brightest}. The \
+                     shape is [channels, height, width]."
                 ),
                 &format!("shape = {shape:?}\nscale = {brightest}"),
             ),
-            None => explained(
-                "Each feature gets mean 0 and deviation 1, so that none drowns the others.",
+            None => with_comment(
+                "Scale each feature to mean 0 and standard deviation 1, so that none dominates.",
                 "standardize = true",
             ),
         };
         data += &missing(&found, image.is_some());
         let model = match (self.family, image) {
             (Some(family), _) => format!("family = {family:?}\n"),
-            (None, Some(_)) => explained(
-                "Convolutions, for pictures.",
+            (None, Some(_)) => with_comment(
+                "A convolutional network for images.",
                 "family = \"cnn\"\nchannels = [16, 32]\nhidden = 64",
             ),
-            (None, None) => explained(
-                "Linear layers of these widths, for rows of features.",
+            (None, None) => with_comment(
+                "A multilayer perceptron for tabular data, with these hidden layer widths.",
                 "family = \"mlp\"\nhidden = [64]",
             ),
         };
@@ -152,22 +154,22 @@ impl Wanted<'_> {
     }
 
     fn file(&self, found: &Found, model: &str, data: &str) -> String {
-        let top = explained(
+        let top = with_comment(
             "`muster job-reference` explains every key.",
             &format!("name = {:?}", self.name),
         );
-        let source = explained(
+        let source = with_comment(
             &format!("{}.", found.summary),
             &format!("source = {}", quoted(self.source)),
         );
-        format!("{top}\n[model]\n{model}\n[data]\n{source}{data}{COURSE}")
+        format!("{top}\n[model]\n{model}\n[data]\n{source}{data}{TRAINING_DEFAULTS}")
     }
 }
 
 fn label_of(found: &Found) -> String {
     let label = crate::commands::train::data::label_of(found).map(|label| {
-        explained(
-            "The column with the classes, which is predicted.",
+        with_comment(
+            "The label column, which the model learns to predict.",
             &format!("label = {label}"),
         )
     });
@@ -175,26 +177,26 @@ fn label_of(found: &Found) -> String {
 }
 
 fn missing(found: &Found, is_image: bool) -> String {
-    let lacking = || {
+    let incomplete = || {
         found
             .columns
             .iter()
             .filter(|column| column.missing > 0 && column.role != Role::Unused)
     };
-    let names: Vec<String> = lacking().map(|column| column.name.clone()).collect();
-    if lacking().any(|column| column.role == Role::Label) {
-        return explained(
-            "Some rows have no class: rows that lack anything are left out.",
+    let names: Vec<String> = incomplete().map(|column| column.name.clone()).collect();
+    if incomplete().any(|column| column.role == Role::Label) {
+        return with_comment(
+            "Some rows have no label, so rows with any missing value are dropped.",
             "missing = \"drop\"",
         );
     }
     let reason = match &names[..] {
         [] if is_image => return String::new(),
-        [] => "No value is missing; where one is in new rows".to_owned(),
-        names => format!("Where a value is missing, as in {}", listed(names)),
+        [] => "No values are missing. If new rows have missing values".to_owned(),
+        names => format!("If values are missing, as in {}", listed(names)),
     };
-    explained(
-        &format!("{reason}, the mean takes its place."),
+    with_comment(
+        &format!("{reason}, they are replaced by the column mean."),
         "missing = \"mean\"",
     )
 }

@@ -1,11 +1,11 @@
-//! Judges a machine's GPUs, their driver, and the libraries that they need.
+//! Evaluates a machine's GPUs, their driver and the required libraries.
 
 use muster_worker::devices::{Gpu, Inventory, Libdevice, Library};
 
 use super::super::facts::Gpus;
 use super::super::finding::{Finding, fail, ok, size, warn};
 
-/// The oldest CUDA that a driver must serve for a build of ours: the bindings are made for it.
+/// The minimum CUDA version that the driver must support. The bindings target this version.
 const OLDEST_CUDA: (u32, u32) = (13, 0);
 
 pub(super) fn gpus(gpus: &Gpus) -> Vec<Finding> {
@@ -34,25 +34,26 @@ pub(super) fn gpus(gpus: &Gpus) -> Vec<Finding> {
     findings
 }
 
-/// The finding where no GPU may be used. That is a fault only where the machine has one, or the
-/// build is for GPUs.
+/// Returns the finding for a machine without a usable GPU. This is a problem only if the machine
+/// has a GPU or the build supports CUDA.
 fn none(why: &str, has_cuda: bool, inventory: &Inventory) -> Finding {
     let there_are_some = !inventory.all.is_empty();
     if there_are_some && inventory.visible.is_empty() {
-        let advice = "unset or correct the variable, where this machine's GPUs are to be used";
+        let advice = "unset or correct the variable to use this machine's GPUs";
         return warn("GPUs", why, advice);
     }
     if there_are_some {
         let advice = if has_cuda {
-            "see that the driver and its libraries are of one version; a reboot settles most of it"
+            "check that the driver and its libraries have the same version; a reboot \
+             usually fixes this"
         } else {
-            "use a build with CUDA where jobs are to run on it"
+            "use a build with CUDA to run jobs on GPUs"
         };
         return warn("GPUs", why, advice);
     }
     if has_cuda {
-        let advice = "install NVIDIA's driver, or give the container its devices (--gpus all); jobs for \
-                      processors run without";
+        let advice = "install NVIDIA's driver, or pass the devices to the container (--gpus all); CPU \
+             jobs do not need it";
         return warn("GPUs", why, advice);
     }
     ok("GPUs", format!("none: {why}"))
@@ -62,7 +63,7 @@ fn driver(inventory: &Inventory, has_cuda: bool) -> Option<Finding> {
     let driver = inventory.driver.as_ref()?;
     let (major, minor) = driver.cuda;
     let version = match driver.version.as_str() {
-        "" => "of unknown version",
+        "" => "unknown version",
         version => version,
     };
     let found = format!("{version}, for CUDA up to {major}.{minor}");
@@ -71,7 +72,7 @@ fn driver(inventory: &Inventory, has_cuda: bool) -> Option<Finding> {
         fail(
             "driver",
             found,
-            format!("this build needs CUDA {major}.{minor}: install driver 580 or a newer one"),
+            format!("this build needs CUDA {major}.{minor}: install driver 580 or later"),
         )
     } else {
         ok("driver", found)
@@ -104,22 +105,25 @@ fn one(index: usize, gpu: &Gpu, inventory: &Inventory) -> Vec<Finding> {
     if gpu.is_divided {
         findings.push(warn(
             "MIG",
-            format!("cuda:{index} is divided into {} instances", gpu.parts.len()),
-            "a process sees one instance: run a worker for each, with CUDA_VISIBLE_DEVICES=MIG-..., or \
-             undivide it with nvidia-smi -mig 0",
+            format!(
+                "cuda:{index} is partitioned into {} instances",
+                gpu.parts.len()
+            ),
+            "a process sees only one instance: run one worker per instance with \
+             CUDA_VISIBLE_DEVICES=MIG-..., or disable MIG with nvidia-smi -mig 0",
         ));
     }
     if gpu.is_persistent == Some(false) {
         findings.push(warn(
             "persistence",
-            format!("the driver forgets cuda:{index} while nobody uses it"),
+            format!("persistence mode is off for cuda:{index}"),
             "ranks start seconds faster with nvidia-persistenced, or nvidia-smi -pm 1",
         ));
     }
     findings
 }
 
-/// The finding for a library that a build with CUDA needs.
+/// Returns the finding for a library that a CUDA build needs.
 fn library(library: &Library) -> Finding {
     let name = library.name;
     if let Some(file) = &library.loaded {
@@ -143,14 +147,14 @@ fn library(library: &Library) -> Finding {
             let link = if called == format!("{name}.so") {
                 String::new()
             } else {
-                format!(", and make a link {name}.so to {called} there")
+                format!(", and create a symlink {name}.so to {called} there")
             };
-            format!("add its folder to LD_LIBRARY_PATH: {folder}{link}")
+            format!("add its directory to LD_LIBRARY_PATH: {folder}{link}")
         }
         None => format!("install it: {package}"),
     };
     let found = match &library.elsewhere {
-        Some(file) => format!("not found by the loader; {} is there", file.display()),
+        Some(file) => format!("not found by the loader, but {} exists", file.display()),
         None => "not found".to_owned(),
     };
     match name {
@@ -158,7 +162,7 @@ fn library(library: &Library) -> Finding {
         "libnccl" => warn(
             name,
             found,
-            format!("several GPUs reduce through the host without it: {advice}"),
+            format!("without it, multi-GPU all-reduce goes through host memory: {advice}"),
         ),
         _ => warn(name, found, advice),
     }
@@ -171,27 +175,25 @@ fn libdevice(device_code: &Libdevice) -> Finding {
     }
     let found = match &device_code.cuda_path {
         Some(path) => format!("not in CUDA_PATH={}", path.display()),
-        None => "no CUDA toolkit is found".to_owned(),
+        None => "no CUDA toolkit found".to_owned(),
     };
     let advice = match &device_code.elsewhere {
         // .../nvvm/libdevice/libdevice.10.bc
         Some(file) => {
             let root = file.ancestors().nth(3).unwrap_or(file);
             format!(
-                "kernels with maths functions need it: export CUDA_PATH={}",
+                "kernels with math functions need it: export CUDA_PATH={}",
                 root.display()
             )
         }
-        None => {
-            "kernels with maths functions need it: install the CUDA toolkit or the Python package \
-                 nvidia-nvvm, and set CUDA_PATH to the folder that holds nvvm"
-                .to_owned()
-        }
+        None => "kernels with math functions need it: install the CUDA toolkit or the Python \
+             package nvidia-nvvm, and set CUDA_PATH to the directory that contains nvvm"
+            .to_owned(),
     };
     warn(CHECK, found, advice)
 }
 
-/// The finding for the libraries that a build without CUDA does not need.
+/// Returns the finding for the CUDA libraries in a build that does not need them.
 fn unneeded(libraries: &[Library]) -> Finding {
     let there: Vec<&str> = libraries
         .iter()
@@ -204,6 +206,6 @@ fn unneeded(libraries: &[Library]) -> Finding {
     };
     ok(
         "CUDA",
-        format!("this build is without it, and needs none of its libraries{there}"),
+        format!("not supported by this build, so its libraries are not needed{there}"),
     )
 }

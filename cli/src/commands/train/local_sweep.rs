@@ -1,5 +1,6 @@
-//! The jobs of a sweep on this machine, side by side. Each is a `muster train` with a state of its own, and the sweep has
-//! none: started again, it starts them all, and those that are done say so.
+//! Runs the jobs of a hyperparameter sweep in parallel on this machine. Each job is a child
+//! `muster train` with its own state. The sweep itself is stateless: a rerun starts every job
+//! again, and finished jobs exit immediately.
 
 use std::num::NonZero;
 use std::process::ExitCode;
@@ -18,27 +19,28 @@ use crate::local::memory_limit::limit_by_memory;
 use crate::local::signals::{Signals, StopRequest};
 use crate::places::Settings;
 use crate::render::output::{eprint_line, plain};
-use crate::render::run_table::{Listed, differing};
+use crate::render::run_table::{RunSummary, differing};
 
 impl Train {
-    pub(super) async fn run_several(&self, num_processors: u32) -> Outcome {
+    pub(super) async fn run_sweep(&self, num_cores: u32) -> Outcome {
         let folder = self.here.runs(true)?;
         let (base, jobs) = variants(&self.job, &folder)?;
         jobs.iter()
             .try_for_each(|job| self.check_earlier_run(job))?;
-        // Else an unnamed job of another file in the same folder would get the same names.
+        // Claim the base name, or an unnamed job from another file in this directory would get the
+        // same run names.
         std::fs::create_dir_all(folder.join(&base))?;
         jobs[0].prepared.claim_state_folder(&folder.join(&base));
         let at_once = jobs
             .iter()
-            .map(|job| self.num_at_once(job, num_processors))
+            .map(|job| self.num_at_once(job, num_cores))
             .fold(jobs.len(), usize::min);
         eprint_line(&format!("{} runs, {at_once} at a time", jobs.len()));
         let (mut signals, stop) = (Signals::new()?, CancellationToken::new());
         let mut ends = vec![
-            Listed {
+            RunSummary {
                 state: "waiting".to_owned(),
-                ..Listed::default()
+                ..RunSummary::default()
             };
             jobs.len()
         ];
@@ -48,10 +50,7 @@ impl Train {
                 && !stop.is_cancelled()
                 && let Some((number, job)) = waiting.next()
             {
-                let (run, stop) = (
-                    self.start(job, num_processors / at_once as u32)?,
-                    stop.clone(),
-                );
+                let (run, stop) = (self.start(job, num_cores / at_once as u32)?, stop.clone());
                 running.spawn(async move { (number, run.end(stop.cancelled()).await) });
             }
             tokio::select! {
@@ -66,7 +65,8 @@ impl Train {
                     if request == StopRequest::Immediate {
                         return Ok(ExitCode::from(INTERRUPTED));
                     }
-                    eprint_line("ending the runs behind a checkpoint; Ctrl-C again ends at once");
+                    eprint_line("saving checkpoints and stopping the runs; press Ctrl-C again to stop \
+                         immediately");
                     stop.cancel();
                 }
             }
@@ -74,7 +74,8 @@ impl Train {
         self.conclude(&jobs, ends)
     }
 
-    /// Refuses a job whose name has a run with other settings, but for a later end: it would be ranked as what it is not.
+    /// Rejects a job if an earlier run with its name used different settings, because its results
+    /// would be ranked under the wrong settings. Extending the training duration is allowed.
     fn check_earlier_run(&self, job: &Variant) -> Result<(), Failure> {
         let spec = &job.prepared.job.spec;
         let old = self
@@ -102,36 +103,37 @@ impl Train {
             .find(|key| !is_later(key))
         {
             Some(key) => Err(Failure::bad_input(format!(
-                "the run {} was made with another {key}; start over with --fresh, \
-                     or keep it and name these runs with --set name=...",
+                "the existing run {} used a different {key}; start over with --fresh, or \
+                 keep it and rename these runs with --set name=...",
                 spec.name
             ))),
             None => Ok(()),
         }
     }
 
-    /// The ranks of a job on processors. One on GPUs takes what it would alone.
+    /// Returns the number of ranks of a CPU job, or `None` for a GPU job, which gets its usual
+    /// allocation.
     fn num_ranks(&self, job: &Variant) -> Option<u32> {
         let workers = &job.prepared.job.spec.workers;
         (workers.device == DeviceSpec::Cpu).then(|| self.workers.unwrap_or(workers.min))
     }
 
-    /// For how many such jobs this machine has processors and memory.
-    fn num_at_once(&self, job: &Variant, num_processors: u32) -> usize {
+    /// Returns the number of such jobs that fit in this machine's cores and memory.
+    fn num_at_once(&self, job: &Variant, num_cores: u32) -> usize {
         let spec = &job.prepared.job.spec;
-        let wanted = num_processors as usize / self.threads.map_or(1, NonZero::get);
+        let wanted = num_cores as usize / self.threads.map_or(1, NonZero::get);
         let (processes, _) = limit_by_memory(spec, wanted as u32, &Memory::of_this_process());
         self.num_ranks(job).map_or(1, |ranks| {
             (processes / ranks.saturating_add(spec.workers.spares)).max(1) as usize
         })
     }
 
-    fn start(&self, job: &Variant, num_processors: u32) -> Result<ChildRun, Failure> {
+    fn start(&self, job: &Variant, num_cores: u32) -> Result<ChildRun, Failure> {
         let ranks = self.num_ranks(job);
         let threads = self
             .threads
             .map(NonZero::get)
-            .or(ranks.map(|ranks| (num_processors / ranks).max(1) as usize));
+            .or(ranks.map(|ranks| (num_cores / ranks).max(1) as usize));
         let mut command = ChildRun::command("train")?;
         command.args(job.set.iter().map(|setting| format!("--set={setting}")));
         command.args(
@@ -146,13 +148,13 @@ impl Train {
         );
         command.arg(format!("--ranks-per-gpu={}", self.ranks_per_gpu));
         command.args(self.job.fresh.then_some("--fresh"));
-        self.here.pass_on(&mut command);
+        self.here.forward_to(&mut command);
         command.arg("--").arg(&self.job.file);
         ChildRun::start(command)
     }
 
-    /// Prints the runs, the best one first.
-    fn conclude(&self, jobs: &[Variant], mut ends: Vec<Listed>) -> Outcome {
+    /// Prints the runs, best first, and returns the sweep's outcome.
+    fn conclude(&self, jobs: &[Variant], mut ends: Vec<RunSummary>) -> Outcome {
         for (end, job) in ends.iter_mut().zip(jobs) {
             (end.job, end.place) = (job.prepared.job.spec.name.to_string(), "local");
             end.settings = job.values.iter().cloned().collect();
@@ -167,9 +169,9 @@ impl Train {
             .any(|end| matches!(end.state.as_str(), "waiting" | "interrupted"))
         {
             eprint_line(if self.job.fresh {
-                "the same command without --fresh goes on from here"
+                "run the same command without --fresh to resume"
             } else {
-                "the same command goes on from here"
+                "run the same command to resume"
             });
             return Ok(ExitCode::from(INTERRUPTED));
         }

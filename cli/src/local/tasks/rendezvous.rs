@@ -1,5 +1,6 @@
-//! How the tasks of a step find each other. The first one listens; each other one connects and names the step, which is
-//! said back at once. Later it is told in one line what is wanted of it, and in another one how the run ended.
+//! The rendezvous of the tasks of a run. The first task listens. Each other task connects and sends
+//! the step name, which is echoed back. The first task later sends one line with the worker
+//! settings and one with the run's exit code.
 
 use std::io;
 use std::net::IpAddr;
@@ -15,43 +16,43 @@ use tokio::time::{sleep, timeout};
 use super::task::Task;
 use crate::failure::{Failure, Outcome, code_of};
 
-/// How long tasks wait for each other: Slurm starts them together, but a machine may be slow.
-const MEET: Duration = Duration::from_secs(120);
+/// The rendezvous timeout. Slurm starts all tasks together, but a machine may be slow.
+const RENDEZVOUS_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// How long one address may take to answer, and the wait before all are tried again.
-const ANSWER: Duration = Duration::from_secs(3);
-const PAUSE: Duration = Duration::from_millis(100);
+/// The timeout for one address, and the delay before all addresses are retried.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// How long the others may take to end their workers.
-const LEAVE: Duration = Duration::from_secs(30);
+/// The time limit for the other tasks to stop their workers.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// What the first task wants of the others.
+/// The worker settings that the first task sends to the others.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Wanted {
-    /// Where the coordinators are.
+pub(crate) struct WorkerSettings {
+    /// The coordinator addresses.
     pub(crate) join: Vec<String>,
-    /// How many ranks each machine holds on its processors.
+    /// The number of CPU ranks per machine.
     pub(crate) slots: u32,
-    /// How many threads each computes with.
+    /// The number of compute threads per rank.
     pub(crate) threads: usize,
-    /// Which GPUs are lent, as `muster worker --gpus` takes it.
+    /// The GPUs to offer, in the format of `muster worker --gpus`.
     pub(crate) gpus: String,
 }
 
-/// The first task's side.
+/// The first task's side of the rendezvous.
 #[derive(Debug)]
-pub(crate) struct Meeting {
+pub(crate) struct Rendezvous {
     pub(crate) num_tasks: u32,
-    /// The address by which the others reach this machine, once one of them has come.
+    /// The address at which the other tasks reach this machine, known once one has connected.
     host: watch::Receiver<Option<IpAddr>>,
-    wanted: watch::Sender<Option<Wanted>>,
+    wanted: watch::Sender<Option<WorkerSettings>>,
     code: watch::Sender<Option<u8>>,
-    /// Whether all others have come, and whether they have gone.
-    are_here: watch::Receiver<bool>,
-    are_gone: watch::Receiver<bool>,
+    /// Whether all other tasks have connected, and whether all have disconnected.
+    all_connected: watch::Receiver<bool>,
+    all_disconnected: watch::Receiver<bool>,
 }
 
-/// The first line of another task.
+/// Returns the handshake line.
 fn greeting(task: &Task) -> String {
     format!("muster {}", task.step)
 }
@@ -65,40 +66,42 @@ async fn listen(task: &Task) -> Result<TcpListener, Failure> {
         }
     }
     Err(Failure::failed(format!(
-        "no port for the other tasks of step {}: {last}; tried {:?}",
+        "cannot listen for the other tasks of step {}: {last}; tried ports {:?}",
         task.step, task.ports
     )))
 }
 
-/// Another task that has named this step.
+/// Returns the connection if the peer sends this step's handshake line.
 async fn greeted(stream: TcpStream, greeting: &str) -> Option<BufReader<TcpStream>> {
     let mut stream = BufReader::new(stream);
     let mut line = String::new();
-    // Anybody may connect, and say anything.
+    // The peer is not authenticated yet, so limit the line length.
     let read = (&mut stream).take(200).read_line(&mut line).await;
     (read.is_ok() && line.trim_end() == greeting).then_some(stream)
 }
 
-impl Meeting {
+impl Rendezvous {
     /// Listens for the other tasks.
     pub(super) async fn open(task: &Task) -> Result<Self, Failure> {
         let listener = listen(task).await?;
         let (wanted, to_others) = watch::channel(None);
         let (code, end) = watch::channel(None);
         let (found, host) = watch::channel(None);
-        let (here, are_here) = watch::channel(false);
-        let (gone, are_gone) = watch::channel(false);
+        let (here, all_connected) = watch::channel(false);
+        let (gone, all_disconnected) = watch::channel(false);
         let (greeting, num_others) = (greeting(task), task.num_tasks as usize - 1);
         tokio::spawn(async move {
             let mut others = JoinSet::new();
             while others.len() < num_others {
                 let Ok((stream, _)) = listener.accept().await else {
-                    // Mostly too many open files; the system does not tell when one is closed.
-                    sleep(PAUSE).await;
+                    // This usually means too many open files. There is no notification when one is
+                    // closed, so poll.
+                    sleep(RETRY_DELAY).await;
                     continue;
                 };
                 let host = stream.local_addr().ok().map(|address| address.ip());
-                if let Ok(Some(stream)) = timeout(ANSWER, greeted(stream, &greeting)).await {
+                if let Ok(Some(stream)) = timeout(CONNECT_TIMEOUT, greeted(stream, &greeting)).await
+                {
                     found.send_replace(host);
                     let greeting = greeting.clone();
                     others.spawn(serve(stream, greeting, to_others.clone(), end.clone()));
@@ -113,65 +116,70 @@ impl Meeting {
             host,
             wanted,
             code,
-            are_here,
-            are_gone,
+            all_connected,
+            all_disconnected,
         })
     }
 
-    /// The address by which the others reach this machine.
+    /// Returns the address at which the other tasks reach this machine.
     pub(crate) async fn host(&self) -> Result<IpAddr, Failure> {
         let mut host = self.host.clone();
-        let found = timeout(MEET, host.wait_for(Option::is_some)).await;
+        let found = timeout(RENDEZVOUS_TIMEOUT, host.wait_for(Option::is_some)).await;
         let found = found.ok().and_then(|found| *found.ok()?);
         found.ok_or_else(|| {
-            let seconds = MEET.as_secs();
+            let seconds = RENDEZVOUS_TIMEOUT.as_secs();
             Failure::failed(format!(
-                "no other machine came within {seconds} s; under srun, is every task the same command?"
+                "no other machine connected within {seconds} s; under srun, check that \
+                 every task runs the same command"
             ))
         })
     }
 
-    /// Waits until all others have come.
-    pub(super) fn all_are_here(&self) -> impl Future<Output = ()> + use<> {
-        let mut are_here = self.are_here.clone();
+    /// Waits until all other tasks have connected.
+    pub(super) fn wait_for_all(&self) -> impl Future<Output = ()> + use<> {
+        let mut all_connected = self.all_connected.clone();
         async move {
-            let _ = are_here.wait_for(|here| *here).await;
+            let _ = all_connected.wait_for(|here| *here).await;
         }
     }
 
-    /// How many of so many processes one task has.
+    /// Returns one task's share of `number` processes.
     pub(crate) fn share(&self, number: u32) -> u32 {
         number.div_ceil(self.num_tasks)
     }
 
-    /// Says what the others are to lend.
-    pub(crate) fn ask(&self, wanted: Wanted) {
+    /// Sends the worker settings to the other tasks.
+    pub(crate) fn ask(&self, wanted: WorkerSettings) {
         self.wanted.send_replace(Some(wanted));
     }
 
-    /// Has the other tasks end as this run does, and waits until their workers are gone. Once they were told, it does
-    /// nothing more.
+    /// Sends the run's exit code to the other tasks and waits until their workers have exited.
+    /// Later calls do nothing.
     pub(crate) async fn end(&self, outcome: &Outcome) {
-        let is_news = self.code.send_if_modified(|told| {
-            let is_first = told.is_none();
-            told.get_or_insert_with(|| code_of(outcome));
+        let is_first_call = self.code.send_if_modified(|sent| {
+            let is_first = sent.is_none();
+            sent.get_or_insert_with(|| code_of(outcome));
             is_first
         });
-        if is_news {
-            // One whose machine is gone does not answer.
-            let _ = timeout(LEAVE, self.are_gone.clone().wait_for(|gone| *gone)).await;
+        if is_first_call {
+            // A task whose machine has failed never disconnects.
+            let _ = timeout(
+                SHUTDOWN_TIMEOUT,
+                self.all_disconnected.clone().wait_for(|gone| *gone),
+            )
+            .await;
         }
     }
 }
 
-/// Tells another task what is wanted and how the run ended, and waits until it is gone.
+/// Sends the worker settings and the exit code to one task, then waits for it to disconnect.
 async fn serve(
     mut stream: BufReader<TcpStream>,
     greeting: String,
-    mut wanted: watch::Receiver<Option<Wanted>>,
+    mut wanted: watch::Receiver<Option<WorkerSettings>>,
     mut code: watch::Receiver<Option<u8>>,
 ) {
-    // Whatever else goes wrong here, the other task is gone, and missed as a worker.
+    // Write errors mean that the task has exited, which is handled as a worker failure.
     let _ = stream.write_all(format!("{greeting}\n").as_bytes()).await;
     let wanted = tokio::select! {
         biased;
@@ -188,35 +196,35 @@ async fn serve(
         .await
         .ok()
         .and_then(|code| *code);
-    let told = stream
+    let sent = stream
         .write_all(format!("{}\n", code.unwrap_or(1)).as_bytes())
         .await;
-    if told.is_ok() {
+    if sent.is_ok() {
         let _ = stream.read(&mut [0]).await;
     }
 }
 
-/// The connection of another task to the first one.
+/// Another task's connection to the first task.
 pub(super) struct First(BufReader<TcpStream>);
 
-/// What the first task says once it knows its job.
-pub(super) enum Heard {
-    Wanted(Wanted),
-    /// The run ended before it wanted anything, with this exit code.
+/// The first task's message after it has prepared its job.
+pub(super) enum FirstMessage {
+    WorkerSettings(WorkerSettings),
+    /// The run exited with this code before it needed workers.
     End(u8),
 }
 
-/// The address of a host, of the kind on which the first task listens.
+/// Resolves a host to an IPv4 address, because the first task listens only on IPv4.
 async fn address_of(host: &str) -> Option<IpAddr> {
     let found = tokio::net::lookup_host((host, 0)).await.ok()?;
     found.map(|address| address.ip()).find(IpAddr::is_ipv4)
 }
 
-/// The first task, if it is at this address.
+/// Connects to the first task if it listens on this address.
 async fn greet(address: (IpAddr, u16), greeting: &str) -> Option<First> {
     let mut stream = BufReader::new(TcpStream::connect(address).await.ok()?);
-    let said = stream.write_all(format!("{greeting}\n").as_bytes()).await;
-    let answer = line(&mut stream).await.ok().filter(|_| said.is_ok())?;
+    let sent = stream.write_all(format!("{greeting}\n").as_bytes()).await;
+    let answer = line(&mut stream).await.ok().filter(|_| sent.is_ok())?;
     (answer.trim_end() == greeting).then_some(First(stream))
 }
 
@@ -226,24 +234,26 @@ pub(super) async fn find(task: &Task) -> Result<First, Failure> {
     let search = async {
         loop {
             for host in &task.hosts {
-                let Ok(Some(ip)) = timeout(ANSWER, address_of(host)).await else {
+                let Ok(Some(ip)) = timeout(CONNECT_TIMEOUT, address_of(host)).await else {
                     continue;
                 };
                 for port in &task.ports {
-                    if let Ok(Some(first)) = timeout(ANSWER, greet((ip, *port), &greeting)).await {
+                    if let Ok(Some(first)) =
+                        timeout(CONNECT_TIMEOUT, greet((ip, *port), &greeting)).await
+                    {
                         return first;
                     }
                 }
             }
-            // Nothing tells when the first task begins to listen on its machine.
-            sleep(PAUSE).await;
+            // There is no notification when the first task starts listening, so poll.
+            sleep(RETRY_DELAY).await;
         }
     };
-    timeout(MEET, search).await.map_err(|_| {
+    timeout(RENDEZVOUS_TIMEOUT, search).await.map_err(|_| {
         Failure::failed(format!(
-            "the first task of step {} was not found within {} s, at {} and ports {:?}",
+            "cannot find the first task of step {} within {} s, at {} on ports {:?}",
             task.step,
-            MEET.as_secs(),
+            RENDEZVOUS_TIMEOUT.as_secs(),
             task.hosts.join(" or "),
             task.ports
         ))
@@ -259,22 +269,22 @@ async fn line(stream: &mut BufReader<TcpStream>) -> io::Result<String> {
 }
 
 fn gone() -> Failure {
-    Failure::failed("the first task is gone, and with it the run")
+    Failure::failed("lost the connection to the first task, so the run has stopped")
 }
 
 impl First {
-    /// Waits until the first task has read its job, however long that takes.
-    pub(super) async fn wanted(&mut self) -> Result<Heard, Failure> {
+    /// Waits, without a timeout, until the first task has prepared its job.
+    pub(super) async fn wanted(&mut self) -> Result<FirstMessage, Failure> {
         let line = line(&mut self.0).await.map_err(|_| gone())?;
         if let Ok(code) = line.trim_end().parse() {
-            return Ok(Heard::End(code));
+            return Ok(FirstMessage::End(code));
         }
         serde_json::from_str(&line)
-            .map(Heard::Wanted)
+            .map(FirstMessage::WorkerSettings)
             .map_err(|_| gone())
     }
 
-    /// Waits for the end of the run, and returns its exit code.
+    /// Waits for the run to finish and returns its exit code.
     pub(super) async fn end(&mut self) -> Result<u8, Failure> {
         let line = line(&mut self.0).await.ok();
         let code = line.and_then(|line| line.trim_end().parse().ok());
@@ -299,7 +309,7 @@ mod tests {
         }
     }
 
-    /// Ports that were free a moment ago.
+    /// Returns ports that were free a moment ago.
     async fn ports() -> Vec<u16> {
         let taken = [
             TcpListener::bind("127.0.0.1:0").await.unwrap(),
@@ -309,14 +319,14 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn tasks_meet_where_another_program_has_the_first_port() {
+    async fn rendezvous_succeeds_if_the_first_port_is_taken() {
         let ports = ports().await;
-        let stranger = TcpListener::bind(("0.0.0.0", ports[0])).await.unwrap();
-        let strangers = tokio::spawn(async move {
-            // Takes connections, and ends them.
-            while stranger.accept().await.is_ok() {}
+        let other_server = TcpListener::bind(("0.0.0.0", ports[0])).await.unwrap();
+        let other_task = tokio::spawn(async move {
+            // Accept connections and close them immediately.
+            while other_server.accept().await.is_ok() {}
         });
-        let wanted = Wanted {
+        let wanted = WorkerSettings {
             join: vec!["10.0.0.1:4600".to_owned()],
             slots: 2,
             threads: 4,
@@ -326,35 +336,37 @@ mod tests {
             let (task, wanted) = (task(number, &ports), wanted.clone());
             tokio::spawn(async move {
                 let mut first = find(&task).await.unwrap();
-                let heard = first.wanted().await.unwrap();
-                assert!(matches!(heard, Heard::Wanted(heard) if heard == wanted));
+                let message = first.wanted().await.unwrap();
+                assert!(
+                    matches!(message, FirstMessage::WorkerSettings(message) if message == wanted)
+                );
                 first.end().await.unwrap()
             })
         });
-        let meeting = Meeting::open(&task(0, &ports)).await.unwrap();
-        assert!(meeting.host().await.unwrap().is_loopback());
-        meeting.ask(wanted);
-        meeting.end(&Ok(ExitCode::from(130))).await;
-        assert!(*meeting.are_gone.borrow());
+        let rendezvous = Rendezvous::open(&task(0, &ports)).await.unwrap();
+        assert!(rendezvous.host().await.unwrap().is_loopback());
+        rendezvous.ask(wanted);
+        rendezvous.end(&Ok(ExitCode::from(130))).await;
+        assert!(*rendezvous.all_disconnected.borrow());
         for other in others {
             assert_eq!(other.await.unwrap(), 130);
         }
-        strangers.abort();
+        other_task.abort();
     }
 
     #[tokio::test]
-    async fn a_run_that_ends_before_it_begins_ends_all_tasks() {
+    async fn early_failure_stops_all_tasks() {
         let ports = ports().await;
-        let meeting = Meeting::open(&task(0, &ports)).await.unwrap();
+        let rendezvous = Rendezvous::open(&task(0, &ports)).await.unwrap();
         let others = [1, 2].map(|number| {
             let task = task(number, &ports);
             tokio::spawn(async move { find(&task).await.unwrap().wanted().await.unwrap() })
         });
-        meeting
+        rendezvous
             .end(&Err(Failure::bad_input("a misspelt key")))
             .await;
         for other in others {
-            assert!(matches!(other.await.unwrap(), Heard::End(2)));
+            assert!(matches!(other.await.unwrap(), FirstMessage::End(2)));
         }
     }
 }
