@@ -1,6 +1,7 @@
 //! The list of subcommands and their dispatch. The implementations are grouped by area.
 
 mod cluster;
+mod help;
 mod jobs;
 mod model;
 mod observe;
@@ -18,13 +19,17 @@ use crate::failure::Outcome;
 use crate::render::output;
 use crate::startup::block_on;
 
-/// Distributed training that never loses a step.
+/// Fault-tolerant, elastic distributed training
 ///
-/// `muster init DATA` writes a job, `muster train JOB.toml` trains it on this machine, and `muster predict JOB DATA`
-/// uses its model. For a cluster, start `muster coordinator` once,
-/// `muster worker --join ADDRESS` on every machine, and then `muster submit JOB.toml`.
+/// On one machine, `muster init DATA` generates a job file, `muster train JOB.toml` trains it, and
+/// `muster predict JOB DATA` uses the model. For a cluster, start `muster coordinator` once and
+/// `muster worker --join ADDRESS` on every machine, then run `muster submit JOB.toml`.
 #[derive(Debug, Parser)]
-#[command(version, max_term_width = 100)]
+#[command(
+    version,
+    max_term_width = 100,
+    help_template = help::template(&Command::augment_subcommands(clap::Command::new("muster")))
+)]
 pub(crate) struct Arguments {
     #[command(subcommand)]
     pub(crate) command: Command,
@@ -46,7 +51,7 @@ pub(crate) enum Command {
     Worker(daemons::Worker),
     #[command(hide = true)]
     Rank(daemons::Rank),
-    /// Keep the program of a rank; started by ranks
+    /// Supervise the program of a rank (started by ranks)
     #[command(hide = true)]
     Keep,
     Submit(submit::Submit),
@@ -65,6 +70,7 @@ pub(crate) enum Command {
     Job(job::Job),
     Ledger(ledger::Ledger),
     Chaos(chaos::Chaos),
+    #[command(visible_alias = "workers")]
     Nodes(nodes::Nodes),
     Top(top::Top),
     Data(data::Data),
@@ -72,15 +78,15 @@ pub(crate) enum Command {
     #[cfg(feature = "cuda")]
     #[command(hide = true)]
     NcclRank(doctor::nccl::NcclRank),
-    /// Print what a job file may say, with defaults
+    /// Print all job file keys with their defaults
     JobReference {
-        /// For a job that runs a program
+        /// Print the keys of a job that runs a program
         #[arg(long)]
         program: bool,
     },
-    /// Print a completion script for a shell
+    /// Print a shell completion script
     Completions {
-        /// For which shell.
+        /// The shell to generate completions for
         shell: clap_complete::Shell,
     },
 }
@@ -111,7 +117,7 @@ pub(crate) fn run(command: Command) -> Outcome {
         Command::Train(train) => return block_on(train.run()),
         Command::Run(run) => return block_on(run.run()),
         Command::Up(up) => return block_on(up.run()),
-        Command::Dashboard(page) => return block_on(page.run()),
+        Command::Dashboard(dashboard) => return block_on(dashboard.run()),
         Command::Coordinator(coordinator) => return block_on(coordinator.run()),
         Command::Worker(worker) => return block_on(worker.run()),
         Command::Submit(submit) => return block_on(submit.run()),

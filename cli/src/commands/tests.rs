@@ -121,3 +121,24 @@ fn internal_commands_are_hidden() {
         "{help}"
     );
 }
+
+#[test]
+fn workers_is_an_alias_of_nodes_and_not_of_worker() {
+    assert!(matches!(parse("workers --json"), Ok(Command::Nodes(_))));
+    assert!(matches!(parse("worker --join a:1"), Ok(Command::Worker(_))));
+}
+
+#[test]
+fn grouped_help_keeps_subcommand_help_and_typo_suggestions() {
+    let message = |words: &[&str]| Arguments::try_parse_from(words).unwrap_err().to_string();
+    let help = message(&["muster", "help", "scale"]);
+    assert!(
+        help.contains("Usage: muster scale") && !help.contains("Observe:"),
+        "{help}"
+    );
+    let typo = message(&["muster", "tarin"]);
+    assert!(
+        typo.contains("similar subcommand") && typo.contains("'train'"),
+        "{typo}"
+    );
+}
