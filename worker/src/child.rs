@@ -1,5 +1,5 @@
-//! The process of one rank: how it is started or taken over, what it prints, and how it ended. The
-//! process outlives the daemon that started it.
+//! The process of one rank: starts or adopts it, forwards its output and reports its exit. The
+//! process can outlive the daemon that started it.
 
 use std::io;
 use std::net::IpAddr;
@@ -26,47 +26,49 @@ use crate::shutdown::TO_LEAVE;
 use crate::tail::{Tail, open_log};
 use crate::task_event::{EventSender, LogSender, TaskEvent};
 
-/// How often a process's log and memory are looked at.
+/// The interval for polling a process's log and memory use.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The exit of a process that an earlier daemon started: only its parent learns its exit code.
-const EXIT_CODE_UNKNOWN: &str = "it ended, and the daemon that started it is no more";
-const ENDED_UNSEEN: &str = "it ended while its worker's daemon was away";
+/// The exit reason for a process that an earlier daemon started: only the parent gets the exit
+/// code.
+const EXIT_CODE_UNKNOWN: &str =
+    "it exited with an unknown status, because the daemon that started it is gone";
+const EXITED_WHILE_DOWN: &str = "it exited while its worker daemon was down";
 
-/// How the processes of ranks are started.
+/// The settings for launching rank processes.
 #[derive(Clone, Debug)]
 pub(crate) struct LaunchOptions {
     pub(crate) program: PathBuf,
-    /// The file that holds the address of the ranks' listener.
+    /// The file that contains the address of the rank listener.
     pub(crate) rank_listener: PathBuf,
-    /// The address at which others reach the ranks.
+    /// The address at which other machines reach the ranks.
     pub(crate) host: IpAddr,
     pub(crate) threads: usize,
-    /// Whether ranks inherit standard input, whose end has all processes of the tree end.
+    /// Whether ranks inherit standard input. Closing it terminates the whole process tree.
     pub(crate) inherits_stdin: bool,
-    /// How long a rank goes on without its worker.
+    /// The time that a rank keeps running without its worker.
     pub(crate) orphan_timeout: Duration,
-    /// The UUIDs of the GPUs that this worker sees, by index; empty where it lends none.
+    /// The UUIDs of the GPUs visible to this worker, by index; empty if it offers none.
     pub(crate) gpus: Vec<String>,
-    /// Whether several ranks may have one GPU.
+    /// Whether several ranks may share one GPU.
     pub(crate) shares_gpus: bool,
     pub(crate) logs: PathBuf,
     pub(crate) roster: Arc<Roster>,
-    /// The worker's folder, to which its incarnation is written.
+    /// The worker's state directory, where its incarnation is stored.
     pub(crate) state_folder: PathBuf,
     /// The libraries that the registered numerics class depends on.
     pub(crate) libraries: Libraries,
 }
 
-/// Supervises one process: starts or takes it over, reads its log, and reports its end to the hub.
+/// Supervises one process: starts or adopts it, reads its log and reports its exit to the hub.
 pub(crate) struct Supervisor {
-    /// The present world and rank of the process.
+    /// The current world and rank of the process.
     pub(crate) key: watch::Receiver<v1::RankKey>,
-    /// Cancelled when the process is to end as soon as no step is lost by it.
+    /// Cancelled to ask the process to exit as soon as it can without losing a step.
     pub(crate) leave: CancellationToken,
-    /// Cancelled when the process is to end at once.
+    /// Cancelled to kill the process immediately.
     pub(crate) kill: CancellationToken,
-    /// Where new lines of the log go; `None` while no coordinator takes them.
+    /// The destination for new log lines; `None` while no coordinator accepts them.
     pub(crate) log_sender: watch::Receiver<Option<LogSender>>,
     pub(crate) events: EventSender,
 }
@@ -87,7 +89,7 @@ impl RankProcess {
 
     fn kill(&mut self) {
         match self {
-            // An error means that the process has just ended.
+            // An error means that the process has just exited.
             RankProcess::Child(child) => drop(child.start_kill()),
             RankProcess::Adopted(handle) => handle.kill(),
         }
@@ -97,7 +99,7 @@ impl RankProcess {
         match self {
             RankProcess::Child(child) => {
                 let pid = child.id().and_then(|pid| Pid::from_raw(pid.cast_signed()));
-                // The process may have just ended; its id stays its own until it is waited for.
+                // The process may have just exited, but its pid is not reused until it is reaped.
                 let _ = pid.map(|pid| kill_process(pid, TO_LEAVE));
             }
             RankProcess::Adopted(handle) => handle.signal(TO_LEAVE),
@@ -116,8 +118,8 @@ impl RankProcess {
     }
 }
 
-/// Runs a process from its start to its end, and reports both to the hub, with the key that the
-/// process had when it was started.
+/// Starts a process and supervises it until it exits. Reports both events to the hub with the key
+/// that the process was started with.
 pub(crate) async fn run(
     supervisor: Supervisor,
     token: String,
@@ -134,7 +136,7 @@ pub(crate) async fn run(
             supervisor.supervise(RankProcess::Child(child), tail).await
         }
         Err(error) => Exit {
-            reason: format!("could not be started: {error}"),
+            reason: format!("failed to start: {error}"),
             ..Exit::default()
         },
     };
@@ -142,7 +144,7 @@ pub(crate) async fn run(
     exit
 }
 
-/// Tells a collector of the process that `run` runs, once it has ended.
+/// Awaits `run`, then sends a span for the process to the OpenTelemetry collector.
 pub(crate) async fn traced(
     run: impl Future<Output = Exit>,
     key: v1::RankKey,
@@ -165,8 +167,8 @@ pub(crate) async fn traced(
     });
 }
 
-/// Supervises a process of an earlier daemon to its end. Without a handle the process has ended
-/// already; `exited` is how, where that daemon saw it.
+/// Supervises an earlier daemon's process until it exits. Without a handle, the process has already
+/// exited; `exited` holds its exit status if the earlier daemon recorded it.
 pub(crate) async fn adopt(
     supervisor: Supervisor,
     launch: LaunchOptions,
@@ -175,11 +177,11 @@ pub(crate) async fn adopt(
 ) {
     let key = supervisor.key.borrow().clone();
     let log = open_log(&launch.logs.join(&key.job), key.process);
-    let tail = log.map(|log| Tail::go_on(log, launch.roster.offset_file(&place(&key))));
+    let tail = log.map(|log| Tail::resume(log, launch.roster.offset_file(&place(&key))));
     let exit = match (exited, handle, tail) {
         (Some(exit), _, _) => exit,
         (None, None, tail) => Exit {
-            reason: ENDED_UNSEEN.to_owned(),
+            reason: EXITED_WHILE_DOWN.to_owned(),
             log_tail: tail.map_or_else(|_| String::new(), |mut tail| supervisor.finish(&mut tail)),
             ..Exit::default()
         },
@@ -190,7 +192,7 @@ pub(crate) async fn adopt(
         (None, Some(handle), Err(error)) => {
             handle.end().await;
             Exit {
-                reason: format!("it was ended, since its log cannot be read: {error}"),
+                reason: format!("it was killed because its log cannot be read: {error}"),
                 ..Exit::default()
             }
         }
@@ -204,15 +206,15 @@ fn spawn(
     cuda: Option<u32>,
     launch: &LaunchOptions,
 ) -> io::Result<(Child, Tail)> {
-    // The job's name becomes that of a folder.
+    // The job name is used as a directory name.
     let job = convert::job_name(&key.job).map_err(io::Error::other)?;
-    // Written before the process is started: the next daemon must know of every process.
+    // Record the process before starting it, so that the next daemon knows about every process.
     launch.roster.add(key, token)?;
     let place = place(key);
     let log = open_log(&launch.logs.join(job.to_string()), key.process)?;
     let mut command = Command::new(&launch.program);
     command
-        // People look for the processes by the name of the program that they started.
+        // Users search for these processes by the name of the program that they ran.
         .arg0(own_name())
         .arg("rank")
         .env("MUSTER_RANK_DOOR", &launch.rank_listener)
@@ -235,25 +237,27 @@ fn spawn(
         })
         .stdout(log.try_clone()?)
         .stderr(log.try_clone()?)
-        // Signals that a terminal or a service manager sends to the daemon's group are for the daemon.
+        // Keep signals that a terminal or service manager sends to the daemon's group from reaching
+        // the rank.
         .process_group(0)
         .kill_on_drop(false);
     if let Some(index) = cuda {
         let number = launch.gpus.get(index as usize).ok_or_else(|| {
             let number = launch.gpus.len();
             io::Error::other(format!(
-                "it was given GPU {index}, and this worker sees {number}, counted from 0"
+                "it was assigned GPU {index}, but this worker sees {number} (indices start \
+                 at 0)"
             ))
         })?;
-        // The rank sees its own GPU alone, whatever order CUDA counts in. So that GPU has index 0
-        // in every rank, and the facts about kernels, which are kept by a device's index, hold for
-        // every GPU of this machine.
+        // The rank sees only its own GPU, regardless of CUDA's device order. That GPU therefore has
+        // index 0 in every rank, and kernel data cached by device index applies to every GPU on
+        // this machine.
         command
             .env("CUDA_VISIBLE_DEVICES", number)
             .env("MUSTER_RANK_CUDA", "0");
     }
     if launch.shares_gpus {
-        // NCCL takes no two ranks of one host on one GPU, so each rank is made a host of its own.
+        // NCCL rejects two ranks of one host on the same GPU, so give each rank its own host id.
         command
             .env("NCCL_HOSTID", format!("muster-{}-{}", key.job, key.process))
             .env("NCCL_NET", "Socket")
@@ -271,7 +275,7 @@ fn spawn(
 }
 
 impl Supervisor {
-    /// Waits for the end of a process, and sends the lines that it prints meanwhile.
+    /// Waits for a process to exit, and forwards its output in the meantime.
     async fn supervise(&self, mut process: RankProcess, mut tail: Tail) -> Exit {
         let mut polls = tokio::time::interval(POLL_INTERVAL);
         polls.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -323,7 +327,7 @@ impl Supervisor {
         }
     }
 
-    /// Sends the new lines of a log. While no coordinator takes them they stay in the file.
+    /// Sends the new lines of a log. While no coordinator accepts them, they stay in the file.
     fn send_new_lines(&self, tail: &mut Tail) {
         let log_sender = self.log_sender.borrow();
         let sent = match &*log_sender {
@@ -333,14 +337,14 @@ impl Supervisor {
         if let Err(error) = sent {
             let key = self.key.borrow();
             tracing::debug!(
-                "the log of rank {} of job {} cannot be read: {error}",
+                "cannot read the log of rank {} of job {}: {error}",
                 key.rank,
                 key.job
             );
         }
     }
 
-    /// Sends the rest of a log; returns its last lines.
+    /// Sends the rest of a log and returns its last lines.
     fn finish(&self, tail: &mut Tail) -> String {
         while let Ok(lines) = tail.read(true)
             && !lines.is_empty()
@@ -357,7 +361,7 @@ impl Supervisor {
     }
 
     fn report_exit(&self, key: v1::RankKey, exit: Exit) {
-        // A hub that is gone needs no events.
+        // Sending fails only if the hub has stopped.
         let _ = self.events.send(TaskEvent::Exited(v1::RankExited {
             key: Some(key),
             reason: exit.reason,
@@ -369,7 +373,7 @@ impl Supervisor {
     }
 }
 
-/// Sends lines of the log of one process.
+/// Sends log lines from one process.
 pub(crate) fn send_lines(sender: &LogSender, key: &v1::RankKey, lines: Vec<String>) {
     let since_epoch = SystemTime::now()
         .duration_since(SystemTime::UNIX_EPOCH)
@@ -380,7 +384,7 @@ pub(crate) fn send_lines(sender: &LogSender, key: &v1::RankKey, lines: Vec<Strin
             time: since_epoch.as_secs_f64(),
             text,
         };
-        // A line that is dropped here is still in the file: a slow coordinator holds up no process.
+        // A dropped line is still in the file. A slow coordinator must not block a process.
         let _ = sender.0.try_send(line);
     }
 }

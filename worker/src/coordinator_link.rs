@@ -1,6 +1,6 @@
-//! The worker's link to the coordinator that leads: a connection for orders and reports and one for
-//! records and logs, so that neither waits behind the other. Whenever one of them ends, both are
-//! opened again. [`Route`] tells which coordinator leads.
+//! The worker's link to the leader: one connection for orders and reports and another for records
+//! and logs, so that neither blocks the other. If either one closes, both are reopened. [`Route`]
+//! tracks which coordinator is the leader.
 
 use std::time::{Duration, Instant};
 
@@ -18,22 +18,22 @@ use tonic::{Code, Response, Status, Streaming};
 use crate::host::{self, HostOptions};
 use crate::task_event::{EventSender, LogSender, TaskEvent};
 
-/// The first wait between two attempts; it doubles up to [`MAX_WAIT`].
+/// The initial delay between connection attempts; it doubles up to [`MAX_WAIT`].
 const MIN_WAIT: Duration = Duration::from_millis(100);
 const MAX_WAIT: Duration = Duration::from_secs(2);
 
-/// How often the log repeats that no coordinator answers.
+/// The interval between warnings that no coordinator is responding.
 const WARN_INTERVAL: Duration = Duration::from_secs(5);
 
-/// How long a coordinator may take to accept a stream where the worker knows no other one.
+/// The timeout for a coordinator to accept a stream if the worker knows no other coordinator.
 const ACCEPT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Log lines that may wait for a slow connection; those beyond are dropped.
+/// The maximum number of log lines queued for a slow connection; further lines are dropped.
 const MAX_WAITING_LINES: usize = 4096;
 
 const MAX_MESSAGE_BYTES: usize = 16 << 20;
 
-/// Stays connected to the coordinator that leads, until `ended`.
+/// Stays connected to the leader until `ended` is cancelled.
 pub(crate) async fn keep_connected(
     mut route: Route,
     host: HostOptions,
@@ -51,34 +51,39 @@ pub(crate) async fn keep_connected(
             outcome = connect(&route, &host, &events) => outcome,
         };
         let status = match outcome {
-            // The worker was connected: the next attempt follows soon.
+            // The worker was connected, so retry soon.
             Ok(status) => {
-                // A coordinator that ends each stream at once does not lead, or refuses this worker.
+                // A coordinator that closes every stream immediately is not the leader or rejects
+                // this worker.
                 if start.elapsed() > MIN_WAIT {
                     let now = Instant::now();
-                    // The next warning comes only if no coordinator answers for a while.
+                    // Warn again only if no coordinator responds for a while.
                     (wait, silent_since, last_warning) = (MIN_WAIT, now, Some(now));
                     route.answered();
-                    tracing::warn!("the stream to {address} ended: {}", status.message());
+                    tracing::warn!("the stream to {address} closed: {}", status.message());
                 }
                 status
             }
             Err(status) => status,
         };
         if status.code() == Code::PermissionDenied {
-            // A worker that has ranks goes on all the same: another user's coordinator may have
-            // taken the port while its own was away.
+            // A worker with running ranks keeps retrying: another user's coordinator may have taken
+            // the port while its own coordinator was down.
             let _ = events.send(TaskEvent::PermissionDenied(status.message().to_owned()));
         }
         if route.heard(&status) == Next::AtOnce {
-            tracing::info!("goes to {}, which leads as {address} says", route.current());
+            tracing::info!(
+                "connecting to {}, which {address} reports as the leader",
+                route.current()
+            );
             continue;
         }
         if last_warning.is_none_or(|at| at.elapsed() > WARN_INTERVAL) {
             last_warning = Some(Instant::now());
             let seconds = silent_since.elapsed().as_secs();
             tracing::warn!(
-                "no coordinator takes this worker since {seconds} s; {address}: {}; trying on",
+                "no coordinator has accepted this worker for {seconds} s; {address}: {}; \
+                 retrying",
                 status.message()
             );
         }
@@ -90,8 +95,8 @@ pub(crate) async fn keep_connected(
     }
 }
 
-/// Opens both connections, and returns when one of them ends. `Err` when they did not open; either
-/// status says why.
+/// Opens both connections and returns when one of them closes. Returns `Err` if they could not be
+/// opened. In both cases the status contains the reason.
 async fn connect(
     route: &Route,
     host: &HostOptions,
@@ -107,30 +112,30 @@ async fn connect(
             ACCEPT_TIMEOUT
         },
     };
-    // The last connection may have ended because this machine has another address now.
+    // The last connection may have closed because this machine's address changed.
     if let Some(address) = host::current(host).await {
         events
             .send(TaskEvent::HostAddress(address))
-            .map_err(|_| worker_ends())?;
+            .map_err(|_| shutting_down())?;
     }
     let (control, from_hub) = mpsc::unbounded_channel();
     let (records, records_from_hub) = mpsc::unbounded_channel();
     let connected = TaskEvent::Connected { control, records };
-    events.send(connected).map_err(|_| worker_ends())?;
+    events.send(connected).map_err(|_| shutting_down())?;
     let outcome = run_streams(clients, events, from_hub, records_from_hub).await;
-    // A hub that is gone needs no events.
+    // Sending fails only if the hub has stopped.
     let _ = events.send(TaskEvent::Disconnected);
     outcome
 }
 
-fn worker_ends() -> Status {
-    Status::cancelled("the worker ends")
+fn shutting_down() -> Status {
+    Status::cancelled("the worker is shutting down")
 }
 
 struct Clients {
     control: WorkersClient<Channel>,
     bulk: WorkersClient<Channel>,
-    /// How long the coordinator may take to accept a stream.
+    /// The timeout for the coordinator to accept a stream.
     accept_timeout: Duration,
 }
 
@@ -160,17 +165,17 @@ async fn run_streams(
     });
     let items = records.merge(lines_from_ranks);
     let acks = accepted(clients.bulk.bulk(items), timeout).await?;
-    // Only now: lines that are sent to a coordinator which refuses the stream would be lost.
-    let takes_logs = TaskEvent::TakesLogs(LogSender(lines));
-    events.send(takes_logs).map_err(|_| worker_ends())?;
+    // Wait until the stream is accepted: lines sent to a coordinator that rejects it would be lost.
+    let accepts_logs = TaskEvent::AcceptsLogs(LogSender(lines));
+    events.send(accepts_logs).map_err(|_| shutting_down())?;
     Ok(tokio::select! {
         status = read_orders(orders, events) => status,
         status = read_acks(acks, events) => status,
     })
 }
 
-/// Waits until the coordinator accepts a stream. A coordinator that takes the connection and says
-/// nothing must not keep the worker from trying another one.
+/// Waits for the coordinator to accept a stream. The timeout keeps a coordinator that connects but
+/// never responds from blocking attempts to reach another one.
 async fn accepted<T>(
     answer: impl Future<Output = Result<Response<T>, Status>>,
     timeout: Duration,
@@ -178,7 +183,7 @@ async fn accepted<T>(
     match tokio::time::timeout(timeout, answer).await {
         Ok(answer) => answer.map(Response::into_inner),
         Err(_) => Err(Status::unavailable(format!(
-            "it took the connection and said nothing for {} s",
+            "it accepted the connection but did not respond for {} s",
             timeout.as_secs()
         ))),
     }
@@ -191,7 +196,7 @@ async fn read_orders(mut orders: Streaming<v1::ToWorker>, events: &EventSender) 
                 message: Some(message),
             })) => {
                 if events.send(TaskEvent::FromCoordinator(message)).is_err() {
-                    return worker_ends();
+                    return shutting_down();
                 }
             }
             Ok(Some(_)) => {}
@@ -205,7 +210,7 @@ async fn read_acks(mut acks: Streaming<v1::RecordAck>, events: &EventSender) -> 
         match acks.message().await {
             Ok(Some(ack)) => {
                 if events.send(TaskEvent::Ack(ack)).is_err() {
-                    return worker_ends();
+                    return shutting_down();
                 }
             }
             other => return end_status(other),
@@ -215,7 +220,7 @@ async fn read_acks(mut acks: Streaming<v1::RecordAck>, events: &EventSender) -> 
 
 fn end_status<T>(outcome: Result<T, Status>) -> Status {
     match outcome {
-        Ok(_) => Status::unavailable("it was closed"),
+        Ok(_) => Status::unavailable("closed by the coordinator"),
         Err(status) => status,
     }
 }

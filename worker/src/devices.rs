@@ -1,14 +1,16 @@
-//! The GPUs of a machine: which there are, which of them this process may use and in which order,
-//! and in one sentence why it may use none. Nothing here knows what a job does with them.
+//! GPU discovery: finds the machine's GPUs, determines which ones this process may use and in which
+//! order, and explains in one sentence if it can use none. Independent of what jobs do with them.
 //!
-//! Two sources are asked. NVML, the management library that comes with the driver, knows every GPU of
-//! the machine, and every build asks it. Builds that can use CUDA ask CUDA, too, which has the last word
-//! on the GPUs that are visible and on their order. Everything else is a function of the two answers.
+//! There are two sources. NVML, the management library that ships with the driver, lists every GPU
+//! on the machine and is queried by every build. CUDA builds also query CUDA, which is
+//! authoritative for the visible GPUs and their order. Everything else is a function of the two
+//! results.
 //!
-//! 1. `source`: a GPU, and what a source says; `nvml` and `cuda`: the two sources.
-//! 2. `visible`: what the environment leaves of the GPUs; [`Inventory`]: the conclusion.
-//! 3. `offer`: what a worker lends, and `claim`: that no other worker of the machine lends the same.
-//! 4. `libraries`: which of the libraries that GPUs need are here.
+//! 1. `source`: the GPU description and the source trait; `nvml` and `cuda`: the two sources.
+//! 2. `visible`: filtering by environment variables; [`Inventory`]: the combined result.
+//! 3. `offer`: the GPUs that a worker offers; `claim`: keeps two workers from offering the same
+//!    GPU.
+//! 4. `libraries`: finds the installed GPU libraries.
 
 mod claim;
 #[cfg(feature = "cuda")]

@@ -1,26 +1,26 @@
-//! The errors of a worker.
+//! The worker's error type.
 
 use std::io;
 use std::path::PathBuf;
 
-/// Why a worker cannot start, or go on.
+/// The reason a worker cannot start or continue.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The program for ranks does not answer `--probe`.
+    /// Running the rank executable with `--probe` failed.
     #[error("{} rank --probe: {reason}", .program.display())]
     Probe {
-        /// The name by which the program was started.
+        /// The name that the executable was invoked with.
         program: PathBuf,
-        /// Why there is no answer.
+        /// The cause of the failure.
         reason: String,
     },
-    /// The coordinator refuses this worker, for this reason.
-    #[error("the coordinator refuses this worker: {0}")]
+    /// The coordinator rejected this worker for the given reason.
+    #[error("the coordinator rejected this worker: {0}")]
     Refused(String),
-    /// The worker is to lend a GPU that it cannot lend.
+    /// A requested GPU cannot be offered.
     #[error("--gpus: {0}")]
     Gpus(String),
-    /// The address of a coordinator makes no sense.
+    /// A coordinator address is invalid.
     #[error("--join {0}")]
     BadAddress(String),
     /// Other machines cannot reach this one at the given address.
@@ -29,23 +29,24 @@ pub enum Error {
     /// The given interface has no address for ranks.
     #[error("--interface: {0}")]
     Interface(String),
-    /// Another daemon keeps the state folder.
+    /// Another daemon holds the lock on the state directory.
     #[error(
-        "{}: {reason}; give this one a name of its own with --name, and a folder of its own if you say --state",
+        "{}: {reason}; give this worker a different name with --name, and a different \
+         directory if you pass --state",
         .folder.display()
     )]
     InUse {
-        /// The state folder.
+        /// The state directory.
         folder: PathBuf,
-        /// Which process uses it, as far as that is known.
+        /// A description of the process that holds the lock, if known.
         reason: String,
     },
-    /// The operating system failed.
+    /// An operating system call failed.
     #[error("{what}: {source}")]
     Io {
-        /// What cannot be done, in words.
+        /// A description of the failed operation.
         what: String,
-        /// The system's error.
+        /// The underlying error.
         source: io::Error,
     },
 }

@@ -1,5 +1,5 @@
-//! Finds the address at which other machines reach this one's ranks: the one that the worker is
-//! given, or else the one from which this machine reaches its coordinators.
+//! Finds the address at which other machines reach this machine's ranks: the configured address, or
+//! else the source address for connections to the coordinators.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -8,35 +8,36 @@ use std::time::{Duration, Instant};
 use tokio::net::{TcpListener, UdpSocket, lookup_host};
 use tokio::time::timeout;
 
-/// The pause between two attempts, for example while a machine that starts has no network yet.
+/// The delay between attempts, for example while a booting machine has no network yet.
 const RETRY_WAIT: Duration = Duration::from_millis(500);
 
-/// How often the log repeats that no address is found.
+/// The interval between warnings that no address was found.
 const WARN_INTERVAL: Duration = Duration::from_secs(5);
 
-/// How long one lookup may take where the worker has an address already: the system waits much
-/// longer for a name server that does not answer.
+/// The lookup timeout if the worker already has an address. The system resolver waits much longer
+/// for an unresponsive name server.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How long a given address may take to become one of this machine.
+/// The time to wait for a configured address to be assigned to this machine.
 const APPEARANCE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The options from which a worker's address follows.
+/// The options that determine a worker's address.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct HostOptions {
-    /// The name or the address at which others reach the worker, if the user has given one.
+    /// The host name or address that the user configured, if any.
     pub(crate) given: Option<String>,
-    /// The interface whose address it is, where none is given.
+    /// The interface whose address is used if no host is configured.
     pub(crate) interface: Option<String>,
     /// The coordinators' addresses, each `host:port`.
     pub(crate) join: Vec<String>,
 }
 
-/// Finds the address. `known` is the one that the daemon before this one had found, whose ranks
-/// must not wait for a network that is away.
+/// Finds the address. `known` is the previous daemon's address, which is used as a fallback so that
+/// its ranks do not have to wait while the network is down.
 ///
 /// # Errors
-/// Where a host is given that others cannot reach; the text says what to do.
+/// Returns an error message, with a suggested fix, if other machines cannot reach the configured
+/// host.
 pub(crate) async fn find(options: &HostOptions, known: Option<IpAddr>) -> Result<IpAddr, String> {
     let begun = Instant::now();
     let mut last_warning = None::<Instant>;
@@ -60,32 +61,33 @@ pub(crate) async fn find(options: &HostOptions, known: Option<IpAddr>) -> Result
         if last_warning.is_none_or(|at| at.elapsed() > WARN_INTERVAL) {
             last_warning = Some(Instant::now());
             tracing::warn!(
-                "this machine's address is not known yet: {reason}; trying on (--host names it)"
+                "cannot determine this machine's address yet: {reason}; retrying (use \
+                 --host to set it)"
             );
         }
         tokio::time::sleep(RETRY_WAIT).await;
     }
 }
 
-/// The present address, after one lookup; `None` where that fails.
+/// Looks up the current address once. Returns `None` on failure.
 pub(crate) async fn current(options: &HostOptions) -> Option<IpAddr> {
     let found = timeout(LOOKUP_TIMEOUT, look_up(options)).await;
     found.ok()?.ok()
 }
 
-/// Whether this machine has an address, so that ranks can listen there.
+/// Whether the address belongs to this machine, so that ranks can listen on it.
 pub(crate) fn is_local(address: IpAddr) -> bool {
     let bound = std::net::TcpListener::bind((address, 0));
-    // Any other error, such as too many open files, says nothing about the address.
+    // Other errors, such as too many open files, do not indicate a problem with the address.
     bound.map_or_else(|error| !is_not_local(&error), |_| true)
 }
 
-/// Whether the system refused an address because it is none of this machine.
+/// Whether binding failed because the address does not belong to this machine.
 fn is_not_local(error: &io::Error) -> bool {
     error.kind() == io::ErrorKind::AddrNotAvailable
 }
 
-/// Looks the address up once, and checks that ranks can listen there.
+/// Looks up the address once and checks that ranks can listen on it.
 async fn look_up(options: &HostOptions) -> Result<IpAddr, LookupError> {
     let source = source_address(&options.join).await;
     let address = match (&options.given, &options.interface) {
@@ -99,25 +101,25 @@ async fn look_up(options: &HostOptions) -> Result<IpAddr, LookupError> {
             Err(LookupError::Temporary(format!("{address}: {error}")))
         }
         Err(error) => Err(LookupError::NotLocal(format!(
-            "ranks cannot listen on {address} ({error}): it has to be an address of this machine itself"
+            "ranks cannot listen on {address} ({error}): it must be an address of this machine"
         ))),
     }
 }
 
-/// Why no address is found.
+/// The reason an address lookup failed.
 #[derive(Debug, PartialEq, Eq)]
 enum LookupError {
-    /// A later attempt may succeed, once a network or a name server is there.
+    /// A retry may succeed once the network or name server is available.
     Temporary(String),
-    /// The address is none of this machine's; a network that comes up may bring it.
+    /// The address does not belong to this machine, but it may once a network comes up.
     NotLocal(String),
-    /// No later attempt can succeed.
+    /// Retrying cannot help.
     Permanent(String),
 }
 
-/// The address of a host that is given by its name or address. `source` is the address from which
-/// this machine reaches its coordinators. Many machines resolve their own name to a loopback
-/// address, which is of use only where the coordinators are on the same machine.
+/// Resolves a host name or address. `source` is the address from which this machine reaches its
+/// coordinators. Many machines resolve their own name to a loopback address, which works only if
+/// the coordinators are on the same machine.
 async fn resolve(host: &str, source: Option<IpAddr>) -> Result<IpAddr, LookupError> {
     if let Ok(address) = host.parse() {
         return Ok(address);
@@ -127,17 +129,17 @@ async fn resolve(host: &str, source: Option<IpAddr>) -> Result<IpAddr, LookupErr
     let all = found.map(|address| address.ip());
     match (best_of(all, source), source) {
         (None, _) => Err(LookupError::Temporary(format!("{host} has no address"))),
-        (Some(address), Some(source)) if !is_of_network(address) && is_of_network(source) => {
+        (Some(address), Some(source)) if !is_routable(address) && is_routable(source) => {
             Err(LookupError::Permanent(format!(
-                "{host} is {address} on this machine, where no other one reaches it; leave --host out, or say \
-                 --host {source}"
+                "{host} resolves to {address} on this machine, which other machines cannot \
+                 reach; omit --host, or use --host {source}"
             )))
         }
         (Some(address), _) => Ok(address),
     }
 }
 
-/// The best address of the interface with this name.
+/// Returns the best address of the named interface.
 fn of_interface(name: &str, source: Option<IpAddr>) -> Result<IpAddr, LookupError> {
     let all = if_addrs::get_if_addrs();
     let all = all.map_err(|error| LookupError::Temporary(format!("{name}: {error}")))?;
@@ -148,36 +150,36 @@ fn of_interface(name: &str, source: Option<IpAddr>) -> Result<IpAddr, LookupErro
             .map(|other| format!("{} ({})", other.name, other.ip()))
             .collect();
         LookupError::NotLocal(format!(
-            "{name:?} is no interface of this machine that has an address; name one of {}",
+            "this machine has no interface {name:?} with an address; choose one of {}",
             others.join(", ")
         ))
     })
 }
 
-/// The address of a name by which most other machines reach it: systems that resolve their own name
-/// themselves often list addresses first that no other machine reaches.
+/// Returns the address that other machines are most likely to reach. Systems that resolve their own
+/// name locally often list unreachable addresses first.
 fn best_of(all: impl Iterator<Item = IpAddr>, source: Option<IpAddr>) -> Option<IpAddr> {
     all.min_by_key(|address| {
-        let is_of_other_family = source.is_some_and(|own| own.is_ipv4() != address.is_ipv4());
-        let is_known = is_of_network(*address) || address.is_loopback();
-        (!is_of_network(*address), !is_known, is_of_other_family)
+        let is_other_family = source.is_some_and(|own| own.is_ipv4() != address.is_ipv4());
+        let is_known = is_routable(*address) || address.is_loopback();
+        (!is_routable(*address), !is_known, is_other_family)
     })
 }
 
-/// Whether an address is one of a network, neither loopback nor link-local: other machines reach it
-/// by the address alone.
-fn is_of_network(address: IpAddr) -> bool {
+/// Whether an address is routable: neither loopback nor link-local, so other machines can reach it
+/// by address alone.
+fn is_routable(address: IpAddr) -> bool {
     match address {
         IpAddr::V4(address) => !address.is_loopback() && !address.is_link_local(),
         IpAddr::V6(address) => !address.is_loopback() && !address.is_unicast_link_local(),
     }
 }
 
-/// The address from which this machine reaches its coordinators; no loopback address, where there
-/// is another.
+/// Returns the address from which this machine reaches its coordinators, preferring a non-loopback
+/// address.
 async fn source_address(join: &[String]) -> Result<IpAddr, String> {
     let mut loopback = None;
-    let mut reason = "no coordinator is named".to_owned();
+    let mut reason = "no coordinator is configured".to_owned();
     for address in join {
         match source_address_to(address).await {
             Ok(own) if own.is_loopback() => loopback = Some(own),
@@ -188,8 +190,8 @@ async fn source_address(join: &[String]) -> Result<IpAddr, String> {
     loopback.ok_or(reason)
 }
 
-/// The local address of a connection to `host:port`, as the kernel chooses it for a UDP socket:
-/// nothing is sent, so that the coordinator need not be there.
+/// Returns the local address that the kernel picks for a UDP socket connected to `host:port`.
+/// Nothing is sent, so the coordinator does not need to be running.
 async fn source_address_to(address: &str) -> io::Result<IpAddr> {
     let mut last = io::Error::from(io::ErrorKind::AddrNotAvailable);
     for to in lookup_host(address).await? {
@@ -197,7 +199,7 @@ async fn source_address_to(address: &str) -> io::Result<IpAddr> {
             SocketAddr::V4(_) => IpAddr::V4(Ipv4Addr::UNSPECIFIED),
             SocketAddr::V6(_) => IpAddr::V6(Ipv6Addr::UNSPECIFIED),
         };
-        // A machine may have no address at all of the family IPv4 or IPv6.
+        // The machine may have no IPv4 or no IPv6 address at all.
         let connected = async {
             let socket = UdpSocket::bind((from, 0)).await?;
             socket.connect(to).await?;
@@ -226,7 +228,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_worker_is_reached_where_it_comes_from() {
+    async fn host_defaults_to_the_source_address_and_can_be_overridden() {
         let find = async |given| find(&options(given, "127.0.0.1:4600"), None).await;
         assert_eq!(find(None).await, Ok(LOOPBACK));
         let given = find(Some("127.0.0.2")).await;
@@ -236,7 +238,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_interface_gives_its_address_unless_a_host_is_given() {
+    async fn interface_address_is_used_unless_a_host_is_given() {
         let at = async |host, name: &str| {
             look_up(&HostOptions {
                 interface: Some(name.to_owned()),
@@ -247,17 +249,17 @@ mod tests {
         assert_eq!(at(None, "lo").await, Ok(LOOPBACK));
         assert_eq!(at(Some("127.0.0.2"), "lo").await, Ok([127, 0, 0, 2].into()));
         let Err(LookupError::NotLocal(reason)) = at(None, "no-such").await else {
-            panic!("it is taken");
+            panic!("expected a NotLocal error");
         };
         assert!(reason.contains("lo (127.0.0.1)"), "{reason}");
     }
 
     #[tokio::test]
-    async fn an_address_at_which_ranks_cannot_listen_is_none() {
+    async fn non_local_address_is_rejected() {
         // The address is reserved for documentation, and no machine has it.
         let foreign = options(Some("192.0.2.1"), "127.0.0.1:4600");
         let Err(LookupError::NotLocal(reason)) = look_up(&foreign).await else {
-            panic!("it is taken");
+            panic!("expected a NotLocal error");
         };
         assert!(reason.contains("cannot listen on 192.0.2.1"), "{reason}");
         assert_eq!(current(&foreign).await, None);
@@ -266,16 +268,16 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_name_that_means_this_machine_alone_is_refused_where_others_are() {
+    async fn loopback_name_is_rejected_if_coordinators_are_remote() {
         let source = Some(IpAddr::from([10, 0, 0, 2]));
         let Err(LookupError::Permanent(reason)) = resolve("localhost", source).await else {
-            panic!("it is taken");
+            panic!("expected a Permanent error");
         };
-        assert!(reason.ends_with("or say --host 10.0.0.2"), "{reason}");
+        assert!(reason.ends_with("or use --host 10.0.0.2"), "{reason}");
     }
 
     #[test]
-    fn of_a_names_addresses_the_one_is_taken_that_others_reach() {
+    fn routable_address_is_preferred() {
         let best = |all: &[&str], source: &str| {
             let all = all.iter().map(|one| one.parse().unwrap());
             best_of(all, source.parse().ok()).map(|best| best.to_string())
@@ -291,7 +293,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_daemon_whose_network_is_away_keeps_the_address_of_the_one_before() {
+    async fn daemon_keeps_the_previous_address_while_the_network_is_down() {
         let known = IpAddr::from([10, 0, 0, 2]);
         let found = find(&options(None, "no port"), Some(known)).await;
         assert_eq!(found, Ok(known));

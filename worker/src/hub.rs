@@ -1,6 +1,6 @@
-//! The one task that owns the agent: it passes the events of the other tasks to the agent, and
-//! carries out the agent's outputs. It also keeps the records that the coordinator has not
-//! acknowledged, and the roster of the processes.
+//! The hub: the task that owns the agent (the worker's state machine). It passes events from the
+//! other tasks to the agent and executes the agent's outputs. It also maintains the unacknowledged
+//! records and the process roster.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -33,26 +33,26 @@ mod start;
 use registration::Registration;
 use start::ProbeBackoff;
 
-/// How often the worker sends a heartbeat, until the coordinator asks for another interval.
+/// The heartbeat interval, until the coordinator requests a different one.
 const HEARTBEAT: Duration = Duration::from_millis(250);
 
-/// How long processes that an earlier daemon started may take to come back before the coordinator
-/// hears of this one.
+/// The time to wait for adopted processes to reconnect before registering with the
+/// coordinator.
 const RETURN_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// One process, as the hub knows it.
+/// The hub's state for one process.
 struct Process {
-    /// The world and rank that the process was told to enter last.
+    /// The world and rank of the process's latest assignment.
     key: watch::Sender<v1::RankKey>,
     token: String,
     leave: CancellationToken,
     kill: CancellationToken,
     control: Option<mpsc::UnboundedSender<v1::to_rank::Message>>,
     bulk: Option<mpsc::UnboundedSender<v1::to_rank::Message>>,
-    /// Whether an earlier daemon started the process, and it has not connected to this one yet.
-    is_away: bool,
+    /// Whether an earlier daemon started the process and it has not reconnected yet.
+    is_awaiting_reconnect: bool,
     pid: Option<u32>,
-    /// The indices of the process's GPUs: one at most, or all of the worker's where that is not known.
+    /// The indices of the process's GPUs: at most one, or all of the worker's if unknown.
     gpus: Vec<u32>,
 }
 
@@ -65,7 +65,7 @@ impl Process {
             kill: CancellationToken::new(),
             control: None,
             bulk: None,
-            is_away: false,
+            is_awaiting_reconnect: false,
             pid: None,
             gpus: Vec::new(),
         }
@@ -83,25 +83,25 @@ pub(crate) struct Hub {
     records: Option<mpsc::UnboundedSender<v1::StepRecord>>,
     log_sender: watch::Sender<Option<LogSender>>,
     heartbeat: Duration,
-    /// Cancelled when the coordinator may hear which processes run here. Before that, it would take
-    /// a process that has not come back yet for one that has ended.
+    /// Cancelled once the process list may be sent to the coordinator. Any earlier, the coordinator
+    /// would assume that a process that has not reconnected yet has exited.
     is_complete: CancellationToken,
-    /// How much the ranks' listener has refused.
+    /// The number of connections and messages that the rank listener has rejected.
     num_refusals: u64,
     registration: Registration,
-    /// The new address of a machine that has lost its old one: ranks are to listen there once those
-    /// that run have ended.
+    /// The machine's new address after it lost the old one. Takes effect once the running ranks
+    /// have exited.
     next_host: Option<IpAddr>,
-    /// Whether the program for ranks is being asked for its numerics class again.
+    /// Whether a new probe of the rank executable's numerics class is in progress.
     is_probing: bool,
-    /// The pause until the program is asked again, where it did not answer.
+    /// The delay before retrying a failed probe.
     probe_backoff: ProbeBackoff,
-    /// Why the coordinator refuses this worker, which then ends.
+    /// The reason the coordinator rejected this worker. The worker exits once this is set.
     refused: Option<String>,
-    /// Set once the worker is told to end.
+    /// Set once the worker is asked to shut down.
     leaving: Option<GracefulShutdown>,
     machine: Meter,
-    /// By job: the trace that its ranks here are a part of.
+    /// The trace that each job's local ranks belong to.
     traces: BTreeMap<String, Trace>,
 }
 
@@ -135,12 +135,12 @@ impl Hub {
         }
     }
 
-    /// Cancelled when the coordinator may hear which processes run here.
+    /// Returns a token that is cancelled once the process list may be sent to the coordinator.
     pub(crate) fn is_complete(&self) -> CancellationToken {
         self.is_complete.clone()
     }
 
-    /// Takes over a process of an earlier daemon; one without a handle has ended.
+    /// Adopts an earlier daemon's process. A missing handle means that it has exited.
     pub(crate) fn adopt(&mut self, entry: Entry, handle: Option<ProcessHandle>) {
         let Entry { key, token, .. } = entry;
         let pid = handle.as_ref().map(ProcessHandle::pid);
@@ -149,7 +149,7 @@ impl Hub {
             pid: pid.unwrap_or_default(),
         });
         let mut process = Process::new(key.clone(), token);
-        process.is_away = true;
+        process.is_awaiting_reconnect = true;
         process.pid = pid;
         process.gpus = (0..).take(self.launch.gpus.len()).collect();
         let adopted = child::adopt(
@@ -172,7 +172,8 @@ impl Hub {
         }
     }
 
-    /// Runs until `shutdown`, or until the coordinator refuses the worker; all processes have ended then.
+    /// Runs until `shutdown` or until the coordinator rejects the worker. All processes have exited
+    /// when this returns.
     pub(crate) async fn run(
         mut self,
         mut events: mpsc::UnboundedReceiver<TaskEvent>,
@@ -182,7 +183,11 @@ impl Hub {
         beats.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut return_timeout = std::pin::pin!(tokio::time::sleep(RETURN_TIMEOUT));
         loop {
-            if !self.processes.values().any(|process| process.is_away) {
+            if !self
+                .processes
+                .values()
+                .any(|process| process.is_awaiting_reconnect)
+            {
                 self.is_complete.cancel();
             }
             if self.has_left() {
@@ -192,7 +197,7 @@ impl Hub {
                 () = shutdown.at_once.cancelled() => break,
                 () = shutdown.asked.cancelled(), if self.leaving.is_none() => self.leave(),
                 () = &mut return_timeout, if !self.is_complete.is_cancelled() => {
-                    tracing::warn!("ranks of the daemon before this one did not come back yet");
+                    tracing::warn!("some ranks of the previous daemon have not reconnected yet");
                     self.is_complete.cancel();
                 }
                 _ = beats.tick() => {
@@ -227,7 +232,7 @@ impl Hub {
 
     fn send_heartbeat(&mut self) {
         if let Some(control) = &self.control {
-            // When the stream has ended, an event reports it.
+            // A closed stream is reported by a separate event.
             let _ = control.send(ToCoordinator::Heartbeat(self.machine.heartbeat()));
         }
     }
@@ -244,12 +249,12 @@ impl Hub {
                 self.announce_leaving();
             }
             TaskEvent::HostAddress(host) => {
-                // A machine may have several addresses, and its name may lead to any of them.
+                // A machine may have several addresses, and its name may resolve to any of them.
                 let stays = host == self.launch.host || host::is_local(self.launch.host);
                 self.next_host = (!stays).then_some(host);
                 self.move_to_next_host();
             }
-            TaskEvent::TakesLogs(log_sender) => {
+            TaskEvent::AcceptsLogs(log_sender) => {
                 self.log_sender.send_replace(Some(log_sender));
             }
             TaskEvent::Disconnected => {
@@ -267,10 +272,10 @@ impl Hub {
             TaskEvent::FromCoordinator(FromCoordinator::Refused(refused))
                 if self.processes.is_empty() && self.registration.begin_above(&refused) =>
             {
-                // The stream ends next, and the worker opens a new one.
+                // The stream closes next, and the worker opens a new one.
             }
             TaskEvent::FromCoordinator(FromCoordinator::Stacks(order)) => {
-                self.tell_stacks(&order.job);
+                self.send_stacks(&order.job);
             }
             TaskEvent::FromCoordinator(message) => {
                 if let FromCoordinator::Welcome(welcome) = &message {
@@ -313,7 +318,10 @@ impl Hub {
             }
             TaskEvent::Refusal => {
                 self.num_refusals += 1;
-                tracing::debug!("{} were refused at the ranks' port", self.num_refusals);
+                tracing::debug!(
+                    "the rank listener has rejected {} connections or messages",
+                    self.num_refusals
+                );
             }
             TaskEvent::Started { key, pid } => {
                 if let Some(process) = self.processes.get_mut(&place(&key)) {
@@ -327,7 +335,7 @@ impl Hub {
                     let key = process.key.borrow();
                     let v1::RankKey { job, process, .. } = &*key;
                     tracing::info!(
-                        "process {process} of job {job}, {}, ended: {}",
+                        "process {process} of job {job}, {}, exited: {}",
                         part(&key),
                         exited.reason
                     );
@@ -354,8 +362,8 @@ impl Hub {
         if self.agent.num_refused() != num_refused {
             let count = self.agent.num_refused();
             tracing::warn!(
-                "ignored a message for or of a rank that does not run here, or is in another world; {count} so \
-                 far"
+                "ignored a message to or from a rank that is not running here or is in \
+                 another world; {count} so far"
             );
         }
         for output in outputs {
@@ -377,11 +385,11 @@ impl Hub {
                 if let Some((process, control)) =
                     process.and_then(|process| Some((process, process.control.as_ref()?)))
                 {
-                    // Written down before the process hears of it: a history that the next daemon
-                    // does not know would hide the end of this process.
-                    self.launch.roster.told(&key);
+                    // Persist the key before sending: if the next daemon did not know the new
+                    // history, this process's exit would go unnoticed.
+                    self.launch.roster.assigned(&key);
                     process.key.send_replace(key);
-                    // When the rank is gone, an event reports its exit.
+                    // If the rank has exited, a separate event reports that.
                     let _ = control.send(message);
                 }
             }
@@ -389,7 +397,7 @@ impl Hub {
                 if let ToCoordinator::Hello(hello) = &mut message
                     && let Some(worker) = &mut hello.worker
                 {
-                    // The agent knows only the registration that the daemon began with.
+                    // The agent has only the registration from when the daemon started.
                     self.registration.update(worker);
                 }
                 if let Some(control) = &self.control {
@@ -400,8 +408,8 @@ impl Hub {
         }
     }
 
-    /// Writes into a job's log what its processes here are doing.
-    fn tell_stacks(&self, job: &str) {
+    /// Writes stack dumps of a job's local processes to the job's log.
+    fn send_stacks(&self, job: &str) {
         let Some(sender) = self.log_sender.borrow().clone() else {
             return;
         };
@@ -427,31 +435,31 @@ impl Hub {
         let Some(process) = process.filter(|process| process.token.as_bytes() == token) else {
             return false;
         };
-        // Only the process itself knows its token, and it connects again only after its last
-        // connection has ended.
+        // Only the process itself knows its token, and it reconnects only after its previous
+        // connection has closed.
         if is_bulk {
             process.bulk = Some(sender);
         } else {
             process.control = Some(sender);
-            process.is_away = false;
+            process.is_awaiting_reconnect = false;
             process.key.send_if_modified(|known| {
-                let is_news = known != key;
+                let is_changed = known != key;
                 known.clone_from(key);
-                is_news
+                is_changed
             });
         }
         true
     }
 
-    /// Passes an acknowledgement to every process of the history: each of them may become rank 0,
-    /// which sends the records.
+    /// Forwards an acknowledgement to every process of the history, because any of them may become
+    /// rank 0, which sends the records.
     fn acknowledged(&mut self, ack: &v1::RecordAck) {
         self.unacked.acknowledged(ack);
-        let of_history = |process: &&Process| {
+        let in_history = |process: &&Process| {
             let key = process.key.borrow();
             key.job == ack.job && key.history == ack.history
         };
-        for process in self.processes.values().filter(of_history) {
+        for process in self.processes.values().filter(in_history) {
             if let Some(bulk) = &process.bulk {
                 let _ = bulk.send(v1::to_rank::Message::Ack(ack.clone()));
             }
@@ -459,10 +467,10 @@ impl Hub {
     }
 }
 
-/// The part that a process has in its job, as a part of a sentence.
+/// Describes a process's role in its job, as a sentence fragment.
 fn part(key: &v1::RankKey) -> String {
     match key.generation {
-        0 => "which waited to enter a world".to_owned(),
+        0 => "a standby".to_owned(),
         generation => format!("rank {} of world {generation}", key.rank),
     }
 }

@@ -1,26 +1,28 @@
-//! The daemon of a machine: keeps a stream to the coordinator, starts and ends the processes of
-//! ranks, and passes messages between the two. Ranks go on while there is no daemon, and the next
-//! one takes them back. The agent of `muster-worker-core` decides what the daemon does when;
-//! nothing here knows a model.
+//! The per-machine daemon: maintains a stream to the coordinator, starts and stops rank processes,
+//! and routes messages between the two. Ranks keep running while the daemon is down, and the next
+//! daemon adopts them. The agent in `muster-worker-core` makes the decisions. This crate does not
+//! depend on any model.
 //!
-//! 1. [`Options`]: what a worker is started with; [`run()`]: the process, from its start to its end.
-//! 2. Inside: `hub` owns the agent, and hears the other tasks by `task_event`; `coordinator_link` is the
-//!    connection to the coordinator, `rank_listener` the port that ranks connect to, `child` a rank's process
-//!    `tail` its log, and `stacks` what it does at present.
-//! 3. [`devices`]: the machine's GPUs, and which of them the worker lends.
-//! 4. [`memory`]: how much memory the machine's processes may have; `machine`: how much of the machine is in use;
-//!    `host`: the address at which others reach its ranks.
-//! 5. For the next daemon: `state_folder` is the worker's folder, `roster` has a file per process,
-//!    `process_handle` tells whether a process still runs, `takeover` decides what becomes of it.
+//! 1. [`Options`]: the worker's configuration; [`run()`]: its entry point.
+//! 2. Internals: `hub` owns the agent and receives events (`task_event`) from the other tasks;
+//!    `coordinator_link` connects to the coordinator; `rank_listener` accepts connections from
+//!    ranks; `child` supervises a rank's process, `tail` reads its log, and `stacks` dumps its
+//!    stacks.
+//! 3. [`devices`]: the machine's GPUs, and which of them the worker offers.
+//! 4. [`memory`]: memory limits; `machine`: resource utilization; `host`: the address at which
+//!    other machines reach the ranks.
+//! 5. Daemon restarts: `state_folder` is the worker's directory, `roster` keeps one file per
+//!    process, `process_handle` checks whether a process is still running, and `takeover` decides
+//!    whether to adopt it.
 //!
-//! Promises:
+//! Guarantees:
 //!
-//! - Nothing of CUDA is called where its library is missing.
-//! - Ranks go on while the coordinator or the daemon is away.
-//! - A daemon takes back every process of the one before it, or ends it and says why, before a coordinator hears
-//!   of it.
-//! - While an incarnation lasts, no process of it is lost without proof.
-//! - A daemon that is told to end has its ranks leave first, without a lost step.
+//! - CUDA is never called if its library is missing.
+//! - Ranks keep running while the coordinator or the daemon is down.
+//! - Before it registers with a coordinator, a daemon either adopts each of its predecessor's
+//!   processes or kills it and logs why.
+//! - Within one incarnation, a process is never treated as lost without proof that it exited.
+//! - On a graceful shutdown, the ranks leave first and no step is lost.
 
 mod child;
 mod coordinator_link;

@@ -1,5 +1,5 @@
-//! How much of this machine is in use: read every few seconds by a thread of its own, since a disk that does not answer
-//! holds whoever asks it.
+//! Measures this machine's resource utilization every few seconds. Runs on a dedicated thread,
+//! because an unresponsive disk blocks the caller.
 
 use std::fs;
 use std::io;
@@ -13,15 +13,15 @@ use tokio::sync::watch;
 use crate::devices::GpuMeter;
 use crate::memory::Memory;
 
-/// Between two readings.
-const EVERY: Duration = Duration::from_secs(5);
+/// The interval between readings.
+const INTERVAL: Duration = Duration::from_secs(5);
 
-/// Tells coordinators each reading once.
+/// Attaches each reading to one heartbeat.
 pub(crate) struct Meter(watch::Receiver<MachineUse>);
 
 impl Meter {
-    /// Reads from now on, until nobody listens. `disk` is a folder of the disk that counts, and `gpus` has the indices
-    /// and UUIDs of those that are lent.
+    /// Starts taking readings until all receivers are dropped. `disk` is a directory on the disk to
+    /// monitor, and `gpus` contains the index and UUID of each offered GPU.
     pub(crate) fn start(
         sender: watch::Sender<MachineUse>,
         disk: PathBuf,
@@ -32,7 +32,7 @@ impl Meter {
             let gpus = GpuMeter::of(gpus);
             let mut before = Counters::now();
             while !sender.is_closed() {
-                thread::sleep(EVERY);
+                thread::sleep(INTERVAL);
                 let now = Counters::now();
                 let mut machine = now.since(&before);
                 let memory = Memory::of_this_process();
@@ -54,7 +54,7 @@ impl Meter {
         Ok(Self(receiver))
     }
 
-    /// A heartbeat, with the newest reading where it has not been told yet.
+    /// Returns a heartbeat, with the latest reading if that has not been sent yet.
     pub(crate) fn heartbeat(&mut self) -> Heartbeat {
         let is_new = self.0.has_changed().unwrap_or_default();
         let machine = is_new.then(|| self.0.borrow_and_update().clone());
@@ -62,10 +62,10 @@ impl Meter {
     }
 }
 
-/// What the system counts since its start.
+/// The kernel's cumulative counters since boot.
 struct Counters {
     at: Instant,
-    /// Of all processors together, in the system's unit.
+    /// Busy time summed over all CPUs, in clock ticks.
     busy: u64,
     all: u64,
     received: u64,
@@ -75,7 +75,7 @@ struct Counters {
 impl Counters {
     fn now() -> Self {
         let read = |path: &str| fs::read_to_string(Path::new("/proc").join(path));
-        let (busy, all) = processors(&read("stat").unwrap_or_default());
+        let (busy, all) = cpu_times(&read("stat").unwrap_or_default());
         let dev = read("net/dev").unwrap_or_default();
         let is_hardware = |name: &str| {
             Path::new("/sys/class/net")
@@ -114,9 +114,9 @@ impl Counters {
     }
 }
 
-/// The busy and the whole time of all processors, from `/proc/stat`: its first line has user, nice, system, idle, waiting
-/// for disks, and times in interrupts; what guests take is counted in the first two.
-fn processors(stat: &str) -> (u64, u64) {
+/// Returns the busy and total time of all CPUs from `/proc/stat`. Its first line has user, nice,
+/// system, idle, iowait and interrupt times; guest time is included in the first two.
+fn cpu_times(stat: &str) -> (u64, u64) {
     let times = stat.lines().next().unwrap_or_default().split_whitespace();
     let times: Vec<u64> = times
         .skip(1)
@@ -128,8 +128,9 @@ fn processors(stat: &str) -> (u64, u64) {
     (all - idle, all)
 }
 
-/// The bytes that came and went, from `/proc/net/dev`. What is made of other networks, such as a bridge, is counted with
-/// those; where there is no hardware, as in a container, all but loopback count.
+/// Returns the bytes received and sent, from `/proc/net/dev`. Virtual interfaces such as bridges
+/// are skipped, because the hardware interfaces already count their traffic. If there are no
+/// hardware interfaces, as in a container, all but loopback are counted.
 fn networks(dev: &str, is_hardware: impl Fn(&str) -> bool) -> (u64, u64) {
     let lines = dev.lines().filter_map(|line| line.split_once(':'));
     let all: Vec<(&str, &str)> = lines
@@ -143,8 +144,8 @@ fn networks(dev: &str, is_hardware: impl Fn(&str) -> bool) -> (u64, u64) {
         let mut numbers = numbers
             .split_whitespace()
             .map(|number| number.parse::<u64>().unwrap_or(0));
-        let came = numbers.next().unwrap_or(0);
-        (received + came, sent + numbers.nth(7).unwrap_or(0))
+        let bytes_in = numbers.next().unwrap_or(0);
+        (received + bytes_in, sent + numbers.nth(7).unwrap_or(0))
     })
 }
 
@@ -153,10 +154,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_the_system_counts_is_told_since_the_time_before() {
+    fn utilization_is_computed_from_counter_differences() {
         let stat = "cpu  100 10 50 800 40 0 0 0 7 0\ncpu0 1 1 1 1 1 1 1 1 1 1\n";
-        assert_eq!(processors(stat), (160, 1000));
-        assert_eq!(processors(""), (0, 0));
+        assert_eq!(cpu_times(stat), (160, 1000));
+        assert_eq!(cpu_times(""), (0, 0));
         let dev = "Inter-|   Receive | Transmit\n face |bytes packets|bytes\n    lo: 9 9 0 0 0 0 0 0 9 9 0 0 0 0 0 0\n  \
                    eth0:1000 3 0 0 0 0 0 0 200 2 0 0 0 0 0 0\n\
                    br0: 10 3 0 0 0 0 0 0 20 2 0 0 0 0 0 0\n";
@@ -186,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reading_is_told_once() {
+    fn each_reading_is_sent_once() {
         let (sender, receiver) = watch::channel(MachineUse::default());
         let mut meter = Meter(receiver);
         assert_eq!(meter.heartbeat().machine, None);

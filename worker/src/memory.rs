@@ -1,6 +1,6 @@
-//! How much memory the processes of this machine may have: that of the machine, within the limits
-//! of the control groups that this process is in. `cgroups` reads those limits, `oom` finds out
-//! whether the system killed a process for want of memory.
+//! The memory available to this machine's processes: physical memory, capped by the limits of this
+//! process's control groups. `cgroups` reads those limits, and `oom` detects whether a process was
+//! killed by the OOM killer.
 
 mod cgroups;
 mod oom;
@@ -14,34 +14,34 @@ use cgroups::{Cgroup, number};
 
 pub(crate) use oom::OomDetector;
 
-/// How much memory the processes of this machine may have, and how much of it is free.
+/// The total and available memory for this machine's processes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Memory {
-    /// Used and free memory together; `None` where the system does not say.
+    /// The total memory, used and free, or `None` if the OS does not report it.
     pub all_bytes: Option<u64>,
-    /// The memory that a process can get now without taking it from another one.
+    /// The memory that a process can allocate without taking it from another one.
     pub available_bytes: Option<u64>,
-    /// The control group's limit that `all_bytes` is, where that is less than the machine has.
+    /// The control group limit that determines `all_bytes`, if it is below physical memory.
     pub limit: Option<Limit>,
 }
 
-/// A limit of a control group.
+/// A control group's memory limit.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Limit {
-    /// How much all processes of the group may have together.
+    /// The limit for all processes in the group combined.
     pub bytes: u64,
-    /// The group's folder.
+    /// The group's directory.
     pub group: PathBuf,
 }
 
 impl Memory {
-    /// The memory of this process and of those that it starts.
+    /// Returns the memory available to this process and its children.
     #[must_use]
     pub fn of_this_process() -> Self {
         Self::by(Path::new("/proc"))
     }
 
-    /// The memory of the machine, whatever the limits of its control groups.
+    /// Returns the machine's memory, ignoring control group limits.
     fn of_machine(proc: &Path) -> Self {
         let meminfo = fs::read(proc.join("meminfo")).unwrap_or_default();
         let machine = |name: &str| number(&meminfo, name)?.checked_mul(1024);

@@ -1,4 +1,4 @@
-//! The options of a worker.
+//! The worker's configuration.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -8,36 +8,36 @@ use tokio::sync::watch;
 
 use crate::devices;
 
-/// The options of a worker.
+/// The configuration of a worker.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// Coordinators of the cluster, each `host:port`: the one that leads is found from any of them.
+    /// Coordinator addresses, each `host:port`. Any of them is enough to find the leader.
     pub join: Vec<String>,
     /// The worker's name, unique in the cluster.
     pub name: String,
-    /// How many ranks the worker runs at once on its processors.
+    /// The number of ranks that the worker can run concurrently on its CPUs.
     pub devices: u32,
-    /// The GPUs that the worker lends besides.
+    /// The GPUs that the worker offers in addition.
     pub gpus: devices::Choice,
-    /// Whether other workers of this machine lend the same GPUs.
+    /// Whether other workers on this machine offer the same GPUs.
     pub shares_gpus: bool,
-    /// The name or the address at which other machines reach its ranks; `None`: the address from
-    /// which this machine reaches its coordinators.
+    /// The host name or address at which other machines reach the ranks. `None` selects the address
+    /// from which this machine reaches its coordinators.
     pub host: Option<String>,
-    /// Where no host is given: the network interface whose address that is.
+    /// The network interface whose address is used if no host is given.
     pub interface: Option<String>,
-    /// The folder for the ranks' logs, and for the state that the next daemon takes over; one
-    /// daemon uses it at a time.
+    /// The directory for rank logs and for the state that the next daemon takes over. Only one
+    /// daemon can use it at a time.
     pub state: PathBuf,
-    /// How many threads a rank computes with; `None`: its share of the processors.
+    /// The number of compute threads per rank. `None` divides the cores evenly among the ranks.
     pub threads: Option<usize>,
-    /// The program that ranks run.
+    /// The executable that ranks run.
     pub program: PathBuf,
-    /// Whether standard input is a pipe whose end has all processes of the tree end; the ranks
+    /// Whether standard input is a pipe whose closing terminates the whole process tree. The ranks
     /// inherit it.
     pub tree: bool,
-    /// How long the ranks go on without a daemon before they end.
+    /// The time that ranks keep running without a daemon before they exit.
     pub orphan: Duration,
-    /// Is told every few seconds how much of the machine is in use.
+    /// Receives the machine's resource utilization every few seconds.
     pub machine: watch::Sender<MachineUse>,
 }

@@ -1,5 +1,5 @@
-//! Asks the program that ranks run for its numerics class, and notices when the system replaces a
-//! library that the class depends on, as upgrades do while a daemon runs for months.
+//! Queries the rank executable for its numerics class, and detects when a library that the class
+//! depends on is replaced, as happens with system upgrades during a daemon's months of uptime.
 
 use std::ffi::OsString;
 use std::fs;
@@ -11,20 +11,20 @@ use tokio::process::Command;
 
 use crate::error::Error;
 
-/// The program's answer.
+/// The result of a probe.
 #[derive(Clone, Debug)]
 pub(crate) struct Probed {
     pub(crate) class: v1::NumericsClass,
     pub(crate) libraries: Libraries,
 }
 
-/// The files of the libraries that decide bits, as they were when the program was asked.
+/// The library files that affect numerical results, as they were at the time of the probe.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Libraries {
     files: Vec<(PathBuf, Option<Stamp>)>,
 }
 
-/// Tells a file from one that took its place: the disk, the inode, and the time of the last change.
+/// Distinguishes a file from its replacement: device, inode and modification time.
 type Stamp = (u64, u64, i64);
 
 impl Libraries {
@@ -38,7 +38,7 @@ impl Libraries {
         }
     }
 
-    /// The first file that was replaced since the program was asked, if one was.
+    /// Returns the first file that was replaced since the probe, if any.
     pub(crate) fn replaced(&self) -> Option<&Path> {
         let mut files = self.files.iter();
         let replaced = files.find(|(path, known)| stamp(path) != *known);
@@ -51,16 +51,16 @@ fn stamp(path: &Path) -> Option<Stamp> {
     Some((file.dev(), file.ino(), file.mtime()))
 }
 
-/// The name by which this daemon was started.
+/// Returns the name that this daemon was invoked with.
 pub(crate) fn own_name() -> OsString {
     let called = std::env::args_os().next();
     called.unwrap_or_else(|| "muster".into())
 }
 
-/// Runs `<program> rank --probe` and reads its one line of JSON.
+/// Runs `<program> rank --probe` and parses its one line of JSON.
 pub(crate) async fn probe(program: &Path) -> Result<Probed, Error> {
     let failed = |reason: String| Error::Probe {
-        // The path by which the program finds itself means nothing to a user.
+        // The path that the executable uses to find itself would mean nothing to the user.
         program: own_name().into(),
         reason,
     };
@@ -74,11 +74,11 @@ pub(crate) async fn probe(program: &Path) -> Result<Probed, Error> {
         return Err(failed(format!("{}: {}", output.status, stderr.trim())));
     }
     let line: serde_json::Value = serde_json::from_slice(&output.stdout)
-        .map_err(|error| failed(format!("it printed no JSON: {error}")))?;
+        .map_err(|error| failed(format!("its output is not valid JSON: {error}")))?;
     let part = |name: &str| {
         let text = line.get(name).and_then(serde_json::Value::as_str);
         text.map(str::to_owned)
-            .ok_or_else(|| failed(format!("it printed no {name:?}")))
+            .ok_or_else(|| failed(format!("its output is missing {name:?}")))
     };
     let class = v1::NumericsClass {
         build: part("build")?,
@@ -100,7 +100,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_program_that_does_not_answer_is_named_as_it_was_called() {
+    async fn probe_error_uses_the_invoked_program_name() {
         let error = probe(Path::new("/proc/self/nothing")).await.unwrap_err();
         let called = std::env::args().next().unwrap();
         let error = error.to_string();
@@ -111,14 +111,14 @@ mod tests {
     }
 
     #[test]
-    fn a_library_that_is_replaced_is_noticed() {
+    fn replaced_library_is_detected() {
         let folder = tempfile::tempdir().unwrap();
         let [libc, libm] = ["libc.so.6", "libm.so.6"].map(|name| folder.path().join(name));
         fs::write(&libc, "old").unwrap();
         fs::write(&libm, "old").unwrap();
         let libraries = Libraries::of([libc.clone(), libm.clone()].into_iter());
         assert_eq!(libraries.replaced(), None);
-        // Package managers replace files in this way.
+        // Package managers replace files by renaming.
         let new = folder.path().join("new");
         fs::write(&new, "new").unwrap();
         fs::rename(&new, &libm).unwrap();
@@ -126,7 +126,7 @@ mod tests {
         assert_eq!(
             Libraries::default().replaced(),
             None,
-            "the program has none"
+            "the executable depends on no libraries"
         );
     }
 }

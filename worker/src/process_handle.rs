@@ -1,5 +1,5 @@
-//! A handle on a process that is no child of this one. The system gives a process id to another
-//! process sooner or later, so that the daemon waits for and kills nothing by a bare id.
+//! A handle to a process that is not a child of this one. The kernel eventually reuses pids, so the
+//! daemon never waits for or kills a process by its pid alone.
 
 use std::fs;
 use std::io;
@@ -9,30 +9,30 @@ use std::time::Duration;
 use rustix::io::Errno;
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 
-/// How often the system is asked whether a process has ended. The handle would become readable
-/// then, but tokio registers the descriptors of other crates only by an unsafe call.
+/// The interval for polling whether a process has exited. The pidfd becomes readable on exit, but
+/// registering another crate's descriptor with tokio requires an unsafe call.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// How long a process that was killed may take to end.
+/// The maximum time to wait for a killed process to exit.
 const END_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Names one process of this boot of the machine.
+/// Uniquely identifies a process within one boot of the machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ProcessIdentity {
     pub(crate) pid: u32,
-    /// When the process was started, in clock ticks since the boot.
+    /// The start time of the process, in clock ticks since boot.
     pub(crate) started: u64,
 }
 
 impl ProcessIdentity {
-    /// The process that has this id now, if there is one that has not ended.
+    /// Returns the running process that currently has this pid, if any.
     pub(crate) fn of(pid: u32) -> Option<Self> {
         let stat = fs::read(format!("/proc/{pid}/stat")).ok()?;
         let started = start_time(&stat)?;
         Some(Self { pid, started })
     }
 
-    /// The process that was started with this variable in its environment.
+    /// Finds the process that was started with this variable in its environment.
     pub(crate) fn with_variable(name: &str, value: &str) -> Option<Self> {
         let entries = fs::read_dir("/proc").ok()?;
         entries.flatten().find_map(|entry| {
@@ -50,10 +50,10 @@ impl ProcessIdentity {
         variables.any(|variable| variable == wanted)
     }
 
-    /// Opens a handle on the process; `None` when it has ended.
+    /// Opens a handle to the process. Returns `None` if it has exited.
     ///
     /// # Errors
-    /// When the system does not answer, which proves nothing about the process.
+    /// Returns an error if the system call fails; the state of the process is then unknown.
     pub(crate) fn open(self) -> io::Result<Option<ProcessHandle>> {
         let Some(pid) = Pid::from_raw(self.pid.cast_signed()) else {
             return Ok(None);
@@ -63,7 +63,8 @@ impl ProcessIdentity {
             Err(Errno::SRCH) => return Ok(None),
             Err(error) => return Err(error.into()),
         };
-        // The handle was opened by the id, which may have changed hands before; from now on it cannot.
+        // The pid may have been reused before the handle was opened, but the handle now pins the
+        // process.
         let is_same = Self::of(self.pid) == Some(self);
         Ok(is_same.then_some(ProcessHandle {
             identity: self,
@@ -72,7 +73,7 @@ impl ProcessIdentity {
     }
 }
 
-/// A handle on a process that is another one's child.
+/// A handle to a process that has a different parent.
 #[derive(Debug)]
 pub(crate) struct ProcessHandle {
     identity: ProcessIdentity,
@@ -90,11 +91,11 @@ impl ProcessHandle {
     }
 
     pub(crate) fn signal(&self, signal: Signal) {
-        // An error means that the process has just ended.
+        // An error means that the process has just exited.
         let _ = pidfd_send_signal(&self.handle, signal);
     }
 
-    /// Whether the process is proved to have ended: a system that does not answer proves nothing.
+    /// Whether the process has definitely exited. An unrelated read error does not count as proof.
     fn has_ended(&self) -> bool {
         let ProcessIdentity { pid, started } = self.identity;
         match fs::read(format!("/proc/{pid}/stat")) {
@@ -106,14 +107,14 @@ impl ProcessHandle {
         }
     }
 
-    /// Waits until the process has ended.
+    /// Waits until the process has exited.
     pub(crate) async fn ended(&self) {
         while !self.has_ended() {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
-    /// Kills the process and waits until it has ended; `false` when that takes too long.
+    /// Kills the process and waits for it to exit. Returns `false` on timeout.
     pub(crate) async fn end(&self) -> bool {
         self.kill();
         tokio::time::timeout(END_TIMEOUT, self.ended())
@@ -122,16 +123,16 @@ impl ProcessHandle {
     }
 }
 
-/// When a process was started, from the text of `/proc/PID/stat`; `None` for one that has ended and
-/// that its parent has not waited for. The process's name, the second field, is in parentheses and
-/// may contain anything, half a letter included, since the kernel cuts it behind 15 bytes: proc(5).
+/// Parses a process's start time from `/proc/PID/stat`. Returns `None` for a zombie. The second
+/// field is the process name in parentheses. It may contain any bytes, even a partial UTF-8
+/// character, because the kernel truncates it to 15 bytes; see proc(5).
 fn start_time(stat: &[u8]) -> Option<u64> {
     let name_end = stat.iter().rposition(|byte| *byte == b')')?;
     let fields = std::str::from_utf8(&stat[name_end + 1..]).ok()?;
     let mut fields = fields.split_ascii_whitespace();
     let state = fields.next()?;
     let has_ended = matches!(state, "Z" | "X" | "x");
-    // The state, the first field behind the name, is the third, and the start time is the 22nd.
+    // The state, which follows the name, is field 3, and the start time is field 22.
     let started = fields.nth(18)?.parse().ok()?;
     (!has_ended).then_some(started)
 }
@@ -142,13 +143,13 @@ mod tests {
     use std::process::Command;
 
     #[test]
-    fn the_start_time_is_read_behind_any_name() {
+    fn start_time_is_parsed_after_any_process_name() {
         let rest = "1 7 7 0 -1 4194304 110 0 0 0 0 0 0 0 20 0 1 0 4711 5 6";
         let time = |name: &[u8], state: &str| {
-            let behind = format!(") {state} {rest}");
-            start_time(&[b"7 (", name, behind.as_bytes()].concat())
+            let suffix = format!(") {state} {rest}");
+            start_time(&[b"7 (", name, suffix.as_bytes()].concat())
         };
-        // The kernel keeps 15 bytes of a name, and so half of the eighth letter of this one.
+        // The kernel keeps 15 bytes of a name, which splits the eighth character of this one.
         let cyrillic = &"обучение".as_bytes()[..15];
         for name in [&b"sleep"[..], b"a) R 1 (b", b"", cyrillic] {
             assert_eq!(time(name, "S"), Some(4711), "{name:?}");
@@ -159,7 +160,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_process_is_found_held_and_ended_and_its_id_means_nobody_else() {
+    async fn process_is_found_opened_and_killed_without_matching_a_reused_pid() {
         let mut command = Command::new("sleep");
         let value = format!("alive-{}", std::process::id());
         let mut child = command
@@ -174,10 +175,10 @@ mod tests {
         };
         assert!(
             later.open().unwrap().is_none(),
-            "another process of that id"
+            "a different process with the same pid"
         );
         let found = loop {
-            // Between fork and exec it has the environment of this process.
+            // Between fork and exec, the child still has this process's environment.
             if let Some(found) = ProcessIdentity::with_variable("MUSTER_TEST_ALIVE", &value) {
                 break found;
             }

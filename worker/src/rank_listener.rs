@@ -1,5 +1,5 @@
-//! The listener for ranks: a loopback port to which the processes that this worker started connect.
-//! Each shows its token first, and exchanges messages with the worker then.
+//! The rank listener: a loopback port that this worker's processes connect to. Each process
+//! authenticates with its token and then exchanges messages with the worker.
 
 use std::io;
 use std::time::Duration;
@@ -15,13 +15,13 @@ use tokio_util::sync::CancellationToken;
 
 use crate::task_event::{EventSender, TaskEvent};
 
-/// How long a connection may take to send its hello.
+/// The timeout for a connection to send its hello.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long to wait after a connection could not be accepted, instead of spinning.
+/// The delay after a failed accept, which avoids a busy loop.
 const ACCEPT_RETRY_WAIT: Duration = Duration::from_millis(100);
 
-/// Accepts connections until `ended`.
+/// Accepts connections until `ended` is cancelled.
 pub(crate) async fn accept(listener: TcpListener, events: EventSender, ended: CancellationToken) {
     loop {
         let accepted = tokio::select! {
@@ -39,8 +39,8 @@ pub(crate) async fn accept(listener: TcpListener, events: EventSender, ended: Ca
                 });
             }
             Err(error) => {
-                // Mostly too many open files; the system does not tell when one is closed.
-                tracing::warn!("a rank's connection could not be accepted: {error}");
+                // Usually too many open files, and there is no notification when one is closed.
+                tracing::warn!("cannot accept a connection from a rank: {error}");
                 tokio::time::sleep(ACCEPT_RETRY_WAIT).await;
             }
         }
@@ -49,7 +49,7 @@ pub(crate) async fn accept(listener: TcpListener, events: EventSender, ended: Ca
 
 async fn serve(stream: TcpStream, events: EventSender) {
     let refused = |reason: String| {
-        tracing::warn!("a connection to the ranks' port was refused: {reason}");
+        tracing::warn!("rejected a connection to the rank listener: {reason}");
         let _ = events.send(TaskEvent::Refusal);
     };
     let _ = stream.set_nodelay(true);
@@ -58,12 +58,17 @@ async fn serve(stream: TcpStream, events: EventSender) {
         Ok(Ok(Some(v1::FromRank {
             message: Some(v1::from_rank::Message::Hello(hello)),
         }))) => hello,
-        Ok(Ok(_)) => return refused("it did not begin with a hello".to_owned()),
+        Ok(Ok(_)) => return refused("its first message was not a hello".to_owned()),
         Ok(Err(error)) => return refused(error.to_string()),
-        Err(_) => return refused(format!("it said nothing for {} s", HELLO_TIMEOUT.as_secs())),
+        Err(_) => {
+            return refused(format!(
+                "it sent no hello within {} s",
+                HELLO_TIMEOUT.as_secs()
+            ));
+        }
     };
     let (Some(key), is_bulk) = (hello.key.clone(), hello.bulk) else {
-        return refused("its hello names no rank".to_owned());
+        return refused("its hello does not identify a rank".to_owned());
     };
     let (sender, messages) = mpsc::unbounded_channel();
     let (admitted, answer) = oneshot::channel();
@@ -82,8 +87,8 @@ async fn serve(stream: TcpStream, events: EventSender) {
         ));
     }
     tokio::spawn(write(writing, messages));
-    // The process enters other worlds while the connection lives, so that only its place is compared.
-    let is_its_own =
+    // The process changes worlds during a connection, so compare only the job and process number.
+    let is_own_key =
         |named: Option<&v1::RankKey>| named.is_some_and(|named| place(named) == place(&key));
     loop {
         let message = match read(&mut reading).await {
@@ -97,10 +102,10 @@ async fn serve(stream: TcpStream, events: EventSender) {
             }
         };
         let event = match message {
-            Some(v1::from_rank::Message::Report(report)) if is_its_own(report.key.as_ref()) => {
+            Some(v1::from_rank::Message::Report(report)) if is_own_key(report.key.as_ref()) => {
                 TaskEvent::FromRank(report)
             }
-            Some(v1::from_rank::Message::Record(record)) if is_its_own(record.key.as_ref()) => {
+            Some(v1::from_rank::Message::Record(record)) if is_own_key(record.key.as_ref()) => {
                 TaskEvent::Record(record)
             }
             _ => {
@@ -114,7 +119,7 @@ async fn serve(stream: TcpStream, events: EventSender) {
     }
 }
 
-/// Writes the messages to the connection, and closes it when all senders are dropped.
+/// Writes messages to the connection, and closes it once all senders are dropped.
 async fn write(
     mut writing: OwnedWriteHalf,
     mut messages: mpsc::UnboundedReceiver<v1::to_rank::Message>,
@@ -136,7 +141,7 @@ async fn read(stream: &mut OwnedReadHalf) -> io::Result<Option<v1::FromRank>> {
     }
     stream.read_exact(&mut prefix[1..]).await?;
     let len = frame::check_len(prefix)?;
-    // The length is only a claim of the sender: memory is allocated as bytes arrive.
+    // Allocate as bytes arrive instead of trusting the declared length.
     let mut bytes = Vec::new();
     let read = stream.take(len as u64).read_to_end(&mut bytes).await?;
     if read < len {

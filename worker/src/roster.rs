@@ -1,5 +1,5 @@
-//! A file for each process of a rank, written before the process is started and kept until the
-//! coordinator needs to hear nothing more of it. So the next daemon knows of every process, and of
+//! The roster: one file per rank process, written before the process starts and kept until the
+//! coordinator needs no more reports about it. This lets the next daemon find every process and
 //! every exit.
 
 use std::collections::BTreeMap;
@@ -18,37 +18,37 @@ use crate::state_folder::replace_file;
 /// The environment variable that holds a rank's token.
 pub(crate) const TOKEN: &str = "MUSTER_RANK_TOKEN";
 
-/// The facts about one process that a file keeps.
+/// The persisted state of one process.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Entry {
-    /// The last world and rank that the process was told.
+    /// The last world and rank assigned to the process.
     pub(crate) key: v1::RankKey,
     pub(crate) token: String,
-    /// `None` when the daemon ended before it could write the identity down.
+    /// `None` if the daemon exited before it could record the identity.
     pub(crate) process: Option<ProcessIdentity>,
-    /// How the process ended, once it has.
+    /// The exit status, once the process has exited.
     pub(crate) exited: Option<Exit>,
 }
 
-/// How a process ended.
+/// The exit status of a process.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Exit {
     pub(crate) reason: String,
-    /// The signal that terminated the process, if that is known.
+    /// The signal that terminated the process, if known.
     pub(crate) signal: Option<u32>,
-    /// The exit code of the process, if that is known.
+    /// The exit code of the process, if known.
     pub(crate) exit_code: Option<u32>,
     pub(crate) log_tail: String,
-    /// Why another process in its place would end in the same way, and what to do; empty where it
-    /// need not.
+    /// An explanation of why a replacement process would fail in the same way, with a suggested
+    /// fix; empty if a replacement might succeed.
     pub(crate) repeats: String,
 }
 
 impl Entry {
-    /// Opens a handle on the process; `None` when it has ended, or was never started.
+    /// Opens a handle to the process. Returns `None` if it has exited or never started.
     ///
     /// # Errors
-    /// When the system does not answer.
+    /// Returns an error if the system call fails.
     pub(crate) fn open(&self) -> io::Result<Option<ProcessHandle>> {
         if self.exited.is_some() {
             return Ok(None);
@@ -58,7 +58,7 @@ impl Entry {
         let Some(process) = process else {
             return Ok(None);
         };
-        // After the machine was started again, another process may have the same id and start time.
+        // After a reboot, another process may have the same pid and start time.
         let handle = process.open()?;
         Ok(handle.filter(|_| process.has_variable(TOKEN, &self.token)))
     }
@@ -114,7 +114,7 @@ impl Entry {
     }
 }
 
-/// The files of all processes of one worker.
+/// The files for all of a worker's processes.
 #[derive(Debug)]
 pub(crate) struct Roster {
     folder: PathBuf,
@@ -122,10 +122,10 @@ pub(crate) struct Roster {
 }
 
 impl Roster {
-    /// Reads the files of an earlier daemon. A file without sense is removed.
+    /// Reads the files left by an earlier daemon, and removes invalid ones.
     ///
     /// # Errors
-    /// When the folder cannot be made or read.
+    /// Returns an error if the directory cannot be created or read.
     pub(crate) fn load(folder: &Path) -> io::Result<Self> {
         fs::create_dir_all(folder)?;
         let mut entries = BTreeMap::new();
@@ -140,7 +140,10 @@ impl Roster {
             match entry {
                 Some(entry) => drop(entries.insert(place(&entry.key), entry)),
                 None => {
-                    tracing::warn!("{} tells of no process; it is removed", path.display());
+                    tracing::warn!(
+                        "{} is not a valid process record; removing it",
+                        path.display()
+                    );
                     let _ = fs::remove_file(&path);
                 }
             }
@@ -159,22 +162,23 @@ impl Roster {
         self.folder.join(format!("{job}-p{process}.{extension}"))
     }
 
-    /// The file that holds how far a process's log has been read.
+    /// Returns the file that stores the read offset of a process's log.
     pub(crate) fn offset_file(&self, place: &Place) -> PathBuf {
         self.path(place, "told")
     }
 
-    /// All processes, in the order of their places.
+    /// Returns all entries, sorted by job and process number.
     pub(crate) fn entries(&self) -> Vec<Entry> {
         self.lock().values().cloned().collect()
     }
 
-    /// Writes down a process that is about to be started.
+    /// Records a process that is about to start.
     ///
     /// # Errors
-    /// When the file cannot be written: then the process must not be started.
+    /// Returns an error if the file cannot be written. The process must not be started in that
+    /// case.
     pub(crate) fn add(&self, key: &v1::RankKey, token: &str) -> io::Result<()> {
-        // The job's name becomes part of a file's name.
+        // The job name becomes part of a file name.
         convert::job_name(&key.job).map_err(io::Error::other)?;
         let entry = Entry {
             key: key.clone(),
@@ -200,26 +204,26 @@ impl Roster {
         }
         if let Err(error) = replace_file(&self.path(place, "json"), &entry.encode()) {
             let (job, process) = place;
-            tracing::warn!("the file of process {process} of job {job} is not up to date: {error}");
+            tracing::warn!("cannot update the file for process {process} of job {job}: {error}");
         }
     }
 
-    /// Writes down that a process was started.
+    /// Records that a process has started.
     pub(crate) fn started(&self, place: &Place, process: ProcessIdentity) {
         self.update(place, |entry| entry.process = Some(process));
     }
 
-    /// Writes down that a process was told to enter this world, as this rank.
-    pub(crate) fn told(&self, key: &v1::RankKey) {
+    /// Records that a process was assigned this world and rank.
+    pub(crate) fn assigned(&self, key: &v1::RankKey) {
         self.update(&place(key), |entry| entry.key = key.clone());
     }
 
-    /// Writes down that a process has ended.
+    /// Records that a process has exited.
     pub(crate) fn ended(&self, place: &Place, exit: Exit) {
         self.update(place, |entry| entry.exited = Some(exit));
     }
 
-    /// Removes the files of all processes that are not needed any more.
+    /// Removes the files of every process for which `is_needed` returns `false`.
     pub(crate) fn keep(&self, is_needed: impl Fn(&Place) -> bool) {
         self.lock().retain(|place, _| {
             let is_needed = is_needed(place);
@@ -254,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn the_next_daemon_reads_what_the_last_one_wrote() {
+    fn next_daemon_reads_the_roster_of_the_previous_one() {
         let folder = std::env::temp_dir().join(format!("muster-roster-{}", std::process::id()));
         let roster = Roster::load(&folder).unwrap();
         roster.add(&key("job", 7), "secret").unwrap();
@@ -265,11 +269,11 @@ mod tests {
             started: 4711,
         };
         roster.started(&place(&key("job", 7)), identity);
-        let told = v1::RankKey {
+        let assigned = v1::RankKey {
             generation: 5,
             ..key("job", 7)
         };
-        roster.told(&told);
+        roster.assigned(&assigned);
         let exit = Exit {
             signal: Some(9),
             exit_code: None,
@@ -280,13 +284,13 @@ mod tests {
         roster.ended(&place(&key("job", 8)), exit.clone());
         let file = folder.join("job-p7.json");
         let mode = fs::metadata(&file).unwrap().permissions().mode();
-        assert_eq!(mode & 0o777, 0o600, "the token is nobody else's");
+        assert_eq!(mode & 0o777, 0o600, "only the owner may read the token");
 
         fs::write(folder.join("torn.json"), "{\"job\":").unwrap();
         fs::write(folder.join("job-p9.new"), "").unwrap();
         let next = Roster::load(&folder).unwrap();
         let seven = Entry {
-            key: told,
+            key: assigned,
             token: "secret".to_owned(),
             process: Some(identity),
             exited: None,

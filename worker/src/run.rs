@@ -1,4 +1,4 @@
-//! The worker's process: what it opens, and how it ends.
+//! The worker's entry point: startup, takeover from an earlier daemon, and shutdown.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -27,13 +27,13 @@ use crate::state_folder::{Incarnation, StateFolder};
 use crate::takeover::{Found, Takeover};
 use crate::{coordinator_link, host, rank_listener};
 
-/// Runs a worker until `shutdown`, or until the coordinator refuses it. All of its ranks have ended
-/// when this returns; where the worker was asked to end, none of them before its last step was
-/// safe. Where the process ends in another way its ranks go on, and the next daemon with the same
-/// state folder takes them back.
+/// Runs a worker until `shutdown` or until the coordinator rejects it. All of its ranks have exited
+/// when this returns; in a graceful shutdown, each exits only after its last step is safe. If the
+/// worker process dies instead, its ranks keep running, and the next daemon with the same state
+/// directory adopts them.
 ///
 /// # Errors
-/// When the worker cannot start, or is refused.
+/// Returns an error if the worker cannot start or is rejected.
 pub async fn run(options: Options, shutdown: Shutdown) -> Result<(), Error> {
     let route = Route::new(options.join.clone()).map_err(Error::BadAddress)?;
     let state = options.state.display();
@@ -50,7 +50,7 @@ pub async fn run(options: Options, shutdown: Shutdown) -> Result<(), Error> {
             },
         })?;
     let Probed { class, libraries } = probe(&options.program).await?;
-    let lent = lend(&options)?;
+    let offer = claim_gpus(&options)?;
     let io_error = |what: &str| {
         let what = what.to_owned();
         move |source| Error::Io { what, source }
@@ -71,7 +71,8 @@ pub async fn run(options: Options, shutdown: Shutdown) -> Result<(), Error> {
         join: options.join.clone(),
     };
     let host = tokio::select! {
-        // Where an address is known, ranks may run that are to leave first, and the lookup ends soon.
+        // With a known address, there may be running ranks that must leave first, and the lookup is
+        // quick.
         () = shutdown.asked.cancelled(), if known.is_none() => return Ok(()),
         found = host::find(&host_options, known) => found.map_err(if options.host.is_none() && options.interface.is_some() { Error::Interface } else { Error::Host })?,
     };
@@ -92,7 +93,7 @@ pub async fn run(options: Options, shutdown: Shutdown) -> Result<(), Error> {
         worker: options.name.clone(),
         incarnation: incarnation.number,
         num_devices: options.devices,
-        gpus: devices::registered(&lent.gpus, lent.driver.as_ref(), &class.build),
+        gpus: devices::registered(&offer.gpus, offer.driver.as_ref(), &class.build),
         class: Some(class),
         host: host.to_string(),
     };
@@ -102,10 +103,10 @@ pub async fn run(options: Options, shutdown: Shutdown) -> Result<(), Error> {
         host,
         threads: options
             .threads
-            .unwrap_or_else(|| share_of_processors(options.devices)),
+            .unwrap_or_else(|| cores_per_rank(options.devices)),
         inherits_stdin: options.tree,
         orphan_timeout: options.orphan,
-        gpus: lent.uuids,
+        gpus: offer.uuids,
         shares_gpus: options.shares_gpus,
         logs: folder.logs(),
         roster: inherited.roster,
@@ -116,12 +117,12 @@ pub async fn run(options: Options, shutdown: Shutdown) -> Result<(), Error> {
         "worker {} offers {} and {} at {host}",
         options.name,
         counted(options.devices.into(), "CPU slot"),
-        counted(lent.gpus.len() as u64, "GPU"),
+        counted(offer.gpus.len() as u64, "GPU"),
     );
-    let gpus = lent.gpus.into_iter().map(|(index, gpu)| (index, gpu.uuid));
+    let gpus = offer.gpus.into_iter().map(|(index, gpu)| (index, gpu.uuid));
     let machine = options.machine.clone();
     let machine = Meter::start(machine, folder.path().to_owned(), gpus.collect())
-        .map_err(io_error("cannot look at this machine"))?;
+        .map_err(io_error("cannot monitor this machine's utilization"))?;
     let (events, receiver) = mpsc::unbounded_channel();
     let ended = CancellationToken::new();
     let _ends_with_us = ended.clone().drop_guard();
@@ -149,66 +150,66 @@ pub async fn run(options: Options, shutdown: Shutdown) -> Result<(), Error> {
     hub.run(receiver, shutdown).await
 }
 
-/// The GPUs that a worker lends.
+/// The GPUs that a worker offers.
 #[derive(Default)]
-struct Lent {
-    /// Each with its index.
+struct GpuOffer {
+    /// The GPUs with their indices.
     gpus: Vec<(u32, Gpu)>,
     driver: Option<Driver>,
-    /// The UUIDs of all GPUs that this worker sees, by index.
+    /// The UUIDs of all GPUs visible to this worker, by index.
     uuids: Vec<String>,
-    /// Keep every other worker of this machine from lending the same GPUs.
+    /// Keeps other workers on this machine from offering the same GPUs.
     claims: Claims,
 }
 
-/// Looks for GPUs to lend, and logs once why there are none.
-fn lend(options: &Options) -> Result<Lent, Error> {
-    let mut lent = Lent::default();
+/// Finds and claims the GPUs to offer. If there are none, logs the reason once.
+fn claim_gpus(options: &Options) -> Result<GpuOffer, Error> {
+    let mut offer = GpuOffer::default();
     if options.gpus == devices::Choice::None {
-        return Ok(lent);
+        return Ok(offer);
     }
     let inventory = Inventory::of_this_machine();
     let offered = devices::offered(&inventory, &options.gpus).map_err(Error::Gpus)?;
     if let Some(reason) = &inventory.why_none {
-        tracing::info!("lends no GPU: {reason}");
+        tracing::info!("offering no GPUs: {reason}");
     }
     for (index, gpu) in offered {
-        // Either all workers of the machine are told to share GPUs, or none.
+        // Either all workers on the machine are configured to share GPUs, or none is.
         let claimed = match options.shares_gpus {
             true => Ok(()),
-            false => lent.claims.add(index, &gpu),
+            false => offer.claims.add(index, &gpu),
         };
         match claimed {
             Ok(()) => {
-                tracing::info!("lends GPU {index}, {} ({})", gpu.name, gpu.uuid);
-                lent.gpus.push((index, gpu));
+                tracing::info!("offering GPU {index}, {} ({})", gpu.name, gpu.uuid);
+                offer.gpus.push((index, gpu));
             }
-            // A worker that is to lend all GPUs lends those that are left.
+            // A worker configured with `all` offers the GPUs that are still unclaimed.
             Err(reason) if options.gpus == devices::Choice::All => {
-                tracing::warn!("does not lend every GPU: {reason}");
+                tracing::warn!("not offering every GPU: {reason}");
             }
             Err(reason) => return Err(Error::Gpus(reason)),
         }
     }
-    lent.uuids = devices::uuids_by_index(&inventory);
-    lent.driver = inventory.driver;
-    Ok(lent)
+    offer.uuids = devices::uuids_by_index(&inventory);
+    offer.driver = inventory.driver;
+    Ok(offer)
 }
 
-/// The state that a daemon takes over from the one before it.
+/// The state that a daemon inherits from its predecessor.
 struct Inherited {
     roster: Arc<Roster>,
-    /// The incarnation that goes on; `None` where a new one begins.
+    /// The incarnation to continue, or `None` to start a new one.
     incarnation: Option<Incarnation>,
-    /// The number for a new incarnation: higher than all that are known here, even if the clock
-    /// went back.
+    /// The number for a new incarnation: higher than any recorded here, even if the clock went
+    /// back.
     next_incarnation: u64,
-    /// The processes of the incarnation that goes on; those without a handle have ended.
+    /// The processes of the continued incarnation. Those without a handle have exited.
     adopted: Vec<(Entry, Option<ProcessHandle>)>,
 }
 
-/// Takes the place of the daemon before this one: with its incarnation and its processes, or with a
-/// new incarnation, after all processes of the old one have ended.
+/// Takes over from the previous daemon. Either continues its incarnation and adopts its processes,
+/// or kills them and starts a new incarnation once they have exited.
 async fn take_over(folder: &StateFolder, class: &v1::NumericsClass) -> io::Result<Inherited> {
     let roster = Arc::new(Roster::load(&folder.ranks())?);
     let entries = roster.entries().into_iter().map(|entry| {
@@ -233,7 +234,7 @@ async fn take_over(folder: &StateFolder, class: &v1::NumericsClass) -> io::Resul
     let next_incarnation = now_ms.max(last.saturating_add(1));
     match takeover {
         Takeover::Continue => {
-            tracing::info!("takes ranks back: {ranks} of the daemon before this one at work");
+            tracing::info!("adopting {ranks} still running from the previous daemon");
             return Ok(Inherited {
                 roster,
                 incarnation,
@@ -241,14 +242,14 @@ async fn take_over(folder: &StateFolder, class: &v1::NumericsClass) -> io::Resul
                 adopted,
             });
         }
-        Takeover::StartAnew {
+        Takeover::NewIncarnation {
             abandons: Some(reason),
-        } => tracing::warn!("ends {ranks} of the daemon before this one: {reason}"),
-        Takeover::StartAnew { abandons: None } => {}
+        } => tracing::warn!("killing {ranks} left by the previous daemon: {reason}"),
+        Takeover::NewIncarnation { abandons: None } => {}
     }
     for handle in running() {
         if !handle.end().await {
-            let text = format!("process {} does not end", handle.pid());
+            let text = format!("process {} did not exit after it was killed", handle.pid());
             return Err(io::Error::other(text));
         }
     }
@@ -261,8 +262,8 @@ async fn take_over(folder: &StateFolder, class: &v1::NumericsClass) -> io::Resul
     })
 }
 
-/// How many processors each of `devices` ranks may use.
-fn share_of_processors(devices: u32) -> usize {
+/// Returns the number of cores that each of `devices` ranks may use.
+fn cores_per_rank(devices: u32) -> usize {
     let all = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
     (all / devices.max(1) as usize).max(1)
 }

@@ -1,5 +1,5 @@
-//! The graceful shutdown of a worker: its ranks leave first, each as soon as no step is lost by it.
-//! The ranks decide among themselves which of them may leave when.
+//! Graceful shutdown of a worker: its ranks leave first, each as soon as it can without losing a
+//! step. The ranks agree among themselves on when each may leave.
 
 use std::time::{Duration, Instant};
 
@@ -7,35 +7,36 @@ use muster_proto::v1;
 use rustix::process::Signal;
 use tokio_util::sync::CancellationToken;
 
-/// The signal by which a parent has a process of Muster's end. Systems that end a whole machine,
-/// control group or session do not use it, so that a process can tell its parent from them.
+/// The signal that a parent sends to ask a Muster process to shut down. Tools that stop a whole
+/// machine, control group or session do not use it, so the process can tell that the request came
+/// from its parent.
 pub const TO_LEAVE: Signal = Signal::POWER;
 
-/// How long ranks may take to write a last checkpoint. A person who cannot wait so long asks for
-/// the end a second time ([`Shutdown::at_once`]).
+/// The time limit for writing a final checkpoint. A user who cannot wait can request shutdown
+/// a second time ([`Shutdown::at_once`]).
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// The same while the worker has no coordinator, without which no checkpoint is committed.
+/// The timeout while the worker has no coordinator, since no checkpoint can be committed then.
 const LEAVE_TIMEOUT_ALONE: Duration = Duration::from_secs(5);
 
-/// Tells a worker to end.
+/// Tokens for requesting a worker's shutdown.
 #[derive(Clone, Debug, Default)]
 pub struct Shutdown {
-    /// Cancelled when the worker is to end without the loss of a step.
+    /// Cancelled to shut down without losing a step.
     pub asked: CancellationToken,
-    /// Cancelled when the worker is to end now, whatever is lost.
+    /// Cancelled to shut down immediately, even if steps are lost.
     pub at_once: CancellationToken,
 }
 
-/// The state of a worker that waits for its ranks to leave.
+/// The state of a worker that is waiting for its ranks to leave.
 #[derive(Debug)]
 pub(crate) struct GracefulShutdown {
     since: Instant,
-    /// When the worker was last connected to a coordinator.
+    /// The last time the worker was connected to a coordinator.
     last_connected: Instant,
-    /// Processes that a coordinator assigns to the worker meanwhile. They are not started, and are
-    /// reported as ended with the worker: a process that was refused at once would be assigned
-    /// again and again.
+    /// Processes assigned to the worker during shutdown. They are not started, and their exit is
+    /// reported only when the worker exits: a process rejected immediately would be reassigned
+    /// repeatedly.
     pub(crate) unstarted: Vec<v1::RankKey>,
 }
 
@@ -63,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_worker_waits_for_long_where_a_coordinator_is_there_and_briefly_where_none_is() {
+    fn shutdown_timeout_is_long_with_a_coordinator_and_short_without() {
         let begun = Instant::now();
         let after = |seconds| begun + Duration::from_secs(seconds);
         let mut leaving = GracefulShutdown::new(begun);

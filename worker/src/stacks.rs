@@ -1,5 +1,5 @@
-//! What the processes of a job are doing, as text for its log: the frames of Python by `py-spy`, where that is installed,
-//! and the threads of all others as the system sees them.
+//! Stack dumps of a job's processes, as lines for its log: Python frames from `py-spy` if it is
+//! installed, and otherwise the thread states that the kernel reports.
 
 use std::fs;
 use std::path::Path;
@@ -9,16 +9,16 @@ use std::time::Duration;
 use tokio::process::Command;
 use tokio::time::timeout;
 
-/// How long py-spy may take for a process: it stops the process meanwhile.
+/// The time limit for py-spy, which pauses the process while it runs.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The most processes of one rank that are looked at.
+/// The maximum number of processes inspected per rank.
 const MAX_PROCESSES: usize = 16;
 
-/// The process between a rank and its program, which does nothing of its own.
+/// The command line of the keeper, which only supervises a rank's program and is omitted.
 const KEEPER: &str = "muster keep";
 
-/// In what threads wait until they are told something.
+/// Substrings of the kernel wait channels that indicate an idle thread.
 const IDLE: [&str; 8] = [
     "futex",
     "epoll",
@@ -30,11 +30,11 @@ const IDLE: [&str; 8] = [
     "more_packets",
 ];
 
-/// The beginning of each line, and the last line of a rank.
+/// The prefix of every line, and the last line of a rank's dump.
 const HEAD: &str = "stack: ";
 const END: &str = "stack: end";
 
-/// A process as it was found.
+/// A snapshot of one process.
 struct Found {
     pid: u32,
     command: String,
@@ -42,13 +42,13 @@ struct Found {
     threads: Vec<String>,
 }
 
-/// The lines about a rank's process and all that came of it.
+/// Returns the dump of a rank's process and its descendants.
 pub(crate) async fn of(pid: u32) -> Vec<String> {
-    // The system may hold whoever asks for a process that hangs in it.
-    let look =
+    // Reading `/proc` can block if the process is stuck in the kernel.
+    let scan =
         tokio::task::spawn_blocking(move || family(pid).into_iter().map(found).collect::<Vec<_>>());
     let mut lines = Vec::new();
-    match timeout(TIMEOUT, look).await {
+    match timeout(TIMEOUT, scan).await {
         Ok(Ok(family)) => {
             for process in family
                 .into_iter()
@@ -57,7 +57,9 @@ pub(crate) async fn of(pid: u32) -> Vec<String> {
                 lines.extend(lines_of(process).await);
             }
         }
-        _ => lines.push(format!("process {pid}: the system says nothing of it")),
+        _ => lines.push(format!(
+            "process {pid}: no information available from the OS"
+        )),
     }
     let lines = lines.into_iter().map(|line| format!("{HEAD}{line}"));
     lines.chain([END.to_owned()]).collect()
@@ -79,13 +81,13 @@ async fn lines_of(process: Found) -> Vec<String> {
     if process.is_python {
         match frames(process.pid, &process.command).await {
             Ok(frames) => return [lines, frames].concat(),
-            Err(why) => lines.push(format!("  no frames of Python: {why}")),
+            Err(why) => lines.push(format!("  no Python frames: {why}")),
         }
     }
     [lines, process.threads].concat()
 }
 
-/// A process with its descendants.
+/// Returns a process and its descendants.
 fn family(pid: u32) -> Vec<u32> {
     let mut family = vec![pid];
     let mut next = 0;
@@ -112,13 +114,14 @@ fn family(pid: u32) -> Vec<u32> {
     family
 }
 
-/// The frames of a process of Python, by the py-spy beside its interpreter or the one that this worker finds.
+/// Returns a Python process's frames, using the py-spy next to its interpreter or else the one on
+/// this worker's `PATH`.
 async fn frames(pid: u32, command: &str) -> Result<Vec<String>, String> {
     let interpreter = Path::new(command.split(' ').next().unwrap_or_default());
-    let beside = interpreter.with_file_name("py-spy");
-    let is_beside = interpreter.is_absolute() && beside.exists();
-    let mut command = Command::new(if is_beside {
-        &beside
+    let sibling = interpreter.with_file_name("py-spy");
+    let has_sibling = interpreter.is_absolute() && sibling.exists();
+    let mut command = Command::new(if has_sibling {
+        &sibling
     } else {
         Path::new("py-spy")
     });
@@ -127,7 +130,7 @@ async fn frames(pid: u32, command: &str) -> Result<Vec<String>, String> {
         .stdin(Stdio::null())
         .kill_on_drop(true);
     let output = match timeout(TIMEOUT, command.output()).await {
-        Err(_) => return Err("py-spy took too long".to_owned()),
+        Err(_) => return Err("py-spy timed out".to_owned()),
         Ok(Err(_)) => {
             return Err("py-spy is not installed on this machine (pip install py-spy)".to_owned());
         }
@@ -136,15 +139,18 @@ async fn frames(pid: u32, command: &str) -> Result<Vec<String>, String> {
     if !output.status.success() {
         let why = String::from_utf8_lossy(&output.stderr);
         let last = why.lines().rev().find(|line| !line.trim().is_empty());
-        return Err(format!("py-spy: {}", last.unwrap_or("it failed").trim()));
+        return Err(format!(
+            "py-spy: {}",
+            last.unwrap_or("unknown error").trim()
+        ));
     }
     let text = String::from_utf8_lossy(&output.stdout);
-    // The first lines name the process again.
+    // The first lines only repeat the process name.
     let frames = text.lines().skip_while(|line| !line.starts_with("Thread"));
     Ok(frames.map(|line| format!("  {line}")).collect())
 }
 
-/// The threads of a process, but for those that only wait to be told something.
+/// Describes the threads of a process, omitting idle ones.
 fn threads(pid: u32) -> Vec<String> {
     let tasks = fs::read_dir(format!("/proc/{pid}/task"))
         .into_iter()
@@ -153,17 +159,17 @@ fn threads(pid: u32) -> Vec<String> {
     let thread = |task: fs::DirEntry| {
         let read = |file: &str| fs::read_to_string(task.path().join(file)).unwrap_or_default();
         let stat = read("stat");
-        // The name, in brackets, may have anything in it.
-        let (_, behind) = stat.rsplit_once(") ")?;
-        let state = match behind.chars().next()? {
-            'R' => "runs",
-            'D' => "waits for a disk or a device",
-            'T' | 't' => "is stopped",
-            'Z' => "has ended",
-            _ => "sleeps",
+        // The name, in parentheses, may contain any characters.
+        let (_, fields) = stat.rsplit_once(") ")?;
+        let state = match fields.chars().next()? {
+            'R' => "running",
+            'D' => "waiting for a disk or device",
+            'T' | 't' => "stopped",
+            'Z' => "exited",
+            _ => "sleeping",
         };
         let wait = read("wchan");
-        // The last one is a rank's own watch.
+        // The `activity` thread is the rank's own monitor.
         if IDLE.iter().any(|idle| wait.contains(idle)) || read("comm").trim() == "activity" {
             return None;
         }
@@ -176,7 +182,7 @@ fn threads(pid: u32) -> Vec<String> {
     };
     let threads: Vec<String> = tasks.filter_map(thread).collect();
     match threads.is_empty() {
-        true => vec!["  all threads wait".to_owned()],
+        true => vec!["  all threads are idle".to_owned()],
         false => threads,
     }
 }
@@ -186,7 +192,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_process_is_told_with_what_came_of_it() {
+    async fn dump_includes_child_processes() {
         let mut child = std::process::Command::new("sleep")
             .arg("60")
             .spawn()

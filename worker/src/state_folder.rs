@@ -1,5 +1,5 @@
-//! A worker's state folder: which daemon uses it, at which address that daemon listens for ranks,
-//! and which incarnation of the worker is the present one. The worker's processes are in
+//! A worker's state directory. It records which daemon holds the lock, the address of that daemon's
+//! rank listener, and the worker's current incarnation. The worker's processes are recorded by
 //! [`crate::roster`].
 
 use std::fs::{self, File, OpenOptions};
@@ -16,35 +16,35 @@ use serde_json::{Value, json};
 
 use crate::process_handle::ProcessIdentity;
 
-/// How long an earlier daemon may take to release the folder.
+/// The time to wait for an earlier daemon to release the directory.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(3);
 const LOCK_RETRY_WAIT: Duration = Duration::from_millis(50);
 
-/// The folder, which no other daemon uses as long as this value lives.
+/// The state directory, locked against other daemons for the lifetime of this value.
 #[derive(Debug)]
 pub(crate) struct StateFolder {
     folder: PathBuf,
-    /// The kernel frees the lock when this process ends, however it ends.
+    /// The kernel releases the lock when this process exits for any reason.
     _lock: File,
 }
 
-/// One incarnation of a worker: as long as it lasts, none of the worker's processes is lost without
-/// proof. Several daemons may serve it, one after the other.
+/// One incarnation of a worker: a period in which none of its processes is treated as lost without
+/// proof that it exited. An incarnation can span several successive daemons.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Incarnation {
-    /// Higher than that of every earlier incarnation.
+    /// A number higher than that of every earlier incarnation.
     pub(crate) number: u64,
-    /// The numerics class of its ranks: what decides the bits that they compute.
+    /// The numerics class of its ranks: the machine properties that affect their results.
     pub(crate) class: v1::NumericsClass,
-    /// The address at which others reach its ranks; `None` in files of older releases.
+    /// The address at which other machines reach its ranks; `None` in files from older releases.
     pub(crate) host: Option<IpAddr>,
 }
 
 impl Incarnation {
-    /// Writes the incarnation to the folder of its worker.
+    /// Writes the incarnation to the worker's directory.
     ///
     /// # Errors
-    /// When the file cannot be written.
+    /// Returns an error if the file cannot be written.
     pub(crate) fn write(&self, folder: &Path) -> io::Result<()> {
         let line = json!({
             "incarnation": self.number,
@@ -58,19 +58,19 @@ impl Incarnation {
     }
 }
 
-/// The names of the files and folders in a worker's folder.
+/// The names of the entries in a worker's directory.
 const INCARNATION: &str = "life";
 const LOCK: &str = "lock";
 const RANK_LISTENER: &str = "door";
 const RANKS: &str = "ranks";
 const LOGS: &str = "logs";
 
-/// The folder of a worker within a folder that serves many, as on a file system that machines
-/// share. An older release used the shared folder itself for one worker: those files are moved to
-/// the first worker that asks.
+/// Returns a worker's directory inside one that is shared by many workers, for example on a network
+/// file system. Older releases used the shared directory itself for a single worker; those files
+/// are moved to the first worker that calls this function.
 ///
 /// # Errors
-/// When files of an older release cannot be moved.
+/// Returns an error if the files from an older release cannot be moved.
 pub fn folder_of(worker: &str, shared: &Path) -> io::Result<PathBuf> {
     let own = shared.join("worker").join(worker);
     if own.join(INCARNATION).exists() || !shared.join(INCARNATION).exists() {
@@ -79,7 +79,7 @@ pub fn folder_of(worker: &str, shared: &Path) -> io::Result<PathBuf> {
     let lock = open_lock(shared)?;
     match flock(&lock, FlockOperation::NonBlockingLockExclusive) {
         Ok(()) => {}
-        // A daemon of the older release still uses the folder.
+        // A daemon from the older release is still using the directory.
         Err(Errno::WOULDBLOCK) => return Ok(own),
         Err(error) => return Err(error.into()),
     }
@@ -88,14 +88,14 @@ pub fn folder_of(worker: &str, shared: &Path) -> io::Result<PathBuf> {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
         _ => Ok(()),
     };
-    // A coordinator that keeps its data in the same folder has files there.
+    // Move only subdirectories: plain files belong to a coordinator that shares the directory.
     for entry in fs::read_dir(shared.join(LOGS)).into_iter().flatten() {
         let entry = entry?;
         if entry.file_type()?.is_dir() {
             move_to_own(&Path::new(LOGS).join(entry.file_name()))?;
         }
     }
-    // The incarnation goes last: until it is moved the next daemon does all of this again.
+    // Move the incarnation last: until it has moved, the next daemon repeats the migration.
     for name in [RANK_LISTENER, RANKS, INCARNATION] {
         move_to_own(Path::new(name))?;
     }
@@ -103,23 +103,24 @@ pub fn folder_of(worker: &str, shared: &Path) -> io::Result<PathBuf> {
     Ok(own)
 }
 
-/// Opens the file whose lock keeps a folder to one daemon. It is opened for writing, since NFS
-/// gives an exclusive lock on no other file (flock(2)).
+/// Opens the lock file that restricts a directory to one daemon. It is opened for writing because
+/// NFS requires that for an exclusive lock (flock(2)).
 fn open_lock(folder: &Path) -> io::Result<File> {
     OpenOptions::new()
         .read(true)
         .write(true)
         .create(true)
-        // The file may hold the process id of a daemon that has the lock.
+        // The file may contain the pid of the daemon that holds the lock.
         .truncate(false)
         .open(folder.join(LOCK))
 }
 
 impl StateFolder {
-    /// Makes the folder, and waits for the lock of a daemon that is ending.
+    /// Creates and locks the directory, waiting briefly for an exiting daemon to release the lock.
     ///
     /// # Errors
-    /// When the folder cannot be made, or another daemon keeps the lock; the text says which.
+    /// Returns an error if the directory cannot be created or another daemon holds the lock. The
+    /// message identifies that daemon.
     pub(crate) async fn open(folder: &Path) -> io::Result<Self> {
         fs::create_dir_all(folder)?;
         let lock = open_lock(folder)?;
@@ -145,40 +146,42 @@ impl StateFolder {
         })
     }
 
-    /// The path of the folder itself.
+    /// Returns the path of the directory.
     pub(crate) fn path(&self) -> &Path {
         &self.folder
     }
 
-    /// The folder of ranks' logs.
+    /// Returns the directory for rank logs.
     pub(crate) fn logs(&self) -> PathBuf {
         self.folder.join(LOGS)
     }
 
-    /// The folder of the roster.
+    /// Returns the directory for the roster.
     pub(crate) fn ranks(&self) -> PathBuf {
         self.folder.join(RANKS)
     }
 
-    /// The file from which ranks read the address of this daemon's listener.
+    /// Returns the file from which ranks read the address of this daemon's listener.
     pub(crate) fn rank_listener(&self) -> PathBuf {
         self.folder.join(RANK_LISTENER)
     }
 
-    /// Writes the address at which this daemon listens for ranks, and the identity of this process:
-    /// once it has ended, the port may belong to another program.
+    /// Writes the address of this daemon's rank listener together with the identity of this
+    /// process, because another program may take the port after this process exits.
     ///
     /// # Errors
-    /// When the file cannot be written.
+    /// Returns an error if the file cannot be written.
     pub(crate) fn publish_rank_listener(&self, address: SocketAddr) -> io::Result<()> {
         let Some(identity) = ProcessIdentity::of(std::process::id()) else {
-            return Err(io::Error::other("/proc does not tell about this process"));
+            return Err(io::Error::other(
+                "cannot read this process's entry in /proc",
+            ));
         };
         let text = format!("{address} {} {}\n", identity.pid, identity.started);
         replace_file(&self.rank_listener(), text.as_bytes())
     }
 
-    /// The newest incarnation of the worker; `None` when none is known.
+    /// Returns the worker's latest incarnation, or `None` if none is recorded.
     pub(crate) fn incarnation(&self) -> Option<Incarnation> {
         let text = fs::read(self.folder.join(INCARNATION)).ok()?;
         let line: Value = serde_json::from_slice(&text).ok()?;
@@ -197,24 +200,24 @@ impl StateFolder {
     }
 }
 
-/// Writes a file that only its owner may read. A reader finds the old content or the new one, and
-/// never a part of it.
+/// Atomically replaces a file, making it readable only by its owner. Readers see either the old or
+/// the new content, never a partial write.
 ///
 /// # Errors
-/// When the system fails.
+/// Returns an error if writing or renaming fails.
 pub(crate) fn replace_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let new = path.with_extension("new");
     let mut options = OpenOptions::new();
     options.write(true).create(true).truncate(true).mode(0o600);
     options.open(&new)?.write_all(bytes)?;
-    // These files are about processes, which end with a crash of the machine: nothing has to be synced.
+    // No fsync is needed: these files describe processes, which do not survive a machine crash.
     fs::rename(&new, path)
 }
 
-/// The process that has the lock, in words; empty when the file does not say.
+/// Describes the process that holds the lock, or returns an empty string if the file has no pid.
 fn holder(file: &File) -> String {
     let mut text = String::new();
-    // 20 bytes are more than any process id has digits.
+    // 20 bytes is enough for any pid.
     let read = file.take(20).read_to_string(&mut text);
     let pid = read.ok().and_then(|_| text.trim().parse::<u32>().ok());
     pid.map_or_else(String::new, |pid| format!(" (pid {pid})"))
@@ -236,7 +239,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_shared_folder_has_one_for_each_worker() {
+    async fn each_worker_gets_its_own_folder_in_a_shared_folder() {
         let shared = tempfile::tempdir().unwrap();
         let folders = ["a", "b"].map(|name| folder_of(name, shared.path()).unwrap());
         assert_ne!(folders[0], folders[1]);
@@ -248,7 +251,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_an_older_release_kept_in_the_shared_folder_is_found() {
+    async fn state_of_an_older_release_is_migrated_from_the_shared_folder() {
         let shared = tempfile::tempdir().unwrap();
         let older = StateFolder::open(shared.path()).await.unwrap();
         fs::create_dir_all(shared.path().join("ranks")).unwrap();
@@ -261,9 +264,12 @@ mod tests {
             fs::write(logs.join("job.jsonl"), "").unwrap();
         }
         let while_it_runs = folder_of("a", shared.path()).unwrap();
-        assert!(!while_it_runs.exists(), "it is left to the daemon there");
+        assert!(
+            !while_it_runs.exists(),
+            "nothing is moved while the old daemon is running"
+        );
         drop(older);
-        // Somebody may have removed what looked like a leftover.
+        // A user may have removed the lock file because it looked stale.
         fs::remove_file(shared.path().join("lock")).unwrap();
 
         let found = StateFolder::open(&folder_of("a", shared.path()).unwrap())
@@ -276,9 +282,12 @@ mod tests {
         assert_eq!(found.incarnation(), Some(written));
         assert!(found.ranks().join("job-p7.json").exists());
         assert!(found.logs().join("of-a-rank/job.jsonl").exists());
-        let of_coordinator = shared.path().join("logs/job.jsonl");
-        assert!(of_coordinator.exists(), "a coordinator's is left to it");
+        let coordinator_log = shared.path().join("logs/job.jsonl");
+        assert!(
+            coordinator_log.exists(),
+            "the coordinator's log is not moved"
+        );
         let other = folder_of("b", shared.path()).unwrap();
-        assert!(!other.exists(), "it was one worker's");
+        assert!(!other.exists(), "only the first worker gets the old state");
     }
 }

@@ -1,5 +1,5 @@
-//! The log of a rank's process. The process writes to the file itself, so that its output does not
-//! depend on its worker; the worker goes on reading the file where it, or an earlier daemon, stopped.
+//! Reads the log of a rank process. The process writes to the file directly, so its output does not
+//! depend on the worker. The worker resumes reading where it or an earlier daemon stopped.
 
 use std::collections::VecDeque;
 use std::fs::{File, OpenOptions};
@@ -8,41 +8,42 @@ use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-/// A longer line is sent in pieces.
+/// Longer lines are split.
 const MAX_LINE_BYTES: usize = 16 << 10;
 
-/// How often a line is told that a program writes again and again, such as a bar that shows progress.
+/// The minimum interval between updates of a line that a program keeps overwriting, such as a
+/// progress bar.
 const PROGRESS_EVERY: Duration = Duration::from_secs(1);
 
-/// How many lines one read returns at most.
+/// The maximum number of lines returned by one read.
 const MAX_LINES: usize = 1024;
 
-/// The most that is kept of one process's output: a longer log is emptied.
+/// The maximum size of one process's log. A larger log is truncated to zero length.
 const MAX_LOG_BYTES: u64 = 64 << 20;
 
-/// How many of the last lines a report of the exit carries.
+/// The number of trailing lines included in an exit report.
 const TAIL_LINES: usize = 10;
 
 /// Reads a log line by line while the process writes it.
 #[derive(Debug)]
 pub(crate) struct Tail {
     log: File,
-    /// How many bytes of the log were returned as lines.
+    /// The number of bytes already returned as lines.
     offset: u64,
-    /// The bytes behind them that are no whole line yet.
+    /// The bytes after `offset` that do not form a complete line yet.
     rest: Vec<u8>,
-    /// When a line was told that had no end yet.
-    told_progress: Option<Instant>,
-    /// The last lines that were read, for a report of the exit.
+    /// The last time an unterminated progress line was returned.
+    last_progress: Option<Instant>,
+    /// The most recent lines, for the exit report.
     last: VecDeque<String>,
-    /// Holds the offset for the next daemon.
+    /// The file that stores the offset for the next daemon.
     offset_file: PathBuf,
 }
 
 /// Opens the file that a process's output goes to.
 ///
 /// # Errors
-/// When it cannot be made.
+/// Returns an error if the file cannot be created.
 pub(crate) fn open_log(folder: &Path, process: u64) -> io::Result<File> {
     std::fs::create_dir_all(folder)?;
     let path = folder.join(format!("p{process}.log"));
@@ -51,10 +52,10 @@ pub(crate) fn open_log(folder: &Path, process: u64) -> io::Result<File> {
 }
 
 impl Tail {
-    /// Reads a log from its present end.
+    /// Starts reading a log at its current end.
     ///
     /// # Errors
-    /// When the system fails.
+    /// Returns an error if the log cannot be accessed or the offset cannot be saved.
     pub(crate) fn begin(log: File, offset_file: PathBuf) -> io::Result<Self> {
         let offset = log.metadata()?.len();
         let tail = Self::at(log, offset_file, offset);
@@ -62,8 +63,8 @@ impl Tail {
         Ok(tail)
     }
 
-    /// Reads a log from where an earlier daemon stopped; from its start, where that is not known.
-    pub(crate) fn go_on(log: File, offset_file: PathBuf) -> Self {
+    /// Resumes reading where an earlier daemon stopped, or at the start if that is unknown.
+    pub(crate) fn resume(log: File, offset_file: PathBuf) -> Self {
         let offset = std::fs::read_to_string(&offset_file).ok();
         let offset = offset.and_then(|text| text.trim().parse().ok());
         Self::at(log, offset_file, offset.unwrap_or_default())
@@ -74,7 +75,7 @@ impl Tail {
             log,
             offset,
             rest: Vec::new(),
-            told_progress: None,
+            last_progress: None,
             last: VecDeque::new(),
             offset_file,
         }
@@ -84,10 +85,11 @@ impl Tail {
         std::fs::write(&self.offset_file, format!("{}\n", self.offset))
     }
 
-    /// The next lines. `is_over`: the process has ended, and its last line may have no end.
+    /// Returns the next lines. `is_over` means that the process has exited, so its last line may be
+    /// unterminated.
     ///
     /// # Errors
-    /// When the system fails.
+    /// Returns an error if the log cannot be accessed or the offset cannot be saved.
     pub(crate) fn read(&mut self, is_over: bool) -> io::Result<Vec<String>> {
         let mut lines = Vec::new();
         let mut buffer = vec![0; MAX_LINE_BYTES];
@@ -121,34 +123,34 @@ impl Tail {
             if end.is_none() && len < MAX_LINE_BYTES {
                 break;
             }
-            let (line, behind) = rest.split_at(len.min(MAX_LINE_BYTES));
+            let (line, remainder) = rest.split_at(len.min(MAX_LINE_BYTES));
             self.take(line, lines);
-            rest = behind;
+            rest = remainder;
         }
         self.rest = rest.to_vec();
     }
 
-    /// Takes what a program has already written over, if there is any.
+    /// Emits the latest progress line that the program has already overwritten, if any.
     fn cut_progress(&mut self, lines: &mut Vec<String>) {
-        let is_early = |told: Instant| told.elapsed() < PROGRESS_EVERY;
-        // One at the end may belong to the end of a line.
+        let is_early = |sent_at: Instant| sent_at.elapsed() < PROGRESS_EVERY;
+        // A trailing carriage return may be the first half of a CRLF.
         let written = self.rest.strip_suffix(b"\r").unwrap_or(&self.rest);
         let Some(end) = written.iter().rposition(|byte| *byte == b'\r') else {
             return;
         };
-        if self.told_progress.is_some_and(is_early) || self.rest[..end].trim_ascii().is_empty() {
+        if self.last_progress.is_some_and(is_early) || self.rest[..end].trim_ascii().is_empty() {
             return;
         }
-        self.told_progress = Some(Instant::now());
-        let behind = self.rest.split_off(end);
-        let written = std::mem::replace(&mut self.rest, behind);
+        self.last_progress = Some(Instant::now());
+        let remainder = self.rest.split_off(end);
+        let written = std::mem::replace(&mut self.rest, remainder);
         self.take(&written, lines);
     }
 
     fn take(&mut self, line: &[u8], lines: &mut Vec<String>) {
         self.offset += line.len() as u64;
         let line = String::from_utf8_lossy(line);
-        // As a terminal shows it: what a program writes over is gone.
+        // Drop overwritten text, as a terminal would.
         let line = line.trim_end().rsplit('\r').next().unwrap_or_default();
         let line = line.to_owned();
         self.last.push_back(line.clone());
@@ -158,15 +160,15 @@ impl Tail {
         lines.push(line);
     }
 
-    /// Empties a log that fills the disk.
+    /// Truncates an oversized log so that it does not fill the disk.
     ///
     /// # Errors
-    /// When the system fails.
+    /// Returns an error if the log cannot be accessed or the offset cannot be saved.
     pub(crate) fn bound(&mut self) -> io::Result<()> {
         let len = self.log.metadata()?.len();
         if len > MAX_LOG_BYTES {
             self.log.set_len(0)?;
-            (&self.log).write_all(b"(the log was full; what came before is not kept)\n")?;
+            (&self.log).write_all(b"(the log was full; earlier output was discarded)\n")?;
         }
         if len > MAX_LOG_BYTES || len < self.offset {
             self.offset = 0;
@@ -176,7 +178,7 @@ impl Tail {
         Ok(())
     }
 
-    /// The last lines that were read.
+    /// Returns the most recent lines.
     pub(crate) fn last_lines(&self) -> String {
         let lines: Vec<&str> = self.last.iter().map(String::as_str).collect();
         lines.join("\n")
@@ -192,8 +194,8 @@ mod tests {
     }
 
     #[test]
-    fn another_reader_goes_on_behind_the_last_whole_line_that_was_told() {
-        let folder = folder("goes-on");
+    fn new_reader_resumes_after_the_last_complete_line_sent() {
+        let folder = folder("resume");
         let mut log = open_log(&folder, 7).unwrap();
         log.write_all(b"of an older process\n").unwrap();
         let offset_file = folder.join("offset");
@@ -203,15 +205,15 @@ mod tests {
         assert_eq!(tail.read(false).unwrap(), ["one", "two"]);
         log.write_all(b"ee\nfour").unwrap();
 
-        let mut tail = Tail::go_on(open_log(&folder, 7).unwrap(), offset_file);
+        let mut tail = Tail::resume(open_log(&folder, 7).unwrap(), offset_file);
         assert_eq!(tail.read(false).unwrap(), ["three"]);
-        assert_eq!(tail.read(true).unwrap(), ["four"], "it has ended");
+        assert_eq!(tail.read(true).unwrap(), ["four"], "the process has exited");
         assert_eq!(tail.last_lines(), "three\nfour");
         std::fs::remove_dir_all(&folder).unwrap();
     }
 
     #[test]
-    fn a_bar_of_progress_is_shown_now_and_then_and_when_it_is_done() {
+    fn progress_bar_is_rate_limited_and_shown_when_done() {
         let folder = folder("progress");
         let mut log = open_log(&folder, 7).unwrap();
         let mut tail = Tail::begin(open_log(&folder, 7).unwrap(), folder.join("offset")).unwrap();
@@ -219,9 +221,9 @@ mod tests {
             log.write_all(text.as_bytes()).unwrap();
             tail.read(false).unwrap()
         };
-        assert_eq!(written("\r 0%"), [""; 0], "it may be half of a line");
+        assert_eq!(written("\r 0%"), [""; 0], "the line may be incomplete");
         assert_eq!(written("\r10%\r20%"), ["10%"]);
-        assert_eq!(written("\r30%\r40%"), [""; 0], "not each of them");
+        assert_eq!(written("\r30%\r40%"), [""; 0], "updates are rate-limited");
         assert_eq!(
             written("\r100%\nend of a line\r\n"),
             ["100%", "end of a line"]
@@ -232,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_line_comes_in_pieces_and_a_full_log_is_emptied() {
+    fn long_line_is_split_and_full_log_is_truncated() {
         let folder = folder("bounds");
         let mut log = open_log(&folder, 7).unwrap();
         let mut tail = Tail::begin(open_log(&folder, 7).unwrap(), folder.join("offset")).unwrap();

@@ -1,31 +1,30 @@
-//! Decides whether a new daemon takes over the processes of the one before it, or begins a new
-//! incarnation of its worker, without any processes. The caller reads the state folder, and ends
-//! processes.
+//! Decides whether a new daemon adopts its predecessor's processes or starts a new incarnation of
+//! the worker with no processes. The caller reads the state directory and kills processes.
 
 use muster_cluster::device::NumericsClass;
 
 use crate::state_folder::Incarnation;
 
-/// The decision.
+/// The takeover decision.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Takeover {
-    /// The worker's incarnation goes on, with all processes in the roster. The coordinator hears of
-    /// the exits of those that have ended.
+    /// Continue the incarnation with all processes in the roster. Exits that have already happened
+    /// are reported to the coordinator.
     Continue,
-    /// A new incarnation begins; processes that still run are ended first. The coordinator takes
-    /// the new incarnation as proof that all processes of the old one have ended.
-    StartAnew {
-        /// Why running processes are given up; `None` where none runs.
+    /// Start a new incarnation, after killing any processes that are still running. The coordinator
+    /// treats the new incarnation as proof that all processes of the old one have exited.
+    NewIncarnation {
+        /// The reason for abandoning running processes, or `None` if none are running.
         abandons: Option<String>,
     },
 }
 
-/// The daemon before this one, and the numerics class of this one.
+/// The inputs to the decision: the previous daemon's state and this daemon's numerics class.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Found<'a> {
-    /// The newest incarnation of the worker, if it is known.
+    /// The worker's latest incarnation, if known.
     pub(crate) incarnation: Option<&'a Incarnation>,
-    /// How many processes of the earlier daemon still run.
+    /// The number of the previous daemon's processes that are still running.
     pub(crate) num_running: usize,
     /// The numerics class of the ranks that this daemon would start.
     pub(crate) class: &'a NumericsClass,
@@ -33,14 +32,14 @@ pub(crate) struct Found<'a> {
 
 impl Takeover {
     pub(crate) fn decide(found: Found<'_>) -> Self {
-        let abandon = |reason: String| Self::StartAnew {
+        let abandon = |reason: String| Self::NewIncarnation {
             abandons: Some(reason),
         };
         if found.num_running == 0 {
-            return Self::StartAnew { abandons: None };
+            return Self::NewIncarnation { abandons: None };
         }
         let Some(incarnation) = found.incarnation else {
-            return abandon("which life of the worker they are from is not known".to_owned());
+            return abandon("the worker incarnation that they belong to is not known".to_owned());
         };
         let theirs = NumericsClass::from(incarnation.class.clone());
         match found.class.difference(&theirs) {
@@ -64,7 +63,7 @@ mod tests {
     }
 
     #[test]
-    fn an_incarnation_goes_on_while_a_process_of_it_runs_in_the_same_class() {
+    fn incarnation_continues_if_a_process_is_running_with_the_same_class() {
         let class = NumericsClass::from(v1::NumericsClass::default());
         let incarnation = incarnation();
         let found = Found {
@@ -77,12 +76,12 @@ mod tests {
             num_running: 0,
             ..found
         };
-        let new = Takeover::StartAnew { abandons: None };
+        let new = Takeover::NewIncarnation { abandons: None };
         assert_eq!(Takeover::decide(none_runs), new);
     }
 
     #[test]
-    fn a_daemon_that_abandons_processes_says_why() {
+    fn abandoning_processes_includes_a_reason() {
         let class = NumericsClass::from(v1::NumericsClass::default());
         let incarnation = incarnation();
         let found = Found {
@@ -111,11 +110,11 @@ mod tests {
             ),
         ];
         for (found, expected) in cases {
-            let Takeover::StartAnew {
+            let Takeover::NewIncarnation {
                 abandons: Some(why),
             } = Takeover::decide(found)
             else {
-                panic!("{expected}: it takes them over");
+                panic!("{expected}: the processes were not abandoned");
             };
             assert!(why.contains(expected), "{why}");
         }

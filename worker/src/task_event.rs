@@ -1,4 +1,4 @@
-//! The events that the tasks of a worker report to the one that owns its agent, the hub.
+//! The events that a worker's tasks send to the hub, the task that owns the agent.
 
 use std::net::IpAddr;
 
@@ -10,46 +10,47 @@ use v1::to_worker::Message as FromCoordinator;
 use crate::error::Error;
 use crate::probe::Probed;
 
-/// Takes the lines of the ranks' logs to the coordinator.
+/// Sends rank log lines to the coordinator.
 #[derive(Clone, Debug)]
 pub(crate) struct LogSender(pub(crate) mpsc::Sender<v1::LogLine>);
 
-/// Takes the events of the other tasks to the hub. The channel has no bound of its own: orders are
-/// few, and a rank stops making records when too many are not acknowledged.
+/// Sends events from the other tasks to the hub. The channel needs no bound: orders are rare, and a
+/// rank stops producing records when too many are unacknowledged.
 pub(crate) type EventSender = mpsc::UnboundedSender<TaskEvent>;
 
 /// An event that another task reports to the hub.
 pub(crate) enum TaskEvent {
-    /// The worker is connected to a coordinator, by a stream for messages and one for records.
+    /// The worker is connected to a coordinator, with one stream for messages and one for records.
     Connected {
         control: mpsc::UnboundedSender<ToCoordinator>,
         records: mpsc::UnboundedSender<v1::StepRecord>,
     },
-    /// The present address at which others reach this machine's ranks.
+    /// The current address at which other machines reach this machine's ranks.
     HostAddress(IpAddr),
-    /// The coordinator takes the lines of the ranks' logs.
-    TakesLogs(LogSender),
+    /// The coordinator is ready to accept rank log lines.
+    AcceptsLogs(LogSender),
     Disconnected,
-    /// The coordinator denies this worker access, for this reason.
+    /// The coordinator denied this worker access for the given reason.
     PermissionDenied(String),
     FromCoordinator(FromCoordinator),
     Ack(v1::RecordAck),
-    /// A process has connected to the ranks' listener, and waits to be admitted.
+    /// A process has connected to the rank listener and is waiting to be admitted.
     RankHello {
         key: v1::RankKey,
         token: Vec<u8>,
-        /// Whether the connection is for records, and not for orders and reports.
+        /// Whether the connection carries records instead of orders and reports.
         is_bulk: bool,
-        /// Whether the process has had no assignment yet.
+        /// Whether the process has not received an assignment yet.
         is_new: bool,
         sender: mpsc::UnboundedSender<v1::to_rank::Message>,
         admitted: oneshot::Sender<bool>,
     },
     FromRank(v1::RankReport),
     Record(v1::StepRecord),
-    /// The program for ranks was asked for its numerics class again.
+    /// The result of probing the rank executable's numerics class again.
     Probed(Box<Result<Probed, Error>>),
-    /// The ranks' listener refused a connection or a message that no rank of this worker sends.
+    /// The rank listener rejected a connection or message that is not from one of this worker's
+    /// ranks.
     Refusal,
     Started {
         key: v1::RankKey,

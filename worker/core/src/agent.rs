@@ -1,7 +1,7 @@
-//! The agent of a worker, as a state machine: which processes of jobs the worker runs, what the
-//! coordinator still has to hear, and which messages pass between the two. A process lives through
-//! many worlds; an assignment makes it a rank of the next one. The agent decides nothing about
-//! jobs, and starts and ends processes only through its outputs.
+//! The worker's agent: a state machine that tracks the job processes on this worker and the reports
+//! that the coordinator still needs, and routes messages between the two. A process can take part
+//! in many worlds; an assignment makes it a rank of the next one. The agent makes no decisions
+//! about jobs, and starts and kills processes only through its outputs.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -24,75 +24,75 @@ pub enum Input {
     Connected,
     /// The stream to the coordinator has ended.
     Disconnected,
-    /// A message of the coordinator has arrived.
+    /// A message has arrived from the coordinator.
     FromCoordinator(FromCoordinator),
-    /// A process was started.
+    /// A process has started.
     Started {
         /// The key that it was started with.
         key: v1::RankKey,
         /// Its process id.
         pid: u32,
     },
-    /// The daemon has taken over a process that an earlier daemon of this worker started.
+    /// The daemon has adopted a process that an earlier daemon of this worker started.
     Adopted {
-        /// The last key that the process was told, as far as is known.
+        /// The last key known to have been sent to the process.
         key: v1::RankKey,
         /// Its process id.
         pid: u32,
     },
-    /// A process that has had no assignment yet has connected to the daemon with its token.
+    /// A process that has not received an assignment yet has connected with its token.
     RankConnected(v1::RankKey),
-    /// A process that now has this key has connected again with its token: an earlier connection ended.
+    /// A process has reconnected with its token after losing its connection. Holds its current key.
     RankReturned(v1::RankKey),
-    /// A report of a process has arrived.
+    /// A report has arrived from a process.
     FromRank(v1::RankReport),
-    /// A process ended, or could not be started.
+    /// A process exited or could not be started.
     Exited(v1::RankExited),
-    /// The worker ends.
+    /// The worker is shutting down.
     Shutdown,
 }
 
 /// An action that the caller carries out.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Output {
-    /// Start this process, on the GPU of this index if there is one.
+    /// Start this process, on the GPU with this index if one is given.
     Start(v1::RankKey, Option<u32>),
-    /// End this process at once.
+    /// Kill this process immediately.
     Kill(v1::RankKey),
-    /// Send a message to the process that now has this key.
+    /// Send a message to the process that currently has this key.
     ToRank(v1::RankKey, ToRank),
     /// Send a message to the coordinator.
     ToCoordinator(ToCoordinator),
-    /// The coordinator refuses this worker, for this reason.
+    /// The coordinator rejected this worker for the given reason.
     Refused(String),
 }
 
-/// Identifies a process through all of its worlds: its job, and its number there.
+/// Identifies a process across all of its worlds: the job name and the process number.
 pub type Place = (String, u64);
 
-/// The place of a process.
+/// Returns the identifier of the process that has this key.
 #[must_use]
 pub fn place(key: &v1::RankKey) -> Place {
     (key.job.clone(), key.process)
 }
 
-/// One process, until the coordinator needs to hear nothing more of it.
+/// The state of one process, kept until the coordinator needs no more reports about it.
 #[derive(Debug)]
 struct Process {
-    /// Its present world and rank.
+    /// The current world and rank.
     key: v1::RankKey,
     pid: Option<u32>,
-    /// The messages to send when it connects, its newest assignment first; `None` once it has.
+    /// Messages queued until the process connects, newest assignment first; `None` once connected.
     waiting: Option<Vec<ToRank>>,
-    /// Where it listens, for its peers of this world and of later ones, and for its followers.
+    /// The addresses it listens on, for peers in this and later worlds and for followers.
     ready: v1::Ready,
     outbox: ReportOutbox,
-    /// Files of its history that no committed checkpoint has yet, as far as this worker knows.
+    /// Checkpoint files from its history that are not known to be part of a committed checkpoint.
     parts: Vec<v1::CheckpointPart>,
     exited: Option<v1::RankExited>,
-    /// The coordinator does not want to hear how it ends.
+    /// Whether the coordinator no longer needs an exit report for this process.
     is_unwanted: bool,
-    /// Its first assignment was lost with an earlier daemon, so that it works for no job yet.
+    /// Whether its first assignment was lost with an earlier daemon, so it has no work yet.
     is_unassigned: bool,
 }
 
@@ -111,7 +111,7 @@ impl Process {
         }
     }
 
-    /// Takes the messages that wait for its connection; and whether one of them is an assignment.
+    /// Takes the queued messages, and returns them with whether they include an assignment.
     fn take_waiting(&mut self) -> (Vec<ToRank>, bool) {
         let waiting = self.waiting.take().unwrap_or_default();
         let is_assigned = waiting
@@ -120,7 +120,7 @@ impl Process {
         (waiting, is_assigned)
     }
 
-    /// Sends it a message, now or when it connects.
+    /// Sends a message to the process, or queues it until the process connects.
     fn send(&mut self, message: ToRank, outputs: &mut Vec<Output>) {
         match &mut self.waiting {
             Some(waiting) => waiting.push(message),
@@ -128,8 +128,8 @@ impl Process {
         }
     }
 
-    /// Makes it a rank of another world, and forgets the reports and messages of the old one. The
-    /// files that it wrote still count, unless the job falls back to a checkpoint.
+    /// Moves the process to another world and drops the old world's reports and messages. Its
+    /// checkpoint files stay valid unless the job rolls back to a checkpoint.
     fn enter(&mut self, key: v1::RankKey) {
         if self.key.history == key.history {
             self.outbox.enters();
@@ -143,16 +143,16 @@ impl Process {
         }
     }
 
-    /// Whether an order is for the process in its present world, or for its history as a whole.
+    /// Whether an order applies to the process's current world or to its whole history.
     fn accepts(&self, key: &v1::RankKey, order: &Order) -> bool {
         let is_dismissal = matches!(order, Order::Dismiss(_));
         let outlives_worlds = is_dismissal || matches!(order, Order::Committed(_) | Order::Stop(_));
-        let is_for_it = key.generation == self.key.generation
+        let is_match = key.generation == self.key.generation
             || outlives_worlds && key.history == self.key.history;
-        is_for_it && (is_dismissal || self.exited.is_none())
+        is_match && (is_dismissal || self.exited.is_none())
     }
 
-    /// Keeps a report if it has to be sent again over a new stream.
+    /// Stores a report if it must be resent on a new stream.
     fn remember(&mut self, key: &v1::RankKey, report: &Report) {
         if let Report::CheckpointPart(part) = report {
             if key.history == self.key.history && !self.parts.contains(part) {
@@ -161,13 +161,13 @@ impl Process {
             return;
         }
         if let Report::Ready(ready) = report {
-            // A process reports this once in its life, and perhaps with the key of an earlier world.
+            // A process sends this only once, possibly with the key of an earlier world.
             self.ready = ready.clone();
         } else if matches!(
             report,
             Report::SuspectSamples(_) | Report::CheckpointUnwritten(_) | Report::Busy(_)
         ) {
-            // Rank 0 of the next world reports suspect samples again; the others change nothing.
+            // Rank 0 of the next world reports suspect samples again; the rest are informational.
         } else if key.generation == self.key.generation
             || key.history == self.key.history && matches!(report, Report::Failed(_))
         {
@@ -181,38 +181,39 @@ impl Process {
 pub struct Agent {
     worker: v1::RegisterWorker,
     is_connected: bool,
-    /// Whether a coordinator has heard which processes this worker runs.
-    was_introduced: bool,
+    /// Whether this worker has sent its list of processes to a coordinator.
+    was_registered: bool,
     processes: BTreeMap<Place, Process>,
     num_refused: u64,
 }
 
 impl Agent {
-    /// A worker without processes, which will register like this.
+    /// Creates an agent with no processes that will register as `worker`.
     #[must_use]
     pub fn new(worker: v1::RegisterWorker) -> Self {
         Self {
             worker,
             is_connected: false,
-            was_introduced: false,
+            was_registered: false,
             processes: BTreeMap::new(),
             num_refused: 0,
         }
     }
 
-    /// How many messages were refused: their process does not run here, or is in another world.
+    /// Returns the number of messages rejected because their process is not running here or is in
+    /// another world.
     #[must_use]
     pub fn num_refused(&self) -> u64 {
         self.num_refused
     }
 
-    /// Whether the coordinator may still need to hear of a process.
+    /// Whether the process is still tracked, because the coordinator may need reports about it.
     #[must_use]
     pub fn knows(&self, place: &Place) -> bool {
         self.processes.contains_key(place)
     }
 
-    /// The keys of the processes that run, or are to run.
+    /// Returns the keys of the processes that are running or starting.
     pub fn running(&self) -> impl Iterator<Item = &v1::RankKey> {
         self.living().map(|process| &process.key)
     }
@@ -223,10 +224,10 @@ impl Agent {
             .filter(|process| process.exited.is_none())
     }
 
-    /// Takes one input.
+    /// Handles one input.
     pub fn handle(&mut self, input: Input, outputs: &mut Vec<Output>) {
         match input {
-            Input::Connected => self.introduce(outputs),
+            Input::Connected => self.register(outputs),
             Input::Disconnected => self.is_connected = false,
             Input::FromCoordinator(message) => self.receive(message, outputs),
             Input::Started { key, pid } => self.started(&key, pid, outputs),
@@ -240,13 +241,14 @@ impl Agent {
             Input::FromRank(report) => self.reported(report, outputs),
             Input::Exited(exited) => self.exited(exited, outputs),
             Input::Shutdown => {
-                // Their exits are still reported, as the proof that they have ended.
+                // The exits are still reported, as proof that the processes are gone.
                 outputs.extend(self.running().cloned().map(Output::Kill));
             }
         }
     }
 
-    /// The process of a message, where it is known and has not ended; else counts the message as refused.
+    /// Returns the process if it is known and has not exited. Otherwise counts the message as
+    /// rejected.
     fn process(&mut self, key: &v1::RankKey) -> Option<&mut Process> {
         let process = self
             .processes
@@ -258,16 +260,16 @@ impl Agent {
         process
     }
 
-    /// A process waits for its first assignment. Where that was lost with an earlier daemon, the
-    /// coordinator sends it again unless it has heard that the process runs; if it has, the process
-    /// is of no use, and has nothing that would be lost.
+    /// Handles a process that is waiting for its first assignment. If the assignment was lost with
+    /// an earlier daemon, the coordinator resends it, unless the process was already reported as
+    /// running. In that case the process is killed: it is unusable and holds no state.
     fn rank_connected(&mut self, key: &v1::RankKey, outputs: &mut Vec<Output>) {
-        let was_introduced = self.was_introduced;
+        let was_registered = self.was_registered;
         let Some(process) = self.process(key) else {
             return;
         };
         let (waiting, is_assigned) = process.take_waiting();
-        if !is_assigned && was_introduced {
+        if !is_assigned && was_registered {
             outputs.push(Output::Kill(process.key.clone()));
             return;
         }
@@ -277,28 +279,28 @@ impl Agent {
         }
     }
 
-    /// A process has connected again. Its own key is more reliable than the notes of an earlier
-    /// daemon: an assignment may have been lost on the way, and the coordinator sends it again once
-    /// it hears which key the process has.
+    /// Handles a reconnected process. Its own key is more reliable than an earlier daemon's
+    /// records: an assignment may have been lost in transit, and the coordinator resends it once it
+    /// learns the process's actual key.
     fn rank_returned(&mut self, key: v1::RankKey, outputs: &mut Vec<Output>) {
         let Some(process) = self.process(&key) else {
             return;
         };
         let (waiting, is_assigned) = process.take_waiting();
-        let is_news = !is_assigned && key != process.key;
-        if is_news {
+        let is_changed = !is_assigned && key != process.key;
+        if is_changed {
             process.enter(key);
         }
         for message in waiting {
             process.send(message, outputs);
         }
-        if is_news {
+        if is_changed {
             let key = process.key.clone();
             self.report_started(&key, outputs);
         }
     }
 
-    /// Reports to the coordinator that a process runs, with its present key.
+    /// Reports to the coordinator that a process is running, with its current key.
     fn report_started(&self, key: &v1::RankKey, outputs: &mut Vec<Output>) {
         let Some(process) = self.processes.get(&place(key)) else {
             return;
@@ -316,11 +318,11 @@ impl Agent {
         }
     }
 
-    /// Registers the worker and its processes over a new stream, and repeats the reports that an
+    /// Registers the worker and its processes on a new stream, and resends the reports that an
     /// earlier stream may have lost.
-    fn introduce(&mut self, outputs: &mut Vec<Output>) {
+    fn register(&mut self, outputs: &mut Vec<Output>) {
         self.is_connected = true;
-        self.was_introduced = true;
+        self.was_registered = true;
         let living = self
             .living()
             .filter(|process| !process.is_unwanted && !process.is_unassigned);
@@ -356,20 +358,19 @@ impl Agent {
 
     fn receive(&mut self, message: FromCoordinator, outputs: &mut Vec<Output>) {
         match message {
-            // The daemon itself tells of its processes.
+            // The daemon answers stack requests itself.
             FromCoordinator::Welcome(_) | FromCoordinator::Stacks(_) => {}
             FromCoordinator::Assignment(assignment) => self.assigned(assignment, outputs),
             FromCoordinator::Order(order) => self.order(order, outputs),
             FromCoordinator::End(end) => self.end(end, outputs),
-            // The stream ends next, and the worker opens a new one.
+            // The stream closes next, and the worker opens a new one.
             FromCoordinator::Refused(refused) if refused.superseded => {}
             FromCoordinator::Refused(refused) => outputs.push(Output::Refused(refused.reason)),
         }
     }
 
-    /// Starts a process, or has one enter its next world. An assignment that the process has
-    /// already, or that is for one which has ended, changes nothing: the coordinator repeats
-    /// assignments over a new stream.
+    /// Starts a process or moves it to its next world. Ignores duplicate assignments and those for
+    /// a process that has exited, because the coordinator resends assignments on a new stream.
     fn assigned(&mut self, assignment: v1::Assignment, outputs: &mut Vec<Output>) {
         let key = v1::RankKey {
             job: assignment.job.clone(),
@@ -426,14 +427,14 @@ impl Agent {
         process.send(ToRank::Order(order), outputs);
     }
 
-    /// Ends a process, or forgets one that has ended already.
+    /// Kills a process, or forgets one that has already exited.
     fn end(&mut self, end: v1::EndProcess, outputs: &mut Vec<Output>) {
         let Entry::Occupied(mut occupied) = self.processes.entry((end.job, end.process)) else {
             return;
         };
         let process = occupied.get_mut();
         if process.exited.is_some() {
-            // Where the coordinator waits for the exit, it was reported, or will be.
+            // If the coordinator is waiting for the exit, it has been or will be reported.
             if !end.is_awaited {
                 occupied.remove();
             }
@@ -451,7 +452,7 @@ impl Agent {
         self.report_started(key, outputs);
     }
 
-    /// Passes a report on, whichever world it is of: the coordinator knows which one counts.
+    /// Forwards a report from any world; the coordinator decides whether it is still relevant.
     fn reported(&mut self, report: v1::RankReport, outputs: &mut Vec<Output>) {
         let (Some(key), Some(kind)) = (&report.key, &report.report) else {
             self.num_refused += 1;

@@ -1,7 +1,7 @@
-//! What a worker does, without IO: which processes it runs, what the coordinator still has to hear, and which
-//! messages pass between the two.
+//! The worker's logic, without IO: tracks running processes and the reports that the coordinator
+//! still needs, and routes messages between the two.
 //!
-//! Promise: an assignment starts at most one process.
+//! Guarantee: an assignment starts at most one process.
 
 pub mod agent;
 pub mod outbox;

@@ -1,9 +1,9 @@
-//! The reports of a process that a new daemon or a new coordinator has to hear again: how far the
-//! process is while it waits, how its present world is arranged, and how its work there ended.
+//! The reports from a process that must be resent to a new daemon or coordinator: its progress as a
+//! standby, the arrangement of its current world, and the outcome of its work in that world.
 
 use muster_proto::v1::rank_report::Report;
 
-/// The reports of one process that still count.
+/// The reports from one process that are still relevant.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct ReportOutbox {
     following: Option<Report>,
@@ -12,32 +12,32 @@ pub struct ReportOutbox {
 }
 
 impl ReportOutbox {
-    /// Keeps a report of how far the process is, or of how its work in a world ended.
+    /// Stores a progress, arrangement or outcome report.
     pub fn keep(&mut self, report: Report) {
         match (&self.end, &report) {
             (_, Report::Following(_)) => self.following = Some(report),
             (_, Report::Arranged(_)) => self.arranged = Some(report),
-            // A process that has failed takes part in nothing more, whatever it still answers.
+            // A failure is final, whatever the process reports afterwards.
             (Some(Report::Failed(_)), _) => {}
             _ => self.end = Some(report),
         }
     }
 
-    /// Forgets what no longer counts once the process is to enter another world.
+    /// Drops the reports that become obsolete when the process enters another world.
     pub fn enters(&mut self) {
         self.following = None;
         self.arranged = None;
         self.end.take_if(|end| !matches!(end, Report::Failed(_)));
     }
 
-    /// Forgets what the process held, since it has ended: a coordinator that heard of it would
-    /// count on it.
+    /// Drops the reports about state that the exited process held, so that no coordinator relies on
+    /// that state.
     pub fn exited(&mut self) {
         self.following = None;
         self.end.take_if(|end| matches!(end, Report::Closed(_)));
     }
 
-    /// The reports that still count: how far the process is, then how its work ended.
+    /// Returns the stored reports: progress first, outcome last.
     pub fn reports(&self) -> impl Iterator<Item = &Report> {
         self.following.iter().chain(&self.arranged).chain(&self.end)
     }
@@ -49,7 +49,7 @@ mod tests {
     use muster_proto::v1;
 
     #[test]
-    fn a_later_report_takes_the_place_of_those_that_it_overtakes_only() {
+    fn later_report_replaces_only_those_it_supersedes() {
         let following = Report::Following(v1::Following::default());
         let closed = Report::Closed(v1::Closed::default());
         let failed = Report::Failed(v1::Failed::default());

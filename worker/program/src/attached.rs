@@ -1,15 +1,18 @@
-//! A program that computes the steps of a job, in a process of its own: it gives contributions, and follows their mean
-//! with its own optimizer. What must outlive it lies in memory that this process keeps: its gradients, and its state.
+//! An attached program: a separate process that computes a job's steps. It produces contributions
+//! (per-shard gradients) and applies their mean with its own optimizer. Its gradients and state are
+//! stored in shared memory owned by this process, so they survive a crash of the program.
 //!
 //! ```text
 //! memory = gradient (n values), state
-//! state  = parameters and buffers (n values), whatever its optimizers and schedulers keep
+//! state  = parameters and buffers (n values), optimizer and scheduler state
 //! ```
 //!
-//! The program puts the contribution of a shard where the gradient is, and finds the mean over all shards there.
+//! The program writes a shard's contribution to the gradient area, and later reads the mean over
+//! all shards from the same area.
 //!
-//! The program always asks, and waits for the answer, so that its state changes only while it makes an update. A program
-//! that dies is started again, and goes on where it was; only an update that was cut off leaves a state that is none.
+//! The program always sends a request and waits for the reply, so its state changes only during an
+//! update. A program that is killed is restarted and resumes at the same step. Only an interrupted
+//! update leaves the state invalid.
 
 mod memory;
 mod process;
@@ -33,9 +36,9 @@ use muster_trainer::{
 use crate::jobs::ProgramSpec;
 use memory::Memory;
 use process::Process;
-use wire::{Answer, Ask, Hello, Welcome};
+use wire::{Answer, Hello, Request, Welcome};
 
-/// The program of a rank, and the job's state.
+/// A rank's program, together with the job's state.
 #[derive(Debug)]
 pub struct Attached {
     process: Process,
@@ -45,48 +48,50 @@ pub struct Attached {
     identity: String,
     num_shards: u32,
     head: Head,
-    /// The state before an update, while no other rank has it.
+    /// A copy of the state before an update, kept only if no other rank has the state.
     undo: Option<Vec<f32>>,
     is_alone: bool,
     is_first: bool,
-    /// Whether the program has gone on behind its last step, or was ended.
-    is_over: bool,
+    /// Whether the program has continued past its last step or was terminated.
+    is_finished: bool,
 }
 
-/// Why a call to the program had no result.
-enum Fault {
-    /// The program is gone, and may be started again.
-    Died,
+/// The reason a call to the program failed.
+enum CallError {
+    /// The program was killed and may be restarted.
+    Killed,
     Other(Error),
 }
 
-impl From<Error> for Fault {
+impl From<Error> for CallError {
     fn from(error: Error) -> Self {
-        Fault::Other(error)
+        CallError::Other(error)
     }
 }
 
-fn senseless(error: &io::Error) -> Error {
-    Error::Unfit(format!("what the program says makes no sense: {error}"))
+fn invalid_message(error: &io::Error) -> Error {
+    Error::Unfit(format!("invalid message from the program: {error}"))
 }
 
-fn gone(what: impl std::fmt::Display) -> Error {
+fn unavailable(what: impl std::fmt::Display) -> Error {
     Error::Gone(what.to_string())
 }
 
 impl Attached {
-    /// Starts the program, and waits until it has built its model. `binary` is that of a keeper.
+    /// Starts the program and waits until it has built its model. `binary` is the executable to run
+    /// as the keeper.
     ///
     /// # Errors
-    /// When it fails before, or ends without any step.
+    /// Returns an error if the program fails before that point or exits without running a step.
     pub fn start(spec: &JobSpec, program: &ProgramSpec, binary: &Path) -> Result<Self, Error> {
         let (process, hello) = Process::start(program, binary)?;
         let layout = hello.layout();
         let len = hello.num_elements() + layout.len();
         let memory = Memory::new(len).map_err(|error| {
             let mebibytes = (len * size_of::<f32>()) >> 20;
-            gone(format!(
-                "this machine has no {mebibytes} MiB for the program's state: {error}"
+            unavailable(format!(
+                "cannot allocate {mebibytes} MiB on this machine for the program's state: \
+                 {error}"
             ))
         })?;
         let mut attached = Self {
@@ -100,19 +105,19 @@ impl Attached {
             undo: None,
             is_alone: true,
             is_first: true,
-            is_over: false,
+            is_finished: false,
         };
         attached.welcome(None)?;
         Ok(attached)
     }
 
-    /// Samples in one step.
+    /// Returns the number of samples in one step.
     #[must_use]
     pub fn batch_size(&self) -> u32 {
         self.hello.batch_size
     }
 
-    /// Behind how many steps the program has its held-out samples evaluated.
+    /// Returns the number of steps between evaluations on the program's validation set.
     #[must_use]
     pub fn evaluate_every(&self) -> Option<u64> {
         self.hello.evaluation.map(|evaluation| evaluation.every)
@@ -122,9 +127,9 @@ impl Attached {
         self.num_elements()
     }
 
-    /// Writes the mean of contributions where the program finds it. Returns the norm of its gradients.
+    /// Writes the mean of the contributions to shared memory. Returns the gradient norm.
     fn write_mean(&self, sums: &[f32]) -> f64 {
-        // So many that they are still near the processor when they are looked at again.
+        // The block is small enough to still be in the CPU cache when it is read again.
         let (mut block, mut squares, mut at) = ([0.0; 1 << 12], 0.0, 0);
         let num_gradients = self.hello.num_gradients();
         for sums in sums.chunks(block.len()) {
@@ -138,7 +143,8 @@ impl Attached {
         squares.sqrt()
     }
 
-    /// Lets a program in, and waits until it has put its state into the memory, or taken the one that is there.
+    /// Sends the welcome message, and waits until the program has written its state to shared
+    /// memory or loaded the state that is already there.
     fn welcome(&mut self, step: Option<Step>) -> Result<(), Error> {
         let welcome = Welcome {
             memory: self.memory.path(),
@@ -146,52 +152,55 @@ impl Attached {
             step: step.map(|step| step.0),
         };
         let stream = self.process.stream();
-        let asked = welcome.write(stream).and_then(|()| Ask::read(stream));
-        match asked {
+        let request = welcome.write(stream).and_then(|()| Request::read(stream));
+        match request {
             Ok(_) => Ok(()),
-            Err(error) if error.kind() == io::ErrorKind::InvalidData => Err(senseless(&error)),
-            Err(_) => Err(self.process.why_ended()),
+            Err(error) if error.kind() == io::ErrorKind::InvalidData => {
+                Err(invalid_message(&error))
+            }
+            Err(_) => Err(self.process.exit_error()),
         }
     }
 
-    /// Answers the program, and waits for its next question.
-    fn ask(&mut self, answer: Answer<'_>) -> Result<Ask, Fault> {
-        if std::mem::take(&mut self.is_over) {
-            // The program has ended with the work, of which the loss of a rank leaves some to be done again.
-            self.revive()?;
+    /// Replies to the program and waits for its next request.
+    fn ask(&mut self, answer: Answer<'_>) -> Result<Request, CallError> {
+        if std::mem::take(&mut self.is_finished) {
+            // The program has already finished, but the loss of a rank requires some work to be
+            // redone.
+            self.restart()?;
         }
         let is_first = self.is_first;
         let stream = self.process.stream();
-        let asked = answer
+        let request = answer
             .write(is_first, stream)
-            .and_then(|()| Ask::read(stream));
-        match asked {
-            Ok(asked) => {
-                self.process.lives();
-                Ok(asked)
+            .and_then(|()| Request::read(stream));
+        match request {
+            Ok(request) => {
+                self.process.reset_kill_count();
+                Ok(request)
             }
-            // It lives, and speaks otherwise than it has to.
+            // The program is alive but violated the protocol.
             Err(error) if error.kind() == io::ErrorKind::InvalidData => {
-                Err(senseless(&error).into())
+                Err(invalid_message(&error).into())
             }
             Err(_) => {
-                self.process.check_death()?;
-                Err(Fault::Died)
+                self.process.check_restartable()?;
+                Err(CallError::Killed)
             }
         }
     }
 
-    /// Starts the program again, with the state that is there.
-    fn revive(&mut self) -> Result<(), Error> {
+    /// Restarts the program with the state in shared memory.
+    fn restart(&mut self) -> Result<(), Error> {
         tracing::warn!(
             step = self.head.step.0,
-            "the program died, and is started again"
+            "the program was killed; restarting it"
         );
         let hello = self.process.begin()?;
         if hello.tensors != self.hello.tensors {
             return Err(Error::Unfit(
-                "the program was started again, and its model or its optimizer has other tensors now: both must be \
-                 the same each time"
+                "the program's model or optimizer has different tensors after a restart: \
+                 both must be the same on every start"
                     .to_owned(),
             ));
         }
@@ -199,25 +208,27 @@ impl Attached {
         self.welcome(Some(self.head.step))
     }
 
-    /// Has the program compute the shard or the chunk of this number, if need be more than once.
-    fn compute(&mut self, number: u32, answer: Answer<'_>) -> Result<Ask, Error> {
+    /// Asks the program to compute the given shard or validation chunk, and retries if it is
+    /// killed.
+    fn compute(&mut self, number: u32, answer: Answer<'_>) -> Result<Request, Error> {
         loop {
             match self.ask(answer) {
-                Ok(asked) if asked.done == Some(number) => return Ok(asked),
-                Ok(asked) => {
-                    let done = asked.done;
+                Ok(request) if request.done == Some(number) => return Ok(request),
+                Ok(request) => {
+                    let done = request.done;
                     return Err(Error::Unfit(format!(
-                        "the program was to compute shard {number}, and gave {done:?}: a loop over a step must not be \
-                         left before its end"
+                        "the program was asked to compute shard {number} but returned \
+                         {done:?}: do not leave the loop over a step early"
                     )));
                 }
-                Err(Fault::Died) => self.revive()?,
-                Err(Fault::Other(error)) => return Err(error),
+                Err(CallError::Killed) => self.restart()?,
+                Err(CallError::Other(error)) => return Err(error),
             }
         }
     }
 
-    /// Keeps the state as it is now, for a program that dies while it changes it. Other ranks have it, too.
+    /// Copies the current state in case the program is killed while changing it. Skipped if other
+    /// ranks also have the state.
     fn keep_undo(&mut self) {
         if !self.is_alone {
             self.undo = None;
@@ -229,16 +240,16 @@ impl Attached {
         self.memory.read(start, undo);
     }
 
-    /// Starts the program again that died in the middle of an update.
+    /// Restores the saved state and restarts a program that was killed during an update.
     fn undo_update(&mut self) -> Result<(), Error> {
         let before = self.undo.as_ref().ok_or_else(|| {
-            gone("the program died in the middle of an update; other ranks have the state")
+            unavailable("the program was killed during an update; other ranks have the state")
         })?;
         self.memory.write(self.state_start(), before);
-        self.revive()
+        self.restart()
     }
 
-    /// Writes another state into the memory, and has the program take it.
+    /// Writes a new state to shared memory and asks the program to load it.
     fn replace(&mut self, head: Head, parts: &[Vec<f32>]) -> Result<(), Error> {
         let mut at = self.state_start();
         for part in parts {
@@ -246,10 +257,10 @@ impl Attached {
             at += part.len();
         }
         self.head = head;
-        match self.ask(Answer::Take(head.step.0)) {
+        match self.ask(Answer::LoadState(head.step.0)) {
             Ok(_) => Ok(()),
-            Err(Fault::Died) => self.revive(),
-            Err(Fault::Other(error)) => Err(error),
+            Err(CallError::Killed) => self.restart(),
+            Err(CallError::Other(error)) => Err(error),
         }
     }
 }
@@ -280,14 +291,14 @@ impl Training for Attached {
     }
 
     fn contribute(&mut self, shard: ShardId, out: &mut Vector) -> Result<ShardNote, Error> {
-        let asked = self.compute(shard.0, Answer::Compute(shard.0))?;
+        let request = self.compute(shard.0, Answer::Compute(shard.0))?;
         let mut values = std::mem::replace(out, Vector::Host(Vec::new())).into_host()?;
         values.resize(self.num_elements(), 0.0);
         self.memory.read(0, &mut values);
         let note = ShardNote {
             shard,
-            digest: asked.digest,
-            metrics: asked.metrics(),
+            digest: request.digest,
+            metrics: request.metrics(),
             not_finite: NotFinite::find(&values),
         };
         *out = Vector::Host(values);
@@ -300,20 +311,21 @@ impl Training for Attached {
         notes.iter().for_each(|note| metrics.add(&note.metrics));
         let means = metrics.means();
         self.keep_undo();
-        let (norm, asked) = loop {
-            // Anew behind a death: the program may have clipped it in its place.
+        let (norm, request) = loop {
+            // Rewritten after a crash, because the program may have clipped it in place.
             let norm = self.write_mean(&sums);
             match self.ask(Answer::Update(&means)) {
-                Ok(asked) => break (norm, asked),
-                Err(Fault::Died) => self.undo_update()?,
-                Err(Fault::Other(error)) => return Err(error),
+                Ok(request) => break (norm, request),
+                Err(CallError::Killed) => self.undo_update()?,
+                Err(CallError::Other(error)) => return Err(error),
             }
         };
         let next = self.head.step.next();
-        if asked.step != next.0 {
+        if request.step != next.0 {
             return Err(Error::Unfit(format!(
-                "the program is at step {} behind the update to step {next}: only muster.Run may count steps",
-                asked.step
+                "the program is at step {} after the update to step {next}: only muster.Run \
+                 may advance the step count",
+                request.step
             )));
         }
         self.head = self.head.next(notes.iter().map(|note| note.digest));
@@ -351,8 +363,8 @@ impl Training for Attached {
         loop {
             match self.ask(Answer::Evaluated(means)) {
                 Ok(_) => return Ok(()),
-                Err(Fault::Died) => self.undo_update()?,
-                Err(Fault::Other(error)) => return Err(error),
+                Err(CallError::Killed) => self.undo_update()?,
+                Err(CallError::Other(error)) => return Err(error),
             }
         }
     }
@@ -437,22 +449,22 @@ impl Training for Attached {
     }
 
     fn finish(&mut self, stopped: bool) -> Result<(), Error> {
-        if std::mem::replace(&mut self.is_over, true) {
+        if std::mem::replace(&mut self.is_finished, true) {
             return Ok(());
         }
         if stopped {
             return self.process.kill();
         }
         let is_first = self.is_first;
-        // The program may be gone: then it says why below.
-        let _ = Answer::GoOn.write(is_first, self.process.stream());
+        // If the program has already exited, `wait` below reports why.
+        let _ = Answer::Finish.write(is_first, self.process.stream());
         self.process.wait()
     }
 }
 
-/// What the system says of the memory, as the trainer has it.
-impl From<io::Error> for Fault {
+/// Converts an OS error from the shared memory to a trainer error.
+impl From<io::Error> for CallError {
     fn from(error: io::Error) -> Self {
-        Fault::Other(gone(error))
+        CallError::Other(unavailable(error))
     }
 }

@@ -1,30 +1,32 @@
-//! The variables by which a program finds its place in a world: those that `torchrun` sets, and those of other
-//! frameworks, which are only set for a program that uses one: some libraries take them for another launcher's.
+//! The environment variables that give a program its position in a world: those that `torchrun`
+//! sets, plus those of other frameworks. The latter are set only for a program that uses the
+//! framework, because some libraries would take them as a sign of another launcher.
 
 use std::net::{IpAddr, SocketAddr};
 
-/// One rank of a world, as its program is told.
+/// The position of one rank in a world, as passed to its program.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Place {
-    /// The number of the rank, and how many there are.
+    /// The global rank.
     pub rank: u32,
-    /// How many ranks the world has.
+    /// The number of ranks in the world.
     pub size: u32,
-    /// Its number among the ranks of its machine.
+    /// The index among the ranks on the same machine.
     pub local_rank: u32,
-    /// How many ranks its machine has.
+    /// The number of ranks on the same machine.
     pub local_size: u32,
-    /// The number of its machine among those of the world.
+    /// The index of the machine in the world.
     pub node: u32,
-    /// How many machines the world has.
+    /// The number of machines in the world.
     pub num_nodes: u32,
 }
 
 impl Place {
-    /// The place of a rank among ranks on these hosts, by rank. Machines are numbered by their lowest rank.
+    /// Computes the position of `rank`, given the host of each rank. Machines are numbered in order
+    /// of their lowest rank.
     ///
     /// # Panics
-    /// When there is no such rank.
+    /// Panics if `rank` is out of range.
     #[must_use]
     pub fn among(hosts: &[IpAddr], rank: u32) -> Self {
         let own = hosts[rank as usize];
@@ -52,25 +54,25 @@ impl Place {
     }
 }
 
-/// What a start of a program is told beside its place.
+/// The settings for one launch of a program, in addition to its position.
 #[derive(Clone, Debug)]
 pub struct Start<'a> {
     /// The job's name.
     pub job: &'a str,
-    /// Where the store of this world is.
+    /// The address of this world's key-value store.
     pub store: SocketAddr,
-    /// How many worlds of the job there were before. Keys of the store begin with it, so that nothing of an older
-    /// world is taken for this one's.
+    /// The number of earlier worlds of this job. Store keys are prefixed with it, so that keys from
+    /// an older world are not mistaken for current ones.
     pub attempt: u64,
-    /// How often the ranks may begin anew.
+    /// The maximum number of restarts.
     pub max_restarts: u32,
-    /// Where a program that asks for it writes its error (`torch.distributed.elastic`'s `record`).
+    /// The file that `torch.distributed.elastic`'s `record` writes the program's error to.
     pub error_file: &'a str,
-    /// With how many threads it computes.
+    /// The number of compute threads.
     pub threads: u32,
 }
 
-/// The variables of one rank.
+/// Returns the `torchrun` variables for one rank.
 #[must_use]
 pub fn variables(place: &Place, start: &Start<'_>) -> Vec<(String, String)> {
     let pairs = [
@@ -88,12 +90,12 @@ pub fn variables(place: &Place, start: &Start<'_>) -> Vec<(String, String)> {
         ("TORCHELASTIC_RUN_ID", start.job.to_owned()),
         ("TORCHELASTIC_RESTART_COUNT", start.attempt.to_string()),
         ("TORCHELASTIC_MAX_RESTARTS", start.max_restarts.to_string()),
-        // The store is there already, and no rank is to serve one.
+        // The store is already running, so no rank should start one.
         ("TORCHELASTIC_USE_AGENT_STORE", "True".to_owned()),
         ("TORCHELASTIC_ERROR_FILE", start.error_file.to_owned()),
         ("TORCH_NCCL_ASYNC_ERROR_HANDLING", "1".to_owned()),
         ("OMP_NUM_THREADS", start.threads.to_string()),
-        // What a program prints is shown at once.
+        // Show the program's output immediately.
         ("PYTHONUNBUFFERED", "1".to_owned()),
     ];
     let pairs = pairs.into_iter();
@@ -102,29 +104,29 @@ pub fn variables(place: &Place, start: &Start<'_>) -> Vec<(String, String)> {
         .collect()
 }
 
-/// A framework with variables of its own.
+/// A framework that needs additional variables.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Framework {
     /// `jax.distributed.initialize()` without arguments.
     Jax,
     /// `tf.distribute.MultiWorkerMirroredStrategy()`.
     TensorFlow,
-    /// `MPI_Init` of MPICH; the first address is that of a [`crate::pmi::Pmi`].
+    /// MPICH's `MPI_Init`; the first address belongs to a [`crate::pmi::Pmi`].
     Mpi,
-    /// `mxnet.kvstore.create("dist_sync")`. Parameters are kept by servers that a scheduler knows: the same program once
-    /// more for each, which MXNet makes a server when it is imported.
+    /// `mxnet.kvstore.create("dist_sync")`, which needs parameter servers and a scheduler. Each is
+    /// another instance of the same program, which MXNet turns into a server on import.
     Mxnet,
 }
 
-/// The server of a rank, and on the first one the scheduler, beside the worker itself.
+/// Starts a parameter server next to each MXNet worker, plus the scheduler on rank 0.
 const MXNET: &str =
     r#"DMLC_ROLE=server "$@" & [ "$RANK" != 0 ] || DMLC_ROLE=scheduler "$@" & exec "$@""#;
 
 impl Framework {
-    /// Their names in job files.
+    /// The framework names used in job files.
     pub const NAMES: &[&str] = &["jax", "tensorflow", "mpi", "mxnet"];
 
-    /// The framework of a name.
+    /// Returns the framework with this name.
     #[must_use]
     pub fn named(name: &str) -> Option<Self> {
         match name {
@@ -136,7 +138,7 @@ impl Framework {
         }
     }
 
-    /// What is started where the program is this one.
+    /// Returns the command that launches `program` under this framework.
     #[must_use]
     pub fn command(self, program: Vec<String>) -> Vec<String> {
         match self {
@@ -148,11 +150,12 @@ impl Framework {
         }
     }
 
-    /// The variables of one rank. Each rank may listen at its place in `addresses`.
+    /// Returns the framework's variables for one rank. Each rank may listen on its entry in
+    /// `addresses`.
     #[must_use]
     pub fn variables(self, place: &Place, addresses: &[SocketAddr]) -> Vec<(String, String)> {
         let pairs = match self {
-            // JAX asks for number and rank in the words of Open MPI, and takes them where this URI is set.
+            // JAX reads the world size and rank from Open MPI's variables if this URI is set.
             Self::Jax => vec![
                 ("JAX_COORDINATOR_ADDRESS", addresses[0].to_string()),
                 ("OMPI_MCA_orte_hnp_uri", "muster".to_owned()),
@@ -197,7 +200,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn frameworks_are_told_where_all_ranks_are() {
+    fn frameworks_receive_the_addresses_of_all_ranks() {
         let addresses = [1, 2].map(|last| SocketAddr::from(([10, 0, 0, last], 5000)));
         let place = Place::among(&addresses.map(|address| address.ip()), 1);
         let of = |name| {
@@ -222,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn ranks_are_counted_by_machine_in_whatever_order_they_come() {
+    fn local_ranks_are_correct_when_hosts_are_interleaved() {
         let hosts = [1, 2, 1, 2, 2].map(|last| IpAddr::from([10, 0, 0, last]));
         let place = |rank| {
             let place = Place::among(&hosts, rank);

@@ -1,4 +1,4 @@
-//! Jobs that run a program: what their files may say, and the check that a coordinator is given.
+//! Jobs that run a program: the job file schema, and the validation that the coordinator uses.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -13,55 +13,67 @@ use muster_cluster::job::{
 
 use crate::environment::Framework;
 
-/// What the ranks of a job run.
+/// The program that a job's ranks run.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ProgramSpec {
     /// The program and its arguments; not empty.
     pub command: Vec<String>,
-    /// The folder that it runs in.
+    /// The working directory.
     pub folder: PathBuf,
-    /// Environment variables beside those that the worker has.
+    /// Environment variables, in addition to the worker's.
     pub variables: Vec<(String, String)>,
-    /// The framework that it finds its place by, where that is not PyTorch.
+    /// The framework whose variables must be set, if it is not PyTorch.
     pub framework: Option<Framework>,
-    /// With how many threads a rank computes, where the program asks `OMP_NUM_THREADS`.
+    /// The number of compute threads per rank, passed as `OMP_NUM_THREADS`.
     pub threads: u32,
-    /// The modules that an interpreter imports once for all starts; `None`: those that are worth it.
+    /// Python modules to import once for all launches; `None` selects slow imports automatically.
     pub preload: Option<Vec<String>>,
-    /// Into how many shards each step is cut, where the program gives its gradients to Muster; `None` where it
-    /// keeps its state itself.
+    /// The number of shards per step if the program passes its gradients to Muster; `None` if it
+    /// manages its own state.
     pub num_shards: Option<u32>,
 }
 
 const PROGRAM: [Key; 7] = [
     Key::of("command", Kind::Texts, "[\"python\", \"train.py\"]")
         .decides(Decides::Steps)
-        .about("What each rank runs: a program and its arguments. It finds its rank as under torchrun."),
+        .about(
+            "The program that each rank runs, and its arguments. It gets its rank the same way \
+             as under torchrun.",
+        ),
     Key::of("folder", Kind::Path, "\".\"")
         .or_nothing()
         .decides(Decides::Nothing)
-        .about("Where it runs; default: the folder of this file."),
+        .about("The working directory; default: the directory of this file."),
     Key::of("variables", Kind::Texts, "[\"DATA=/data\"]")
         .or_nothing()
         .decides(Decides::Steps)
-        .about("Environment variables, beside those of the worker that starts it."),
+        .about(
+            "Environment variables, in addition to those of the worker that starts the program.",
+        ),
     Key::choice("env", "framework", Framework::NAMES, "\"jax\"")
         .or_nothing()
         .decides(Decides::Nothing)
-        .about("The framework that is told its place in the variables that it reads, beside those of torchrun."),
+        .about(
+            "The framework whose distributed environment variables are set, in addition to \
+             those of torchrun.",
+        ),
     Key::whole("threads", 1, 4096, "1")
         .or_example()
         .decides(Decides::Steps)
-        .about("OMP_NUM_THREADS of each rank."),
+        .about("The value of OMP_NUM_THREADS for each rank."),
     Key::whole("restarts", 0, 1_000_000, "3")
         .or_example()
         .decides(Decides::Nothing)
-        .about("How often all ranks begin anew because one of them failed; the next failure ends the job."),
+        .about(
+            "How many times all ranks are restarted after one of them fails; the next failure \
+             ends the job.",
+        ),
     Key::of("preload", Kind::Texts, "[\"torch\"]")
         .or_nothing()
         .decides(Decides::Nothing)
         .about(
-            "Python modules that are imported once, and not at each start; default: torch, where the script names it.",
+            "Python modules to import once instead of at every start; default: torch, if \
+             the script imports it.",
         ),
 ];
 
@@ -70,11 +82,11 @@ const SHARDS_PATH: &str = "train.logical_shards";
 const SHARDS: Key = Key::whole("logical_shards", 1, MAX_SHARDS as u64, "8")
     .or_nothing()
     .about(
-        "Slices of a step's batch that are handed to ranks, for a program that trains with muster.Run; default: the \
-         program keeps its state itself.",
+        "Number of slices of a step's batch to distribute among ranks, for a program that \
+         trains with muster.Run; default: the program manages its own state.",
     );
 
-/// What the file of such a job may say.
+/// Returns the job file schema for a program job.
 #[must_use]
 pub fn schema() -> &'static Schema {
     static SCHEMA: LazyLock<Schema> = LazyLock::new(|| {
@@ -96,14 +108,15 @@ pub fn schema() -> &'static Schema {
     &SCHEMA
 }
 
-/// Whether the text of a job file asks for a program. Text that is no TOML does not: who reads it says why.
+/// Whether a job file describes a program job. Returns `false` for invalid TOML, which the parser
+/// reports later.
 #[must_use]
 pub fn is_program(text: &str) -> bool {
     let document = text.parse::<toml_edit::DocumentMut>();
     document.is_ok_and(|document| document.contains_key("program"))
 }
 
-/// The text of a job that runs a command, with these further keys, each with its value in TOML.
+/// Returns the text of a job file that runs `command`, with additional keys whose values are TOML.
 #[must_use]
 pub fn draft(command: &[String], keys: &[(&str, String)]) -> String {
     let command: toml_edit::Array = command.iter().collect();
@@ -114,16 +127,16 @@ pub fn draft(command: &[String], keys: &[(&str, String)]) -> String {
     text
 }
 
-/// A string as TOML writes it.
+/// Quotes a string for TOML.
 #[must_use]
 pub fn quoted(text: &str) -> String {
     toml_edit::Value::from(text).to_string()
 }
 
-/// Understands a submission.
+/// Parses and validates a submission.
 ///
 /// # Errors
-/// As [`check`].
+/// Returns the same errors as [`check`].
 pub fn understand(submission: &Submission) -> Result<JobSpec, Error> {
     let draft = JobDraft::parse(schema(), &submission.draft, "the submitted job", "", &[])?;
     let mut spec = check(&draft, &submission.base_dir)?;
@@ -131,10 +144,12 @@ pub fn understand(submission: &Submission) -> Result<JobSpec, Error> {
     Ok(spec)
 }
 
-/// Understands a job file. Relative paths are taken from `base_dir`, the file's folder, an absolute path.
+/// Validates a job file. Relative paths are resolved against `base_dir`, the absolute path of the
+/// file's directory.
 ///
 /// # Errors
-/// What is missing, out of range, unknown or at the wrong place, each as one line with its place.
+/// Returns an error if a key is missing, out of range, unknown or misplaced, with one line and
+/// location per problem.
 pub fn check(draft: &JobDraft, base_dir: &Path) -> Result<JobSpec, Error> {
     let mut resolved = draft.resolve(schema(), base_dir);
     let table = &mut resolved.table;
@@ -146,7 +161,7 @@ pub fn check(draft: &JobDraft, base_dir: &Path) -> Result<JobSpec, Error> {
     let restarts = number(table, "program.restarts");
     let num_shards = number(table, SHARDS_PATH);
     if let Some(threads) = table.remove("program.threads") {
-        // Sums of another number of threads are others.
+        // The number of threads affects floating-point sums.
         let decides = match num_shards {
             Some(_) => Decides::State,
             None => threads.decides,
@@ -156,17 +171,17 @@ pub fn check(draft: &JobDraft, base_dir: &Path) -> Result<JobSpec, Error> {
     if resolved.is_sound() {
         let table = resolved.table.clone();
         if table.get("workers.redundancy") != Some("full") {
-            let message = "each rank of a program has all of its state: leave redundancy out";
+            let message = "each rank of a program holds the full state: remove redundancy";
             resolved.refuse("workers.redundancy", message);
         }
         if table.get("workers.partition") != Some("whole") {
-            let message = "each rank of a program has all of its state: leave partition out";
+            let message = "each rank of a program holds the full state: remove partition";
             resolved.refuse("workers.partition", message);
         }
         let command = table.texts("program.command").unwrap_or_default();
-        if command.first().is_none_or(String::is_empty) || has_zero(&command) {
-            let message = "command is empty, or has a zero byte; write the program and its arguments, e.g. \
-                           command = [\"python\", \"train.py\"]";
+        if command.first().is_none_or(String::is_empty) || has_nul(&command) {
+            let message = "command is empty or contains a NUL byte; specify the program and its \
+                 arguments, e.g. command = [\"python\", \"train.py\"]";
             resolved.refuse("program.command", message);
         }
         for variable in texts(&table, "program.variables")
@@ -179,7 +194,7 @@ pub fn check(draft: &JobDraft, base_dir: &Path) -> Result<JobSpec, Error> {
                 .is_none_or(|(name, _)| name.is_empty())
                 || variable.contains('\0')
             {
-                let message = format!("{variable:?} is no variable; write \"NAME=value\"");
+                let message = format!("{variable:?} is not a valid variable; write \"NAME=value\"");
                 resolved.refuse("program.variables", message);
             }
         }
@@ -190,7 +205,7 @@ pub fn check(draft: &JobDraft, base_dir: &Path) -> Result<JobSpec, Error> {
         .map(|(key, entry)| (key, entry.text.as_str()))
         .collect();
     let identity = identity(&keys);
-    // The program itself says where it ends.
+    // The program decides when training ends.
     let stop = StopSpec::Steps(MAX_STEPS);
     let num_shards_or_ranks = num_shards.or(num_ranks).unwrap_or(1);
     let mut spec = JobSpec::new(resolved, num_shards_or_ranks, stop, identity)?;
@@ -198,21 +213,21 @@ pub fn check(draft: &JobDraft, base_dir: &Path) -> Result<JobSpec, Error> {
     Ok(spec)
 }
 
-fn has_zero(texts: &[String]) -> bool {
+fn has_nul(texts: &[String]) -> bool {
     texts.iter().any(|text| text.contains('\0'))
 }
 
-/// The strings of an array that a job may do without.
+/// Returns the strings of an optional array.
 fn texts(table: &Table, key: &str) -> Result<Option<Vec<String>>, TableError> {
-    let is_there = table.get(key).is_some();
-    is_there.then(|| table.texts(key)).transpose()
+    let is_set = table.get(key).is_some();
+    is_set.then(|| table.texts(key)).transpose()
 }
 
 impl ProgramSpec {
-    /// What a job runs; `None` where its ranks train a model of ours.
+    /// Returns the job's program, or `None` if the job trains a built-in model.
     ///
     /// # Errors
-    /// Where the table was made by another build.
+    /// Returns an error if the table was created by an incompatible build.
     pub fn of(table: &Table) -> Result<Option<Self>, TableError> {
         if table.get("program.command").is_none() {
             return Ok(None);

@@ -1,14 +1,14 @@
-//! The keeper of a program: a process between a rank and what it runs. It ends everything that a program leaves
-//! behind, also where its rank was killed and could not: the rank holds its standard input open, and nobody else
-//! does.
+//! The keeper: a supervisor process between a rank and its program. It kills every process that the
+//! program leaves behind, even if the rank itself was killed. It detects the rank's exit through
+//! its standard input, which only the rank holds open.
 //!
 //! ```text
-//! rank ══ orders, news ══ keeper ── program ── its data loaders
-//!                           └── prepared interpreter ── program, as a fork of it
+//! rank ══ orders, exits ══ keeper ── program ── its data loaders
+//!                            └── prepared interpreter ── program (forked)
 //! ```
 //!
-//! A Python program is a fork of an interpreter that has imported what takes long, where that is worth it: a start
-//! takes a tenth of a second then, and not seconds (`prepared`).
+//! If a Python program has slow imports, it is forked from an interpreter that has already imported
+//! them. A start then takes a tenth of a second instead of several seconds (see `prepared`).
 
 mod handle;
 mod prepared;
@@ -30,39 +30,39 @@ use serde::{Deserialize, Serialize};
 pub use handle::Program;
 use prepared::Interpreter;
 
-/// What a rank asks of its keeper, a line of JSON each.
+/// A request from a rank to its keeper, sent as one line of JSON.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 enum Order {
-    /// Have an interpreter ready that has imported these modules.
+    /// Start an interpreter and import these modules in it.
     Prepare {
         launch: Launch,
         modules: Vec<String>,
     },
-    /// Start the program; the one before has ended.
+    /// Start the program. The previous one must have exited.
     Run(Launch),
-    /// Send a signal to the program and to all that it has started.
+    /// Send a signal to the program's process group.
     Signal(i32),
 }
 
-/// What is to be started, and where.
+/// The command, directory and environment for starting a program.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Launch {
     /// The program and its arguments; not empty.
     pub command: Vec<String>,
-    /// The folder that it runs in.
+    /// The working directory.
     pub folder: PathBuf,
-    /// Environment variables beside those of the keeper.
+    /// Environment variables, in addition to the keeper's.
     pub variables: Vec<(String, String)>,
 }
 
-/// How a program ended.
+/// The exit status of a program.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Ending {
-    /// By itself, with this code.
+    /// The program exited with this code.
     Code(i32),
-    /// By a signal.
+    /// The program was killed by this signal.
     Signal(i32),
-    /// It did not begin; with the reason.
+    /// The program could not be started, for this reason.
     NotStarted(String),
 }
 
@@ -89,30 +89,30 @@ impl From<ExitStatus> for Ending {
     }
 }
 
-/// A keeper's process, as its threads share it.
+/// The keeper's state, shared between its threads.
 #[derive(Default)]
 struct Keeper(Mutex<State>);
 
 #[derive(Default)]
 struct State {
-    /// The program that runs; it leads a group of processes.
+    /// The running program, which leads a process group.
     program: Option<Pid>,
     interpreter: Option<Interpreter>,
-    /// What the interpreter was prepared for, and how many there were.
+    /// The launch and modules that the interpreter was prepared for.
     prepared: Option<(Launch, Vec<String>)>,
     num_interpreters: u64,
     /// Whether the interpreter has started a program.
     has_forked: bool,
-    /// What the interpreter was asked to start, and has not yet.
+    /// A launch that was sent to the interpreter but has not started yet.
     starting: Option<Launch>,
 }
 
-/// Runs the process of a keeper until its rank is gone.
+/// Runs the keeper until its rank exits.
 #[must_use]
 pub fn keep() -> ExitCode {
-    // What a program leaves behind becomes a child of this process, whichever way it left its group.
+    // Orphans of the program are reparented to this process, even if they left its process group.
     if let Err(error) = set_child_subreaper(Some(getpid())) {
-        tracing::warn!(%error, "processes that a program leaves behind may stay");
+        tracing::warn!(%error, "cannot become a subreaper; processes that a program leaves behind may keep running");
     }
     let keeper = Arc::new(Keeper::default());
     for line in io::stdin().lock().lines() {
@@ -126,7 +126,7 @@ pub fn keep() -> ExitCode {
     }
     let mut state = keeper.lock();
     state.signal(Signal::KILL);
-    // No other one is to take its place.
+    // Prevent the interpreter from being replaced.
     state.num_interpreters += 1;
     state.interpreter = None;
     sweep(&[]);
@@ -136,7 +136,7 @@ pub fn keep() -> ExitCode {
 impl State {
     fn signal(&self, signal: Signal) {
         if let Some(program) = self.program {
-            // The group may have just ended.
+            // The process group may have just exited.
             let _ = kill_process_group(program, signal);
         }
     }
@@ -145,7 +145,7 @@ impl State {
         self.program = None;
         let interpreter = self.interpreter.as_ref().map(Interpreter::pid);
         sweep(interpreter.as_slice());
-        say(ending);
+        report_exit(ending);
     }
 }
 
@@ -158,28 +158,30 @@ impl Keeper {
         let mut state = self.lock();
         state.num_interpreters += 1;
         let (keeper, number) = (Arc::clone(self), state.num_interpreters);
-        let started = Interpreter::start(&launch, &modules, move |news| keeper.hear(number, news));
+        let started = Interpreter::start(&launch, &modules, move |event| {
+            keeper.on_event(number, event);
+        });
         match started {
             Ok(interpreter) => state.interpreter = Some(interpreter),
-            // The program itself will say what is wrong.
-            Err(error) => tracing::debug!(%error, "no interpreter is prepared"),
+            // Starting the program directly will report the problem.
+            Err(error) => tracing::debug!(%error, "cannot start an interpreter to preload modules"),
         }
         state.prepared = Some((launch, modules));
     }
 
-    /// What an interpreter says of a program, or that it is gone itself (`None`).
-    fn hear(self: &Arc<Self>, number: u64, news: Option<prepared::News>) {
+    /// Handles an interpreter's event about a program, or the interpreter's own exit (`None`).
+    fn on_event(self: &Arc<Self>, number: u64, event: Option<prepared::Event>) {
         let mut state = self.lock();
         if number != state.num_interpreters {
             return;
         }
-        match news {
-            Some(prepared::News::Started(pid)) => {
+        match event {
+            Some(prepared::Event::Started(pid)) => {
                 state.program = Pid::from_raw(pid);
                 state.starting = None;
                 state.has_forked = true;
             }
-            Some(prepared::News::Ended(ending)) => state.ended(&ending),
+            Some(prepared::Event::Ended(ending)) => state.ended(&ending),
             None => {
                 state.interpreter = None;
                 let starting = state.starting.take();
@@ -187,7 +189,8 @@ impl Keeper {
                     state.signal(Signal::KILL);
                     state.ended(&Ending::Signal(Signal::KILL.as_raw()));
                 }
-                // One that was killed is replaced; one that has never worked would end again.
+                // Replace an interpreter that was killed. One that never worked would only fail
+                // again.
                 let has_forked = std::mem::take(&mut state.has_forked);
                 let again = state.prepared.take().filter(|_| has_forked);
                 drop(state);
@@ -210,8 +213,8 @@ impl Keeper {
         }
         if let Err(error) = self.spawn(&mut state, &launch) {
             let (program, folder) = (&launch.command[0], launch.folder.display());
-            let reason = format!("{program} cannot be started in {folder}: {error}");
-            say(&Ending::NotStarted(reason));
+            let reason = format!("cannot start {program} in {folder}: {error}");
+            report_exit(&Ending::NotStarted(reason));
         }
     }
 
@@ -239,7 +242,7 @@ impl Keeper {
         thread::Builder::new()
             .name("program".to_owned())
             .spawn(move || {
-                // Its number is its own until it is waited for.
+                // The pid cannot be reused until the process is reaped.
                 let options = WaitIdOptions::EXITED | WaitIdOptions::NOWAIT;
                 let _ = waitid(WaitId::Pid(pid), options);
                 let mut state = keeper.lock();
@@ -259,7 +262,7 @@ impl Keeper {
         if state.starting.take().is_none() {
             return;
         }
-        // The interpreter still imports, and would start the program afterwards: another one takes its place.
+        // The interpreter is still importing and would start the program afterwards, so replace it.
         state.num_interpreters += 1;
         state.interpreter = None;
         state.ended(&Ending::Signal(number));
@@ -271,20 +274,20 @@ impl Keeper {
     }
 }
 
-/// The log, as standard output for others: the keeper's own is for news.
+/// Returns the log, for use as a child's output. The keeper's own stdout carries exit reports.
 fn log() -> io::Result<Stdio> {
     Ok(io::stderr().as_fd().try_clone_to_owned()?.into())
 }
 
-fn say(ending: &Ending) {
+fn report_exit(ending: &Ending) {
     if let Ok(line) = serde_json::to_string(ending) {
-        // Where nobody reads any more, the end of standard input comes next.
+        // If the rank has stopped reading, standard input is about to close too.
         let _ = writeln!(io::stdout(), "{line}");
     }
 }
 
-/// Ends all children of this process but `kept`. The children of one that ends become its own, so that none is left
-/// at last.
+/// Kills all children of this process except `kept`. The children of a killed process are
+/// reparented to this one, so the loop repeats until none are left.
 fn sweep(kept: &[Pid]) {
     loop {
         let children = children();
@@ -302,7 +305,7 @@ fn sweep(kept: &[Pid]) {
     }
 }
 
-/// The children of this process, as its threads have them.
+/// Returns the children of all threads of this process.
 fn children() -> Vec<Pid> {
     let tasks = std::fs::read_dir("/proc/self/task").into_iter().flatten();
     let lists =

@@ -1,4 +1,4 @@
-//! Why a program failed, in one sentence, by what it printed or wrote down.
+//! Summarizes why a program failed in one sentence, based on its exit status and log.
 
 use std::fs::File;
 use std::io::{self, Read as _, Seek as _, SeekFrom};
@@ -6,19 +6,19 @@ use std::path::Path;
 
 use crate::keeper::Ending;
 
-/// How much of the end of a log is read.
+/// The maximum number of bytes read from the end of a log.
 const MAX_BYTES: u64 = 256 << 10;
 
-/// The longest sentence of an error that is kept.
+/// The maximum length of an error message; longer ones are truncated.
 const MAX_CHARS: usize = 400;
 
-/// How a program ended, with the error that its log names last, if there is one.
+/// Describes how a program exited, including the last error in its log, if any.
 #[must_use]
 pub fn describe(ending: &Ending, log: &str) -> String {
     let how = match ending {
         Ending::NotStarted(reason) => return reason.clone(),
-        Ending::Code(code) => format!("its program ended with exit code {code}"),
-        Ending::Signal(signal) => return format!("its program was ended by signal {signal}"),
+        Ending::Code(code) => format!("its program exited with code {code}"),
+        Ending::Signal(signal) => return format!("its program was killed by signal {signal}"),
     };
     match error_of(log) {
         Some(error) => format!("{how}: {error}"),
@@ -26,10 +26,11 @@ pub fn describe(ending: &Ending, log: &str) -> String {
     }
 }
 
-/// The end of what this process and its program have printed: the file that standard error goes to, from `start` on.
+/// Returns the tail of the output of this process and its program: the file that standard error is
+/// redirected to, from offset `start`.
 ///
 /// # Errors
-/// Where it is no file.
+/// Returns an error if standard error is not a file.
 pub fn log_since(start: u64) -> io::Result<String> {
     let mut log = File::open("/proc/self/fd/2")?;
     let end = log.metadata()?.len();
@@ -39,14 +40,14 @@ pub fn log_since(start: u64) -> io::Result<String> {
     Ok(String::from_utf8_lossy(&bytes).into_owned())
 }
 
-/// How much this process and its program have printed so far.
+/// Returns the number of bytes that this process and its program have printed so far.
 #[must_use]
 pub fn log_length() -> u64 {
     let metadata = std::fs::metadata("/proc/self/fd/2");
     metadata.map_or(0, |metadata| metadata.len())
 }
 
-/// The error of the last traceback of a log, with the place where it was raised; else the last line.
+/// Returns the error and source location of the last traceback in a log, or else the last line.
 fn error_of(log: &str) -> Option<String> {
     let lines = log.lines().map(as_shown).map(without_rank);
     let lines: Vec<&str> = lines.collect();
@@ -64,12 +65,12 @@ fn error_of(log: &str) -> Option<String> {
     Some(shortened(error) + &place)
 }
 
-/// A line as a terminal shows it: what was written over, such as a bar that shows progress, is gone.
+/// Returns a line as a terminal would show it, without overwritten text such as progress bars.
 fn as_shown(line: &str) -> &str {
     line.trim_end().rsplit('\r').next().unwrap_or_default()
 }
 
-/// A line without the rank that PyTorch writes before an error: `[rank1]: `.
+/// Strips the rank prefix, such as `[rank1]: `, that PyTorch writes before an error.
 #[must_use]
 pub fn without_rank(line: &str) -> &str {
     let rest = line
@@ -79,7 +80,8 @@ pub fn without_rank(line: &str) -> &str {
     rest.map_or(line, |(_, rest)| rest)
 }
 
-/// The place that a line of a traceback names: `File "/a/train.py", line 12, in step` is `train.py, line 12`.
+/// Returns the location in a traceback line: `File "/a/train.py", line 12, in step` becomes
+/// `train.py, line 12`.
 fn place(line: &str) -> Option<String> {
     let rest = line.trim_start().strip_prefix("File \"")?;
     let (file, rest) = rest.split_once("\", line ")?;
@@ -97,32 +99,32 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_last_error_is_named_with_its_place() {
+    fn last_error_is_reported_with_its_location() {
         let log = "epoch 1\nTraceback (most recent call last):\n  File \"/a/b.py\", line 3, in <module>\n    f()\n  \
                    File \"/a/train.py\", line 12, in f\n    raise ValueError(\"bad\")\nValueError: bad\nafter\n";
         assert_eq!(
             describe(&Ending::Code(1), log),
-            "its program ended with exit code 1: ValueError: bad (train.py, line 12)"
+            "its program exited with code 1: ValueError: bad (train.py, line 12)"
         );
         assert_eq!(
             describe(&Ending::Code(3), "one\nno such file\n\n"),
-            "its program ended with exit code 3: no such file"
+            "its program exited with code 3: no such file"
         );
         assert_eq!(
             describe(&Ending::Code(3), ""),
-            "its program ended with exit code 3"
+            "its program exited with code 3"
         );
         assert_eq!(
             describe(&Ending::Code(3), "\r 1%\r 2%\r\n"),
-            "its program ended with exit code 3: 2%"
+            "its program exited with code 3: 2%"
         );
-        let of_rank = log.replace("\n", "\n[rank1]: ");
+        let prefixed = log.replace("\n", "\n[rank1]: ");
         assert!(
-            describe(&Ending::Code(1), &of_rank).ends_with("ValueError: bad (train.py, line 12)")
+            describe(&Ending::Code(1), &prefixed).ends_with("ValueError: bad (train.py, line 12)")
         );
         assert_eq!(
             describe(&Ending::Signal(9), log),
-            "its program was ended by signal 9"
+            "its program was killed by signal 9"
         );
         assert_eq!(Ending::Code(3).exit_code(), 3);
         assert_eq!(Ending::Signal(9).exit_code(), 137);

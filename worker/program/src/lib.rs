@@ -1,21 +1,22 @@
-//! Programs as ranks: scripts that were written for `torchrun`, started once for each rank of a world.
+//! Runs programs as ranks: scripts written for `torchrun`, started once for each rank of a world.
 //!
-//! 1. [`jobs`]: what a job file says of a program, and the check that a coordinator is given.
-//! 2. [`environment`]: the variables by which a program finds its place in the world.
+//! 1. [`jobs`]: the job file schema for programs, and the validation that the coordinator uses.
+//! 2. [`environment`]: the environment variables that give a program its position in the world.
 //! 3. [`store`]: the key-value store through which its processes find each other.
-//! 4. [`pmi`]: what programs of MPI find each other by.
-//! 5. [`keeper`]: the process that a program is a child of, and which ends all that the program leaves behind.
-//! 6. [`attached`]: a program that computes a job's steps, and whose state outlives it.
-//! 7. [`order`]: which samples its steps have, for the proof of a ledger.
-//! 8. [`last_words`]: why a program failed, by what it printed.
+//! 4. [`pmi`]: the rendezvous service for MPI programs.
+//! 5. [`keeper`]: the parent process of a program, which kills everything the program leaves
+//!    behind.
+//! 6. [`attached`]: a program that computes a job's steps and whose state survives a crash.
+//! 7. [`order`]: the sample order of such a program, used to verify a ledger.
+//! 8. [`last_words`]: extracts the cause of a program's failure from its output.
 //!
-//! This crate knows nothing of worlds and coordinators.
+//! This crate does not manage worlds or talk to coordinators.
 //!
-//! Promises:
+//! Guarantees:
 //!
-//! - No process of a program outlives its rank, however either of them ended.
-//! - A store serves one world, and forgets it.
-//! - An attached program that is killed goes on at the same step.
+//! - No process of a program outlives its rank, regardless of how either one exits.
+//! - A store serves one world, and its contents are discarded with that world.
+//! - An attached program that is killed resumes at the same step.
 
 pub mod attached;
 pub mod environment;

@@ -1,29 +1,29 @@
-//! The order in which a program of `muster.Run` reads its samples, drawn here as PyTorch's `randperm` draws it: so the
-//! trace of a ledger is computed again without the program.
+//! The order in which a `muster.Run` program reads its samples. Reproduces PyTorch's `randperm`, so
+//! that a ledger's trace can be recomputed without running the program.
 
 use muster_trainer::Head;
 use rand_mt::Mt;
 use sha2::{Digest as _, Sha256};
 
-/// What the end of a state begins with that says of its order.
+/// Marks the start of the state trailer that describes the sample order.
 const MAGIC: &[u8; 8] = b"samples\x01";
 const NUM_BYTES: usize = 32;
 
-/// With more samples PyTorch draws otherwise.
+/// PyTorch uses a different algorithm for larger datasets.
 const MAX_SAMPLES: u64 = (u32::MAX / 20) as u64;
 
-/// What decides which samples a step has.
+/// The parameters that determine the samples of each step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Order {
-    /// How many samples there are.
+    /// The number of samples in the dataset.
     pub num_samples: u64,
-    /// How many of them a step has.
+    /// The number of samples per step.
     pub batch_size: u64,
     seed: i64,
 }
 
 impl Order {
-    /// What the last bytes of a state say. `None` for one that says nothing, or nothing that can be.
+    /// Parses the trailer of a state. Returns `None` if it is missing or invalid.
     #[must_use]
     pub fn of_state(state: &[u8]) -> Option<Self> {
         let (_, end) = state.split_last_chunk::<NUM_BYTES>()?;
@@ -41,7 +41,7 @@ impl Order {
         is_possible.then_some(order)
     }
 
-    /// The samples of an epoch in their order.
+    /// Returns the sample indices of an epoch, in order.
     fn epoch(&self, number: u64) -> Vec<i64> {
         let seed = i128::from(self.seed) * 1_000_003 + i128::from(number);
         let seed = if seed < 0 {
@@ -49,7 +49,7 @@ impl Order {
         } else {
             seed
         };
-        // Its generator is seeded with the lower half alone.
+        // PyTorch seeds its generator with the low 32 bits only.
         let mut random = Mt::new(seed as u32);
         let mut order: Vec<i64> = (0..self.num_samples as i64).collect();
         for at in 0..order.len().saturating_sub(1) {
@@ -60,7 +60,7 @@ impl Order {
     }
 }
 
-/// Goes through the steps of a job once more, and reads nothing.
+/// Replays the steps of a job without reading any data.
 #[derive(Debug)]
 pub struct Replay {
     order: Order,
@@ -70,7 +70,7 @@ pub struct Replay {
 }
 
 impl Replay {
-    /// Begins before the first step.
+    /// Creates a replay positioned before the first step.
     #[must_use]
     pub fn new(order: Order, num_shards: u32) -> Self {
         Self {
@@ -81,19 +81,19 @@ impl Replay {
         }
     }
 
-    /// The steps so far, and their trace.
+    /// Returns the number of steps so far and their trace.
     #[must_use]
     pub fn head(&self) -> Head {
         self.head
     }
 
-    /// How many samples were read.
+    /// Returns the number of samples consumed so far.
     #[must_use]
     pub fn num_read(&self) -> u64 {
         self.head.step.0.saturating_mul(self.order.batch_size)
     }
 
-    /// Makes a step.
+    /// Advances by one step.
     pub fn advance(&mut self) {
         let size = self.order.batch_size / u64::from(self.num_shards);
         let first = self.num_read();
@@ -131,8 +131,9 @@ mod tests {
     }
 
     #[test]
-    fn samples_are_drawn_as_pytorch_draws_them() {
-        // torch.randperm(n, generator=torch.Generator().manual_seed(seed * 1000003 + epoch)), of 1.13 and 2.15.
+    fn sample_order_matches_pytorch() {
+        // From torch.randperm(n, generator=torch.Generator().manual_seed(seed * 1000003 + epoch))
+        // in PyTorch 1.13 and 2.15.
         assert_eq!(order(5, 0).epoch(0), [4, 0, 1, 3, 2]);
         assert_eq!(order(1437, 0).epoch(3)[..5], [610, 1097, 719, 1152, 829]);
         let first = &order(100_000, 7).epoch(2)[..5];
@@ -140,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn the_end_of_a_state_names_its_order() {
+    fn order_is_parsed_from_the_state_trailer() {
         let end = |numbers: [u64; 3]| {
             let numbers = numbers.map(u64::to_le_bytes).concat();
             [&[9; 40], &MAGIC[..], &numbers].concat()

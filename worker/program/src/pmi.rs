@@ -1,8 +1,8 @@
-//! What programs of MPI find each other by: the process management interface of MPICH, version 1.1, at a port.
+//! Rendezvous for MPI programs: MPICH's process management interface (PMI), version 1.1, over TCP.
 //!
-//! A request is a line of `key=value`, the first of them `cmd`, and so is the answer:
-//! <https://github.com/pmodels/mpich/blob/main/src/pmi/maint/pmi-1.1.txt>. A program calls the port that `PMI_PORT`
-//! names, and says by `PMI_ID` which rank it is.
+//! Requests and responses are lines of `key=value` pairs, starting with `cmd`:
+//! <https://github.com/pmodels/mpich/blob/main/src/pmi/maint/pmi-1.1.txt>. A program connects to
+//! the address in `PMI_PORT` and identifies its rank with `PMI_ID`.
 
 use std::collections::HashMap;
 use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
@@ -12,18 +12,18 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use crate::port::Port;
 
-/// The longest name and the longest value that programs are told to use, and the longest line with both.
+/// The key and value size limits advertised to programs, and the limit for a line with both.
 const MAX_KEY_BYTES: usize = 256;
 const MAX_VALUE_BYTES: usize = 1024;
 const MAX_LINE_BYTES: u64 = 4096;
 
-/// The most that all ranks together may leave here.
+/// The maximum number of bytes that all ranks together may store.
 const MAX_BYTES: usize = 256 << 20;
 
-/// The key under which a program looks for which ranks share a machine.
+/// The key that a program reads to find out which ranks share a machine.
 const MACHINES: &str = "PMI_process_mapping";
 
-/// Serves the programs of one world.
+/// A PMI server for the programs of one world.
 #[derive(Debug)]
 pub struct Pmi {
     port: Port,
@@ -41,15 +41,15 @@ struct World {
 struct State {
     values: HashMap<String, String>,
     num_bytes: usize,
-    /// Those that wait until all ranks do.
+    /// The clients waiting at the barrier.
     waiting: Vec<TcpStream>,
 }
 
 impl Pmi {
-    /// Serves on a free port of `host`, for ranks on these hosts.
+    /// Starts serving on a free port of `host`. `hosts` contains the host of each rank.
     ///
     /// # Errors
-    /// When the system gives no port or no thread.
+    /// Returns an error if the port cannot be bound or the thread cannot be spawned.
     pub fn start(host: IpAddr, hosts: &[IpAddr]) -> io::Result<Self> {
         let values = HashMap::from([(MACHINES.to_owned(), machines(hosts))]);
         let state = State {
@@ -61,25 +61,26 @@ impl Pmi {
             was_used: AtomicBool::new(false),
             state: Mutex::new(state),
         });
-        let of_port = Arc::clone(&world);
-        let port = Port::open(host, move |_, stream| of_port.serve(stream))?;
+        let server = Arc::clone(&world);
+        let port = Port::open(host, move |_, stream| server.serve(stream))?;
         Ok(Self { port, world })
     }
 
-    /// Where it serves.
+    /// Returns the listening address.
     #[must_use]
     pub fn address(&self) -> SocketAddr {
         self.port.address()
     }
 
-    /// Whether a program has called.
+    /// Whether a program has connected.
     #[must_use]
     pub fn was_used(&self) -> bool {
         self.world.was_used.load(Ordering::SeqCst)
     }
 }
 
-/// Which machine each rank is on: for each run of neighbours the machine's number, 1, and how many they are.
+/// Formats the rank-to-machine mapping. Each run of consecutive ranks on one machine becomes the
+/// machine's number, 1, and the length of the run.
 fn machines(hosts: &[IpAddr]) -> String {
     let mut known: Vec<IpAddr> = Vec::new();
     let runs = hosts.chunk_by(|one, next| one == next).map(|run| {
@@ -126,7 +127,7 @@ impl World {
                 let rank = value("pmiid").and_then(|rank| rank.parse().ok());
                 let rank: usize = rank
                     .filter(|rank| *rank < size)
-                    .ok_or_else(|| io::Error::other("it is no rank of this world"))?;
+                    .ok_or_else(|| io::Error::other("the client is not a rank of this world"))?;
                 self.was_used.store(true, Ordering::SeqCst);
                 format!(
                     "cmd=initack rc=0\ncmd=set size={size}\ncmd=set rank={rank}\ncmd=set debug=0\n"
@@ -141,8 +142,8 @@ impl World {
             "get_my_kvsname" => "cmd=my_kvsname rc=0 kvsname=muster\n".to_owned(),
             "put" => {
                 let (key, value) = (value("key"), value("value"));
-                let has_room = self.put(key.unwrap_or_default(), value.unwrap_or_default());
-                let result = if has_room {
+                let is_stored = self.put(key.unwrap_or_default(), value.unwrap_or_default());
+                let result = if is_stored {
                     "rc=0"
                 } else {
                     "rc=-1 msg=no_room"
@@ -158,20 +159,21 @@ impl World {
                 String::new()
             }
             "finalize" => "cmd=finalize_ack rc=0\n".to_owned(),
-            // It ends itself now, with an exit code that tells of it.
+            // The program exits on its own, and its exit code reports the abort.
             "abort" => String::new(),
             other => {
                 let what = if other.is_empty() { line } else { other };
                 tracing::warn!(
                     asked = what,
-                    "a program asks for something of MPI that Muster does not do, such as starting others"
+                    "a program requested an MPI feature that Muster does not support, such \
+                     as spawning processes"
                 );
-                return Err(io::Error::other("it asks for something unknown"));
+                return Err(io::Error::other("unknown request"));
             }
         })
     }
 
-    /// Keeps a value, if there is room for it.
+    /// Stores a value if the size limit allows it.
     fn put(&self, key: &str, value: &str) -> bool {
         let mut state = self.lock();
         let num_bytes = state.num_bytes + key.len() + value.len();
@@ -183,7 +185,7 @@ impl World {
         true
     }
 
-    /// Lets all go on when the last one has come.
+    /// Adds a client to the barrier, and releases all clients when the last one arrives.
     fn wait(&self, stream: TcpStream) {
         let mut state = self.lock();
         state.waiting.push(stream);
@@ -191,7 +193,7 @@ impl World {
             return;
         }
         for mut stream in std::mem::take(&mut state.waiting) {
-            // One that is gone is missed by its rank.
+            // If a program has exited, its own rank detects that.
             let _ = stream.write_all(b"cmd=barrier_out rc=0\n");
         }
     }
@@ -202,7 +204,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ranks_find_what_others_have_left_behind_a_barrier() {
+    fn values_are_visible_to_other_ranks_after_a_barrier() {
         let host = IpAddr::from([127, 0, 0, 1]);
         let pmi = Pmi::start(host, &[host; 2]).unwrap();
         assert!(!pmi.was_used());
@@ -235,12 +237,12 @@ mod tests {
             ["cmd=get_result rc=0 value=a:1=b"]
         );
         assert!(second("get kvsname=muster key=P1", 1)[0].contains("rc=-1"));
-        assert_eq!(second("spawn", 1), [""; 0], "its connection ends");
+        assert_eq!(second("spawn", 1), [""; 0], "the connection is closed");
         assert!(pmi.was_used());
     }
 
     #[test]
-    fn neighbours_on_a_machine_are_named_as_one_run() {
+    fn consecutive_ranks_on_a_machine_form_one_run() {
         let hosts = [1, 1, 2, 1].map(|last| IpAddr::from([10, 0, 0, last]));
         assert_eq!(machines(&hosts), "(vector,(0,1,2),(1,1,1),(0,1,1))");
     }

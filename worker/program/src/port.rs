@@ -1,4 +1,4 @@
-//! A port at which the programs of one world call. Dropping it ends all connections.
+//! A TCP listener for the programs of one world. Dropping it closes all connections.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -28,10 +28,10 @@ impl fmt::Debug for Port {
 }
 
 impl Port {
-    /// Takes a free port of `host`. Each client, with a number that no other has, is served by a thread of its own.
+    /// Binds a free port of `host`. Each client gets a unique number and a dedicated thread.
     ///
     /// # Errors
-    /// When the system gives no port or no thread.
+    /// Returns an error if the port cannot be bound or the thread cannot be spawned.
     pub(crate) fn open(
         host: IpAddr,
         serve: impl Fn(u64, TcpStream) -> io::Result<()> + Send + Sync + 'static,
@@ -39,10 +39,10 @@ impl Port {
         let listener = TcpListener::bind((host, 0))?;
         let address = listener.local_addr()?;
         let clients = Clients::default();
-        let (of_thread, serve) = (clients.clone(), Arc::new(serve));
+        let (thread_clients, serve) = (clients.clone(), Arc::new(serve));
         thread::Builder::new()
             .name("port".to_owned())
-            .spawn(move || of_thread.accept(&listener, &serve))?;
+            .spawn(move || thread_clients.accept(&listener, &serve))?;
         Ok(Self { address, clients })
     }
 
@@ -59,7 +59,7 @@ impl Drop for Port {
             let _ = client.shutdown(Shutdown::Both);
         }
         drop(clients);
-        // Wakes the thread that accepts.
+        // Wake the accept thread.
         let _ = TcpStream::connect(self.address);
     }
 }
@@ -84,14 +84,14 @@ impl Clients {
             };
             clients.open.insert(client, copy);
             drop(clients);
-            let (of_thread, serve) = (self.clone(), Arc::clone(serve));
+            let (thread_clients, serve) = (self.clone(), Arc::clone(serve));
             let served = thread::Builder::new()
                 .name("client".to_owned())
                 .spawn(move || {
                     if let Err(error) = serve(client, stream) {
-                        tracing::debug!(%error, client, "a program's connection has ended");
+                        tracing::debug!(%error, client, "a program's connection was closed");
                     }
-                    of_thread.lock().open.remove(&client);
+                    thread_clients.lock().open.remove(&client);
                 });
             if served.is_err() {
                 self.lock().open.remove(&client);

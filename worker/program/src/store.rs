@@ -1,24 +1,24 @@
-//! The key-value store of one world: PyTorch's processes find each other through it, as through the one that a first
-//! rank would serve (`TCPStore`, as PyTorch 2 speaks it). It lives with the world, so that no rank reads what a
-//! dead one wrote.
+//! The key-value store that the PyTorch processes of one world use for rendezvous. It implements
+//! PyTorch 2's `TCPStore` protocol and replaces the store that rank 0 would serve. Each world has a
+//! new store, so no rank reads values written by a failed one.
 //!
-//! A request is a byte that says what is asked, and its arguments. All numbers are little-endian; a text is its length
-//! as u64 and its bytes; a list is its length as u64 and its texts.
+//! A request is an opcode byte followed by its arguments. All numbers are little-endian. A string
+//! is a u64 length followed by its bytes; a list is a u64 length followed by its strings.
 //!
-//! | asked | arguments | answer |
+//! | request | arguments | response |
 //! |---|---|---|
 //! | 0 validate | u32 | |
 //! | 1 set | key, value | |
 //! | 2 compare and set | key, expected, value | value |
 //! | 3 get | key | value |
 //! | 4 add | key, i64 | i64 |
-//! | 5 check | keys | u8: 0 all are there, 1 not |
-//! | 6 wait | keys | u8: 0, once all are there |
+//! | 5 check | keys | u8: 0 if all exist, otherwise 1 |
+//! | 6 wait | keys | u8: 0, once all exist |
 //! | 7 number of keys | | i64 |
-//! | 8 delete | key | i64: how many |
+//! | 8 delete | key | i64: number deleted |
 //! | 9 append | key, value | |
 //! | 10 get many | keys | values |
-//! | 11 set many | number, then keys with values | |
+//! | 11 set many | count, then key-value pairs | |
 //! | 12 cancel a wait | | u8: 1 |
 //! | 13 ping | u32 | u32 |
 
@@ -30,16 +30,16 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use crate::port::Port;
 
-/// What a client's first request carries.
+/// The magic number in a client's first request.
 const VALIDATION: u32 = 0x3C85_F7CE;
 
-/// The longest text, and the longest list: PyTorch's own bounds.
+/// The maximum string and list lengths, the same as in PyTorch.
 const MAX_TEXT_BYTES: u64 = 8 << 20;
 const MAX_LIST: u64 = 128 << 10;
 
 type Text = Vec<u8>;
 
-/// A client that waits for keys.
+/// A client that is waiting for keys.
 struct Waiter {
     client: u64,
     keys: Vec<Text>,
@@ -58,7 +58,7 @@ struct Shared {
     was_used: AtomicBool,
 }
 
-/// A store that serves. Dropping it ends all connections.
+/// A running store. Dropping it closes all connections.
 pub struct Store {
     shared: Arc<Shared>,
     port: Port,
@@ -71,28 +71,28 @@ impl std::fmt::Debug for Store {
 }
 
 impl Store {
-    /// Serves on a free port of `host`.
+    /// Starts serving on a free port of `host`.
     ///
     /// # Errors
-    /// When the system gives no port or no thread.
+    /// Returns an error if the port cannot be bound or the thread cannot be spawned.
     pub fn start(host: IpAddr) -> io::Result<Self> {
         let shared = Arc::new(Shared::default());
-        let of_port = Arc::clone(&shared);
+        let server = Arc::clone(&shared);
         let port = Port::open(host, move |client, stream| {
-            let result = of_port.serve(client, stream);
-            of_port.lock().forget(client);
+            let result = server.serve(client, stream);
+            server.lock().forget(client);
             result
         })?;
         Ok(Self { shared, port })
     }
 
-    /// Where it serves.
+    /// Returns the listening address.
     #[must_use]
     pub fn address(&self) -> SocketAddr {
         self.port.address()
     }
 
-    /// Whether a program has asked it for anything.
+    /// Whether a program has sent any request other than validation.
     #[must_use]
     pub fn was_used(&self) -> bool {
         self.shared.was_used.load(Ordering::SeqCst)
@@ -110,9 +110,9 @@ impl Shared {
         let mut requests = BufReader::new(stream);
         let mut answer = Vec::new();
         loop {
-            let [asked] = array(&mut requests)?;
-            self.answer(asked, client, &mut requests, &answers, &mut answer)?;
-            if asked != 0 {
+            let [opcode] = array(&mut requests)?;
+            self.answer(opcode, client, &mut requests, &answers, &mut answer)?;
+            if opcode != 0 {
                 self.was_used.store(true, Ordering::SeqCst);
             }
             if !answer.is_empty() {
@@ -124,15 +124,15 @@ impl Shared {
 
     fn answer(
         &self,
-        asked: u8,
+        opcode: u8,
         client: u64,
         requests: &mut impl Read,
         answers: &Arc<Mutex<TcpStream>>,
         answer: &mut Vec<u8>,
     ) -> io::Result<()> {
-        match asked {
+        match opcode {
             0 if u32::from_le_bytes(array(requests)?) != VALIDATION => {
-                return Err(io::Error::other("it speaks another protocol"));
+                return Err(io::Error::other("the client uses a different protocol"));
             }
             0 => {}
             1 => {
@@ -172,8 +172,8 @@ impl Shared {
             7 => answer.extend((self.lock().values.len() as u64).to_le_bytes()),
             8 => {
                 let key = text(requests)?;
-                let was_there = self.lock().values.remove(&key).is_some();
-                answer.extend(i64::from(was_there).to_le_bytes());
+                let existed = self.lock().values.remove(&key).is_some();
+                answer.extend(i64::from(existed).to_le_bytes());
             }
             9 => {
                 let (key, more) = (text(requests)?, text(requests)?);
@@ -200,10 +200,11 @@ impl Shared {
             13 => answer.extend(array::<4>(requests)?),
             other => {
                 tracing::warn!(
-                    asked = other,
-                    "a program asks its store for something that this build does not know: is its PyTorch newer?"
+                    opcode = other,
+                    "a program sent a store request that this build does not support; its \
+                     PyTorch version may be too new"
                 );
-                return Err(io::Error::other("it asks for something unknown"));
+                return Err(io::Error::other("unknown request"));
             }
         }
         Ok(())
@@ -226,13 +227,13 @@ impl State {
             .partition(|waiter| self.has(&waiter.keys));
         self.waiters = waiters;
         for waiter in ready {
-            // A client that is gone waits no more.
+            // The client may have disconnected.
             let _ = write(&waiter.answer, &[0]);
         }
     }
 
-    /// Sets a key whose value is as expected; an absent one, where nothing is expected. Returns the value that the
-    /// key has then, or, where it has none, what was expected.
+    /// Sets a key if its value equals `expected`, or if it is absent and `expected` is empty.
+    /// Returns the key's resulting value, or `expected` if the key is still absent.
     fn compare_and_set(&mut self, key: Text, expected: Text, value: Text) -> Text {
         let known = self.values.get(&key);
         let is_expected = known.map_or(expected.is_empty(), |known| *known == expected);
@@ -243,7 +244,7 @@ impl State {
         value
     }
 
-    /// Adds to a number, which is kept as text.
+    /// Adds to a counter, which is stored as a decimal string.
     fn add(&mut self, key: Text, by: i64) -> i64 {
         let known = std::str::from_utf8(self.get(&key)).ok();
         let known = known.and_then(|known| known.parse::<i64>().ok());
@@ -268,11 +269,11 @@ fn array<const N: usize>(from: &mut impl Read) -> io::Result<[u8; N]> {
     Ok(bytes)
 }
 
-fn length(from: &mut impl Read, most: u64) -> io::Result<u64> {
+fn length(from: &mut impl Read, limit: u64) -> io::Result<u64> {
     let length = u64::from_le_bytes(array(from)?);
-    if length > most {
+    if length > limit {
         return Err(io::Error::other(format!(
-            "a length of {length}, more than {most}"
+            "length {length} exceeds the limit of {limit}"
         )));
     }
     Ok(length)
@@ -281,7 +282,7 @@ fn length(from: &mut impl Read, most: u64) -> io::Result<u64> {
 fn text(from: &mut impl Read) -> io::Result<Text> {
     let length = length(from, MAX_TEXT_BYTES)?;
     let mut text = Vec::new();
-    // Memory is taken as bytes come, and not for what a length claims.
+    // Allocate as bytes arrive instead of trusting the declared length.
     from.by_ref().take(length).read_to_end(&mut text)?;
     if (text.len() as u64) < length {
         return Err(io::ErrorKind::UnexpectedEof.into());

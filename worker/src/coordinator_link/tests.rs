@@ -1,5 +1,5 @@
-//! A worker finds the coordinator that leads, from whichever coordinators it was given, and follows
-//! the leadership to another one.
+//! Tests that a worker finds the leader through any of its configured coordinators and follows
+//! leader changes.
 
 use std::net::Ipv4Addr;
 use std::pin::Pin;
@@ -16,7 +16,7 @@ use tonic::transport::Server;
 
 use super::*;
 
-/// For anything that happens soon, on a machine that may be busy.
+/// A generous timeout, because the machine may be busy.
 const DEADLINE: Duration = Duration::from_secs(20);
 
 type Replies<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
@@ -24,12 +24,12 @@ type Replies<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 /// Sends messages over the control stream of a worker.
 type Orders = mpsc::UnboundedSender<Result<v1::ToWorker, Status>>;
 
-/// A coordinator that leads if `leader` is its own address, and else refuses workers and names the
-/// leader.
+/// A coordinator that is the leader if `leader` is its own address. Otherwise it rejects workers
+/// and redirects them to the leader.
 struct FakeCoordinator {
     address: String,
     leader: watch::Receiver<String>,
-    /// The control streams that it has accepted.
+    /// Receives the control streams that this coordinator accepts.
     opened: mpsc::UnboundedSender<(String, Orders)>,
     num_refused: Arc<AtomicUsize>,
 }
@@ -58,7 +58,7 @@ impl Workers for FakeCoordinator {
     ) -> Result<Response<Self::ControlStream>, Status> {
         self.must_lead()?;
         let (sender, receiver) = mpsc::unbounded_channel();
-        // A test that is over listens no more.
+        // The test may have finished already.
         let _ = self.opened.send((self.address.clone(), sender));
         let orders = UnboundedReceiverStream::new(receiver);
         Ok(Response::new(Box::pin(orders)))
@@ -73,7 +73,7 @@ impl Workers for FakeCoordinator {
     }
 }
 
-/// Several coordinators, and a worker that looks for the one that leads.
+/// Several coordinators, and a worker that is looking for the leader.
 struct Group {
     opened: mpsc::UnboundedReceiver<(String, Orders)>,
     sender: mpsc::UnboundedSender<(String, Orders)>,
@@ -93,8 +93,8 @@ impl Group {
         }
     }
 
-    /// Starts a coordinator that believes in this leader; returns its address, and how often it has
-    /// refused a stream.
+    /// Starts a coordinator that considers `leader` the leader. Returns its address and a counter
+    /// of rejected streams.
     async fn start(&self, leader: &watch::Sender<String>) -> (String, Arc<AtomicUsize>) {
         let (listener, address) = listen().await;
         let num_refused = Arc::new(AtomicUsize::new(0));
@@ -122,10 +122,12 @@ impl Group {
         ));
     }
 
-    /// The next coordinator that accepts the worker, and its control stream.
+    /// Returns the next coordinator that accepts the worker, and its control stream.
     async fn taken(&mut self) -> (String, Orders) {
         let taken = tokio::time::timeout(DEADLINE, self.opened.recv()).await;
-        taken.expect("it is taken").expect("somebody can take it")
+        taken
+            .expect("a coordinator accepts the worker in time")
+            .expect("the channel is open")
     }
 }
 
@@ -141,13 +143,13 @@ async fn listen() -> (TcpListener, String) {
     (listener, address)
 }
 
-/// A port that was free a moment ago: nobody listens there.
+/// Returns an address that was free a moment ago, so nothing is listening on it.
 async fn nowhere() -> String {
     listen().await.1
 }
 
 #[tokio::test]
-async fn a_worker_goes_where_the_leader_is_and_follows_it() {
+async fn worker_finds_the_leader_and_follows_leader_changes() {
     let mut group = Group::new();
     let leader = watch::Sender::new(String::new());
     let (a, num_refused) = group.start(&leader).await;
@@ -165,26 +167,27 @@ async fn a_worker_goes_where_the_leader_is_and_follows_it() {
     assert_eq!(taken_by, c);
     assert_eq!(num_refused.load(Ordering::Relaxed), refused_before);
 
-    // The leader ends without naming another one: the coordinators that were given know the next leader.
+    // The leader exits without naming a successor, but the configured coordinators know the new
+    // leader.
     leader.send_replace(b.clone());
     drop(orders);
     assert_eq!(group.taken().await.0, b);
 }
 
 #[tokio::test]
-async fn coordinators_that_are_dead_or_silent_hold_no_worker() {
+async fn worker_skips_unreachable_and_unresponsive_coordinators() {
     let mut group = Group::new();
     let leader = watch::Sender::new(String::new());
     let (b, _) = group.start(&leader).await;
     leader.send_replace(b.clone());
-    // The system takes connections for it, and nothing answers them.
+    // The kernel accepts connections on this port, but nothing responds.
     let (_silent, silent) = listen().await;
     group.join(&[&nowhere().await, &silent, &b]);
     assert_eq!(group.taken().await.0, b);
 }
 
 #[tokio::test]
-async fn a_leader_that_is_not_there_displaces_no_coordinator() {
+async fn redirect_to_an_unreachable_leader_does_not_displace_other_coordinators() {
     let mut group = Group::new();
     let wrong = watch::Sender::new(nowhere().await);
     let right = watch::Sender::new(String::new());
@@ -195,11 +198,11 @@ async fn a_leader_that_is_not_there_displaces_no_coordinator() {
     assert_eq!(group.taken().await.0, b);
 }
 
-/// A worker does not leave a coordinator that answers in less time.
+/// A worker never gives up on a coordinator that responds within this time.
 const LONG: Duration = Duration::from_secs(1);
 
-/// The events of the worker's task while the first coordinator refuses it and the second one
-/// accepts it, twice.
+/// Returns the events from two rounds in which the first coordinator rejects the worker and the
+/// second one accepts it.
 async fn task_events() -> Vec<&'static str> {
     let mut group = Group::new();
     let leader = watch::Sender::new(String::new());
@@ -208,8 +211,8 @@ async fn task_events() -> Vec<&'static str> {
     leader.send_replace(b.clone());
     group.join(&[&a]);
     let (_, orders) = group.taken().await;
-    // Where that took long, the worker may have left, and come again.
-    let _ = orders.send(Err(Status::unavailable("it ends")));
+    // If that was slow, the worker may have disconnected and reconnected already.
+    let _ = orders.send(Err(Status::unavailable("shutting down")));
     drop(orders);
     group.taken().await;
     let receiver = group.events.as_mut().unwrap();
@@ -217,7 +220,7 @@ async fn task_events() -> Vec<&'static str> {
     while let Ok(event) = receiver.try_recv() {
         events.push(match event {
             TaskEvent::Connected { .. } => "connected",
-            TaskEvent::TakesLogs(_) => "takes logs",
+            TaskEvent::AcceptsLogs(_) => "takes logs",
             TaskEvent::Disconnected => "disconnected",
             _ => "other",
         });
@@ -226,8 +229,8 @@ async fn task_events() -> Vec<&'static str> {
 }
 
 #[tokio::test]
-async fn lines_wait_until_a_coordinator_takes_them() {
-    // The first refuses the worker, the second accepts it, and then both do so again.
+async fn log_lines_wait_until_a_coordinator_accepts_them() {
+    // The first coordinator rejects the worker and the second accepts it; then this repeats.
     let expected = [
         "connected",
         "disconnected",
@@ -244,7 +247,7 @@ async fn lines_wait_until_a_coordinator_takes_them() {
         if events.get(..expected.len()) == Some(&expected[..]) {
             return;
         }
-        // A worker leaves a coordinator that takes long, which makes other events.
+        // The worker gives up on a slow coordinator, which produces different events.
         assert!(began.elapsed() >= LONG, "{events:?}");
     }
 }

@@ -1,6 +1,6 @@
-//! Keeps two workers of a machine from lending the same GPU. A claim is a socket whose name holds
-//! the GPU's UUID: the kernel gives a name to one process, and frees it when that process ends,
-//! however it ends.
+//! Keeps two workers on one machine from offering the same GPU. A claim is a socket named after the
+//! GPU's UUID: the kernel lets only one process bind a name, and releases it when that process
+//! exits for any reason.
 
 use std::io;
 use std::os::linux::net::SocketAddrExt as _;
@@ -8,7 +8,7 @@ use std::os::unix::net::{SocketAddr, UnixListener};
 
 use super::source::Gpu;
 
-/// The claims of this process, which last as long as this value.
+/// The GPU claims of this process. Dropping this value releases them.
 #[derive(Debug, Default)]
 pub(crate) struct Claims {
     sockets: Vec<UnixListener>,
@@ -18,15 +18,15 @@ impl Claims {
     /// Claims a GPU.
     ///
     /// # Errors
-    /// Where another process has claimed it; the text says what to do.
+    /// Returns an error message, with a suggested fix, if another process has claimed the GPU.
     pub(crate) fn add(&mut self, index: u32, gpu: &Gpu) -> Result<(), String> {
         let name = &gpu.name;
         let socket = socket(&gpu.uuid).map_err(|error| match error.kind() {
             io::ErrorKind::AddrInUse => format!(
-                "GPU {index} ({name}) is lent by another worker of this machine; say with --gpus which \
-                 ones each lends"
+                "GPU {index} ({name}) is already offered by another worker on this machine; \
+                 use --gpus to give each worker different GPUs"
             ),
-            _ => format!("GPU {index} ({name}) cannot be claimed: {error}"),
+            _ => format!("cannot claim GPU {index} ({name}): {error}"),
         })?;
         self.sockets.push(socket);
         Ok(())
@@ -43,8 +43,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_gpu_is_claimed_once_until_it_is_given_back() {
-        // A UUID that no other test uses: claims are shared by all processes of the machine.
+    fn gpu_cannot_be_claimed_again_until_released() {
+        // Use a unique UUID, because claims are shared by all processes on the machine.
         let uuid = format!("GPU-test-{}", std::process::id());
         let gpu = Gpu {
             name: "NVIDIA H200".to_owned(),
@@ -55,7 +55,7 @@ mod tests {
         first.add(3, &gpu).unwrap();
         let refused = Claims::default().add(3, &gpu).unwrap_err();
         assert!(
-            refused.contains("GPU 3 (NVIDIA H200) is lent by another worker"),
+            refused.contains("GPU 3 (NVIDIA H200) is already offered by another worker"),
             "{refused}"
         );
         drop(first);

@@ -1,5 +1,5 @@
-//! Asks CUDA for the GPUs that this process sees. cudarc panics where a library is missing, so that
-//! the library is looked for before the first call.
+//! Queries CUDA for the GPUs visible to this process. cudarc panics if a library is missing, so
+//! this module checks for the library before the first call.
 
 use cudarc::driver::result::{self, DriverError};
 use cudarc::driver::sys;
@@ -8,16 +8,17 @@ use super::libraries;
 use super::nvml::cuda_version;
 use super::source::{Absent, Driver, Gpu, Seen, Source};
 
-/// The driver's own library.
+/// The CUDA driver library.
 pub(super) struct Cuda;
 
 impl Source for Cuda {
-    fn look(&self) -> Result<Seen, Absent> {
+    fn query(&self) -> Result<Seen, Absent> {
         libraries::find_driver().map_err(Absent::NoLibrary)?;
         let fails = |error: DriverError| Absent::Fails(error.to_string());
         match result::init() {
             Ok(()) => {}
-            // CUDA gives this error where there is no GPU, or its variable hides all.
+            // CUDA returns this error if there is no GPU or `CUDA_VISIBLE_DEVICES` hides all of
+            // them.
             Err(DriverError(sys::CUresult::CUDA_ERROR_NO_DEVICE)) => return Ok(Seen::default()),
             Err(error) => return Err(fails(error)),
         }
@@ -33,11 +34,11 @@ impl Source for Cuda {
     }
 }
 
-#[expect(unsafe_code, reason = "CUDA is a library of C")]
+#[expect(unsafe_code, reason = "CUDA is a C library")]
 fn driver_version() -> (u32, u32) {
     let mut version = 0;
-    // SAFETY: the library is there, since CUDA was initialized, and it writes one number to the place
-    // that it is given.
+    // SAFETY: the library is loaded, because CUDA was initialized, and the call writes one integer
+    // through the pointer.
     let done = unsafe { sys::cuDriverGetVersion(&raw mut version) };
     match done.result() {
         Ok(()) => cuda_version(version),
@@ -61,14 +62,14 @@ fn gpu(index: i32) -> Result<Gpu, DriverError> {
     })
 }
 
-#[expect(unsafe_code, reason = "CUDA is a library of C")]
+#[expect(unsafe_code, reason = "CUDA is a C library")]
 fn memory_of(device: sys::CUdevice) -> Result<u64, DriverError> {
-    // SAFETY: the device was returned by CUDA in this process, which has been initialized.
+    // SAFETY: CUDA is initialized, and it returned this device in this process.
     let bytes = unsafe { result::device::total_mem(device) }?;
     Ok(bytes as u64)
 }
 
-#[expect(unsafe_code, reason = "CUDA is a library of C")]
+#[expect(unsafe_code, reason = "CUDA is a C library")]
 fn attribute_of(
     device: sys::CUdevice,
     attribute: sys::CUdevice_attribute,
@@ -78,7 +79,7 @@ fn attribute_of(
     Ok(u32::try_from(number).unwrap_or_default())
 }
 
-/// A UUID in the form of NVML and of `CUDA_VISIBLE_DEVICES`.
+/// Formats a UUID as NVML and `CUDA_VISIBLE_DEVICES` do.
 fn uuid(uuid: &sys::CUuuid) -> String {
     let hex = hex::encode(uuid.bytes.map(|byte| byte.to_ne_bytes()[0]));
     let cut = [0..8, 8..12, 12..16, 16..20, 20..32];

@@ -1,5 +1,5 @@
-//! The GPUs that a process may use, concluded from what the sources say of the machine's and from the
-//! environment; and in one sentence why it may use none.
+//! Combines the results from NVML and CUDA with the environment to determine which GPUs a process
+//! may use, or to explain in one sentence why it can use none.
 
 #[cfg(feature = "cuda")]
 use super::cuda;
@@ -10,28 +10,28 @@ use super::visible::{self, Environment, Pick};
 /// The GPUs of a machine, and those that this process may use.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Inventory {
-    /// The driver; `None` where there is none, or it does not answer.
+    /// The driver, or `None` if it is missing or not responding.
     pub driver: Option<Driver>,
-    /// All GPUs of the machine, as far as the sources know them.
+    /// All GPUs on the machine that the sources report.
     pub all: Vec<Gpu>,
-    /// The GPUs that this process sees, in the order of their indices.
+    /// The GPUs visible to this process, in index order.
     pub visible: Vec<Gpu>,
-    /// Why this process may use no GPU; `None` where it may use one.
+    /// The reason this process cannot use any GPU, or `None` if it can use one.
     pub why_none: Option<String>,
 }
 
 impl Inventory {
-    /// Asks NVML and CUDA on this machine.
+    /// Queries NVML and CUDA on this machine.
     #[must_use]
     pub fn of_this_machine() -> Self {
         #[cfg(feature = "cuda")]
-        let cuda = cuda::Cuda.look();
+        let cuda = cuda::Cuda.query();
         #[cfg(not(feature = "cuda"))]
         let cuda = Err(Absent::NotBuilt);
-        Self::of(&nvml::Nvml.look(), &cuda, &Environment::of_this_process())
+        Self::of(&nvml::Nvml.query(), &cuda, &Environment::of_this_process())
     }
 
-    /// Draws the conclusion from the answers of NVML and CUDA, and from the environment.
+    /// Builds the inventory from the NVML and CUDA results and the environment.
     #[must_use]
     pub fn of(nvml: &Result<Seen, Absent>, cuda: &Result<Seen, Absent>, env: &Environment) -> Self {
         let driver = nvml.as_ref().or(cuda.as_ref()).ok();
@@ -41,7 +41,7 @@ impl Inventory {
         let picked = visible::pick(env, &all);
         let seen_through_env: Vec<Gpu> = picked.picks.iter().map(|pick| pick.of(&all)).collect();
         let visible = match cuda {
-            // CUDA has read its own variable already, and knows none of a scheduler's.
+            // CUDA has already applied `CUDA_VISIBLE_DEVICES`, but it ignores scheduler variables.
             Ok(seen) if env.cuda_visible_devices.is_some() || nvml.is_err() => {
                 seen.gpus.iter().map(|gpu| completed(gpu, &all)).collect()
             }
@@ -61,8 +61,8 @@ impl Inventory {
         }
     }
 
-    /// The GPUs that ranks may use: the visible ones, or none where this build or machine cannot
-    /// use them.
+    /// Returns the GPUs that ranks may use: the visible ones, or none if this build or machine
+    /// cannot use them.
     #[must_use]
     pub fn usable(&self) -> &[Gpu] {
         match self.why_none {
@@ -72,17 +72,17 @@ impl Inventory {
     }
 }
 
-/// Completes CUDA's description of a GPU with that of NVML. Of an instance only CUDA knows the name
-/// and the memory, and only NVML how its UUID is written.
+/// Merges CUDA's description of a GPU with NVML's. For a MIG instance, only CUDA has the name and
+/// memory size, and only NVML has the correct UUID format.
 fn completed(gpu: &Gpu, all: &[Gpu]) -> Gpu {
-    let is_it = |uuid: &str| strip_kind(uuid) == bare_id(gpu);
-    if let Some(whole) = all.iter().find(|whole| is_it(&whole.uuid)) {
+    let is_match = |uuid: &str| strip_kind(uuid) == bare_id(gpu);
+    if let Some(whole) = all.iter().find(|whole| is_match(&whole.uuid)) {
         return whole.clone();
     }
     let mut instances = all
         .iter()
         .flat_map(|whole| whole.parts.iter().map(move |part| (whole, part)));
-    let Some((whole, part)) = instances.find(|(_, part)| is_it(part)) else {
+    let Some((whole, part)) = instances.find(|(_, part)| is_match(part)) else {
         return gpu.clone();
     };
     Gpu {
@@ -95,7 +95,8 @@ fn completed(gpu: &Gpu, all: &[Gpu]) -> Gpu {
     }
 }
 
-/// A GPU's UUID without the prefix for its kind, in which CUDA and NVML differ for an instance.
+/// Returns a GPU's UUID without its type prefix, which differs between CUDA and NVML for a MIG
+/// instance.
 fn bare_id(gpu: &Gpu) -> &str {
     strip_kind(&gpu.uuid)
 }
@@ -108,15 +109,15 @@ impl Pick {
     fn of(self, all: &[Gpu]) -> Gpu {
         let gpu = all[self.gpu].clone();
         match self.part.and_then(|part| gpu.parts.get(part).cloned()) {
-            // NVML tells the memory of the whole GPU; only CUDA knows that of the instance.
+            // NVML reports the memory of the whole GPU; only CUDA has that of the instance.
             Some(uuid) => Gpu { uuid, ..gpu },
             None => gpu,
         }
     }
 }
 
-/// Why this process may use no GPU, in one sentence. Of several causes the one nearest to the
-/// hardware counts.
+/// Explains in one sentence why this process cannot use any GPU. If there are several causes,
+/// reports the one closest to the hardware.
 fn why_none(
     nvml: &Result<Seen, Absent>,
     cuda: &Result<Seen, Absent>,
@@ -127,16 +128,16 @@ fn why_none(
     if let (Err(absent), Err(_)) = (nvml, cuda) {
         return Some(match absent {
             Absent::NoLibrary(_) => {
-                "this machine has no NVIDIA driver: libnvidia-ml.so.1 is not there".to_owned()
+                "this machine has no NVIDIA driver: libnvidia-ml.so.1 was not found".to_owned()
             }
             Absent::Fails(why) => {
-                format!("the NVIDIA driver of this machine does not answer: {why}")
+                format!("the NVIDIA driver on this machine is not responding: {why}")
             }
-            Absent::NotBuilt => "nothing was asked for GPUs".to_owned(),
+            Absent::NotBuilt => "this build cannot query GPUs".to_owned(),
         });
     }
     if num_all == 0 && visible.is_empty() {
-        return Some("the NVIDIA driver of this machine knows no GPU".to_owned());
+        return Some("the NVIDIA driver on this machine reports no GPUs".to_owned());
     }
     if visible.is_empty()
         && let Some(by) = hidden_by
@@ -146,7 +147,7 @@ fn why_none(
         } else {
             format!("all {num_all} GPUs")
         };
-        return Some(format!("{by} hides {all} of this machine"));
+        return Some(format!("{by} hides {all} on this machine"));
     }
     match cuda {
         Err(Absent::NotBuilt) => {
@@ -156,16 +157,16 @@ fn why_none(
                 number => format!(" and {} more", number - 1),
             };
             Some(format!(
-                "this machine has {first}{more}, and this build of muster has no CUDA: build it with \
-                 `cargo build --release --features cuda`"
+                "this machine has {first}{more}, but this build of muster has no CUDA \
+                 support: build it with `cargo build --release --features cuda`"
             ))
         }
         Err(Absent::NoLibrary(why)) => Some(format!(
-            "the CUDA library of the driver, libcuda.so.1, is not there: {why}"
+            "the CUDA driver library libcuda.so.1 was not found: {why}"
         )),
-        Err(Absent::Fails(why)) => Some(format!("CUDA does not start: {why}")),
+        Err(Absent::Fails(why)) => Some(format!("CUDA failed to initialize: {why}")),
         Ok(_) if visible.is_empty() => {
-            Some("CUDA sees none of the GPUs that the driver knows".to_owned())
+            Some("CUDA sees none of the GPUs that the driver reports".to_owned())
         }
         Ok(_) => None,
     }

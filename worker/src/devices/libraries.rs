@@ -1,7 +1,6 @@
-//! Finds the libraries that GPUs need: which of them can be loaded on this machine, from which
-//! file, and in which version; and where the device code of CUDA's maths functions is. The search
-//! loads the libraries, so that it is meant for `muster doctor` and for a check before the first
-//! call, not for the middle of training.
+//! Finds the GPU libraries: which ones can be loaded on this machine, their paths and versions, and
+//! the location of libdevice (the device code for CUDA's math functions). The search loads the
+//! libraries, so it is meant for `muster doctor` and startup checks, not for use during training.
 
 use std::env;
 use std::ffi::c_int;
@@ -10,8 +9,8 @@ use std::path::{Path, PathBuf};
 
 use libloading::{Library as Loaded, Symbol};
 
-/// The names by which builds with CUDA ask for a library, the best first: a program that was linked
-/// against another major version has no use for ours.
+/// The file names that CUDA builds try for each library, in order of preference. Other major
+/// versions are incompatible.
 const NVRTC: &[&str] = &["libnvrtc.so", "libnvrtc.so.13", "libnvrtc.so.12"];
 const NCCL: &[&str] = &["libnccl.so"];
 const DRIVER: &[&str] = &["libcuda.so", "libcuda.so.1"];
@@ -20,31 +19,32 @@ const NVML: &[&str] = &["libnvidia-ml.so.1", "libnvidia-ml.so"];
 /// A library on this machine.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Library {
-    /// The name without an ending, such as `libnccl`.
+    /// The name without an extension, such as `libnccl`.
     pub name: &'static str,
-    /// The file that the loader takes; `None` where it finds none.
+    /// The file that the dynamic loader uses, or `None` if it finds none.
     pub loaded: Option<PathBuf>,
-    /// The version, where the library tells it.
+    /// The version, if the library reports it.
     pub version: Option<String>,
-    /// A file of the library that is on the disk, and that the loader does not find.
+    /// A copy of the library that exists on disk but outside the loader's search path.
     pub elsewhere: Option<PathBuf>,
 }
 
-/// Where the compiler of kernels finds the device code of CUDA's maths functions.
+/// The location of libdevice, the device code for CUDA's math functions that the kernel compiler
+/// needs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Libdevice {
-    /// The variable `CUDA_PATH`; where it is set, the compiler looks nowhere else.
+    /// The value of `CUDA_PATH`. If it is set, the compiler searches nowhere else.
     pub cuda_path: Option<PathBuf>,
     /// The file that the compiler finds.
     pub found: Option<PathBuf>,
-    /// A file that is on the disk where the compiler does not look.
+    /// A copy that exists on disk but outside the compiler's search path.
     pub elsewhere: Option<PathBuf>,
 }
 
-/// Looks for the driver, the compiler of kernels, the collectives and the management library.
+/// Searches for the driver, NVML, the kernel compiler (NVRTC) and NCCL.
 #[must_use]
 pub fn libraries() -> Vec<Library> {
-    let look = |name, names: &[&str], version: fn(&Loaded) -> Option<String>| {
+    let inspect = |name, names: &[&str], version: fn(&Loaded) -> Option<String>| {
         let loaded = names.iter().find_map(|name| load(name).ok());
         let file = loaded.as_ref().and_then(|_| mapped(name));
         Library {
@@ -58,17 +58,17 @@ pub fn libraries() -> Vec<Library> {
         }
     };
     vec![
-        look("libcuda", DRIVER, driver_version),
-        look("libnvidia-ml", NVML, |_| None),
-        look("libnvrtc", NVRTC, nvrtc_version),
-        look("libnccl", NCCL, nccl_version),
+        inspect("libcuda", DRIVER, driver_version),
+        inspect("libnvidia-ml", NVML, |_| None),
+        inspect("libnvrtc", NVRTC, nvrtc_version),
+        inspect("libnccl", NCCL, nccl_version),
     ]
 }
 
-/// Finds the driver's library by the names that cudarc uses.
+/// Checks that the driver library can be loaded under one of the names that cudarc uses.
 ///
 /// # Errors
-/// In the loader's words.
+/// Returns the loader's message if the library cannot be loaded.
 #[cfg(feature = "cuda")]
 pub(super) fn find_driver() -> Result<(), String> {
     let mut failure = String::new();
@@ -81,14 +81,11 @@ pub(super) fn find_driver() -> Result<(), String> {
     Err(failure)
 }
 
-#[expect(
-    unsafe_code,
-    reason = "loading a library runs what it has to run at first"
-)]
+#[expect(unsafe_code, reason = "loading a library runs its initializers")]
 fn load(name: &str) -> Result<Loaded, String> {
-    // SAFETY: these are NVIDIA's libraries by their own names, found where the system's administrator or
-    // this user's LD_LIBRARY_PATH put them; what they run when they are loaded asks nothing of the
-    // process. They stay loaded as long as the handle, and no symbol outlives it here.
+    // SAFETY: these are NVIDIA's libraries, loaded by their official names from the system's or the
+    // user's LD_LIBRARY_PATH locations. Their initializers place no requirements on the process.
+    // They stay loaded for the lifetime of the handle, and no symbol outlives it here.
     unsafe { Loaded::new(name) }.map_err(|error| error.to_string())
 }
 
@@ -110,37 +107,35 @@ fn nccl_version(library: &Loaded) -> Option<String> {
     ))
 }
 
-#[expect(unsafe_code, reason = "it is a library of C")]
+#[expect(unsafe_code, reason = "NVRTC is a C library")]
 fn nvrtc_version(library: &Loaded) -> Option<String> {
     type Function = unsafe extern "C" fn(*mut c_int, *mut c_int) -> c_int;
     let function = symbol::<Function>(library, b"nvrtcVersion\0")?;
     let (mut major, mut minor) = (0, 0);
-    // SAFETY: NVRTC documents this signature; it writes one number to each place and keeps neither.
+    // SAFETY: NVRTC documents this signature. It writes one integer through each pointer and
+    // retains neither.
     let status = unsafe { function(&raw mut major, &raw mut minor) };
     (status == 0).then(|| format!("{major}.{minor}"))
 }
 
-#[expect(unsafe_code, reason = "it is a library of C")]
+#[expect(unsafe_code, reason = "calls a function in a C library")]
 fn number_from(function: &Symbol<'_, unsafe extern "C" fn(*mut c_int) -> c_int>) -> Option<c_int> {
     let mut number = 0;
-    // SAFETY: both functions that come here are documented to take a pointer to one number, which they
-    // write and do not keep, and to return a status.
+    // SAFETY: both functions passed here are documented to write one integer through the pointer,
+    // without retaining it, and to return a status.
     let status = unsafe { function(&raw mut number) };
     (status == 0).then_some(number)
 }
 
-#[expect(
-    unsafe_code,
-    reason = "a symbol has the type that its library documents"
-)]
+#[expect(unsafe_code, reason = "a symbol must be cast to its documented type")]
 fn symbol<'a, T>(library: &'a Loaded, name: &[u8]) -> Option<Symbol<'a, T>> {
-    // SAFETY: each caller names a function of NVIDIA's with the signature of its documentation.
+    // SAFETY: each caller requests an NVIDIA function with its documented signature.
     unsafe { library.get::<T>(name) }.ok()
 }
 
-/// The file of a library that this process has mapped.
+/// Returns the path of a library that this process has mapped.
 fn mapped(name: &str) -> Option<PathBuf> {
-    // The names of other files may be no UTF-8.
+    // Other paths in the file may not be valid UTF-8.
     let maps = fs::read("/proc/self/maps").ok()?;
     let maps = String::from_utf8_lossy(&maps);
     let mut paths = maps
@@ -154,14 +149,14 @@ fn mapped(name: &str) -> Option<PathBuf> {
     found.map(PathBuf::from)
 }
 
-/// A file of a library in the folders where toolkits and Python packages put them.
+/// Searches for a library in the directories used by toolkits and Python packages.
 fn on_disk(name: &str) -> Option<PathBuf> {
     let mut folders: Vec<PathBuf> = toolkits().iter().map(|root| root.join("lib64")).collect();
     folders.push("/usr/lib/x86_64-linux-gnu".into());
     folders.push("/usr/lib64".into());
     folders.push("/usr/lib/wsl/lib".into());
     folders.extend(python_packages().iter().map(|package| package.join("lib")));
-    let is_it = |path: &PathBuf| {
+    let is_match = |path: &PathBuf| {
         let file = path.file_name().unwrap_or_default().to_string_lossy();
         file.strip_prefix(name)
             .is_some_and(|rest| rest.starts_with(".so"))
@@ -169,26 +164,25 @@ fn on_disk(name: &str) -> Option<PathBuf> {
     folders
         .iter()
         .flat_map(|folder| entries(folder))
-        .find(is_it)
+        .find(is_match)
 }
 
-/// Where the compiler of kernels looks for a toolkit if `CUDA_PATH` does not say where it is.
+/// The directories that the kernel compiler searches for a toolkit if `CUDA_PATH` is not set.
 const ROOTS: [&str; 4] = ["/usr/local/cuda", "/opt/cuda", "/usr/lib/cuda", "/usr"];
 
 const LIBDEVICE: &str = "nvvm/libdevice/libdevice.10.bc";
 
-/// Looks for the device code of CUDA's maths functions: in `CUDA_PATH` alone where that is set,
-/// else in the usual folders of toolkits. Python packages have it, too, but only as
-/// [`Libdevice::elsewhere`].
+/// Searches for libdevice: only in `CUDA_PATH` if it is set, otherwise in the usual toolkit
+/// directories. A copy in a Python package is reported only as [`Libdevice::elsewhere`].
 #[must_use]
 pub fn libdevice() -> Libdevice {
     let cuda_path = env::var_os("CUDA_PATH").map(PathBuf::from);
-    let looked_at = match &cuda_path {
+    let search_roots = match &cuda_path {
         Some(path) => vec![path.clone()],
         None => ROOTS.map(PathBuf::from).to_vec(),
     };
     let file_in = |root: &PathBuf| Some(root.join(LIBDEVICE)).filter(|file| file.is_file());
-    let found = looked_at.iter().find_map(file_in);
+    let found = search_roots.iter().find_map(file_in);
     let others = toolkits().into_iter().chain(python_packages());
     let elsewhere = match &found {
         Some(_) => None,
@@ -201,15 +195,16 @@ pub fn libdevice() -> Libdevice {
     }
 }
 
-/// The folders where CUDA toolkits may be: those that variables name, and the usual ones.
+/// Returns the candidate CUDA toolkit directories: those from environment variables, then the
+/// defaults.
 fn toolkits() -> Vec<PathBuf> {
     let variables = ["CUDA_PATH", "CUDA_HOME", "CUDA_ROOT"];
-    let said = variables.iter().filter_map(env::var_os).map(PathBuf::from);
-    said.chain(ROOTS.map(PathBuf::from)).collect()
+    let configured = variables.iter().filter_map(env::var_os).map(PathBuf::from);
+    configured.chain(ROOTS.map(PathBuf::from)).collect()
 }
 
-/// The folders of NVIDIA's Python packages: `site-packages/nvidia/*` of the environment that is active,
-/// of this user, and of the system.
+/// Returns the directories of NVIDIA's Python packages: `site-packages/nvidia/*` in the active
+/// environment, the user's installation and the system's.
 fn python_packages() -> Vec<PathBuf> {
     let mut libs: Vec<PathBuf> = Vec::new();
     for variable in ["VIRTUAL_ENV", "CONDA_PREFIX"] {
@@ -227,7 +222,7 @@ fn python_packages() -> Vec<PathBuf> {
     sites.flat_map(|nvidia| entries(&nvidia)).collect()
 }
 
-/// The entries of a folder in the order of their names; none where it cannot be read.
+/// Returns a directory's entries sorted by name, or an empty list if it cannot be read.
 fn entries(folder: &Path) -> Vec<PathBuf> {
     let entries = fs::read_dir(folder).into_iter().flatten().flatten();
     let mut paths: Vec<PathBuf> = entries.map(|entry| entry.path()).collect();

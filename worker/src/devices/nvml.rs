@@ -1,5 +1,5 @@
-//! Asks NVML for the GPUs of a machine. Its library comes with the driver, and is loaded only when
-//! it is asked: a machine without the library has no driver.
+//! Queries NVML for the machine's GPUs. The library ships with the driver and is loaded on demand;
+//! a machine without it has no driver.
 
 use muster_proto::v1::GpuUse;
 use nvml_wrapper::Device;
@@ -8,21 +8,21 @@ use nvml_wrapper::error::NvmlError;
 
 use super::source::{Absent, Driver, Gpu, Seen, Source};
 
-/// The library's names: the driver installs the first; the one without a number comes with packages
-/// for developers only.
+/// The library's file names. The driver installs the first; the unversioned name comes only with
+/// development packages.
 const LIBRARIES: [&str; 2] = ["libnvidia-ml.so.1", "libnvidia-ml.so"];
 
-/// The management library of the driver.
+/// The NVIDIA management library.
 pub(super) struct Nvml;
 
 impl Source for Nvml {
-    fn look(&self) -> Result<Seen, Absent> {
+    fn query(&self) -> Result<Seen, Absent> {
         let nvml = open()?;
         let fails = |error: NvmlError| Absent::Fails(error.to_string());
         let version = nvml.sys_driver_version().map_err(fails)?;
         let cuda = nvml.sys_cuda_driver_version().map_err(fails)?;
         let number = nvml.device_count().map_err(fails)?;
-        // A GPU that does not answer, for example because it fell off its bus, must not hide the others.
+        // An unresponsive GPU, such as one that has fallen off the bus, must not hide the others.
         let devices = (0..number).filter_map(|index| nvml.device_by_index(index).ok());
         let devices: Vec<Device<'_>> = devices.collect();
         let gpus = devices
@@ -55,7 +55,7 @@ fn open() -> Result<nvml_wrapper::Nvml, Absent> {
     Err(Absent::NoLibrary(first.unwrap_or_default()))
 }
 
-/// Major and minor version of a number as the driver gives it: 13020 is 13.2.
+/// Splits the driver's version number into major and minor: 13020 is 13.2.
 pub(super) fn cuda_version(number: i32) -> (u32, u32) {
     let number = u32::try_from(number).unwrap_or_default();
     (number / 1000, number % 1000 / 10)
@@ -92,18 +92,18 @@ fn gpu(device: &Device<'_>, all: &[Device<'_>]) -> Result<Gpu, NvmlError> {
     })
 }
 
-/// The UUIDs of a divided GPU's instances.
+/// Returns the UUIDs of a GPU's MIG instances.
 fn parts(device: &Device<'_>) -> Vec<String> {
     let number = device.mig_device_count().unwrap_or_default();
     let parts = (0..number).filter_map(|index| device.mig_device_by_index(index).ok());
     parts.filter_map(|part| part.uuid().ok()).collect()
 }
 
-/// Says how much of some GPUs is in use.
+/// Measures the utilization of a set of GPUs.
 pub(crate) struct GpuMeter {
-    /// `None` where there are none, or the library does not answer.
+    /// `None` if there are no GPUs or the library is unavailable.
     nvml: Option<nvml_wrapper::Nvml>,
-    /// Their indices and UUIDs.
+    /// The index and UUID of each GPU.
     gpus: Vec<(u32, String)>,
 }
 
@@ -113,7 +113,7 @@ impl GpuMeter {
         Self { nvml, gpus }
     }
 
-    /// What each says now; one that does not answer is left out.
+    /// Returns the current utilization of each GPU, omitting any that do not respond.
     pub(crate) fn read(&self) -> Vec<GpuUse> {
         let Some(nvml) = &self.nvml else {
             return Vec::new();

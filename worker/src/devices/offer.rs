@@ -1,4 +1,4 @@
-//! Chooses the GPUs that a worker lends, and describes them for the coordinator and for its ranks.
+//! Selects the GPUs that a worker offers, and describes them to the coordinator and to ranks.
 
 use std::str::FromStr;
 
@@ -7,15 +7,15 @@ use muster_proto::v1;
 use super::inventory::Inventory;
 use super::source::{Driver, Gpu};
 
-/// Which GPUs a worker is told to lend.
+/// The GPUs that a worker is configured to offer.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Choice {
-    /// No GPU, whatever the machine has.
+    /// No GPUs, even if the machine has some.
     None,
-    /// All GPUs that it may use; on a machine without any it lends processors alone.
+    /// All usable GPUs. On a machine without any, the worker offers only CPUs.
     #[default]
     All,
-    /// The GPUs of these indices.
+    /// The GPUs with these indices.
     Only(Vec<u32>),
 }
 
@@ -35,16 +35,16 @@ impl FromStr for Choice {
             .map_err(|_| "expected none, all, or indices such as 0,2".to_owned())?;
         indices.sort_unstable();
         if indices.windows(2).any(|two| two[0] == two[1]) {
-            return Err("a GPU is named twice".to_owned());
+            return Err("a GPU is listed twice".to_owned());
         }
         Ok(Self::Only(indices))
     }
 }
 
-/// The GPUs that a worker lends, each with the index by which assignments name it.
+/// Returns the GPUs that a worker offers, each with the index that assignments use for it.
 ///
 /// # Errors
-/// Where the choice names a GPU that may not be used; the text says why.
+/// Returns an error message if the choice includes a GPU that cannot be used.
 pub fn offered(inventory: &Inventory, choice: &Choice) -> Result<Vec<(u32, Gpu)>, String> {
     let usable = (0u32..).zip(inventory.usable().iter().cloned());
     let indices = match choice {
@@ -53,22 +53,22 @@ pub fn offered(inventory: &Inventory, choice: &Choice) -> Result<Vec<(u32, Gpu)>
         Choice::Only(indices) => indices,
     };
     if let Some(why) = &inventory.why_none {
-        return Err(format!("no GPU can be lent: {why}"));
+        return Err(format!("cannot offer any GPU: {why}"));
     }
     let usable: Vec<(u32, Gpu)> = usable.collect();
     let pick = |index: &u32| {
         let found = usable.iter().find(|(known, _)| known == index);
         found.cloned().ok_or_else(|| {
             let number = usable.len();
-            format!("there is no GPU {index}: this worker sees {number}, counted from 0")
+            format!("there is no GPU {index}: this worker sees {number} (indices start at 0)")
         })
     };
     indices.iter().map(pick).collect()
 }
 
-/// Describes GPUs for the registration of a worker. Each has a numerics class of three parts, which
-/// decide its bits beside the job: the build, which holds or makes the kernels; the model with its
-/// instructions; and the driver, which compiles for it.
+/// Describes GPUs for the worker's registration. Each has a numerics class with the three factors
+/// that affect results besides the job: the build, which contains or generates the kernels; the GPU
+/// model and its instruction set; and the driver, which compiles for it.
 pub(crate) fn registered(
     gpus: &[(u32, Gpu)],
     driver: Option<&Driver>,
@@ -101,9 +101,9 @@ pub(crate) fn registered(
     gpus.iter().map(register).collect()
 }
 
-/// For each GPU, by index, the value of `CUDA_VISIBLE_DEVICES` by which a rank sees that one alone:
-/// its UUID, which means the same GPU whatever order CUDA counts in and whatever the worker's own
-/// variables say.
+/// Returns, for each GPU index, the `CUDA_VISIBLE_DEVICES` value that exposes only that GPU to a
+/// rank. The value is the UUID, which does not depend on CUDA's device order or on the worker's own
+/// environment.
 pub(crate) fn uuids_by_index(inventory: &Inventory) -> Vec<String> {
     let usable = inventory.usable().iter();
     usable.map(|gpu| gpu.uuid.clone()).collect()

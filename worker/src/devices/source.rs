@@ -1,66 +1,66 @@
-//! What a library is asked about GPUs, and what it answers.
+//! The trait for querying a library for GPUs, and the types that it returns.
 
 /// One GPU, as its driver describes it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Gpu {
-    /// The name of the model, such as `NVIDIA H200`.
+    /// The model name, such as `NVIDIA H200`.
     pub name: String,
-    /// The UUID, such as `GPU-...`; of an instance of a divided GPU, that of the instance (`MIG-...`).
+    /// The UUID, such as `GPU-...`, or `MIG-...` for a MIG instance.
     pub uuid: String,
-    /// Its whole memory, used and free.
+    /// The total memory, used and free.
     pub memory_bytes: u64,
-    /// The memory that no process uses now; `None` where that is not known.
+    /// The memory that is currently free, or `None` if unknown.
     pub free_bytes: Option<u64>,
     /// The address on the PCI bus.
     pub pci: Option<String>,
-    /// The number of its file, `/dev/nvidiaN`, which may differ from its place among all GPUs.
+    /// The `N` in `/dev/nvidiaN`, which may differ from the GPU's index.
     pub minor: Option<u32>,
     /// The compute capability: major and minor.
     pub compute: (u32, u32),
-    /// Whether it is divided into instances (MIG mode).
+    /// Whether the GPU is partitioned into instances (MIG mode).
     pub is_divided: bool,
-    /// The UUIDs of its instances.
+    /// The UUIDs of its MIG instances.
     pub parts: Vec<String>,
     /// Whether the driver keeps the GPU initialized while no process uses it (persistence mode).
     pub is_persistent: Option<bool>,
-    /// The UUIDs of the GPUs that it reaches over NVLink.
+    /// The UUIDs of the GPUs that are reachable over NVLink.
     pub nvlinks: Vec<String>,
 }
 
 /// The driver of a machine's GPUs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Driver {
-    /// The driver's version; empty where only CUDA was asked, which does not tell it.
+    /// The driver version; empty if only CUDA was queried, because CUDA does not report it.
     pub version: String,
     /// The newest version of CUDA that the driver supports: major and minor.
     pub cuda: (u32, u32),
 }
 
-/// The answer of a source.
+/// The result of querying a source.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Seen {
-    /// The driver of all GPUs.
+    /// The driver shared by all GPUs.
     pub driver: Driver,
-    /// The GPUs in the source's order: NVML's is that of the PCI bus, CUDA's that of its device indices.
+    /// The GPUs in the source's order: PCI bus order for NVML, device index order for CUDA.
     pub gpus: Vec<Gpu>,
 }
 
-/// Why a source gives no answer.
+/// The reason a source is unavailable.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Absent {
-    /// This build cannot ask the source.
+    /// This build does not support the source.
     NotBuilt,
-    /// The source's library is not on this machine; with the loader's message.
+    /// The library is not installed. Holds the loader's message.
     NoLibrary(String),
-    /// The library is there, and fails; with its message.
+    /// The library is installed but returned this error.
     Fails(String),
 }
 
-/// A library that can be asked for GPUs.
+/// A library that can list GPUs.
 pub trait Source {
-    /// Asks the source for all GPUs that it sees.
+    /// Returns all GPUs visible to the source.
     ///
     /// # Errors
-    /// Why the source gives no answer.
-    fn look(&self) -> Result<Seen, Absent>;
+    /// Returns an error if the source is unavailable.
+    fn query(&self) -> Result<Seen, Absent>;
 }

@@ -1,4 +1,4 @@
-//! The conclusions from the answers of NVML and CUDA, on machines that are written down here.
+//! Tests of GPU discovery with hard-coded NVML and CUDA results.
 
 use super::*;
 
@@ -25,7 +25,7 @@ fn seen(uuids: &[&str]) -> Seen {
     }
 }
 
-/// CUDA's answer, without the facts that only NVML knows.
+/// Returns CUDA's result, which omits the fields that only NVML provides.
 fn by_cuda(uuids: &[&str]) -> Seen {
     let bare = |gpu: Gpu| Gpu {
         free_bytes: None,
@@ -55,7 +55,7 @@ fn uuids(gpus: &[Gpu]) -> Vec<&str> {
 }
 
 #[test]
-fn a_build_without_cuda_names_the_gpus_that_it_cannot_use() {
+fn build_without_cuda_lists_the_gpus_it_cannot_use() {
     let not_built = || Err(Absent::NotBuilt);
     let nothing = Environment::default();
     let inventory = Inventory::of(&Ok(seen(&["GPU-a", "GPU-b"])), &not_built(), &nothing);
@@ -64,14 +64,14 @@ fn a_build_without_cuda_names_the_gpus_that_it_cannot_use() {
     assert_eq!(
         inventory.why_none.as_deref(),
         Some(
-            "this machine has NVIDIA H200 and 1 more, and this build of muster has no CUDA: build it with \
-             `cargo build --release --features cuda`"
+            "this machine has NVIDIA H200 and 1 more, but this build of muster has no CUDA \
+             support: build it with `cargo build --release --features cuda`"
         )
     );
 }
 
 #[test]
-fn why_there_is_no_gpu_is_said_from_the_machine_upwards() {
+fn missing_gpu_is_explained_by_the_cause_closest_to_the_hardware() {
     let no_library = || Err(Absent::NoLibrary("no such file".to_owned()));
     let fails = |why: &str| Err(Absent::Fails(why.to_owned()));
     let nothing = Environment::default();
@@ -87,9 +87,9 @@ fn why_there_is_no_gpu_is_said_from_the_machine_upwards() {
             fails("Driver/library version mismatch"),
             fails("unknown error"),
             &nothing,
-            "does not answer: Driver/library version mismatch",
+            "is not responding: Driver/library version mismatch",
         ),
-        (Ok(seen(&[])), Ok(by_cuda(&[])), &nothing, "knows no GPU"),
+        (Ok(seen(&[])), Ok(by_cuda(&[])), &nothing, "reports no GPUs"),
         (
             Ok(seen(&["GPU-a"])),
             Ok(by_cuda(&[])),
@@ -106,13 +106,13 @@ fn why_there_is_no_gpu_is_said_from_the_machine_upwards() {
             Ok(seen(&["GPU-a"])),
             no_library(),
             &nothing,
-            "libcuda.so.1, is not there",
+            "libcuda.so.1 was not found",
         ),
         (
             Ok(seen(&["GPU-a"])),
             fails("out of memory"),
             &nothing,
-            "CUDA does not start: out of",
+            "CUDA failed to initialize: out of",
         ),
         (
             Ok(seen(&["GPU-a"])),
@@ -130,8 +130,8 @@ fn why_there_is_no_gpu_is_said_from_the_machine_upwards() {
 }
 
 #[test]
-fn cuda_counts_and_nvml_tells_the_rest() {
-    // CUDA puts the fastest GPU first, and has read its variable already.
+fn cuda_determines_the_order_and_nvml_adds_details() {
+    // CUDA puts the fastest GPU first and has already applied `CUDA_VISIBLE_DEVICES`.
     let all = Ok(seen(&["GPU-a", "GPU-b", "GPU-c"]));
     let inventory = Inventory::of(&all, &Ok(by_cuda(&["GPU-c", "GPU-a"])), &hiding("0,1"));
     assert_eq!(uuids(inventory.usable()), ["GPU-c", "GPU-a"]);
@@ -143,9 +143,9 @@ fn cuda_counts_and_nvml_tells_the_rest() {
     assert_eq!(
         uuids_by_index(&inventory),
         ["GPU-c", "GPU-a"],
-        "a rank is shown what its worker counts"
+        "ranks get GPUs in the worker's index order"
     );
-    // CUDA does not read the variables of a scheduler, and sees all GPUs.
+    // CUDA ignores scheduler variables and sees all GPUs.
     let slurm = Environment {
         slurm_job_gpus: Some("2".to_owned()),
         ..Environment::default()
@@ -153,7 +153,7 @@ fn cuda_counts_and_nvml_tells_the_rest() {
     let all = &["GPU-a", "GPU-b", "GPU-c"];
     let inventory = Inventory::of(&Ok(seen(all)), &Ok(by_cuda(all)), &slurm);
     assert_eq!(uuids(inventory.usable()), ["GPU-c"]);
-    // Without NVML, what CUDA says is all that is known.
+    // Without NVML, only CUDA's result is available.
     let no_nvml = Err(Absent::NoLibrary(String::new()));
     let inventory = Inventory::of(&no_nvml, &Ok(by_cuda(&["GPU-a"])), &Environment::default());
     assert_eq!(uuids(inventory.usable()), ["GPU-a"]);
@@ -161,26 +161,26 @@ fn cuda_counts_and_nvml_tells_the_rest() {
 }
 
 #[test]
-fn an_instance_of_a_divided_gpu_keeps_its_name() {
-    let mut divided = seen(&["GPU-a"]);
-    divided.gpus[0].is_divided = true;
-    divided.gpus[0].parts = vec!["MIG-b".to_owned(), "MIG-c".to_owned()];
-    // CUDA writes the UUID of an instance with the prefix of a whole GPU.
+fn mig_instance_keeps_its_name_and_uuid() {
+    let mut mig = seen(&["GPU-a"]);
+    mig.gpus[0].is_divided = true;
+    mig.gpus[0].parts = vec!["MIG-b".to_owned(), "MIG-c".to_owned()];
+    // CUDA reports an instance's UUID with the prefix of a whole GPU.
     let mut cuda = by_cuda(&["GPU-c"]);
     cuda.gpus[0].name = "NVIDIA H200 MIG 1g.18gb".to_owned();
     cuda.gpus[0].memory_bytes = 18 << 30;
-    let all = Ok(divided);
+    let all = Ok(mig);
     for env in [hiding("MIG-c"), hiding("MIG-c,MIG-b")] {
         let inventory = Inventory::of(&all, &Ok(cuda.clone()), &env);
-        let lent = &inventory.usable()[0];
+        let selected = &inventory.usable()[0];
         assert_eq!(
-            lent.uuid, "MIG-c",
-            "what a rank's CUDA_VISIBLE_DEVICES understands"
+            selected.uuid, "MIG-c",
+            "the UUID must be valid in a rank's CUDA_VISIBLE_DEVICES"
         );
-        assert_eq!(lent.name, "NVIDIA H200 MIG 1g.18gb");
-        assert_eq!(lent.memory_bytes, 18 << 30);
+        assert_eq!(selected.name, "NVIDIA H200 MIG 1g.18gb");
+        assert_eq!(selected.memory_bytes, 18 << 30);
     }
-    // Without a variable a process sees the first one.
+    // If no variable is set, a process sees the first instance.
     cuda.gpus[0].uuid = "GPU-b".to_owned();
     let inventory = Inventory::of(&all, &Ok(cuda), &Environment::default());
     assert_eq!(uuids_by_index(&inventory), ["MIG-b"]);
@@ -188,20 +188,25 @@ fn an_instance_of_a_divided_gpu_keeps_its_name() {
 }
 
 #[test]
-fn a_worker_lends_what_it_is_told_to() {
+fn worker_offers_the_configured_gpus() {
     let all = &["GPU-a", "GPU-b", "GPU-c"];
     let inventory = Inventory::of(&Ok(seen(all)), &Ok(by_cuda(all)), &Environment::default());
-    let lent = |text: &str| {
+    let selected = |text: &str| {
         let choice: Choice = text.parse().unwrap();
-        let lent = offered(&inventory, &choice)?;
-        Ok::<_, String>(lent.iter().map(|(index, _)| *index).collect::<Vec<u32>>())
+        let selected = offered(&inventory, &choice)?;
+        Ok::<_, String>(
+            selected
+                .iter()
+                .map(|(index, _)| *index)
+                .collect::<Vec<u32>>(),
+        )
     };
-    assert_eq!(lent("all"), Ok(vec![0, 1, 2]));
-    assert_eq!(lent("none"), Ok(vec![]));
-    assert_eq!(lent("2,0"), Ok(vec![0, 2]));
+    assert_eq!(selected("all"), Ok(vec![0, 1, 2]));
+    assert_eq!(selected("none"), Ok(vec![]));
+    assert_eq!(selected("2,0"), Ok(vec![0, 2]));
     assert_eq!(
-        lent("3"),
-        Err("there is no GPU 3: this worker sees 3, counted from 0".to_owned())
+        selected("3"),
+        Err("there is no GPU 3: this worker sees 3 (indices start at 0)".to_owned())
     );
     for text in ["", "some", "0,0", "-1", "0;1"] {
         assert!(text.parse::<Choice>().is_err(), "{text:?}");
@@ -209,7 +214,7 @@ fn a_worker_lends_what_it_is_told_to() {
 }
 
 #[test]
-fn a_worker_that_is_told_which_gpus_to_lend_says_why_it_cannot() {
+fn requesting_unavailable_gpus_fails_with_a_reason() {
     let none = Err(Absent::NoLibrary(String::new()));
     let inventory = Inventory::of(&none, &Err(Absent::NotBuilt), &Environment::default());
     assert_eq!(offered(&inventory, &Choice::All), Ok(Vec::new()));
@@ -218,15 +223,15 @@ fn a_worker_that_is_told_which_gpus_to_lend_says_why_it_cannot() {
 }
 
 #[test]
-fn a_gpu_s_class_is_its_model_its_driver_and_the_build() {
+fn gpu_numerics_class_contains_model_driver_and_build() {
     let all = seen(&["GPU-a"]);
     let inventory = Inventory::of(
         &Ok(all.clone()),
         &Ok(by_cuda(&["GPU-a"])),
         &Environment::default(),
     );
-    let lent = offered(&inventory, &Choice::All).unwrap();
-    let registered = registered(&lent, Some(&all.driver), "b1d");
+    let selected = offered(&inventory, &Choice::All).unwrap();
+    let registered = registered(&selected, Some(&all.driver), "b1d");
     let class = registered[0].class.clone().unwrap();
     assert_eq!((class.build.as_str(), class.canary.as_str()), ("b1d", ""));
     assert_eq!(

@@ -1,31 +1,31 @@
-//! Reads from a process's environment which GPUs it may use: from CUDA's own variable, and from
-//! those by which Slurm tells the GPUs of an allocation.
+//! Determines which GPUs a process may use from its environment: `CUDA_VISIBLE_DEVICES` and the
+//! variables that Slurm sets for an allocation.
 //!
-//! `CUDA_VISIBLE_DEVICES` is a list of indices or of UUIDs (`GPU-...`, `MIG-...`, which may be cut
-//! short where they stay unique), in the order of the process's own indices. A word that CUDA does
-//! not understand ends the list, and the words before it count; a GPU that is named twice leaves
-//! none. Of the instances of divided GPUs a process sees only one. (CUDA C++ Programming Guide,
-//! "CUDA Environment Variables"; NVIDIA Multi-Instance GPU User Guide.)
+//! `CUDA_VISIBLE_DEVICES` is a list of indices or UUIDs (`GPU-...` or `MIG-...`; a unique prefix is
+//! enough) in the order of the process's own indices. An invalid entry ends the list, and the
+//! entries before it still apply. Listing a GPU twice hides all GPUs. A process sees at most one
+//! MIG instance. (CUDA C++ Programming Guide, "CUDA Environment Variables"; NVIDIA Multi-Instance
+//! GPU User Guide.)
 
 use std::env;
 
 use super::source::Gpu;
 
-/// The variables that say which GPUs a process may use.
+/// The environment variables that restrict which GPUs a process may use.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Environment {
     /// `CUDA_VISIBLE_DEVICES`.
     pub cuda_visible_devices: Option<String>,
-    /// `GPU_DEVICE_ORDINAL`: indices among the GPUs that the system shows.
+    /// `GPU_DEVICE_ORDINAL`: indices among the GPUs that the OS exposes.
     pub gpu_device_ordinal: Option<String>,
-    /// `SLURM_STEP_GPUS`: the numbers of devices, as in `/dev/nvidiaN`.
+    /// `SLURM_STEP_GPUS`: device numbers, as in `/dev/nvidiaN`.
     pub slurm_step_gpus: Option<String>,
-    /// `SLURM_JOB_GPUS`: the numbers of devices, as in `/dev/nvidiaN`.
+    /// `SLURM_JOB_GPUS`: device numbers, as in `/dev/nvidiaN`.
     pub slurm_job_gpus: Option<String>,
 }
 
 impl Environment {
-    /// The variables of this process.
+    /// Reads the variables from this process's environment.
     #[must_use]
     pub fn of_this_process() -> Self {
         let variable =
@@ -39,32 +39,32 @@ impl Environment {
     }
 }
 
-/// A GPU, or one of its instances, by their places in the list of all GPUs.
+/// A GPU or one of its MIG instances, identified by position in the list of all GPUs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Pick {
     pub(super) gpu: usize,
     pub(super) part: Option<usize>,
 }
 
-/// The GPUs that the environment leaves.
+/// The GPUs that the environment allows.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Picked {
-    /// In the order of the process's indices.
+    /// The GPUs in the order of the process's indices.
     pub(super) picks: Vec<Pick>,
-    /// The variable that decided, as `NAME="text"`; `None` where none is set.
+    /// The variable that was applied, as `NAME="text"`, or `None` if none is set.
     pub(super) by: Option<String>,
 }
 
-/// The meaning of the numbers in a variable of Slurm's.
+/// The meaning of the numbers in a Slurm variable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Numbering {
-    /// Indices among the GPUs that the system shows to the process.
+    /// Indices among the GPUs that the OS exposes to the process.
     Visible,
     /// Device numbers among all GPUs of the machine, as in `/dev/nvidiaN`.
     Devices,
 }
 
-/// Reads the variables: the first that is set decides.
+/// Selects GPUs according to the first variable that is set.
 pub(super) fn pick(env: &Environment, all: &[Gpu]) -> Picked {
     let cuda = env.cuda_visible_devices.as_deref();
     if let Some(text) = cuda {
@@ -73,7 +73,7 @@ pub(super) fn pick(env: &Environment, all: &[Gpu]) -> Picked {
             by: Some(format!("CUDA_VISIBLE_DEVICES={text:?}")),
         };
     }
-    let of_slurm = [
+    let slurm_variables = [
         (
             "GPU_DEVICE_ORDINAL",
             &env.gpu_device_ordinal,
@@ -82,7 +82,7 @@ pub(super) fn pick(env: &Environment, all: &[Gpu]) -> Picked {
         ("SLURM_STEP_GPUS", &env.slurm_step_gpus, Numbering::Devices),
         ("SLURM_JOB_GPUS", &env.slurm_job_gpus, Numbering::Devices),
     ];
-    let set = of_slurm
+    let set = slurm_variables
         .into_iter()
         .find_map(|(name, text, numbering)| Some((name, text.as_deref()?, numbering)));
     match set {
@@ -104,11 +104,11 @@ fn everything(all: &[Gpu]) -> Vec<Pick> {
         .find(|(_, gpu)| !gpu.parts.is_empty());
     let whole = |(gpu, _): (usize, &Gpu)| Pick { gpu, part: None };
     match parts {
-        // A divided GPU cannot be used as a whole, and a process sees only one instance.
+        // A GPU in MIG mode cannot be used as a whole, and a process sees only one instance.
         Some((gpu, _)) if all.iter().all(|gpu| gpu.is_divided) => vec![Pick { gpu, part: Some(0) }],
         _ => {
-            let undivided = all.iter().enumerate();
-            undivided
+            let indexed = all.iter().enumerate();
+            indexed
                 .filter(|(_, gpu)| !gpu.is_divided)
                 .map(whole)
                 .collect()
@@ -128,7 +128,7 @@ fn by_cuda(text: &str, all: &[Gpu]) -> Vec<Pick> {
             break;
         }
     }
-    // CUDA does not show an instance beside whole GPUs.
+    // CUDA does not expose a MIG instance together with whole GPUs.
     let is_mixed = picks.len() > 1 && picks.last().is_some_and(|pick| pick.part.is_some());
     if is_mixed {
         picks.pop();
@@ -165,23 +165,23 @@ fn named(word: &str, all: &[Gpu]) -> Option<Pick> {
     })
 }
 
-/// The GPU that a name means, which may be cut short; `None` where it means several, or none.
+/// Returns the only match for a UUID prefix, or `None` if there are several matches or none.
 fn only<'a>(mut found: impl Iterator<Item = (Pick, &'a String)>) -> Option<Pick> {
     let (pick, _) = found.next()?;
     found.next().is_none().then_some(pick)
 }
 
-/// The GPUs that a variable of Slurm's names. Slurm counts GPUs by their device numbers. Where the
-/// driver does not tell those, and the system shows no more GPUs than the variable names, the
-/// visible ones are the allocation's.
+/// Returns the GPUs listed in a Slurm variable. Slurm identifies GPUs by device number. If the
+/// driver does not report device numbers and the OS exposes no more GPUs than the variable lists,
+/// the visible GPUs are taken to be the allocation.
 fn by_slurm(text: &str, numbering: Numbering, all: &[Gpu]) -> Vec<Pick> {
     let numbers: Vec<u32> = text
         .split(',')
         .filter_map(|word| word.trim().parse().ok())
         .collect();
     let place_of = |number: &u32| {
-        let is_it = |gpu: &Gpu| gpu.minor == Some(*number);
-        all.iter().position(is_it)
+        let is_match = |gpu: &Gpu| gpu.minor == Some(*number);
+        all.iter().position(is_match)
     };
     let are_devices =
         numbering == Numbering::Devices && numbers.iter().any(|one| place_of(one).is_some());
@@ -205,7 +205,7 @@ fn by_slurm(text: &str, numbering: Numbering, all: &[Gpu]) -> Vec<Pick> {
 mod tests {
     use super::*;
 
-    /// Two GPUs whose UUIDs begin alike, another one, and one that is divided.
+    /// Returns two GPUs that share a UUID prefix, a third GPU, and one in MIG mode.
     fn machine() -> Vec<Gpu> {
         let gpu = |uuid: &str, parts: &[&str]| Gpu {
             uuid: uuid.to_owned(),
@@ -221,7 +221,7 @@ mod tests {
         ]
     }
 
-    /// The picks as a person would write them.
+    /// Formats the selection compactly.
     fn written(picked: &Picked) -> String {
         let word = |pick: &Pick| match pick.part {
             Some(part) => format!("{}.{part}", pick.gpu),
@@ -231,13 +231,13 @@ mod tests {
     }
 
     #[test]
-    fn cuda_s_variable_is_read_as_cuda_reads_it() {
+    fn cuda_visible_devices_is_parsed_as_cuda_parses_it() {
         let table = [
-            // Indices, in the order that they are named.
+            // Indices, in the order listed.
             ("0", "0"),
             ("2,0", "2 0"),
             (" 1 , 2 ", "1 2"),
-            // An empty list, and words that end one.
+            // An empty list, and entries that end a list.
             ("", ""),
             ("-1", ""),
             ("0,-1,1", "0"),
@@ -245,7 +245,7 @@ mod tests {
             ("0,x,1", "0"),
             ("NoDevFiles", ""),
             ("0,,1", "0"),
-            // UUIDs, whole and cut short.
+            // Full UUIDs and prefixes.
             ("GPU-b0", "2"),
             ("GPU-aa2,GPU-b", "1 2"),
             ("GPU-aa", ""),
@@ -254,7 +254,7 @@ mod tests {
             // The same GPU twice.
             ("0,0", ""),
             ("0,GPU-aa10", ""),
-            // Instances: one, and not beside whole GPUs.
+            // At most one MIG instance, and never together with whole GPUs.
             ("MIG-c2", "3.1"),
             ("MIG-c1,MIG-c2", "3.0"),
             ("3", "3.0"),
@@ -264,7 +264,7 @@ mod tests {
         for (text, expected) in table {
             let env = Environment {
                 cuda_visible_devices: Some(text.to_owned()),
-                // Slurm's variable does not count where CUDA's own is set.
+                // The Slurm variable is ignored if `CUDA_VISIBLE_DEVICES` is set.
                 slurm_job_gpus: Some("1".to_owned()),
                 ..Environment::default()
             };
@@ -275,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn slurm_s_variables_count_all_gpus_of_the_machine() {
+    fn slurm_variables_index_all_gpus_on_the_machine() {
         let env = |ordinal: &str, step: &str, job: &str| {
             let set = |text: &str| (text != "-").then(|| text.to_owned());
             Environment {
@@ -298,10 +298,11 @@ mod tests {
         for (env, expected) in table {
             assert_eq!(written(&pick(&env, &machine())), expected, "{env:?}");
         }
-        // The system shows this process only the two that it was given, whatever Slurm calls them.
+        // The OS exposes only the two allocated GPUs to this process, regardless of Slurm's
+        // numbering.
         let shown = &machine()[..2];
         assert_eq!(written(&pick(&env("-", "-", "5,6"), shown)), "0 1");
-        // Device numbers follow the order in which the system found the GPUs, NVML that of the bus.
+        // Device numbers follow the kernel's discovery order, but NVML uses bus order.
         let mut machine = machine();
         for (gpu, minor) in machine.iter_mut().zip([2, 3, 0, 1]) {
             gpu.minor = Some(minor);
@@ -314,16 +315,16 @@ mod tests {
                 "{job}"
             );
         }
-        // GPU_DEVICE_ORDINAL has indices among the visible GPUs.
+        // GPU_DEVICE_ORDINAL contains indices among the visible GPUs.
         assert_eq!(written(&pick(&env("0,2", "1", "1"), &machine)), "0 2");
         let shown = &machine[1..3];
         assert_eq!(written(&pick(&env("-", "-", "0,3"), shown)), "1 0");
     }
 
     #[test]
-    fn a_machine_of_divided_gpus_lends_one_instance() {
-        let divided = &machine()[3..];
-        let picked = pick(&Environment::default(), divided);
+    fn machine_with_only_mig_gpus_offers_one_instance() {
+        let mig = &machine()[3..];
+        let picked = pick(&Environment::default(), mig);
         assert_eq!((written(&picked).as_str(), picked.by), ("0.0", None));
         assert_eq!(pick(&Environment::default(), &[]), Picked::default());
     }

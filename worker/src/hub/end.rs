@@ -1,5 +1,5 @@
-//! The end of a hub that is told to end: its ranks leave first, and the coordinator gets all of
-//! their reports.
+//! Graceful shutdown of the hub: the ranks leave first, and all of their reports are delivered to
+//! the coordinator.
 
 use std::time::{Duration, Instant};
 
@@ -12,14 +12,14 @@ use super::Hub;
 use crate::shutdown::GracefulShutdown;
 use crate::task_event::TaskEvent;
 
-/// How long the coordinator may take to read a worker's last messages.
+/// The timeout for the coordinator to read a worker's last messages.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Hub {
-    /// Has all ranks leave, each as soon as no step is lost by it.
+    /// Asks every rank to leave as soon as it can without losing a step.
     pub(super) fn leave(&mut self) {
         let num_ranks = self.processes.len();
-        tracing::info!("ends, as it was told, when its ranks have left ({num_ranks})");
+        tracing::info!("shutdown requested; waiting for ranks to leave ({num_ranks})");
         self.leaving = Some(GracefulShutdown::new(Instant::now()));
         self.announce_leaving();
         for process in self.processes.values() {
@@ -27,7 +27,7 @@ impl Hub {
         }
     }
 
-    /// Whether the worker was told to end, and its ranks have left or take too long.
+    /// Whether shutdown was requested and the ranks have either left or timed out.
     pub(super) fn has_left(&mut self) -> bool {
         let is_connected = self.control.is_some();
         let Some(leaving) = &mut self.leaving else {
@@ -36,13 +36,13 @@ impl Hub {
         let is_over = leaving.is_over(is_connected, Instant::now());
         if is_over && !self.processes.is_empty() {
             tracing::warn!(
-                "ranks have not left in time; what is behind their last checkpoint is lost"
+                "ranks did not leave in time; progress since their last checkpoint is lost"
             );
         }
         is_over || self.processes.is_empty()
     }
 
-    /// Closes the streams, and waits until the coordinator has read all messages.
+    /// Closes the streams and waits until the coordinator has read all messages.
     pub(super) async fn close_streams(&mut self, events: &mut mpsc::UnboundedReceiver<TaskEvent>) {
         let was_connected = self.control.take().is_some();
         self.records = None;
@@ -51,27 +51,28 @@ impl Hub {
         let end = async { while was_connected && !is_over(events.recv().await) {} };
         if tokio::time::timeout(CLOSE_TIMEOUT, end).await.is_err() {
             tracing::warn!(
-                "the coordinator did not close the stream; it may learn late that this worker ended"
+                "the coordinator did not close the stream; it may be slow to notice that \
+                 this worker has exited"
             );
         }
     }
 
-    /// Tells the coordinator that this worker leaves. A coordinator that is told to end at the same
-    /// time then knows that checkpoints are to come.
+    /// Notifies the coordinator that this worker is leaving. A coordinator that is shutting down at
+    /// the same time then knows to expect checkpoints.
     pub(super) fn announce_leaving(&self) {
         if let Some(control) = self.control.as_ref().filter(|_| self.leaving.is_some()) {
-            // When the stream has ended, an event reports it.
+            // A closed stream is reported by a separate event.
             let _ = control.send(ToCoordinator::Leaves(v1::Leaves {}));
         }
     }
 
-    /// Reports the processes that were assigned meanwhile, and not started, as ended.
+    /// Reports an exit for each process that was assigned during shutdown and never started.
     pub(super) fn give_up_unstarted(&mut self) {
         let leaving = self.leaving.take();
         for key in leaving.into_iter().flat_map(|leaving| leaving.unstarted) {
             self.input(Input::Exited(v1::RankExited {
                 key: Some(key),
-                reason: "its worker ended before it was started".to_owned(),
+                reason: "its worker shut down before starting it".to_owned(),
                 ..v1::RankExited::default()
             }));
         }

@@ -1,5 +1,5 @@
-//! The parts of a worker's registration that may change while the daemon runs and none of its ranks
-//! does: its incarnation, the numerics class of its ranks, and the address at which others reach them.
+//! The parts of a worker's registration that can change while the daemon has no running ranks: its
+//! incarnation, its ranks' numerics class, and their address.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -9,14 +9,14 @@ use muster_proto::v1;
 
 use crate::state_folder::Incarnation;
 
-/// The present incarnation of the worker, and what it lends.
+/// The worker's current incarnation and the devices it offers.
 #[derive(Debug)]
 pub(super) struct Registration {
     incarnation: Incarnation,
-    /// Set while no rank can be started: the indices of the GPUs that running ranks have. The
-    /// worker lends nothing else then.
-    lends_only: Option<BTreeSet<u32>>,
-    /// The worker's folder, to which the incarnation is written.
+    /// Set while no rank can be started. Holds the indices of the GPUs used by running ranks; the
+    /// worker offers no other devices.
+    offers_only: Option<BTreeSet<u32>>,
+    /// The worker's state directory, where the incarnation is stored.
     state_folder: PathBuf,
 }
 
@@ -28,56 +28,59 @@ impl Registration {
                 class: worker.class.clone().unwrap_or_default(),
                 host: worker.host.parse().ok(),
             },
-            lends_only: None,
+            offers_only: None,
             state_folder,
         }
     }
 
-    /// Brings a registration up to date that was made when the daemon began.
+    /// Updates a registration that was created when the daemon started.
     pub(super) fn update(&self, worker: &mut v1::RegisterWorker) {
         worker.incarnation = self.incarnation.number;
         worker.class = Some(self.incarnation.class.clone());
         if let Some(host) = self.incarnation.host {
             worker.host = host.to_string();
         }
-        if let Some(gpus) = &self.lends_only {
+        if let Some(gpus) = &self.offers_only {
             worker.num_devices = 0;
             worker.gpus.retain(|gpu| gpus.contains(&gpu.index));
         }
     }
 
-    /// Lends only these GPUs, which running ranks have: no rank can be started before those have
-    /// ended. Returns whether that is a change, which the coordinator has to hear.
-    pub(super) fn lend_only(&mut self, gpus: BTreeSet<u32>) -> bool {
+    /// Restricts the offer to these GPUs, which running ranks use, because no rank can start until
+    /// those ranks have exited. Returns whether the offer changed and must be sent to the
+    /// coordinator.
+    pub(super) fn offer_only(&mut self, gpus: BTreeSet<u32>) -> bool {
         let gpus = Some(gpus);
-        let is_news = self.lends_only != gpus;
-        self.lends_only = gpus;
-        is_news
+        let is_changed = self.offers_only != gpus;
+        self.offers_only = gpus;
+        is_changed
     }
 
-    /// Ranks that start from now on have another numerics class.
+    /// Sets the numerics class for ranks started from here on.
     pub(super) fn set_class(&mut self, class: v1::NumericsClass) {
         self.incarnation.class = class;
-        self.lends_only = None;
+        self.offers_only = None;
         self.write();
     }
 
-    /// Others reach the ranks at another address.
+    /// Sets the address at which other machines reach the ranks.
     pub(super) fn set_host(&mut self, host: IpAddr) {
         self.incarnation.host = Some(host);
         self.write();
     }
 
-    /// Begins an incarnation above the newest one that the coordinator knows, if the coordinator
-    /// refused this one as older: the clock was set back after the loss of a state folder, or was
-    /// wrong in the earlier incarnation. Returns whether a new one has begun.
+    /// Starts an incarnation above the newest one known to the coordinator, if the coordinator
+    /// rejected the current one as outdated. That happens if the clock was set back after the state
+    /// directory was lost, or was wrong during the earlier incarnation. Returns whether a new
+    /// incarnation was started.
     pub(super) fn begin_above(&mut self, refused: &v1::Refused) -> bool {
         if refused.outranked_by == 0 {
             return false;
         }
         self.incarnation.number = refused.outranked_by.saturating_add(1);
         tracing::warn!(
-            "the coordinator knows a later life of this worker, of which nothing is here; begins another one"
+            "the coordinator knows a newer incarnation of this worker that is not recorded \
+             here; starting a new incarnation"
         );
         self.write()
     }
@@ -86,7 +89,7 @@ impl Registration {
         let written = self.incarnation.write(&self.state_folder);
         if let Err(error) = &written {
             let folder = self.state_folder.display();
-            tracing::error!("the worker's life cannot be written to {folder}: {error}");
+            tracing::error!("cannot write the worker's incarnation to {folder}: {error}");
         }
         written.is_ok()
     }
@@ -97,7 +100,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn after_a_clock_went_back_a_worker_begins_a_later_incarnation() {
+    fn worker_starts_a_later_incarnation_after_the_clock_went_back() {
         let folder = tempfile::tempdir().unwrap();
         let mut worker = v1::RegisterWorker {
             incarnation: 5,
@@ -106,7 +109,7 @@ mod tests {
         let mut registration = Registration::new(&worker, folder.path().to_owned());
         assert!(
             !registration.begin_above(&v1::Refused::default()),
-            "another reason"
+            "a rejection for another reason changes nothing"
         );
         let older = v1::Refused {
             outranked_by: 9,

@@ -1,6 +1,6 @@
-//! Starts the processes of ranks, and holds starts back: when the system has replaced a library
-//! that decides the ranks' bits, a rank that started then would have another numerics class than
-//! the one that the coordinator knows, and would be refused.
+//! Starts rank processes, and suspends starts after a system library that affects results has been
+//! replaced. A rank started at that point would have a different numerics class from the registered
+//! one, and the coordinator would reject it.
 
 use std::fs::File;
 use std::io::{self, Read as _};
@@ -16,8 +16,8 @@ use crate::error::Error;
 use crate::probe::{Probed, probe};
 use crate::task_event::TaskEvent;
 
-/// The pauses between attempts to ask a program that does not answer: an upgrade may be half done,
-/// or wait for a person. Each pause is twice as long as the one before.
+/// Exponential backoff for failed probes: an upgrade may be half finished or waiting for user
+/// input. Each delay is twice the previous one.
 #[derive(Debug, Default)]
 pub(super) struct ProbeBackoff {
     until: Option<Instant>,
@@ -44,12 +44,12 @@ impl Hub {
             leaving.unstarted.push(key);
             return;
         }
-        let token = match self.why_no_start() {
+        let token = match self.start_blocker() {
             Some(reason) => {
-                self.lend_no_more();
+                self.stop_offering();
                 Err(reason)
             }
-            None => token().map_err(|error| format!("could not be started: /dev/urandom: {error}")),
+            None => token().map_err(|error| format!("failed to start: /dev/urandom: {error}")),
         };
         let token = match token {
             Ok(token) => token,
@@ -72,26 +72,26 @@ impl Hub {
         tokio::spawn(run);
     }
 
-    /// Why no rank can be started now; `None` where one can.
-    fn why_no_start(&self) -> Option<String> {
+    /// Returns the reason no rank can be started right now, or `None` if one can.
+    fn start_blocker(&self) -> Option<String> {
         let file = self.launch.libraries.replaced()?.display();
         Some(format!(
-            "could not be started: {file} was replaced, and ranks that start now would compute other bits; this \
-             worker registers again once those that run have ended"
+            "failed to start: {file} was replaced, so new ranks would not compute \
+             bitwise-identical results; this worker will register again once its running \
+             ranks have exited"
         ))
     }
 
-    /// Lends no free device any more, so that jobs go elsewhere, or wait: a job that got one here
-    /// would lose world after world.
-    fn lend_no_more(&mut self) {
+    /// Stops offering free devices, so that jobs run elsewhere or wait. A job placed here would
+    /// fail in every new world.
+    fn stop_offering(&mut self) {
         let held = self.processes.values().flat_map(|process| &process.gpus);
-        if self.registration.lend_only(held.copied().collect()) {
+        if self.registration.offer_only(held.copied().collect()) {
             self.register_again();
         }
     }
 
-    /// Asks the program for its numerics class again if a library was replaced and no rank uses the
-    /// old one.
+    /// Probes the numerics class again if a library was replaced and no rank uses the old one.
     pub(super) fn check_libraries(&mut self) {
         let replaced = self.launch.libraries.replaced().map(Path::to_owned);
         let may_ask = self.processes.is_empty()
@@ -101,19 +101,19 @@ impl Hub {
             return;
         };
         tracing::info!(
-            "{} was replaced; the worker registers again",
+            "{} was replaced; registering the worker again",
             file.display()
         );
         self.is_probing = true;
         let (program, events) = (self.launch.program.clone(), self.events.clone());
         tokio::spawn(async move {
             let probed = Box::new(probe(&program).await);
-            // A hub that is gone needs no events.
+            // Sending fails only if the hub has stopped.
             let _ = events.send(TaskEvent::Probed(probed));
         });
     }
 
-    /// Registers with the program's new answer, over new streams.
+    /// Registers again with the new probe result, or backs off if the probe failed.
     pub(super) fn probed(&mut self, probed: Result<Probed, Error>) {
         self.is_probing = false;
         match probed {
@@ -126,18 +126,18 @@ impl Hub {
             Err(error) => {
                 self.probe_backoff.begin(Instant::now());
                 let seconds = self.probe_backoff.last.as_secs_f32();
-                tracing::warn!("{error}; asks again in {seconds} s");
+                tracing::warn!("{error}; retrying in {seconds} s");
             }
         }
     }
 
-    /// Registers the new address of this machine, if it has one and no rank runs.
+    /// Registers this machine's new address, if there is one and no rank is running.
     pub(super) fn move_to_next_host(&mut self) {
         let Some(host) = self.next_host.filter(|_| self.processes.is_empty()) else {
             return;
         };
         tracing::info!(
-            "this machine is reached at {host} now, and no longer at {}",
+            "this machine's address changed to {host} from {}",
             self.launch.host
         );
         self.next_host = None;
@@ -146,15 +146,15 @@ impl Hub {
         self.register_again();
     }
 
-    /// Closes the streams to the coordinator; the worker opens new ones, which begin with its
-    /// present registration.
+    /// Closes the streams to the coordinator. The worker then opens new ones, which start with its
+    /// current registration.
     fn register_again(&mut self) {
         (self.control, self.records) = (None, None);
         self.log_sender.send_replace(None);
     }
 }
 
-/// A new secret by which a rank's process proves to the ranks' listener who it is, in hex.
+/// Returns a new hex secret that a rank process uses to authenticate to the rank listener.
 fn token() -> io::Result<String> {
     let mut bytes = [0; 16];
     File::open("/dev/urandom")?.read_exact(&mut bytes)?;
@@ -166,7 +166,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_program_that_does_not_answer_is_asked_less_and_less_often() {
+    fn probe_backoff_doubles_up_to_the_limit() {
         let (mut backoff, now) = (ProbeBackoff::default(), Instant::now());
         assert!(backoff.is_over(now));
         let mut pauses = std::iter::repeat_with(|| {

@@ -1,4 +1,4 @@
-//! A process keeps its connections and its log through worlds.
+//! Tests of the hub: registration changes, and a process's connections and log across worlds.
 
 use std::io::Write as _;
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
@@ -15,7 +15,7 @@ use super::*;
 use crate::probe::{Libraries, Probed};
 use crate::roster::Roster;
 
-/// For anything that happens at once, on a machine that may be busy.
+/// A generous timeout, because the machine may be busy.
 const DEADLINE: Duration = Duration::from_secs(20);
 
 fn key(generation: u64, rank: u32) -> v1::RankKey {
@@ -64,17 +64,17 @@ fn ack(history: u64) -> v1::RecordAck {
     }
 }
 
-fn say(stream: &mut TcpStream, message: FromRank) {
+fn send_frame(stream: &mut TcpStream, message: FromRank) {
     let message = v1::FromRank {
         message: Some(message),
     };
     stream.write_all(&frame::encode(&message)).unwrap();
 }
 
-fn hear(stream: &mut TcpStream) -> Option<ToRank> {
+fn receive(stream: &mut TcpStream) -> Option<ToRank> {
     frame::read::<v1::ToRank>(stream)
         .unwrap()
-        .and_then(|said| said.message)
+        .and_then(|received| received.message)
 }
 
 fn greet(address: SocketAddr, token: &[u8], bulk: bool) -> TcpStream {
@@ -86,13 +86,15 @@ fn greet(address: SocketAddr, token: &[u8], bulk: bool) -> TcpStream {
         bulk,
         is_new: true,
     };
-    say(&mut stream, FromRank::Hello(hello));
+    send_frame(&mut stream, FromRank::Hello(hello));
     stream
 }
 
 async fn next<T>(messages: impl Future<Output = Option<T>>) -> T {
     let message = tokio::time::timeout(DEADLINE, messages).await;
-    message.expect("something comes").expect("the hub lives")
+    message
+        .expect("a message arrives in time")
+        .expect("the hub is running")
 }
 
 async fn wait_for(path: &Path) -> String {
@@ -107,8 +109,8 @@ async fn wait_for(path: &Path) -> String {
     .await
 }
 
-/// A program in place of a rank: it writes its environment to a file, and prints a line once the
-/// file `speak` is there.
+/// Creates a fake rank executable. It writes its environment to a file and prints a line once the
+/// file `speak` exists.
 fn program(folder: &Path) -> PathBuf {
     let program = folder.join("program");
     let script = format!(
@@ -138,7 +140,7 @@ fn launch_options(folder: &Path) -> LaunchOptions {
     }
 }
 
-/// A hub without tasks.
+/// Returns a hub with no running tasks.
 fn idle_hub(folder: &Path) -> Hub {
     let (events, _) = mpsc::unbounded_channel();
     let worker = v1::RegisterWorker {
@@ -149,26 +151,30 @@ fn idle_hub(folder: &Path) -> Hub {
     Hub::new(worker, launch_options(folder), meter(), events)
 }
 
-/// The registration of a hub over new streams.
+/// Returns the registration that the hub sends on new streams.
 fn registered(hub: &mut Hub) -> v1::RegisterWorker {
-    let (control, mut told) = mpsc::unbounded_channel();
+    let (control, mut outgoing) = mpsc::unbounded_channel();
     let (records, _) = mpsc::unbounded_channel();
     hub.handle(TaskEvent::Disconnected);
     hub.handle(TaskEvent::Connected { control, records });
-    match told.try_recv() {
+    match outgoing.try_recv() {
         Ok(ToCoordinator::Hello(hello)) => hello.worker.unwrap(),
         other => panic!("{other:?}"),
     }
 }
 
 #[test]
-fn a_machine_that_loses_its_address_is_registered_at_another_once_its_ranks_have_ended() {
+fn new_address_is_registered_once_ranks_have_exited() {
     let folder = tempfile::tempdir().unwrap();
     let mut hub = idle_hub(folder.path());
     // The addresses are reserved for documentation, and no machine has them.
     let at = |last| IpAddr::from([203, 0, 113, last]);
     hub.handle(TaskEvent::HostAddress(at(3)));
-    assert_eq!(registered(&mut hub).host, "127.0.0.1", "it is still there");
+    assert_eq!(
+        registered(&mut hub).host,
+        "127.0.0.1",
+        "the old address is still local"
+    );
     hub.launch.host = at(2);
     hub.handle(TaskEvent::HostAddress(at(3)));
     assert_eq!(registered(&mut hub).host, "203.0.113.3");
@@ -179,13 +185,13 @@ fn a_machine_that_loses_its_address_is_registered_at_another_once_its_ranks_have
     assert_eq!(registered(&mut hub).host, "203.0.113.3");
     hub.processes.clear();
     hub.move_to_next_host();
-    assert!(hub.control.is_none(), "it registers again");
+    assert!(hub.control.is_none(), "the worker registers again");
     assert_eq!(registered(&mut hub).host, "203.0.113.4");
     assert_eq!(hub.launch.host, at(4));
 }
 
 #[test]
-fn a_worker_that_can_start_no_rank_lends_nothing_until_those_that_run_have_ended() {
+fn worker_that_cannot_start_ranks_offers_nothing_until_its_ranks_exit() {
     let folder = tempfile::tempdir().unwrap();
     let [library, newer] = ["libc.so.6", "newer"].map(|name| folder.path().join(name));
     std::fs::write(&library, "old").unwrap();
@@ -202,11 +208,14 @@ fn a_worker_that_can_start_no_rank_lends_nothing_until_those_that_run_have_ended
         ..key(1, 0)
     };
     hub.start_rank(other.clone(), None);
-    assert_eq!(hub.processes.len(), 1, "it is not started");
-    assert!(hub.control.is_none(), "it registers again");
+    assert_eq!(hub.processes.len(), 1, "the rank is not started");
+    assert!(hub.control.is_none(), "the worker registers again");
     assert_eq!(registered(&mut hub).num_devices, 0);
     hub.start_rank(other, None);
-    assert!(hub.control.is_some(), "that is known");
+    assert!(
+        hub.control.is_some(),
+        "an unchanged offer is not registered again"
+    );
 
     hub.processes.clear();
     hub.probed(Ok(Probed {
@@ -217,14 +226,14 @@ fn a_worker_that_can_start_no_rank_lends_nothing_until_those_that_run_have_ended
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_process_keeps_its_connections_and_its_log_through_worlds() {
+async fn process_keeps_its_connections_and_log_across_worlds() {
     let folder = std::env::temp_dir().join(format!("muster-hub-{}", std::process::id()));
     std::fs::create_dir_all(&folder).unwrap();
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
     let launch = launch_options(&folder);
     let address = listener.local_addr().unwrap();
     let (events, receiver) = mpsc::unbounded_channel();
-    let report = |event| events.send(event).expect("the hub lives");
+    let report = |event| events.send(event).expect("the hub is running");
     let shutdown = Shutdown::default();
     tokio::spawn(crate::rank_listener::accept(
         listener,
@@ -238,14 +247,14 @@ async fn a_process_keeps_its_connections_and_its_log_through_worlds() {
         events.clone(),
     );
     let hub = tokio::spawn(hub.run(receiver, shutdown.clone()));
-    let (control, mut told) = mpsc::unbounded_channel();
+    let (control, mut outgoing) = mpsc::unbounded_channel();
     let (records, mut recorded) = mpsc::unbounded_channel();
     let (lines, mut printed) = mpsc::channel(9);
     report(TaskEvent::Connected { control, records });
-    report(TaskEvent::TakesLogs(LogSender(lines)));
-    let mut heard = async || {
+    report(TaskEvent::AcceptsLogs(LogSender(lines)));
+    let mut next_message = async || {
         loop {
-            match next(told.recv()).await {
+            match next(outgoing.recv()).await {
                 ToCoordinator::Hello(_) | ToCoordinator::Heartbeat(_) => {}
                 message => return message,
             }
@@ -256,8 +265,8 @@ async fn a_process_keeps_its_connections_and_its_log_through_worlds() {
     report(TaskEvent::FromCoordinator(FromCoordinator::Assignment(
         standby.clone(),
     )));
-    let ToCoordinator::Started(started) = heard().await else {
-        panic!("it does not start")
+    let ToCoordinator::Started(started) = next_message().await else {
+        panic!("the process did not start")
     };
     assert_eq!(started.key, Some(key(0, 0)));
     let environment = wait_for(&folder.join("environment")).await;
@@ -267,10 +276,10 @@ async fn a_process_keeps_its_connections_and_its_log_through_worlds() {
     };
     assert_eq!(variable("MUSTER_RANK_PROCESS").as_deref(), Some("7"));
     let token = variable("MUSTER_RANK_TOKEN").unwrap();
-    assert_eq!(hear(&mut greet(address, b"guess", false)), None);
+    assert_eq!(receive(&mut greet(address, b"guess", false)), None);
     let mut control = greet(address, token.as_bytes(), false);
     let mut bulk = greet(address, token.as_bytes(), true);
-    assert_eq!(hear(&mut control), Some(ToRank::Assignment(standby)));
+    assert_eq!(receive(&mut control), Some(ToRank::Assignment(standby)));
     let line = next(printed.recv()).await;
     assert_eq!((line.text.as_str(), line.key), ("waits", Some(key(0, 0))));
 
@@ -278,12 +287,12 @@ async fn a_process_keeps_its_connections_and_its_log_through_worlds() {
     report(TaskEvent::FromCoordinator(FromCoordinator::Assignment(
         ranked.clone(),
     )));
-    assert_eq!(hear(&mut control), Some(ToRank::Assignment(ranked)));
+    assert_eq!(receive(&mut control), Some(ToRank::Assignment(ranked)));
     std::fs::write(folder.join("speak"), "").unwrap();
     let line = next(printed.recv()).await;
     assert_eq!((line.text.as_str(), line.key), ("works", Some(key(1, 2))));
 
-    // A process may report for each of its worlds, and for no other process.
+    // A process may report for any of its own worlds, but not for another process.
     let rank_report = |key| v1::RankReport {
         key: Some(key),
         report: Some(v1::rank_report::Report::Ready(v1::Ready::default())),
@@ -293,21 +302,24 @@ async fn a_process_keeps_its_connections_and_its_log_through_worlds() {
         ..key(1, 2)
     };
     for key in [other, key(0, 0), key(1, 2)] {
-        say(&mut control, FromRank::Report(rank_report(key)));
+        send_frame(&mut control, FromRank::Report(rank_report(key)));
     }
     for own in [key(0, 0), key(1, 2)] {
-        assert_eq!(heard().await, ToCoordinator::Report(rank_report(own)));
+        assert_eq!(
+            next_message().await,
+            ToCoordinator::Report(rank_report(own))
+        );
     }
 
     for step in [4, 4, 5] {
-        say(&mut bulk, FromRank::Record(record(step)));
+        send_frame(&mut bulk, FromRank::Record(record(step)));
     }
     for step in [4, 5] {
         assert_eq!(next(recorded.recv()).await, record(step));
     }
     report(TaskEvent::Ack(ack(2)));
     report(TaskEvent::Ack(ack(1)));
-    assert_eq!(hear(&mut bulk), Some(ToRank::Ack(ack(1))));
+    assert_eq!(receive(&mut bulk), Some(ToRank::Ack(ack(1))));
 
     report(TaskEvent::FromCoordinator(FromCoordinator::End(
         v1::EndProcess {
@@ -316,8 +328,8 @@ async fn a_process_keeps_its_connections_and_its_log_through_worlds() {
             process: 7,
         },
     )));
-    assert_eq!(hear(&mut control), None);
-    assert_eq!(hear(&mut bulk), None);
+    assert_eq!(receive(&mut control), None);
+    assert_eq!(receive(&mut bulk), None);
     report(TaskEvent::Disconnected);
     shutdown.asked.cancel();
     hub.await.unwrap().unwrap();

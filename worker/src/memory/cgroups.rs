@@ -1,8 +1,8 @@
-//! The control groups that bound a process's memory, in both versions of the kernel's interface.
+//! Reads the control groups that limit a process's memory, for both cgroup v1 and v2.
 //!
-//! A group has its own limit and those of its parents. In a container the outer groups cannot be
-//! seen; only version 1 tells the smallest of their limits.
-//! (Documentation/admin-guide/cgroup-v2.rst and cgroup-v1/memory.rst of Linux.)
+//! A group is subject to its own limit and to those of its ancestors. In a container the outer
+//! groups are hidden, and only v1 reports the smallest of their limits. See
+//! Documentation/admin-guide/cgroup-v2.rst and cgroup-v1/memory.rst in the Linux source.
 
 use std::ffi::OsStr;
 use std::fs;
@@ -10,7 +10,7 @@ use std::io;
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 
-/// Version 1 writes a limit above this where there is none.
+/// Cgroup v1 reports a value above this if there is no limit.
 const NO_LIMIT: u64 = 1 << 60;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,24 +42,24 @@ impl Version {
     }
 }
 
-/// A control group that bounds memory.
+/// A control group that limits memory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Cgroup {
     version: Version,
     pub(super) folder: PathBuf,
-    /// The folder of the outermost group that can be seen.
+    /// The directory of the outermost visible group.
     root: PathBuf,
 }
 
 impl Cgroup {
-    /// The group that this process is in; `None` where there is none, or it cannot be seen.
+    /// Returns this process's group, or `None` if there is none or it is not visible.
     pub(super) fn of(proc: &Path) -> Option<Self> {
         let groups = fs::read(proc.join("self/cgroup")).ok()?;
         let mounts = fs::read(proc.join("self/mountinfo")).ok()?;
         let (version, path) = path_of(&groups)?;
         let (within, root) = mount_of(&mounts, version)?;
-        // Where the outer groups are hidden, the path may lie outside of the mount: then the mount
-        // is the group's own folder.
+        // If the outer groups are hidden, the path may be outside the mount. In that case the mount
+        // point is the group's own directory.
         let inner = path.strip_prefix(&within).unwrap_or(Path::new(""));
         let folder = root.join(inner);
         Some(Self {
@@ -73,7 +73,7 @@ impl Cgroup {
         })
     }
 
-    /// This group and its parents, from the inside out.
+    /// Returns this group and its ancestors, innermost first.
     pub(super) fn with_parents(&self) -> Vec<Self> {
         let folders = self.folder.ancestors();
         let seen = folders.take_while(|folder| folder.starts_with(&self.root));
@@ -84,13 +84,13 @@ impl Cgroup {
         .collect()
     }
 
-    /// The file that counts the processes which the system killed for want of memory.
+    /// Returns the file that counts OOM kills.
     pub(super) fn events(&self) -> PathBuf {
         self.folder.join(self.version.events())
     }
 
-    /// How often the group's own limit was reached and no memory could be reclaimed. Version 1
-    /// counts each time that the limit was reached.
+    /// Returns how often the group hit its own limit with no memory left to reclaim. Cgroup v1
+    /// counts every time the limit is hit.
     pub(super) fn num_at_limit(&self) -> Option<u64> {
         match self.version {
             Version::One => {
@@ -116,8 +116,8 @@ impl Cgroup {
         limits.filter(|bytes| *bytes < NO_LIMIT).min()
     }
 
-    /// The memory that the group uses, without the file cache, which the system reclaims when it is
-    /// short.
+    /// Returns the group's memory use, excluding the page cache, which the kernel reclaims under
+    /// memory pressure.
     pub(super) fn used_bytes(&self) -> Option<u64> {
         let text = self.read(self.version.usage()).ok()?;
         let usage: u64 = std::str::from_utf8(&text).ok()?.trim().parse().ok()?;
@@ -134,8 +134,8 @@ impl Cgroup {
     }
 }
 
-/// The version and the path of the group that a process is in, from its `cgroup` file. Where
-/// version 1 bounds memory, version 2 does not.
+/// Parses the version and path of a process's group from its `cgroup` file. If v1 has the memory
+/// controller, v2 does not.
 fn path_of(groups: &[u8]) -> Option<(Version, PathBuf)> {
     let mut second = None;
     for line in groups.split(|byte| *byte == b'\n') {
@@ -159,14 +159,13 @@ fn path_of(groups: &[u8]) -> Option<(Version, PathBuf)> {
     second
 }
 
-/// The group that is mounted, and the folder of the mount, from the `mountinfo` file
-/// (proc_pid_mountinfo(5)).
+/// Parses the mounted group and its mount point from the `mountinfo` file (proc_pid_mountinfo(5)).
 fn mount_of(mounts: &[u8], version: Version) -> Option<(PathBuf, PathBuf)> {
     mounts.split(|byte| *byte == b'\n').find_map(|line| {
         let fields: Vec<&[u8]> = line.split(|byte| *byte == b' ').collect();
-        let behind = fields.iter().position(|field| *field == b"-")?;
-        let options = fields.get(behind + 3)?;
-        let is_it = match (version, *fields.get(behind + 1)?) {
+        let separator = fields.iter().position(|field| *field == b"-")?;
+        let options = fields.get(separator + 3)?;
+        let is_match = match (version, *fields.get(separator + 1)?) {
             (Version::One, b"cgroup") => options
                 .split(|byte| *byte == b',')
                 .any(|option| option == b"memory"),
@@ -174,11 +173,11 @@ fn mount_of(mounts: &[u8], version: Version) -> Option<(PathBuf, PathBuf)> {
             _ => false,
         };
         let path = |at: usize| Some(PathBuf::from(OsStr::from_bytes(fields.get(at)?)));
-        is_it.then_some((path(3)?, path(4)?))
+        is_match.then_some((path(3)?, path(4)?))
     })
 }
 
-/// The number behind the name that a line begins with.
+/// Returns the number after `name` on the line that starts with `name`.
 pub(super) fn number(text: &[u8], name: &str) -> Option<u64> {
     let mut lines = text.split(|byte| *byte == b'\n');
     let rest = lines.find_map(|line| {

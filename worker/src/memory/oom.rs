@@ -1,5 +1,5 @@
-//! Finds out whether a process that was killed, and not by this daemon, was killed for want of
-//! memory. The system's OOM killer counts its kills, and does not tell which processes they were.
+//! Detects whether a process that this daemon did not kill was killed by the OOM killer. The kernel
+//! counts OOM kills but does not report which processes were killed.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -10,27 +10,28 @@ use super::cgroups::{Cgroup, number};
 
 const PROC: &str = "/proc";
 
-/// Reads how often the system has killed a process for want of memory: of this process's control
-/// group, or of the whole machine where that group is not known.
+/// Reads the number of OOM kills in this process's control group, or on the whole machine if the
+/// group is unknown.
 #[derive(Clone, Debug)]
 pub(super) struct OomCounter {
     file: PathBuf,
-    /// The group and its parents, each of which may have a limit.
+    /// The group and its ancestors, each of which may have a limit.
     groups: Vec<Cgroup>,
 }
 
-/// The system's counts at one moment.
+/// A snapshot of the kernel's counters.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct OomCounts {
-    /// How many processes were killed because their group, or the whole machine, lacked memory.
+    /// The number of processes killed because their group or the machine ran out of memory.
     pub(super) kills: u64,
-    /// How often the group or one of its parents reached its limit.
+    /// The number of times the group or one of its ancestors hit its limit.
     pub(super) at_limit: u64,
 }
 
 impl OomCounts {
-    /// The memory that was too little for a process that was killed since `before`.
-    pub(super) fn lacking(self, before: Self, proc: &Path) -> Memory {
+    /// Returns the memory that ran out since `before`: the control group's if it hit its limit,
+    /// otherwise the machine's.
+    pub(super) fn exhausted_memory(self, before: Self, proc: &Path) -> Memory {
         if self.at_limit > before.at_limit {
             Memory::by(proc)
         } else {
@@ -42,15 +43,15 @@ impl OomCounts {
 impl OomCounter {
     pub(super) fn by(proc: &Path) -> Self {
         let group = Cgroup::of(proc);
-        let of_group = group.as_ref().map(Cgroup::events);
-        let of_group = of_group.filter(|file| count(file).is_some());
+        let group_file = group.as_ref().map(Cgroup::events);
+        let group_file = group_file.filter(|file| count(file).is_some());
         Self {
-            file: of_group.unwrap_or_else(|| proc.join("vmstat")),
+            file: group_file.unwrap_or_else(|| proc.join("vmstat")),
             groups: group.iter().flat_map(Cgroup::with_parents).collect(),
         }
     }
 
-    /// The present counts; 0 where the system does not say.
+    /// Returns the current counts, with 0 for any that the kernel does not report.
     pub(super) fn count(&self) -> OomCounts {
         OomCounts {
             kills: count(&self.file).unwrap_or_default(),
@@ -63,38 +64,38 @@ fn count(file: &Path) -> Option<u64> {
     number(&fs::read(file).ok()?, "oom_kill")
 }
 
-/// How much of a process is in memory; `None` when it has ended.
+/// Returns a process's resident set size, or `None` if it has exited.
 pub(super) fn resident_bytes(pid: u32) -> Option<u64> {
-    // Asked for many times a second: the other files that tell it are long.
+    // This runs many times per second, and the other files with this value are much longer.
     let pages = fs::read_to_string(format!("/proc/{pid}/statm")).ok()?;
     let resident: u64 = pages.split(' ').nth(1)?.parse().ok()?;
     resident.checked_mul(rustix::param::page_size() as u64)
 }
 
-/// Samples the memory of one process while it runs, to tell afterwards whether it was killed for
-/// want of memory.
+/// Samples a running process's memory use, to determine later whether it was OOM-killed.
 #[derive(Debug)]
 pub(crate) struct OomDetector {
     counter: OomCounter,
-    /// The last two counts, [`Self::COUNT_INTERVAL`] or more apart, the newer one last.
+    /// The last two counts, at least [`Self::COUNT_INTERVAL`] apart, oldest first.
     counted: [OomCounts; 2],
     counted_at: Instant,
-    /// How much of the process was in memory at the last sample.
+    /// The resident set size at the last sample.
     resident_bytes: u64,
 }
 
-/// A process that was killed for want of memory.
+/// A description of an OOM kill.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct OomKill {
-    /// What happened, in a part of a sentence.
+    /// The exit reason, as a sentence fragment.
     pub(crate) reason: String,
-    /// Why another process in its place would end in the same way, and what to do; empty where it
-    /// need not.
+    /// An explanation of why a replacement process would fail in the same way, with a suggested
+    /// fix; empty if a replacement might succeed.
     pub(crate) repeats: String,
 }
 
 impl OomDetector {
-    /// The time between two counts: a kill that is older than the last two was another process's.
+    /// The interval between counts. A kill older than the last two counts belongs to another
+    /// process.
     const COUNT_INTERVAL: Duration = Duration::from_secs(1);
 
     pub(crate) fn begin() -> Self {
@@ -108,9 +109,9 @@ impl OomDetector {
         }
     }
 
-    /// Samples the process while it lives.
+    /// Takes a sample of the running process.
     pub(crate) fn sample(&mut self, pid: u32) {
-        // A process that is ending has given its memory back already.
+        // An exiting process has already released its memory.
         let resident = resident_bytes(pid).filter(|bytes| *bytes > 0);
         self.resident_bytes = resident.unwrap_or(self.resident_bytes);
         if self.counted_at.elapsed() >= Self::COUNT_INTERVAL {
@@ -119,21 +120,21 @@ impl OomDetector {
         }
     }
 
-    /// The OOM kill of the process, if it was one; for a process that was killed by a signal which
-    /// this daemon did not send. A kill of another process within the same two seconds is taken for
-    /// this one's.
+    /// Returns the OOM kill, if there was one. Call this for a process killed by a signal that this
+    /// daemon did not send. An OOM kill of another process within the same two seconds is
+    /// attributed to this one.
     pub(crate) fn oom_kill(&self) -> Option<OomKill> {
         let (before, now) = (self.counted[0], self.counter.count());
         (now.kills > before.kills).then(|| {
-            let memory = now.lacking(before, Path::new(PROC));
+            let memory = now.exhausted_memory(before, Path::new(PROC));
             describe(&memory, self.resident_bytes)
         })
     }
 }
 
-/// Describes the kill of a process that had `resident_bytes` in memory.
+/// Describes the OOM kill of a process with a resident set size of `resident_bytes`.
 pub(super) fn describe(memory: &Memory, resident_bytes: u64) -> OomKill {
-    const WHAT_TO_DO: &str = "run fewer ranks on a machine, or make the model or the batch smaller";
+    const WHAT_TO_DO: &str = "run fewer ranks per machine, or reduce the model or batch size";
     let mib = |bytes: u64| format!("{} MiB", bytes >> 20);
     let had = mib(resident_bytes);
     match memory {
@@ -142,8 +143,8 @@ pub(super) fn describe(memory: &Memory, resident_bytes: u64) -> OomKill {
         } => {
             let (bytes, group) = (mib(limit.bytes), limit.group.display());
             let reason = format!(
-                "killed for want of memory at {had}, since all processes of its worker's control group may \
-                 have {bytes} together"
+                "out of memory: killed at {had} because its worker's control group is \
+                 limited to {bytes} in total"
             );
             let repeats = format!("{reason} ({group}); raise that limit, {WHAT_TO_DO}");
             OomKill { reason, repeats }
@@ -151,15 +152,19 @@ pub(super) fn describe(memory: &Memory, resident_bytes: u64) -> OomKill {
         Memory { all_bytes, .. } => {
             let all = all_bytes.unwrap_or_default();
             let reason = format!(
-                "killed for want of memory at {had}, since its machine has {}",
+                "out of memory: killed at {had} because its machine has only {}",
                 mib(all)
             );
-            // Where other processes had most of the memory, the next process may find more.
-            let is_its_own = resident_bytes > all / 2;
+            // If other processes used most of the memory, a replacement may find enough free.
+            let used_most_memory = resident_bytes > all / 2;
             let repeats = format!("{reason}; {WHAT_TO_DO}");
             OomKill {
                 reason,
-                repeats: if is_its_own { repeats } else { String::new() },
+                repeats: if used_most_memory {
+                    repeats
+                } else {
+                    String::new()
+                },
             }
         }
     }

@@ -1,11 +1,11 @@
-//! Machines and their control groups, written down as files.
+//! Tests of memory limits and OOM detection against fake `/proc` and cgroup files.
 
 use super::oom::{OomCounter, describe, resident_bytes};
 use super::*;
 
 const MIB: u64 = 1 << 20;
 
-/// A machine of 8 GiB, of which 6 are available, with these files of its groups.
+/// A fake machine with 8 GiB of memory, 6 GiB of it available, and the given cgroup files.
 struct Machine {
     folder: tempfile::TempDir,
 }
@@ -40,7 +40,7 @@ impl Machine {
         self.folder.path().join("proc")
     }
 
-    /// All and available memory in MiB, and the path of the group that limits it.
+    /// Returns the total and available memory in MiB, and the path of the limiting group.
     fn memory(&self) -> (u64, u64, String) {
         let Memory {
             all_bytes,
@@ -65,7 +65,7 @@ const FIRST: &str = "31 30 0:30 / /sys/cpu rw - cgroup cgroup rw,cpu\n\
                      32 30 0:31 /docker/abc MOUNT rw - cgroup cgroup rw,memory\n";
 
 #[test]
-fn the_smallest_limit_of_a_group_and_its_parents_counts() {
+fn smallest_limit_among_a_group_and_its_ancestors_applies() {
     let machine = Machine::new(
         "0::/slurm/job_7/step_0\n",
         SECOND,
@@ -87,7 +87,7 @@ fn the_smallest_limit_of_a_group_and_its_parents_counts() {
 }
 
 #[test]
-fn version_1_tells_of_limits_that_a_container_does_not_see() {
+fn cgroup_v1_reports_limits_hidden_from_a_container() {
     let machine = Machine::new(
         "5:cpu:/docker/abc\n4:memory:/docker/abc/inner\n0::/other\n",
         FIRST,
@@ -107,23 +107,23 @@ fn version_1_tells_of_limits_that_a_container_does_not_see() {
 }
 
 #[test]
-fn a_machine_without_limits_has_what_it_has() {
+fn machine_without_limits_reports_physical_memory() {
     let files = [("user/memory.max", "max\n")];
     let machine = Machine::new("0::/user\n", SECOND, &files);
     assert_eq!(machine.memory(), (8192, 6144, "no limit".to_owned()));
     assert_eq!(
         OomCounter::by(&machine.proc()).count().kills,
         7,
-        "of the machine"
+        "falls back to the machine-wide count"
     );
-    // A limit above what there is changes nothing.
+    // A limit above physical memory has no effect.
     machine.write("groups/user/memory.max", "99999999999\n");
     assert_eq!(machine.memory().0, 8192);
     assert_eq!(Memory::by(Path::new("/nowhere")), Memory::default());
 }
 
 #[test]
-fn a_group_is_blamed_only_where_its_limit_was_reached() {
+fn oom_is_attributed_to_a_group_only_if_it_hit_its_limit() {
     let machine = Machine::new(
         "0::/job/step\n",
         SECOND,
@@ -136,18 +136,23 @@ fn a_group_is_blamed_only_where_its_limit_was_reached() {
     );
     let counter = OomCounter::by(&machine.proc());
     let before = counter.count();
-    let lacking = || counter.count().lacking(before, &machine.proc()).all_bytes;
-    // The machine was full, and no group at its limit.
+    let exhausted_memory = || {
+        counter
+            .count()
+            .exhausted_memory(before, &machine.proc())
+            .all_bytes
+    };
+    // The machine ran out of memory, but no group hit its limit.
     machine.write("groups/job/memory.events", "oom 4\noom_kill 4\n");
     machine.write("groups/job/step/memory.events", "oom 0\noom_kill 4\n");
     assert_eq!(counter.count().kills, before.kills + 1);
-    assert_eq!(lacking(), Some(8192 * MIB));
+    assert_eq!(exhausted_memory(), Some(8192 * MIB));
     machine.write("groups/job/memory.events", "oom 5\noom_kill 5\n");
-    assert_eq!(lacking(), Some(1024 * MIB));
+    assert_eq!(exhausted_memory(), Some(1024 * MIB));
 }
 
 #[test]
-fn a_kill_for_want_of_memory_is_described_with_the_limit() {
+fn oom_kill_description_includes_the_limit() {
     let mut memory = Memory {
         all_bytes: Some(560 * MIB),
         available_bytes: None,
@@ -158,25 +163,27 @@ fn a_kill_for_want_of_memory_is_described_with_the_limit() {
     };
     assert_eq!(
         describe(&memory, 271 * MIB).repeats,
-        "killed for want of memory at 271 MiB, since all processes of its worker's control group may have \
-         560 MiB together (/sys/fs/cgroup/memory/case); raise that limit, run fewer ranks on a machine, \
-         or make the model or the batch smaller"
+        "out of memory: killed at 271 MiB because its worker's control group is limited to \
+         560 MiB in total (/sys/fs/cgroup/memory/case); raise that limit, run fewer ranks \
+         per machine, or reduce the model or batch size"
     );
     memory.limit = None;
     let whole = describe(&memory, 300 * MIB);
     assert!(
-        whole.repeats.contains("its machine has 560 MiB; run fewer"),
+        whole
+            .repeats
+            .contains("its machine has only 560 MiB; run fewer"),
         "{whole:?}"
     );
     assert_eq!(
         describe(&memory, 90 * MIB).repeats,
         "",
-        "others had the most"
+        "other processes used most of the memory"
     );
 }
 
 #[test]
-fn this_process_is_in_memory() {
+fn memory_of_this_process_is_reported() {
     assert!(resident_bytes(std::process::id()).unwrap() > MIB);
     let memory = Memory::of_this_process();
     assert!(memory.available_bytes.unwrap() <= memory.all_bytes.unwrap());

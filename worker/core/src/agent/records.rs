@@ -1,5 +1,5 @@
-//! The records of steps that a worker keeps until the coordinator has them. Several processes of a
-//! job may send the same records, since each new world may make another of them rank 0.
+//! Step records that a worker buffers until the coordinator acknowledges them. Several processes of
+//! a job may send the same records, because each new world may have a different rank 0.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -9,13 +9,13 @@ use v1::step_record::Record;
 /// The records that the coordinator has not acknowledged.
 #[derive(Debug, Default)]
 pub struct Unacked {
-    /// Per job and history, in the order of their places; each place once.
+    /// Records by job and history, sorted by position, without duplicates.
     streams: BTreeMap<(String, u64), VecDeque<v1::StepRecord>>,
 }
 
 impl Unacked {
-    /// Keeps a record, and returns whether it is new. A record whose place is taken, or that names
-    /// no stream or no place in it, is not kept.
+    /// Stores a record and returns whether it is new. Duplicates, and records without a key or a
+    /// position, are dropped.
     pub fn keep(&mut self, record: &v1::StepRecord) -> bool {
         let (Some(key), Some(place)) = (&record.key, place(record)) else {
             return false;
@@ -33,7 +33,7 @@ impl Unacked {
         }
     }
 
-    /// Forgets a record, and all before it in its stream.
+    /// Drops the acknowledged record and all earlier records in its stream.
     pub fn acknowledged(&mut self, ack: &v1::RecordAck) {
         let name = (ack.job.clone(), ack.history);
         let Some(stream) = self.streams.get_mut(&name) else {
@@ -46,13 +46,13 @@ impl Unacked {
         }
     }
 
-    /// The records to send over a new stream to the coordinator, in order.
+    /// Returns the records to resend on a new stream to the coordinator, in order.
     pub fn iter(&self) -> impl Iterator<Item = &v1::StepRecord> {
         self.streams.values().flatten()
     }
 }
 
-/// A record's place among those of its history: an evaluation follows its step.
+/// Returns a record's position in its history. An evaluation sorts after its step.
 fn place(record: &v1::StepRecord) -> Option<(u64, bool)> {
     match record.record.as_ref()? {
         Record::Applied(applied) => Some((applied.step, false)),
@@ -102,12 +102,12 @@ mod tests {
     }
 
     #[test]
-    fn another_rank_0_repeats_records_and_each_is_kept_once_and_in_order() {
+    fn records_resent_by_new_rank_0_are_deduplicated_and_ordered() {
         let mut unacked = Unacked::default();
         for (step, is_evaluation) in [(5, false), (5, true), (6, false)] {
             assert!(unacked.keep(&record(1, step, is_evaluation)));
         }
-        // Process 2 knows of fewer acknowledgements, and of a later step.
+        // Process 2 has seen fewer acknowledgements and has reached a later step.
         let news = [(4, false), (5, false), (5, true), (6, false), (7, false)]
             .map(|(step, is_evaluation)| unacked.keep(&record(2, step, is_evaluation)));
         assert_eq!(news, [true, false, false, false, true]);
@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn an_acknowledgement_covers_what_came_before_in_its_history_only() {
+    fn acknowledgement_covers_earlier_records_of_its_history_only() {
         let mut unacked = Unacked::default();
         for (step, is_evaluation) in [(1, false), (2, false), (2, true)] {
             assert!(unacked.keep(&record(1, step, is_evaluation)));
@@ -131,23 +131,23 @@ mod tests {
         assert_eq!(places(&unacked), []);
         assert!(
             unacked.keep(&record(2, 2, false)),
-            "a process that missed the acknowledgement hears another"
+            "a process that missed the acknowledgement gets another one"
         );
     }
 
     #[test]
-    fn a_record_of_nothing_is_not_kept() {
+    fn record_without_key_or_payload_is_dropped() {
         let mut unacked = Unacked::default();
         let nothing = v1::StepRecord {
             record: None,
             ..record(1, 1, false)
         };
-        let nobodys = v1::StepRecord {
+        let keyless = v1::StepRecord {
             key: None,
             ..record(1, 1, false)
         };
         assert!(!unacked.keep(&nothing));
-        assert!(!unacked.keep(&nobodys));
+        assert!(!unacked.keep(&keyless));
         assert_eq!(places(&unacked), []);
     }
 }

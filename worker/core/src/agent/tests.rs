@@ -1,11 +1,11 @@
-//! How a worker handles processes, worlds and streams that come and go.
+//! Tests of how the agent handles the lifecycle of processes, worlds and streams.
 
 mod adoption;
 mod streams;
 
 use super::*;
 
-/// Process 7 as a rank of a world.
+/// Returns the key of process 7 as a rank of a world.
 fn key(generation: u64, rank: u32) -> v1::RankKey {
     v1::RankKey {
         job: "job".to_owned(),
@@ -39,7 +39,7 @@ fn assignment(key: v1::RankKey) -> Input {
     Input::FromCoordinator(FromCoordinator::Assignment(assignment_of(key)))
 }
 
-/// The message to the process that has it enter this world.
+/// Returns the output that assigns the process to this world.
 fn assigned(key: v1::RankKey) -> Output {
     let assignment = assignment_of(key.clone());
     Output::ToRank(key, ToRank::Assignment(assignment))
@@ -97,7 +97,7 @@ fn report(key: v1::RankKey, report: Report) -> Input {
     Input::FromRank(report_of(key, report))
 }
 
-/// The message by which the coordinator gets this report.
+/// Returns the output that forwards this report to the coordinator.
 fn reported(key: v1::RankKey, report: Report) -> Output {
     Output::ToCoordinator(ToCoordinator::Report(report_of(key, report)))
 }
@@ -147,12 +147,12 @@ fn exited(key: v1::RankKey) -> Input {
     Input::Exited(exit_of(key))
 }
 
-/// The message by which the coordinator hears of this exit.
-fn told_exit(key: v1::RankKey) -> Output {
+/// Returns the output that reports this exit to the coordinator.
+fn reported_exit(key: v1::RankKey) -> Output {
     Output::ToCoordinator(ToCoordinator::Exited(exit_of(key)))
 }
 
-/// Handles inputs; returns the outputs of the last one.
+/// Handles the inputs and returns the outputs of the last one.
 fn last(agent: &mut Agent, inputs: impl IntoIterator<Item = Input>) -> Vec<Output> {
     let mut outputs = Vec::new();
     for input in inputs {
@@ -162,11 +162,11 @@ fn last(agent: &mut Agent, inputs: impl IntoIterator<Item = Input>) -> Vec<Outpu
     outputs
 }
 
-/// The messages over a new stream: the processes that run, and the other messages.
-fn heard_anew(agent: &mut Agent) -> (Vec<v1::RunningRank>, Vec<Output>) {
+/// Opens a new stream. Returns the processes listed in the hello, and the remaining messages.
+fn reconnect(agent: &mut Agent) -> (Vec<v1::RunningRank>, Vec<Output>) {
     let mut outputs = last(agent, [Input::Disconnected, Input::Connected]);
     let Output::ToCoordinator(ToCoordinator::Hello(hello)) = outputs.remove(0) else {
-        panic!("a stream begins with something else than a hello")
+        panic!("the first message on a stream is not a hello")
     };
     (hello.ranks, outputs)
 }
@@ -180,7 +180,7 @@ fn runs(key: v1::RankKey, address: &str) -> v1::RunningRank {
     }
 }
 
-/// A worker that is connected, and whose process 7 runs with this key and listens.
+/// Returns a connected agent whose process 7 is running with this key and listening.
 fn running(key: v1::RankKey) -> Agent {
     let mut agent = Agent::new(v1::RegisterWorker {
         worker: "a".to_owned(),
@@ -198,14 +198,14 @@ fn running(key: v1::RankKey) -> Agent {
 }
 
 #[test]
-fn a_process_gets_its_assignment_first_and_the_orders_that_came_meanwhile() {
+fn process_receives_assignment_before_queued_orders() {
     let mut agent = Agent::new(v1::RegisterWorker::default());
     let starts = last(&mut agent, [Input::Connected, assignment(key(1, 0))]);
     assert_eq!(starts, [Output::Start(key(1, 0), None)]);
     assert_eq!(last(&mut agent, [order(key(1, 0), stop())]), []);
-    let told = last(&mut agent, [Input::RankConnected(key(1, 0))]);
+    let sent = last(&mut agent, [Input::RankConnected(key(1, 0))]);
     let stop = ToRank::Order(order_of(key(1, 0), stop()));
-    assert_eq!(told, [assigned(key(1, 0)), Output::ToRank(key(1, 0), stop)]);
+    assert_eq!(sent, [assigned(key(1, 0)), Output::ToRank(key(1, 0), stop)]);
 }
 
 #[test]
@@ -215,11 +215,11 @@ fn an_assignment_moves_a_running_process_to_the_next_world_without_a_restart() {
         last(&mut agent, [assignment(key(2, 0))]),
         [assigned(key(2, 0))]
     );
-    let (ranks, rest) = heard_anew(&mut agent);
+    let (ranks, rest) = reconnect(&mut agent);
     assert_eq!(
         ranks,
         [runs(key(2, 0), "127.0.0.1:4000")],
-        "a process listens at one address through all of its worlds"
+        "a process keeps the same address across worlds"
     );
     assert_eq!(rest, []);
 }
@@ -244,7 +244,7 @@ fn a_process_that_has_not_connected_gets_only_the_newest_assignment() {
                 pid: 77
             }
         ))],
-        "it is reported with its present key"
+        "the process is reported with its current key"
     );
     assert_eq!(
         last(&mut agent, [Input::RankConnected(key(0, 0))]),
@@ -259,13 +259,13 @@ fn an_assignment_of_the_same_or_an_older_world_is_ignored() {
         for repeated in [present.clone(), key(0, 0)] {
             assert_eq!(last(&mut agent, [assignment(repeated)]), []);
         }
-        let (ranks, _) = heard_anew(&mut agent);
+        let (ranks, _) = reconnect(&mut agent);
         assert_eq!(ranks, [runs(present, "127.0.0.1:4000")]);
     }
 }
 
 #[test]
-fn an_order_of_another_world_is_refused_unless_it_is_for_the_history() {
+fn order_for_another_world_is_rejected_unless_it_applies_to_the_history() {
     let mut agent = running(key(1, 2));
     last(&mut agent, [assignment(key(2, 0))]);
     let peers = Order::Peers(v1::Peers::default());
@@ -284,36 +284,39 @@ fn an_order_of_another_world_is_refused_unless_it_is_for_the_history() {
         let before = agent.num_refused();
         assert_eq!(last(&mut agent, [order(other, lasting.clone())]), []);
         assert_eq!(agent.num_refused(), before + 1, "{lasting:?}");
-        let of_process = ToRank::Order(order_of(key(1, 2), lasting.clone()));
+        let message = ToRank::Order(order_of(key(1, 2), lasting.clone()));
         assert_eq!(
             last(&mut agent, [order(key(1, 2), lasting)]),
-            [Output::ToRank(key(2, 0), of_process)]
+            [Output::ToRank(key(2, 0), message)]
         );
     }
 }
 
 #[test]
-fn an_exit_is_reported_as_what_the_process_was_until_it_is_ended() {
+fn exit_is_reported_with_latest_key_until_coordinator_ends_the_process() {
     let mut agent = running(key(1, 2));
     last(&mut agent, [assignment(key(2, 0))]);
     assert_eq!(
         last(&mut agent, [exited(key(1, 2))]),
-        [told_exit(key(2, 0))]
+        [reported_exit(key(2, 0))]
     );
     assert_eq!(agent.running().count(), 0);
     assert_eq!(last(&mut agent, [assignment(key(3, 0))]), []);
     for _ in 0..2 {
-        assert_eq!(heard_anew(&mut agent), (vec![], vec![told_exit(key(2, 0))]));
+        assert_eq!(
+            reconnect(&mut agent),
+            (vec![], vec![reported_exit(key(2, 0))])
+        );
     }
     assert_eq!(last(&mut agent, [end(7)]), []);
-    assert_eq!(heard_anew(&mut agent), (vec![], vec![]));
+    assert_eq!(reconnect(&mut agent), (vec![], vec![]));
 }
 
 #[test]
-fn a_standby_that_is_ended_is_killed_and_nobody_hears_of_it() {
+fn ended_standby_is_killed_without_a_report() {
     let mut agent = running(key(0, 0));
     assert_eq!(last(&mut agent, [end(7)]), [Output::Kill(key(0, 0))]);
-    assert_eq!(heard_anew(&mut agent), (vec![], vec![]));
+    assert_eq!(reconnect(&mut agent), (vec![], vec![]));
     for late in [
         assignment(key(1, 0)),
         report(key(0, 0), closed()),
@@ -322,11 +325,11 @@ fn a_standby_that_is_ended_is_killed_and_nobody_hears_of_it() {
         assert_eq!(last(&mut agent, [late]), []);
     }
     assert_eq!(agent.running().count(), 0);
-    assert_eq!(heard_anew(&mut agent), (vec![], vec![]));
+    assert_eq!(reconnect(&mut agent), (vec![], vec![]));
 }
 
 #[test]
-fn a_process_that_is_ended_before_it_runs_is_never_heard_of() {
+fn process_ended_before_it_starts_is_never_reported() {
     let mut agent = Agent::new(v1::RegisterWorker::default());
     let inputs = [Input::Connected, assignment(key(1, 0)), end(7)];
     assert_eq!(last(&mut agent, inputs), [Output::Kill(key(1, 0))]);
@@ -336,7 +339,7 @@ fn a_process_that_is_ended_before_it_runs_is_never_heard_of() {
 }
 
 #[test]
-fn an_end_and_an_assignment_concern_no_other_process() {
+fn end_and_assignment_do_not_affect_other_processes() {
     let mut agent = running(key(1, 0));
     let other = of(8, key(2, 0));
     assert_eq!(
@@ -361,9 +364,9 @@ fn an_end_and_an_assignment_concern_no_other_process() {
 }
 
 #[test]
-fn messages_of_processes_that_are_not_here_are_counted_and_passed_to_nobody() {
+fn messages_for_unknown_processes_are_counted_and_dropped() {
     let mut agent = running(key(1, 0));
-    let stranger = of(9, key(1, 0));
+    let unknown = of(9, key(1, 0));
     let nameless = v1::RankReport {
         key: None,
         report: Some(part(1)),
@@ -372,37 +375,37 @@ fn messages_of_processes_that_are_not_here_are_counted_and_passed_to_nobody() {
         key: Some(key(1, 0)),
         order: None,
     };
-    let strangers = [
-        report(stranger.clone(), part(1)),
+    let unknown_inputs = [
+        report(unknown.clone(), part(1)),
         Input::FromRank(nameless),
-        order(stranger.clone(), stop()),
+        order(unknown.clone(), stop()),
         Input::FromCoordinator(FromCoordinator::Order(empty)),
-        started(stranger.clone()),
-        Input::RankConnected(stranger.clone()),
-        exited(stranger),
+        started(unknown.clone()),
+        Input::RankConnected(unknown.clone()),
+        exited(unknown),
     ];
-    let count = strangers.len();
-    for stranger in strangers {
-        assert_eq!(last(&mut agent, [stranger]), []);
+    let count = unknown_inputs.len();
+    for input in unknown_inputs {
+        assert_eq!(last(&mut agent, [input]), []);
     }
     assert_eq!(agent.num_refused(), count as u64);
 }
 
 #[test]
-fn a_dismissed_process_ends_without_a_report() {
+fn dismissed_process_exits_without_a_report() {
     let mut agent = running(key(1, 0));
     last(&mut agent, [order(key(1, 0), dismiss())]);
     assert_eq!(last(&mut agent, [exited(key(1, 0))]), []);
     assert_eq!(agent.running().count(), 0);
-    // The process ends just before it is dismissed.
+    // The process exits just before it is dismissed.
     let mut agent = running(key(1, 0));
     last(&mut agent, [exited(key(1, 0))]);
     assert_eq!(last(&mut agent, [order(key(1, 0), dismiss())]), []);
-    assert_eq!(heard_anew(&mut agent), (vec![], vec![]));
+    assert_eq!(reconnect(&mut agent), (vec![], vec![]));
 }
 
 #[test]
-fn a_shutdown_ends_all_and_their_exits_are_told() {
+fn shutdown_kills_all_processes_and_reports_their_exits() {
     let mut agent = running(key(1, 0));
     let other = of(8, key(0, 0));
     last(&mut agent, [assignment(other.clone())]);
@@ -412,6 +415,6 @@ fn a_shutdown_ends_all_and_their_exits_are_told() {
     );
     assert_eq!(
         last(&mut agent, [exited(key(1, 0))]),
-        [told_exit(key(1, 0))]
+        [reported_exit(key(1, 0))]
     );
 }

@@ -1,7 +1,7 @@
-//! Memory that a program shares with its rank. It has no name in any folder: the program finds it by this process, and
-//! nothing is left of it when both are gone.
+//! Memory shared between a program and its rank. It has no name in the file system: the program
+//! opens it through this process's `/proc` entry, and it is freed when both have exited.
 
-#![allow(unsafe_code, reason = "the memory is another process's, too")]
+#![allow(unsafe_code, reason = "the memory is shared with another process")]
 
 use std::fs::File;
 use std::io;
@@ -12,7 +12,7 @@ use std::ptr;
 use memmap2::{MmapOptions, MmapRaw};
 use rustix::fs::{FallocateFlags, MemfdFlags, SealFlags, fallocate, fcntl_add_seals, memfd_create};
 
-/// Values of f32, at their places.
+/// A shared array of f32 values.
 #[derive(Debug)]
 pub(super) struct Memory {
     file: File,
@@ -21,31 +21,31 @@ pub(super) struct Memory {
 }
 
 impl Memory {
-    /// Takes memory for so many values, all zero.
+    /// Allocates `len` zeroed values.
     ///
     /// # Errors
-    /// When the machine has not as much.
+    /// Returns an error if the machine does not have enough memory.
     pub(super) fn new(len: usize) -> io::Result<Self> {
         let file = memfd_create("muster", MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING)?;
-        // Now, and not when the first value that is too much is written: that would kill the program.
+        // Allocate up front: running out of memory on a later write would kill the program.
         let num_bytes = (len.max(1) * size_of::<f32>()) as u64;
         fallocate(&file, FallocateFlags::empty(), 0, num_bytes)?;
-        // A program that cut it off would end this process at its next look.
+        // If the program truncated the file, this process would crash on its next access.
         fcntl_add_seals(&file, SealFlags::SHRINK)?;
         let file = File::from(file);
         let map = MmapOptions::new().populate().map_raw(&file)?;
         Ok(Self { file, map, len })
     }
 
-    /// The path by which another process opens it.
+    /// Returns the path that another process can open.
     pub(super) fn path(&self) -> String {
         format!("/proc/{}/fd/{}", std::process::id(), self.file.as_raw_fd())
     }
 
     pub(super) fn read(&self, start: usize, values: &mut [f32]) {
-        let from = self.place(start, values.len());
-        // SAFETY: `place` has seen that all of it is there. Any bits are a value, so that a program that writes out of
-        // its turn spoils its own numbers alone.
+        let from = self.pointer(start, values.len());
+        // SAFETY: `pointer` has checked the bounds. Every bit pattern is a valid f32, so a program
+        // that writes out of turn corrupts only its own results.
         unsafe { ptr::copy_nonoverlapping(from, values.as_mut_ptr(), values.len()) }
     }
 
@@ -56,19 +56,19 @@ impl Memory {
     }
 
     pub(super) fn write(&self, start: usize, values: &[f32]) {
-        let to = self.place(start, values.len());
-        // SAFETY: as in `read`; no reference to this memory is ever made.
+        let to = self.pointer(start, values.len());
+        // SAFETY: as in `read`; no reference to this memory is ever created.
         unsafe { ptr::copy_nonoverlapping(values.as_ptr(), to, values.len()) }
     }
 
-    /// Where so many values begin.
-    fn place(&self, start: usize, len: usize) -> *mut f32 {
+    /// Returns a pointer to `len` values at index `start`, after checking the bounds.
+    fn pointer(&self, start: usize, len: usize) -> *mut f32 {
         let is_inside = start.checked_add(len).is_some_and(|end| end <= self.len);
         assert!(
             is_inside,
-            "values {start}, {len} more, are outside of the memory"
+            "{len} values at index {start} are outside the shared memory"
         );
-        // Pages begin at multiples of any value's size.
+        // The mapping is page-aligned, so it is also aligned for f32.
         self.map.as_mut_ptr().cast::<f32>().wrapping_add(start)
     }
 }

@@ -1,4 +1,4 @@
-//! The process of an attached program: its start, the connection that it makes, and how it ends.
+//! The process of an attached program: starting it, accepting its connection and handling its exit.
 
 use std::io;
 use std::os::linux::net::SocketAddrExt as _;
@@ -12,19 +12,19 @@ use muster_trainer::Error;
 use rustix::net::sockopt::socket_peercred;
 use rustix::process::{Signal, getuid};
 
-use super::gone;
+use super::unavailable;
 use super::wire::Hello;
 use crate::jobs::ProgramSpec;
 use crate::keeper::{Ending, Launch, Program};
 use crate::last_words::{describe, log_length, log_since};
 
-/// A program that dies so often without having answered in between is not started again.
-const MAX_DEATHS: u32 = 5;
+/// A program that is killed this many times without responding in between is not restarted.
+const MAX_KILLS: u32 = 5;
 
-/// How long a killed program may take to be gone.
-const KILLED: Duration = Duration::from_secs(60);
+/// The maximum time to wait for a killed program to exit.
+const KILL_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// What happens to a program.
+/// A connection from the program, or its exit.
 #[derive(Debug)]
 enum Event {
     Connected(UnixStream),
@@ -37,55 +37,55 @@ pub(super) struct Process {
     program: Program,
     events: Receiver<Event>,
     stream: UnixStream,
-    num_deaths: u32,
+    num_kills: u32,
     log_start: u64,
 }
 
-/// Listens for programs, by a name that is in no folder.
+/// Listens for programs on an abstract Unix socket, which has no file system path.
 fn listen() -> io::Result<(UnixListener, String)> {
     let name = format!("muster-program-{}", std::process::id());
     let address = SocketAddr::from_abstract_name(&name)?;
     Ok((UnixListener::bind_addr(&address)?, name))
 }
 
-fn has_no_step() -> Error {
+fn no_step_error() -> Error {
     Error::Unfit(
-        "the program ended without a step: with shards it has to train in `for step in \
-         muster.Run(...).steps(...)`; or run it without --shards"
+        "the program exited without running a step: with shards, it must train in `for step \
+         in muster.Run(...).steps(...)`; otherwise run it without --shards"
             .to_owned(),
     )
 }
 
 impl Process {
-    /// Starts the program, and waits for its hello.
+    /// Starts the program and waits for its hello.
     pub(super) fn start(spec: &ProgramSpec, binary: &Path) -> Result<(Self, Hello), Error> {
         let (events, received) = channel();
-        let (listener, name) = listen().map_err(gone)?;
-        let of_thread = events.clone();
+        let (listener, name) = listen().map_err(unavailable)?;
+        let thread_events = events.clone();
         thread::Builder::new()
             .name("attach".to_owned())
             .spawn(move || {
                 let own = getuid();
                 for stream in listener.incoming().flatten() {
-                    // Anybody on this machine may call.
-                    let is_own = socket_peercred(&stream).is_ok_and(|peer| peer.uid == own);
-                    if is_own && of_thread.send(Event::Connected(stream)).is_err() {
+                    // Any user on this machine can connect to an abstract socket.
+                    let is_same_user = socket_peercred(&stream).is_ok_and(|peer| peer.uid == own);
+                    if is_same_user && thread_events.send(Event::Connected(stream)).is_err() {
                         return;
                     }
                 }
             })
-            .map_err(gone)?;
+            .map_err(unavailable)?;
         let mut program = Program::new(binary, move |ending| {
             let _ = events.send(Event::Ended(ending));
         })
-        .map_err(gone)?;
+        .map_err(unavailable)?;
         let threads = spec.threads.to_string();
         let own = [
             ("MUSTER_PROGRAM", name.as_str()),
             ("OMP_NUM_THREADS", &threads),
             ("MKL_NUM_THREADS", &threads),
             ("PYTHONUNBUFFERED", "1"),
-            // Else the order of a set would be another one on each rank.
+            // Otherwise sets would iterate in a different order on each rank.
             ("PYTHONHASHSEED", "0"),
         ];
         let own = own.map(|(name, value)| (name.to_owned(), value.to_owned()));
@@ -96,26 +96,26 @@ impl Process {
         };
         program
             .prepare(&launch, spec.preload.as_deref())
-            .map_err(gone)?;
-        let (stream, _) = UnixStream::pair().map_err(gone)?;
+            .map_err(unavailable)?;
+        let (stream, _) = UnixStream::pair().map_err(unavailable)?;
         let mut process = Self {
             launch,
             program,
             events: received,
             stream,
-            num_deaths: 0,
+            num_kills: 0,
             log_start: 0,
         };
         let hello = process.begin()?;
         Ok((process, hello))
     }
 
-    /// Starts the program, perhaps behind a death, and waits for its hello. One that is killed before it says it is started
-    /// again.
+    /// Starts or restarts the program and waits for its hello. Restarts it if it is killed before
+    /// sending the hello.
     pub(super) fn begin(&mut self) -> Result<Hello, Error> {
         loop {
             self.log_start = log_length();
-            self.program.run(self.launch.clone()).map_err(gone)?;
+            self.program.run(self.launch.clone()).map_err(unavailable)?;
             match self.events.recv() {
                 Ok(Event::Connected(mut stream)) => {
                     let hello = Hello::read(&mut stream);
@@ -123,41 +123,45 @@ impl Process {
                     match hello {
                         Ok(hello) => return Ok(hello),
                         Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
-                            self.check_death()?;
+                            self.check_restartable()?;
                         }
                         Err(error) => {
-                            let what = format!("the program's first message is none: {error}");
+                            let what = format!("the program's first message is invalid: {error}");
                             return Err(Error::Unfit(what));
                         }
                     }
                 }
-                Ok(Event::Ended(Ok(Ending::Code(0)))) => return Err(has_no_step()),
-                Ok(Event::Ended(Ok(Ending::Signal(_)))) if self.may_go_on() => {}
+                Ok(Event::Ended(Ok(Ending::Code(0)))) => return Err(no_step_error()),
+                Ok(Event::Ended(Ok(Ending::Signal(_)))) if self.may_restart() => {}
                 Ok(Event::Ended(ending)) => return Err(self.describe(ending)),
-                Err(error) => return Err(gone(error)),
+                Err(error) => return Err(unavailable(error)),
             }
         }
     }
 
-    /// Whether the program may be started again that was just killed.
-    fn may_go_on(&mut self) -> bool {
-        self.num_deaths += 1;
-        self.num_deaths < MAX_DEATHS
+    /// Counts a kill and returns whether the program may be restarted.
+    fn may_restart(&mut self) -> bool {
+        self.num_kills += 1;
+        self.num_kills < MAX_KILLS
     }
 
     pub(super) fn stream(&mut self) -> &mut UnixStream {
         &mut self.stream
     }
 
-    /// The program has answered: deaths before do not count any more.
-    pub(super) fn lives(&mut self) {
-        self.num_deaths = 0;
+    /// Resets the failure count after the program has responded.
+    pub(super) fn reset_kill_count(&mut self) {
+        self.num_kills = 0;
     }
 
     fn describe(&self, ending: io::Result<Ending>) -> Error {
         let ending = match ending {
             Ok(ending) => ending,
-            Err(error) => return gone(format!("the keeper of its program is gone: {error}")),
+            Err(error) => {
+                return unavailable(format!(
+                    "the process that supervises its program (the keeper) has exited: {error}"
+                ));
+            }
         };
         let log = log_since(self.log_start).unwrap_or_default();
         Error::Program {
@@ -171,32 +175,34 @@ impl Process {
         loop {
             match self.events.recv() {
                 Ok(Event::Ended(ending)) => return ending,
-                // A program that connects once more is none of ours.
+                // A second connection does not come from the supervised program.
                 Ok(Event::Connected(_)) => {}
                 Err(_) => return Err(io::ErrorKind::BrokenPipe.into()),
             }
         }
     }
 
-    /// Why the program ended that has just closed its connection.
-    pub(super) fn why_ended(&mut self) -> Error {
+    /// Returns the reason for the exit of a program that has just closed its connection.
+    pub(super) fn exit_error(&mut self) -> Error {
         let ending = self.ending();
         self.describe(ending)
     }
 
-    /// Passes over a death by a signal; an error of the program itself would come again.
-    pub(super) fn check_death(&mut self) -> Result<(), Error> {
+    /// Returns `Ok` if the program was killed by a signal and may be restarted. An error in the
+    /// program itself would only recur.
+    pub(super) fn check_restartable(&mut self) -> Result<(), Error> {
         match self.ending() {
-            Ok(Ending::Signal(_)) if self.may_go_on() => Ok(()),
+            Ok(Ending::Signal(_)) if self.may_restart() => Ok(()),
             Ok(Ending::Code(0)) => Err(Error::Unfit(
-                "the program ended before its last step: a loop over steps must go to its end"
+                "the program exited before its last step: the loop over steps must run to \
+                 completion"
                     .to_owned(),
             )),
             ending => Err(self.describe(ending)),
         }
     }
 
-    /// Waits until the program has ended by itself.
+    /// Waits for the program to exit on its own.
     pub(super) fn wait(&mut self) -> Result<(), Error> {
         match self.ending() {
             Ok(Ending::Code(0)) => Ok(()),
@@ -204,12 +210,12 @@ impl Process {
         }
     }
 
-    /// Ends the program, of which nothing is needed any more.
+    /// Kills the program once it is no longer needed.
     pub(super) fn kill(&mut self) -> Result<(), Error> {
-        self.program.signal(Signal::KILL).map_err(gone)?;
-        let ended = self.events.recv_timeout(KILLED);
+        self.program.signal(Signal::KILL).map_err(unavailable)?;
+        let ended = self.events.recv_timeout(KILL_TIMEOUT);
         ended
             .map(drop)
-            .map_err(|_| gone("the program does not end, though it was killed"))
+            .map_err(|_| unavailable("the program did not exit after it was killed"))
     }
 }

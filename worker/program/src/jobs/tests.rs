@@ -1,4 +1,4 @@
-//! Job files with a program: what becomes of them, and what is refused.
+//! Tests of parsing and validating the job files of programs.
 
 use super::*;
 
@@ -9,7 +9,7 @@ fn checked(text: &str) -> Result<JobSpec, String> {
 }
 
 #[test]
-fn a_command_comes_to_the_ranks_as_it_was_written() {
+fn command_reaches_the_ranks_unchanged() {
     let text = draft(
         &[
             "python".to_owned(),
@@ -45,13 +45,13 @@ fn a_command_comes_to_the_ranks_as_it_was_written() {
 }
 
 #[test]
-fn what_makes_no_sense_is_refused_with_its_place() {
+fn invalid_job_is_rejected_with_the_offending_key() {
     for (text, words) in [
         ("[program]\n", "lacks command"),
         ("program.command = []", "command is empty"),
         (
             "program.command = [\"a\"]\nprogram.variables = [\"=b\"]",
-            "is no variable",
+            "is not a valid variable",
         ),
         (
             "program.command = [\"a\"]\nworkers = { min = 3, max = 2 }",
@@ -59,7 +59,7 @@ fn what_makes_no_sense_is_refused_with_its_place() {
         ),
         (
             "program.command = [\"a\"]\nworkers.redundancy = \"none\"",
-            "leave redundancy out",
+            "remove redundancy",
         ),
         ("program.comand = [\"a\"]", "did you mean"),
         (
@@ -75,7 +75,7 @@ fn what_makes_no_sense_is_refused_with_its_place() {
 }
 
 #[test]
-fn the_reference_is_a_job_that_is_valid_as_it_stands() {
+fn job_reference_is_a_valid_job() {
     let reference = schema().reference();
     checked(&reference).unwrap();
 }

@@ -1,4 +1,5 @@
-//! The side of a rank: starts a keeper, gives it orders, and hears how its program ended.
+//! The rank's handle to a keeper (the process that supervises a program): starts it, sends it
+//! orders and receives the program's exit status.
 
 use std::io::{self, BufRead as _, BufReader, Write as _};
 use std::os::unix::process::CommandExt as _;
@@ -10,7 +11,7 @@ use rustix::process::Signal;
 
 use super::{Ending, Launch, Order};
 
-/// The program of a rank. Dropping it ends the program, and all that it has started.
+/// A rank's program. Dropping it kills the program and all of its descendants.
 #[derive(Debug)]
 pub struct Program {
     keeper: Child,
@@ -18,11 +19,12 @@ pub struct Program {
 }
 
 impl Program {
-    /// Starts a keeper: `binary` with the argument `keep`, which calls [`keep`](super::keep). `on_end` is called with
-    /// the end of each program, and with an error where the keeper itself is gone.
+    /// Starts a keeper by running `binary` with the argument `keep`, which calls
+    /// [`keep`](super::keep). `on_end` is called with each program's exit status, or with an error
+    /// if the keeper itself exits.
     ///
     /// # Errors
-    /// When the system gives no process or no thread.
+    /// Returns an error if the process or its reader thread cannot be spawned.
     pub fn new(
         binary: &Path,
         on_end: impl Fn(io::Result<Ending>) + Send + 'static,
@@ -34,12 +36,12 @@ impl Program {
             .stdout(Stdio::piped())
             .process_group(0)
             .spawn()?;
-        let (orders, news) = (keeper.stdin.take(), keeper.stdout.take());
-        let (orders, news) = orders.zip(news).ok_or(io::ErrorKind::BrokenPipe)?;
+        let (orders, events) = (keeper.stdin.take(), keeper.stdout.take());
+        let (orders, events) = orders.zip(events).ok_or(io::ErrorKind::BrokenPipe)?;
         thread::Builder::new()
             .name("keeper".to_owned())
             .spawn(move || {
-                for line in BufReader::new(news).lines() {
+                for line in BufReader::new(events).lines() {
                     let ending = line.and_then(|line| Ok(serde_json::from_str(&line)?));
                     let is_last = ending.is_err();
                     on_end(ending);
@@ -57,11 +59,11 @@ impl Program {
         writeln!(self.orders, "{line}")
     }
 
-    /// Has an interpreter prepared for a Python program, with these modules, or else with those that it needs and that
-    /// take long to import. Does nothing for other programs.
+    /// Prepares an interpreter for a Python program by importing `modules` or, by default, the slow
+    /// modules that the program needs. Does nothing for other programs.
     ///
     /// # Errors
-    /// When the keeper is gone.
+    /// Returns an error if the keeper has exited.
     pub fn prepare(&mut self, launch: &Launch, modules: Option<&[String]>) -> io::Result<()> {
         let modules = modules.map_or_else(|| launch.slow_modules(), <[_]>::to_vec);
         if modules.is_empty() || launch.script().is_none() {
@@ -71,18 +73,18 @@ impl Program {
         self.order(&Order::Prepare { launch, modules })
     }
 
-    /// Starts the program; the one before has ended.
+    /// Starts the program. The previous one must have exited.
     ///
     /// # Errors
-    /// When the keeper is gone.
+    /// Returns an error if the keeper has exited.
     pub fn run(&mut self, launch: Launch) -> io::Result<()> {
         self.order(&Order::Run(launch))
     }
 
-    /// Sends a signal to the program and to all that it has started; nothing, where it has ended.
+    /// Sends a signal to the program's process group. Does nothing if the program has exited.
     ///
     /// # Errors
-    /// When the keeper is gone.
+    /// Returns an error if the keeper has exited.
     pub fn signal(&mut self, signal: Signal) -> io::Result<()> {
         self.order(&Order::Signal(signal.as_raw()))
     }
@@ -90,7 +92,8 @@ impl Program {
 
 impl Drop for Program {
     fn drop(&mut self) {
-        // Its orders end with this handle, and all that it keeps with them; it is waited for by who ends this process.
+        // Dropping the handle closes the keeper's input, so the keeper kills its children and
+        // exits. Whichever process terminates this one reaps it.
         let _ = self.keeper.try_wait();
     }
 }

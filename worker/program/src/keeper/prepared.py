@@ -1,8 +1,8 @@
-"""Starts programs as forks of an interpreter that has imported what they need.
+"""Starts programs by forking an interpreter that has already imported the modules they need.
 
-Orders come on standard input, a line of JSON each: first the modules to import, then how to start a program, one after
-the other. News go to standard output: the program's number, and how it ended. What a program prints goes to standard
-error, which is the log of its rank.
+Orders arrive on standard input, one line of JSON each: first the modules to import, then one launch per program, one
+at a time. Events go to standard output: the program's pid, then its exit status. The program's output goes to standard
+error, which is its rank's log.
 """
 
 import builtins
@@ -19,9 +19,9 @@ from typing import Any
 
 
 def prepare(modules: list[str]) -> None:
-    """Imports modules. Nothing is computed here: a fork has none of the threads that this would leave."""
+    """Imports modules. Runs no computation, because a fork would not inherit the threads that it starts."""
     for name in modules:
-        # What is wrong with a module is said when the program imports it.
+        # An import error is reported later, when the program imports the module.
         with contextlib.suppress(Exception):
             importlib.import_module(name)
     if "torch" in modules:
@@ -29,12 +29,12 @@ def prepare(modules: list[str]) -> None:
             import torch
             import torch.distributed
 
-            # The first optimizer imports about as much again as torch itself.
+            # Creating the first optimizer imports about as much as torch itself.
             torch.optim.SGD([torch.nn.Parameter(torch.zeros(1))], 0.1)
 
 
-def serve(orders: Any, news: Any) -> dict[str, Any]:
-    """Forks a program for each order. Returns in the process of a program, with its order."""
+def serve(orders: Any, events: Any) -> dict[str, Any]:
+    """Forks a program for each order. Returns the order, in the forked process only."""
     reader, writer = os.pipe()
     for pipe in (reader, writer):
         os.set_blocking(pipe, False)
@@ -42,8 +42,8 @@ def serve(orders: Any, news: Any) -> dict[str, Any]:
     signal.set_wakeup_fd(writer, warn_on_full_buffer=False)
     program = 0
 
-    def tell(what: dict[str, Any]) -> None:
-        news.write((json.dumps(what) + "\n").encode())
+    def emit(event: dict[str, Any]) -> None:
+        events.write((json.dumps(event) + "\n").encode())
 
     while True:
         ready, _, _ = select.select([orders, reader], [], [])
@@ -51,11 +51,11 @@ def serve(orders: Any, news: Any) -> dict[str, Any]:
             os.read(reader, 4096)
             options = os.WEXITED | os.WNOHANG | os.WNOWAIT
             if program and os.waitid(os.P_PID, program, options):
-                # Before it is waited for: then its number may be a stranger's.
+                # Kill the group before reaping: afterwards, an unrelated process may reuse the pid.
                 with contextlib.suppress(OSError):
                     os.killpg(program, signal.SIGKILL)
                 code = os.waitstatus_to_exitcode(os.waitpid(program, 0)[1])
-                tell({"ended": {"Signal": -code} if code < 0 else {"Code": code}})
+                emit({"ended": {"Signal": -code} if code < 0 else {"Code": code}})
                 program = 0
         if orders in ready:
             line = orders.readline()
@@ -68,19 +68,19 @@ def serve(orders: Any, news: Any) -> dict[str, Any]:
                 os.setpgid(0, 0)
                 signal.set_wakeup_fd(-1)
                 signal.signal(signal.SIGCHLD, signal.SIG_DFL)
-                # By the object, which would else close the same number again: by then it is a file of the program.
-                news.close()
+                # Close through the file object, or it would later close a descriptor that the program has reused.
+                events.close()
                 for end in (reader, writer):
                     os.close(end)
                 return json.loads(line)
-            # Whichever of the two comes first.
+            # Parent and child both set the group, because either may run first.
             with contextlib.suppress(OSError):
                 os.setpgid(program, program)
-            tell({"started": program})
+            emit({"started": program})
 
 
 def run(arguments: list[str]) -> None:
-    """Runs a script or a module as the interpreter would, had it been started for that."""
+    """Runs a script or module as if the interpreter had been started with these arguments."""
     if arguments[0] == "-m":
         sys.argv = arguments[1:]
         sys.path[0] = os.getcwd()
@@ -105,32 +105,32 @@ def run(arguments: list[str]) -> None:
     exec(code, names)
 
 
-def own_part(trace: TracebackType | None) -> TracebackType | None:
-    """Leaves out of a traceback how the program was started."""
+def strip_launcher(trace: TracebackType | None) -> TracebackType | None:
+    """Removes the launcher's frames from a traceback."""
     while trace and trace.tb_frame.f_globals.get("__name__") in ("muster", "runpy"):
         trace = trace.tb_next
     return trace
 
 
 def main() -> None:
-    orders, news = os.fdopen(os.dup(0), "rb", 0), os.fdopen(os.dup(1), "wb", 0)
+    orders, events = os.fdopen(os.dup(0), "rb", 0), os.fdopen(os.dup(1), "wb", 0)
     null = os.open(os.devnull, os.O_RDONLY)
     os.dup2(null, 0)
     os.dup2(2, 1)
     prepare(json.loads(orders.readline()))
-    order = serve(orders, news)
+    order = serve(orders, events)
     orders.close()
     os.environ.update(order["variables"])
     os.chdir(order["folder"])
     if "numpy" in sys.modules:
-        # Each program draws numbers of its own where it sets no seed, as if it had been started alone.
+        # Reseed, so that an unseeded program gets different random numbers on each start, as it would without a fork.
         sys.modules["numpy"].random.seed()
     try:
         run(order["arguments"])
     except SystemExit:
         raise
     except BaseException as error:
-        error = error.with_traceback(own_part(error.__traceback__))
+        error = error.with_traceback(strip_launcher(error.__traceback__))
         sys.excepthook(type(error), error, error.__traceback__)
         sys.exit(1)
 

@@ -1,4 +1,4 @@
-//! An interpreter that has imported what a Python program needs, and forks itself for each start.
+//! A Python interpreter that imports a program's modules in advance and forks for each start.
 
 use std::io::{self, BufRead as _, BufReader, Write as _};
 use std::os::unix::process::CommandExt as _;
@@ -11,27 +11,29 @@ use serde::Deserialize;
 
 use super::{Ending, Launch, log};
 
-/// What the interpreter runs. It reads this program as its first line, so that a list of processes does not show it.
+/// The interpreter's script. It is sent as the first line of input to keep it out of process
+/// listings.
 const PROGRAM: &str = include_str!("prepared.py");
 const READ_PROGRAM: &str = "import json; exec(json.loads(open(0, 'rb', 0, closefd=False).readline()), {'__name__': 'muster'})";
 
-/// What it says of the program that it forked.
+/// An event from the interpreter about the program that it forked.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(super) enum News {
+pub(super) enum Event {
     Started(i32),
     Ended(Ending),
 }
 
-/// A running interpreter. Dropping it ends it.
+/// A running interpreter. Dropping it kills the process.
 pub(super) struct Interpreter {
     child: Child,
     orders: ChildStdin,
 }
 
 impl Launch {
-    /// The script or the module of a Python program, with its arguments: what stands behind the interpreter in its
-    /// command. `None` for other programs, and where the interpreter has options of its own.
+    /// Returns the script or module of a Python program with its arguments: the part of the command
+    /// after the interpreter. Returns `None` for other programs, or if the interpreter has options
+    /// other than `-u`.
     pub(super) fn script(&self) -> Option<&[String]> {
         let (program, rest) = self.command.split_first()?;
         let name = Path::new(program).file_name()?.to_str()?;
@@ -51,8 +53,8 @@ impl Launch {
         (is_python && is_script).then_some(rest)
     }
 
-    /// The modules that are worth to be imported once for all starts: torch takes seconds, and the script says that
-    /// it needs it.
+    /// Returns the modules worth importing once for all starts: torch, which takes seconds, if the
+    /// script imports it.
     pub(super) fn slow_modules(&self) -> Vec<String> {
         let file = match self.script() {
             Some([option, module, ..]) if option == "-m" => module.replace('.', "/") + ".py",
@@ -75,17 +77,18 @@ impl Launch {
 }
 
 impl Interpreter {
-    /// Starts the interpreter of a program; `hear` is called with what it says, and with `None` when it is gone.
+    /// Starts the interpreter for a program. `on_event` is called with each event, and with `None`
+    /// when the interpreter exits.
     pub(super) fn start(
         launch: &Launch,
         modules: &[String],
-        hear: impl Fn(Option<News>) + Send + 'static,
+        on_event: impl Fn(Option<Event>) + Send + 'static,
     ) -> io::Result<Self> {
         let python = launch.command.first().ok_or(io::ErrorKind::NotFound)?;
         let script = launch.script().ok_or(io::ErrorKind::InvalidInput)?;
         let mut child = Command::new(python)
             .args(["-c", READ_PROGRAM])
-            // For people who look for the program by its name.
+            // Lets users find the program by name in a process listing.
             .args(script)
             .current_dir(&launch.folder)
             .envs(launch.variables.iter().map(|(name, value)| (name, value)))
@@ -94,8 +97,8 @@ impl Interpreter {
             .stderr(log()?)
             .process_group(0)
             .spawn()?;
-        let (orders, news) = (child.stdin.take(), child.stdout.take());
-        let (mut orders, news) = orders.zip(news).ok_or(io::ErrorKind::BrokenPipe)?;
+        let (orders, events) = (child.stdin.take(), child.stdout.take());
+        let (mut orders, events) = orders.zip(events).ok_or(io::ErrorKind::BrokenPipe)?;
         let first = [
             serde_json::to_string(PROGRAM)?,
             serde_json::to_string(modules)?,
@@ -104,12 +107,12 @@ impl Interpreter {
         thread::Builder::new()
             .name("interpreter".to_owned())
             .spawn(move || {
-                for line in BufReader::new(news).lines() {
-                    let news = line.ok().and_then(|line| serde_json::from_str(&line).ok());
-                    let Some(news) = news else { break };
-                    hear(Some(news));
+                for line in BufReader::new(events).lines() {
+                    let event = line.ok().and_then(|line| serde_json::from_str(&line).ok());
+                    let Some(event) = event else { break };
+                    on_event(Some(event));
                 }
-                hear(None);
+                on_event(None);
             })?;
         Ok(Self { child, orders })
     }
@@ -118,7 +121,7 @@ impl Interpreter {
         Pid::from_child(&self.child)
     }
 
-    /// Has it fork itself for a program.
+    /// Asks the interpreter to fork a program.
     pub(super) fn run(&mut self, launch: &Launch) -> io::Result<()> {
         let order = serde_json::json!({
             "arguments": launch.script(),
@@ -141,7 +144,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn scripts_and_modules_of_python_are_known_by_their_command() {
+    fn python_scripts_and_modules_are_recognized_by_their_command() {
         let launch = |command: &[&str]| Launch {
             command: command.iter().map(|&one| one.to_owned()).collect(),
             folder: ".".into(),

@@ -1,4 +1,4 @@
-//! A client as PyTorch has one, byte by byte.
+//! Tests of the store, using a client that sends the same bytes as PyTorch's.
 
 use std::time::Duration;
 
@@ -17,16 +17,16 @@ impl Client {
         Self(stream)
     }
 
-    fn ask(&mut self, asked: u8, texts: &[&str]) {
-        let mut bytes = vec![asked];
+    fn ask(&mut self, opcode: u8, texts: &[&str]) {
+        let mut bytes = vec![opcode];
         texts
             .iter()
             .for_each(|text| put(&mut bytes, text.as_bytes()));
         self.0.write_all(&bytes).unwrap();
     }
 
-    fn ask_all(&mut self, asked: u8, keys: &[&str]) {
-        let mut bytes = vec![asked];
+    fn ask_all(&mut self, opcode: u8, keys: &[&str]) {
+        let mut bytes = vec![opcode];
         bytes.extend((keys.len() as u64).to_le_bytes());
         keys.iter().for_each(|key| put(&mut bytes, key.as_bytes()));
         self.0.write_all(&bytes).unwrap();
@@ -53,12 +53,12 @@ fn store() -> Store {
 }
 
 #[test]
-fn a_client_that_waits_is_answered_once_all_its_keys_are_there() {
+fn wait_returns_once_all_keys_exist() {
     let store = store();
     let (mut one, mut other) = (Client::new(&store), Client::new(&store));
     assert_eq!((other.add("ranks", 1), other.add("ranks", 2)), (1, 3));
     one.ask_all(5, &["a", "b"]);
-    assert_eq!(one.byte(), 1, "not there");
+    assert_eq!(one.byte(), 1, "the keys do not exist yet");
     one.ask_all(6, &["a", "b"]);
     other.ask(1, &["a", "1"]);
     other.ask(1, &["b", "2"]);
@@ -69,7 +69,7 @@ fn a_client_that_waits_is_answered_once_all_its_keys_are_there() {
 }
 
 #[test]
-fn a_value_is_replaced_only_where_it_is_the_expected_one() {
+fn compare_and_set_replaces_only_the_expected_value() {
     let store = store();
     let mut client = Client::new(&store);
     for (expected, value, now) in [
@@ -87,13 +87,13 @@ fn a_value_is_replaced_only_where_it_is_the_expected_one() {
 }
 
 #[test]
-fn strangers_and_the_clients_of_a_world_that_is_over_are_let_go() {
+fn invalid_clients_and_clients_of_a_dropped_store_are_disconnected() {
     let store = store();
-    let mut stranger = TcpStream::connect(store.address()).unwrap();
-    stranger.write_all(b"GET / HTTP/1.1\r\n\r\n").unwrap();
+    let mut invalid_client = TcpStream::connect(store.address()).unwrap();
+    invalid_client.write_all(b"GET / HTTP/1.1\r\n\r\n").unwrap();
     let mut rest = Vec::new();
-    // It may be told by a reset.
-    let _ = stranger.read_to_end(&mut rest);
+    // The connection may be reset instead of closed.
+    let _ = invalid_client.read_to_end(&mut rest);
     assert_eq!(rest, b"");
     let mut client = Client::new(&store);
     client.ask_all(6, &["never"]);

@@ -1,9 +1,9 @@
-//! How a worker handles the end of a stream, and what it repeats over a new one.
+//! Tests of how the agent handles a closed stream and which reports it resends on a new one.
 
 use super::*;
 
 #[test]
-fn a_stream_that_another_one_replaced_ends_without_the_worker() {
+fn superseded_stream_does_not_stop_the_worker() {
     let mut agent = running(key(1, 0));
     let refused = |superseded| {
         let reason = "why".to_owned();
@@ -21,33 +21,36 @@ fn a_stream_that_another_one_replaced_ends_without_the_worker() {
 }
 
 #[test]
-fn a_new_stream_hears_again_that_a_world_closed_until_the_process_enters_another() {
+fn closed_report_is_resent_until_the_process_enters_another_world() {
     let mut agent = running(key(1, 2));
-    let said = closed();
-    // A report that changes nothing does not replace the one that counts.
-    let mentioned = Report::CheckpointUnwritten(v1::CheckpointUnwritten::default());
-    let reports = [&said, &mentioned].map(|said| report(key(1, 2), said.clone()));
+    let outcome = closed();
+    // An informational report does not replace the one that must be resent.
+    let informational = Report::CheckpointUnwritten(v1::CheckpointUnwritten::default());
+    let reports = [&outcome, &informational].map(|outcome| report(key(1, 2), outcome.clone()));
     let inputs = [Input::Disconnected].into_iter().chain(reports);
-    assert_eq!(last(&mut agent, inputs), [], "nobody listens");
+    assert_eq!(last(&mut agent, inputs), [], "no coordinator is connected");
     for _ in 0..2 {
-        let (ranks, rest) = heard_anew(&mut agent);
+        let (ranks, rest) = reconnect(&mut agent);
         assert_eq!(ranks, [runs(key(1, 2), "127.0.0.1:4000")]);
-        assert_eq!(rest, [reported(key(1, 2), said.clone())]);
+        assert_eq!(rest, [reported(key(1, 2), outcome.clone())]);
     }
     last(&mut agent, [assignment(key(2, 0))]);
-    assert_eq!(heard_anew(&mut agent).1, []);
+    assert_eq!(reconnect(&mut agent).1, []);
 }
 
 #[test]
-fn a_new_stream_does_not_hear_what_a_dead_process_held() {
+fn holdings_of_an_exited_process_are_not_resent() {
     let mut agent = running(key(1, 2));
     let inputs = [report(key(1, 2), closed()), exited(key(1, 2))];
     last(&mut agent, inputs);
-    assert_eq!(heard_anew(&mut agent), (vec![], vec![told_exit(key(1, 2))]));
+    assert_eq!(
+        reconnect(&mut agent),
+        (vec![], vec![reported_exit(key(1, 2))])
+    );
 }
 
 #[test]
-fn what_an_older_world_reports_is_passed_on_and_changes_nothing() {
+fn reports_from_an_older_world_are_forwarded_but_not_stored() {
     let mut agent = running(key(1, 2));
     last(&mut agent, [assignment(key(2, 0))]);
     for late in [
@@ -60,25 +63,25 @@ fn what_an_older_world_reports_is_passed_on_and_changes_nothing() {
             [reported(key(1, 2), late)]
         );
     }
-    assert_eq!(heard_anew(&mut agent).1, []);
-    // A process that has failed takes part in no later world either.
+    assert_eq!(reconnect(&mut agent).1, []);
+    // A failed process cannot take part in later worlds either.
     let failed = Report::Failed(v1::Failed::default());
     last(&mut agent, [report(key(1, 2), failed.clone())]);
     last(&mut agent, [assignment(key(3, 0))]);
-    assert_eq!(heard_anew(&mut agent).1, [reported(key(3, 0), failed)]);
+    assert_eq!(reconnect(&mut agent).1, [reported(key(3, 0), failed)]);
 }
 
 #[test]
-fn an_address_counts_whichever_world_it_was_told_in() {
+fn address_reported_in_an_earlier_world_is_kept() {
     let mut agent = running(key(0, 0));
     let late = report(key(0, 0), ready("127.0.0.1:4001"));
     last(&mut agent, [assignment(key(2, 0)), late]);
-    let (ranks, _) = heard_anew(&mut agent);
+    let (ranks, _) = reconnect(&mut agent);
     assert_eq!(ranks, [runs(key(2, 0), "127.0.0.1:4001")]);
 }
 
 #[test]
-fn a_new_stream_hears_again_what_an_old_one_may_have_lost() {
+fn reports_that_may_have_been_lost_are_resent_on_a_new_stream() {
     let mut agent = running(key(1, 0));
     let inputs = [
         report(key(1, 0), part(1)),
@@ -91,9 +94,9 @@ fn a_new_stream_hears_again_what_an_old_one_may_have_lost() {
     assert_eq!(
         last(&mut agent, [report(key(1, 0), done(2))]),
         [],
-        "nobody listens"
+        "no coordinator is connected"
     );
-    let (ranks, rest) = heard_anew(&mut agent);
+    let (ranks, rest) = reconnect(&mut agent);
     assert_eq!(ranks, [runs(key(1, 0), "127.0.0.1:4000")]);
     assert_eq!(
         rest,
@@ -102,7 +105,7 @@ fn a_new_stream_hears_again_what_an_old_one_may_have_lost() {
 }
 
 #[test]
-fn parts_of_a_checkpoint_survive_a_world_but_not_a_history() {
+fn checkpoint_parts_survive_a_new_world_but_not_a_new_history() {
     let mut agent = running(key(1, 2));
     let late = report(key(1, 2), part(8));
     last(
@@ -113,16 +116,16 @@ fn parts_of_a_checkpoint_survive_a_world_but_not_a_history() {
             late.clone(),
         ],
     );
-    let (_, rest) = heard_anew(&mut agent);
+    let (_, rest) = reconnect(&mut agent);
     assert_eq!(
         rest,
         [reported(key(2, 0), part(4)), reported(key(2, 0), part(8))]
     );
-    // The order is for the history, so it may name the older world.
+    // The order applies to the whole history, so it may name the older world.
     last(&mut agent, [order(key(1, 2), committed(4))]);
-    let (_, rest) = heard_anew(&mut agent);
+    let (_, rest) = reconnect(&mut agent);
     assert_eq!(rest, [reported(key(2, 0), part(8))]);
     let fallen_back = in_history(2, key(3, 0));
     last(&mut agent, [assignment(fallen_back), late]);
-    assert_eq!(heard_anew(&mut agent).1, []);
+    assert_eq!(reconnect(&mut agent).1, []);
 }
