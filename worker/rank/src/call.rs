@@ -9,11 +9,10 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use muster_cluster::ids::ProcessId;
-use muster_rank_engine::Reduced;
-use muster_rank_engine::applied_step::AppliedStep;
 use muster_rank_engine::control::{Event, ReceivedPart};
 use muster_rank_engine::feed::Ask;
 use muster_rank_engine::process::Lengths;
+use muster_rank_engine::wire::PartHeader;
 
 use crate::feed::Badge;
 use crate::feed::wire::{self, BadBytes, Frame, Handshake, Kind};
@@ -184,13 +183,13 @@ impl Call {
                     Event::Level { from, step }
                 }
                 Frame::Refused(ask) => Event::Refused { from, ask },
-                Frame::Part {
+                Frame::Part(PartHeader {
                     attempt,
                     head,
                     num_values,
                     acked,
                     records,
-                } => {
+                }) => {
                     let num_values = usize::try_from(num_values).unwrap_or(usize::MAX);
                     if num_values > lengths.num_state_values {
                         return Err(BadBytes::Senseless.into());
@@ -223,23 +222,13 @@ impl Call {
                         },
                     }
                 }
-                Frame::Step {
-                    step,
-                    num_values,
-                    context,
-                    notes,
-                } => {
-                    if usize::try_from(num_values) != Ok(lengths.num_elements) {
+                Frame::Step(header) => {
+                    if usize::try_from(header.num_values) != Ok(lengths.num_elements) {
                         return Err(BadBytes::Senseless.into());
                     }
-                    shared.tell(|control| control.step_begins(step));
+                    shared.tell(|control| control.step_begins(header.step));
                     let vector = wire::read_values(stream, lengths.num_elements, |_| {})?;
-                    let last = AppliedStep {
-                        step,
-                        vector: Reduced::Host(Arc::new(vector)),
-                        notes,
-                        context,
-                    };
+                    let last = header.with_vector(vector);
                     Event::Step { from, last }
                 }
                 Frame::Ask(_) => return Err(BadBytes::Senseless.into()),

@@ -16,6 +16,7 @@ use muster_collective::tcp::seal::HANDSHAKE_BYTES;
 use muster_rank_engine::OutgoingPart;
 use muster_rank_engine::applied_step::AppliedStep;
 use muster_rank_engine::feed::{Feed, Item};
+use muster_rank_engine::wire::{PartHeader, StepHeader};
 
 use wire::{BadBytes, Frame, Handshake, Kind};
 
@@ -179,24 +180,18 @@ impl FeedServer {
                 Some(Item::Refused(ask)) => Frame::Refused(ask).write(&mut stream)?,
                 Some(Item::Level { step }) => Frame::Level { step }.write(&mut stream)?,
                 Some(Item::Part(part)) => {
-                    let begin = Frame::Part {
+                    let header = PartHeader {
                         attempt: part.attempt,
                         head: part.head,
                         num_values: part.values.len() as u64,
                         acked: part.acked,
                         records: part.records,
                     };
-                    begin.write(&mut stream)?;
+                    Frame::Part(header).write(&mut stream)?;
                     wire::write_values(&mut stream, &part.values)?;
                 }
                 Some(Item::Step(last)) => {
-                    let begin = Frame::Step {
-                        step: last.step,
-                        num_values: last.vector.num_elements() as u64,
-                        context: last.context.clone(),
-                        notes: last.notes.clone(),
-                    };
-                    begin.write(&mut stream)?;
+                    Frame::Step(StepHeader::of(&last)).write(&mut stream)?;
                     let vector = last.vector.view().host().map_err(io::Error::other)?;
                     wire::write_values(&mut stream, &vector)?;
                 }

@@ -7,7 +7,6 @@ use v1::step_record::Record;
 
 use crate::held::Reduced;
 use crate::trouble::{Trouble, trouble};
-use crate::wire::{decode_place, decode_records, encode_place, encode_records, number, take};
 
 /// All that another rank or a follower needs to apply the same step.
 #[derive(Clone, Debug)]
@@ -44,34 +43,5 @@ impl StepContext {
                 .map_err(|error| trouble(&error)),
             _ => Ok(()),
         }
-    }
-
-    /// ```text
-    /// generation: u64, acked step: u64, acked evaluation: u8, length of records: u32, records
-    /// ```
-    ///
-    /// # Panics
-    /// When the record is longer than 4 GiB: ours are a few numbers.
-    pub fn encode(&self, bytes: &mut Vec<u8>) {
-        bytes.extend(self.generation.to_le_bytes());
-        encode_place(self.acked, bytes);
-        let records = encode_records(self.evaluation.as_slice());
-        let length = u32::try_from(records.len()).expect("a record is a few numbers");
-        bytes.extend(length.to_le_bytes());
-        bytes.extend(records);
-    }
-
-    /// Decodes a context from the front of `rest`, and advances `rest` behind it.
-    pub fn decode(rest: &mut &[u8]) -> Option<Self> {
-        let generation = number(rest)?;
-        let acked = decode_place(rest)?;
-        let length = usize::try_from(u32::from_le_bytes(take(rest)?)).ok()?;
-        let (records, others) = rest.split_at_checked(length)?;
-        *rest = others;
-        Some(Self {
-            generation,
-            acked,
-            evaluation: decode_records(records)?.pop(),
-        })
     }
 }

@@ -4,10 +4,9 @@
 //! What crosses between two ranks, each a message:
 //!
 //! ```text
-//! reduced = head (step: u64, context, shard notes), then the vector
-//! state   = head (step: u64, trace: 32 bytes, BLAKE3 of the values: 32 bytes, records), then the
-//!           values of the sender's part
-//! records = those that are not known to be durable, each behind its length as u32
+//! reduced = StepHeader, then the vector
+//! state   = BLAKE3 of the values (32 bytes) and PartHeader, then the values of the sender's part
+//! records = the records that are not known to be durable
 //! ```
 //!
 //! A rank that enters knows what it lacks, and asks all ranks that are to send it (a byte,

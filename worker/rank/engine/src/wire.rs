@@ -1,48 +1,148 @@
-//! Records, and places among them, as bytes between ranks. All numbers are little-endian; each record is
-//! behind its length as u32.
+//! The encoding of state parts, applied steps and records, shared by the rendezvous and the feed.
+//! All numbers are little-endian, and each record is prefixed with its length as a u32.
 
 use muster_proto::v1;
 use muster_trainer::best::Score;
-use muster_trainer::{Head, Step};
+use muster_trainer::{Head, ShardNote, Step};
 use prost::Message as _;
 
-/// Records, one behind the other.
-///
-/// # Panics
-/// When a record is longer than 4 GiB: ours are a few numbers.
-#[must_use]
-pub fn encode_records(records: &[v1::StepRecord]) -> Vec<u8> {
+use crate::applied_step::{AppliedStep, StepContext};
+use crate::held::Reduced;
+
+/// The header that precedes the values of a state part. Its fields are encoded in this order.
+#[derive(Clone, Debug, PartialEq)]
+pub struct PartHeader {
+    /// The follower's fetch attempt; 0 in a rendezvous.
+    pub attempt: u64,
+    pub head: Head,
+    pub num_values: u64,
+    /// The position of the newest durable record; unused in a rendezvous.
+    pub acked: (u64, bool),
+    pub records: Vec<v1::StepRecord>,
+}
+
+impl PartHeader {
+    #[must_use]
+    pub fn encode(&self) -> Vec<u8> {
+        let mut bytes = self.attempt.to_le_bytes().to_vec();
+        encode_head(self.head, &mut bytes);
+        bytes.extend(self.num_values.to_le_bytes());
+        encode_place(self.acked, &mut bytes);
+        bytes.extend(encode_records(&self.records));
+        bytes
+    }
+
+    #[must_use]
+    pub fn decode(mut bytes: &[u8]) -> Option<Self> {
+        Some(Self {
+            attempt: number(&mut bytes)?,
+            head: decode_head(&mut bytes)?,
+            num_values: number(&mut bytes)?,
+            acked: decode_place(&mut bytes)?,
+            records: decode_records(bytes)?,
+        })
+    }
+}
+
+/// The header that precedes the reduced vector of a step: `step: u64, num_values: u64,
+/// generation: u64, acked position, length of the records: u32, records, shard notes`.
+#[derive(Clone, Debug, PartialEq)]
+pub struct StepHeader {
+    pub step: u64,
+    pub num_values: u64,
+    pub context: StepContext,
+    pub notes: Vec<ShardNote>,
+}
+
+impl StepHeader {
+    #[must_use]
+    pub fn of(last: &AppliedStep) -> Self {
+        Self {
+            step: last.step,
+            num_values: last.vector.num_elements() as u64,
+            context: last.context.clone(),
+            notes: last.notes.clone(),
+        }
+    }
+
+    /// Joins the header with the vector that followed it.
+    #[must_use]
+    pub fn with_vector(self, vector: Vec<f32>) -> AppliedStep {
+        AppliedStep {
+            step: self.step,
+            vector: Reduced::Host(vector.into()),
+            notes: self.notes,
+            context: self.context,
+        }
+    }
+
+    #[must_use]
+    pub fn encode(&self) -> Vec<u8> {
+        let numbers = [self.step, self.num_values, self.context.generation];
+        let mut bytes = numbers.map(u64::to_le_bytes).concat();
+        encode_place(self.context.acked, &mut bytes);
+        let records = encode_records(self.context.evaluation.as_slice());
+        encode_sized(&records, &mut bytes);
+        self.notes.iter().for_each(|note| note.encode(&mut bytes));
+        bytes
+    }
+
+    #[must_use]
+    pub fn decode(mut bytes: &[u8]) -> Option<Self> {
+        let mut header = Self {
+            step: number(&mut bytes)?,
+            num_values: number(&mut bytes)?,
+            context: StepContext {
+                generation: number(&mut bytes)?,
+                acked: decode_place(&mut bytes)?,
+                evaluation: decode_records(decode_sized(&mut bytes)?)?.pop(),
+            },
+            notes: Vec::new(),
+        };
+        while !bytes.is_empty() {
+            header.notes.push(ShardNote::decode(&mut bytes).ok()?);
+        }
+        Some(header)
+    }
+}
+
+/// Encodes a sequence of records.
+pub(crate) fn encode_records(records: &[v1::StepRecord]) -> Vec<u8> {
     let mut bytes = Vec::new();
     for record in records {
-        let record = record.encode_to_vec();
-        let length = u32::try_from(record.len()).expect("a record is a few numbers");
-        bytes.extend(length.to_le_bytes());
-        bytes.extend(record);
+        encode_sized(&record.encode_to_vec(), &mut bytes);
     }
     bytes
 }
 
-/// The records that are in `bytes`, and nothing else; `None` where those are no records.
-#[must_use]
-pub fn decode_records(mut bytes: &[u8]) -> Option<Vec<v1::StepRecord>> {
+/// Decodes all of `bytes` as records; returns `None` if they are malformed.
+pub(crate) fn decode_records(mut bytes: &[u8]) -> Option<Vec<v1::StepRecord>> {
     let mut records = Vec::new();
     while !bytes.is_empty() {
-        let length = usize::try_from(u32::from_le_bytes(take(&mut bytes)?)).ok()?;
-        let (record, others) = bytes.split_at_checked(length)?;
-        records.push(v1::StepRecord::decode(record).ok()?);
-        bytes = others;
+        records.push(v1::StepRecord::decode(decode_sized(&mut bytes)?).ok()?);
     }
     Some(records)
 }
 
+fn encode_sized(value: &[u8], bytes: &mut Vec<u8>) {
+    let length = u32::try_from(value.len()).expect("a record is far smaller than 4 GiB");
+    bytes.extend(length.to_le_bytes());
+    bytes.extend(value);
+}
+
+fn decode_sized<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
+    let length = usize::try_from(u32::from_le_bytes(take(rest)?)).ok()?;
+    rest.split_off(..length)
+}
+
 /// Appends the place of a record: its step, and whether it is of an evaluation.
-pub fn encode_place((step, is_evaluation): (u64, bool), bytes: &mut Vec<u8>) {
+fn encode_place((step, is_evaluation): (u64, bool), bytes: &mut Vec<u8>) {
     bytes.extend(step.to_le_bytes());
     bytes.push(u8::from(is_evaluation));
 }
 
 /// Reads a place from the front of `rest`, and advances `rest` behind it.
-pub fn decode_place(rest: &mut &[u8]) -> Option<(u64, bool)> {
+fn decode_place(rest: &mut &[u8]) -> Option<(u64, bool)> {
     let step = number(rest)?;
     let [is_evaluation] = take(rest)?;
     Some((step, is_evaluation != 0))
@@ -50,7 +150,7 @@ pub fn decode_place(rest: &mut &[u8]) -> Option<(u64, bool)> {
 
 /// Appends the head of a state: `step: u64, trace: 32 bytes, has a best: u8`, and then `step: u64, loss: f64,
 /// accuracy: f64` of the best evaluation.
-pub fn encode_head(head: Head, bytes: &mut Vec<u8>) {
+fn encode_head(head: Head, bytes: &mut Vec<u8>) {
     bytes.extend(head.step.0.to_le_bytes());
     bytes.extend(head.trace);
     bytes.push(u8::from(head.best.is_some()));
@@ -64,7 +164,7 @@ pub fn encode_head(head: Head, bytes: &mut Vec<u8>) {
 }
 
 /// Reads a head from the front of `rest`, and advances `rest` behind it.
-pub fn decode_head(rest: &mut &[u8]) -> Option<Head> {
+fn decode_head(rest: &mut &[u8]) -> Option<Head> {
     let (step, trace) = (Step(number(rest)?), take(rest)?);
     let best = match take(rest)? {
         [0] => None,

@@ -78,12 +78,12 @@ fn a_follower_is_fed_what_it_asks_for_and_told_what_is_not_there() {
         .write(&mut stream)
         .unwrap();
     for step in [6, 7] {
-        let expected = Frame::Step {
+        let expected = Frame::Step(StepHeader {
             step,
             num_values: 2,
             context: last(step).context.clone(),
             notes: last(step).notes.clone(),
-        };
+        });
         assert_eq!(next(&mut stream), expected);
         let values = wire::read_values(&mut stream, 2, |_| {}).unwrap();
         assert_eq!(values, [0.5, 1.5]);

@@ -12,29 +12,21 @@
 //! 1 ask for a state   attempt: u64, part: u8, parts: u8
 //! 2 ask for steps     from: u64
 //! 3 refused           kind of the ask: u8, and its payload
-//! 4 a part begins     attempt: u64, the head of the state, number of values: u64, acked step: u64,
-//!                     acked evaluation: u8, records; pieces follow
-//! 5 a piece           values
-//! 6 a step begins     step: u64, number of values: u64, generation: u64, acked step: u64,
-//!                     acked evaluation: u8, length of records: u32, records, shard notes; pieces follow
+//! 4 state part        a PartHeader; pieces follow
+//! 5 piece             values
+//! 6 step              a StepHeader; pieces follow
 //! 7 level             step: u64
 //! 8 alive
 //! ```
-//! Records are each behind its length as u32.
+//! Both headers are defined in [`muster_rank_engine::wire`].
 
 use std::io::{self, Read, Write};
 
 use muster_cluster::ids::ProcessId;
 use muster_collective::tcp::Token;
 use muster_collective::tcp::seal::{BODY_BYTES, HANDSHAKE_BYTES, Seal};
-use muster_proto::v1;
-use muster_rank_engine::applied_step::StepContext;
 use muster_rank_engine::feed::{Ask, MAX_PARTS, Ticket};
-use muster_rank_engine::wire::{
-    decode_head, decode_place, decode_records, encode_head, encode_place, encode_records, number,
-    take,
-};
-use muster_trainer::{Head, ShardNote};
+use muster_rank_engine::wire::{PartHeader, StepHeader, number, take};
 
 /// The values of one piece, at most.
 const PIECE_VALUES: usize = 1 << 20;
@@ -133,19 +125,8 @@ pub(crate) enum Frame {
     /// A ticket's process does not cross the wire: it is the follower at the other end.
     Ask(Ask),
     Refused(Ask),
-    Part {
-        attempt: u64,
-        head: Head,
-        num_values: u64,
-        acked: (u64, bool),
-        records: Vec<v1::StepRecord>,
-    },
-    Step {
-        step: u64,
-        num_values: u64,
-        context: StepContext,
-        notes: Vec<ShardNote>,
-    },
+    Part(PartHeader),
+    Step(StepHeader),
     Level {
         step: u64,
     },
@@ -172,34 +153,8 @@ impl Frame {
                 payload.extend(ask);
                 3
             }
-            Frame::Part {
-                attempt,
-                head,
-                num_values,
-                acked,
-                records,
-            } => {
-                payload.extend(attempt.to_le_bytes());
-                encode_head(*head, &mut payload);
-                payload.extend(num_values.to_le_bytes());
-                encode_place(*acked, &mut payload);
-                payload.extend(encode_records(records));
-                4
-            }
-            Frame::Step {
-                step,
-                num_values,
-                context,
-                notes,
-            } => {
-                payload.extend(step.to_le_bytes());
-                payload.extend(num_values.to_le_bytes());
-                context.encode(&mut payload);
-                for note in notes {
-                    note.encode(&mut payload);
-                }
-                6
-            }
+            Frame::Part(header) => return (4, header.encode()),
+            Frame::Step(header) => return (6, header.encode()),
             Frame::Level { step } => {
                 payload.extend(step.to_le_bytes());
                 7
@@ -231,27 +186,8 @@ impl Frame {
                 let [kind] = take(&mut rest)?;
                 Frame::Refused(decode_ask(kind, &mut rest, asker)?)
             }
-            4 => Frame::Part {
-                attempt: number(&mut rest)?,
-                head: decode_head(&mut rest)?,
-                num_values: number(&mut rest)?,
-                acked: decode_place(&mut rest)?,
-                records: decode_records(std::mem::take(&mut rest))?,
-            },
-            6 => {
-                let (step, num_values) = (number(&mut rest)?, number(&mut rest)?);
-                let context = StepContext::decode(&mut rest)?;
-                let mut notes = Vec::new();
-                while !rest.is_empty() {
-                    notes.push(ShardNote::decode(&mut rest).ok()?);
-                }
-                Frame::Step {
-                    step,
-                    num_values,
-                    context,
-                    notes,
-                }
-            }
+            4 => return PartHeader::decode(payload).map(Frame::Part),
+            6 => return StepHeader::decode(payload).map(Frame::Step),
             7 => Frame::Level {
                 step: number(&mut rest)?,
             },

@@ -1,21 +1,18 @@
 //! What crosses between two ranks in the meeting of a new world; see [`super`] for its bytes.
 
-use std::sync::Arc;
-
 use muster_cluster::ids::RankId;
 use muster_cluster::state::Heal;
 use muster_collective::Error;
 use muster_proto::v1;
-use muster_trainer::{Head, ShardNote};
+use muster_trainer::Head;
 
-use crate::applied_step::{AppliedStep, StepContext};
+use crate::applied_step::AppliedStep;
 use crate::control::Received;
-use crate::held::Reduced;
 use crate::machine::Cause;
 use crate::process::task::{OutgoingTransfer, TransferRequest};
 use crate::process::{Links, Place, Process, part_range};
 use crate::trouble::{Trouble, failed};
-use crate::wire::{decode_head, decode_records, encode_head, encode_records, number, take};
+use crate::wire::{PartHeader, StepHeader, decode_records, encode_records};
 
 /// One rank's side of the state transfer, once all are connected.
 pub(super) struct Exchange<'a, P> {
@@ -109,7 +106,7 @@ impl<P: Process> Exchange<'_, P> {
         to: RankId,
         last: &AppliedStep,
     ) -> Result<(), Trouble> {
-        self.send(links, to, encode_reduced(last)).await?;
+        self.send(links, to, StepHeader::of(last).encode()).await?;
         let vector = last.vector.view().host().map_err(|error| failed(&error))?;
         self.send_vector(links, to, &vector).await
     }
@@ -121,14 +118,8 @@ impl<P: Process> Exchange<'_, P> {
     ) -> Result<AppliedStep, Trouble> {
         let head = self.recv(links, from).await?;
         let vector = self.recv_vector(links, from, self.num_elements).await?;
-        let (step, context, notes) = decode_reduced(&head)
-            .ok_or_else(|| self.broken(format!("rank {from} sent a bad head")))?;
-        Ok(AppliedStep {
-            step,
-            vector: Reduced::Host(Arc::new(vector)),
-            notes,
-            context,
-        })
+        let step = StepHeader::decode(&head).map(|header| header.with_vector(vector));
+        step.ok_or_else(|| self.broken(format!("rank {from} sent an invalid step header")))
     }
 
     async fn serve_request(
@@ -155,8 +146,15 @@ impl<P: Process> Exchange<'_, P> {
                 },
                 Some(TransferRequest::State) => {
                     let (head, values) = self.part_of_state(place, count).await?;
-                    let head = encode_state(head, &values, self.records);
-                    self.send(links, to, head).await?;
+                    let header = PartHeader {
+                        attempt: 0,
+                        head,
+                        num_values: values.len() as u64,
+                        acked: (0, false),
+                        records: self.records.to_vec(),
+                    };
+                    let message = [&hash(&values)[..], &header.encode()].concat();
+                    self.send(links, to, message).await?;
                     return self.send_vector(links, to, &values).await;
                 }
                 None => return Err(self.broken(format!("rank {to} does not say what it lacks"))),
@@ -223,20 +221,24 @@ impl<P: Process> Exchange<'_, P> {
         let mut records = Vec::new();
         let mut parts = Vec::new();
         for (place, sender) in from.iter().enumerate() {
-            let head = self.recv(links, *sender).await?;
+            let message = self.recv(links, *sender).await?;
             let range = part_range(self.num_state_values, place, from.len());
             let values = self.recv_vector(links, *sender, range.len()).await?;
-            let sent = decode_state(&head, &values).filter(|(head, _)| {
+            // The prefix matches only if the values arrived intact.
+            let header = message
+                .strip_prefix(&hash(&values))
+                .and_then(PartHeader::decode);
+            let sent = header.filter(|header| {
                 // All of them are at the same step of the same samples.
-                whole.is_none_or(|whole| whole == *head)
+                whole.is_none_or(|whole| whole == header.head)
             });
-            let (head, kept) = sent.ok_or_else(|| {
+            let header = sent.ok_or_else(|| {
                 self.broken(format!("the state that rank {sender} sent is not whole"))
             })?;
-            whole = Some(head);
+            whole = Some(header.head);
             // They have the same but for those that were acknowledged meanwhile.
-            if kept.len() > records.len() {
-                records = kept;
+            if header.records.len() > records.len() {
+                records = header.records;
             }
             parts.push(values);
         }
@@ -258,41 +260,6 @@ impl TransferRequest {
             _ => None,
         }
     }
-}
-
-fn encode_reduced(last: &AppliedStep) -> Vec<u8> {
-    let mut head = last.step.to_le_bytes().to_vec();
-    last.context.encode(&mut head);
-    for note in &last.notes {
-        note.encode(&mut head);
-    }
-    head
-}
-
-fn decode_reduced(mut head: &[u8]) -> Option<(u64, StepContext, Vec<ShardNote>)> {
-    let step = number(&mut head)?;
-    let context = StepContext::decode(&mut head)?;
-    let mut notes = Vec::new();
-    while !head.is_empty() {
-        notes.push(ShardNote::decode(&mut head).ok()?);
-    }
-    Some((step, context, notes))
-}
-
-fn encode_state(head: Head, values: &[f32], records: &[v1::StepRecord]) -> Vec<u8> {
-    let mut bytes = Vec::new();
-    encode_head(head, &mut bytes);
-    bytes.extend(hash(values));
-    bytes.extend(encode_records(records));
-    bytes
-}
-
-/// The head of a state and its records, if its values are those that were sent.
-fn decode_state(mut head: &[u8], values: &[f32]) -> Option<(Head, Vec<v1::StepRecord>)> {
-    let state = decode_head(&mut head)?;
-    let sent: [u8; 32] = take(&mut head)?;
-    let records = decode_records(head)?;
-    (hash(values) == sent).then_some((state, records))
 }
 
 /// BLAKE3 of values as they lie in memory, which is little-endian on every machine that we run on.

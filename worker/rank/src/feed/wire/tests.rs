@@ -1,8 +1,10 @@
 //! The recorded bytes of a feed, and what is refused of others.
 
 use super::*;
+use muster_proto::v1;
+use muster_rank_engine::applied_step::StepContext;
 use muster_trainer::best::Score;
-use muster_trainer::{Metrics, ShardId, Step};
+use muster_trainer::{Head, Metrics, ShardId, ShardNote, Step};
 
 const TOKEN: Token = Token(*b"sixteen letters.");
 
@@ -53,19 +55,19 @@ fn frames() -> Vec<Frame> {
         Frame::Ask(Ask::Steps { from: 70 }),
         Frame::Refused(Ask::State(ticket)),
         Frame::Refused(Ask::Steps { from: 70 }),
-        Frame::Part {
+        Frame::Part(PartHeader {
             attempt: 3,
             head,
             num_values: 12,
             acked: (68, false),
             records: vec![record],
-        },
-        Frame::Step {
+        }),
+        Frame::Step(StepHeader {
             step: 70,
             num_values: 3,
             context,
             notes: vec![note],
-        },
+        }),
         Frame::Level { step: 71 },
         Frame::Alive,
     ]
