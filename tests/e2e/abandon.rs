@@ -1,7 +1,7 @@
-//! `muster job abandon-state`: an operator knows that the last holders of a job's state will not come
-//! back.
+//! Tests of `muster job abandon-state`, with which an operator declares that the last ranks holding
+//! a job's state will not return.
 
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 use std::time::Duration;
 
@@ -22,10 +22,10 @@ fn rank_of(job: &Value, worker: &str) -> u32 {
 }
 
 #[test]
-fn a_job_waits_for_its_last_holder_until_an_operator_gives_it_up() {
-    // A process that only stands still for a while, as on a busy machine, does not count as lost.
-    let patient = ["--detect-ms", "10000"];
-    let mut cluster = Cluster::with(env!("CARGO_BIN_EXE_muster"), &patient);
+fn job_waits_for_last_state_holder_until_operator_abandons_it() {
+    // A long timeout, so that a process that stalls on a busy machine is not declared lost.
+    let long_timeout = ["--detect-ms", "10000"];
+    let mut cluster = Cluster::with(env!("CARGO_BIN_EXE_muster"), &long_timeout);
     cluster.start_worker("a", 1);
     let daemon = cluster.start_worker("b", 1);
     let set = [
@@ -49,8 +49,7 @@ fn a_job_waits_for_its_last_holder_until_an_operator_gives_it_up() {
     );
 
     let (first, last) = (rank_of(&job, "a"), rank_of(&job, "b"));
-    // The last holder may report what it has of their world: its daemon, which is stopped, does not
-    // hear it.
+    // Stop the last holder's daemon first, so that it cannot forward a report from its rank.
     cluster.sandbox.kill(daemon, Signal::STOP);
     cluster.sandbox.kill(first, Signal::KILL);
     cluster.sandbox.kill(last, Signal::STOP);
@@ -65,8 +64,8 @@ fn a_job_waits_for_its_last_holder_until_an_operator_gives_it_up() {
     assert!(message.contains("waits no longer"), "{message}");
     let job = eventually(DEADLINE, "steps from the checkpoint", || {
         let job = show(&cluster);
-        let is_on = job["step"].as_u64() > reply["committed_step"].as_u64();
-        (job["history"] == 2 && job["world_size"] == 1 && is_on).then_some(job)
+        let has_advanced = job["step"].as_u64() > reply["committed_step"].as_u64();
+        (job["history"] == 2 && job["world_size"] == 1 && has_advanced).then_some(job)
     });
     let worlds = job["worlds"].as_array().unwrap();
     let reason = worlds.iter().find(|world| world["history"] == 2).unwrap()["reason"].clone();
@@ -76,8 +75,8 @@ fn a_job_waits_for_its_last_holder_until_an_operator_gives_it_up() {
         "{reason}"
     );
 
-    // The operator was wrong: the rank that comes back is ended, and its worker serves the job
-    // anew. The rank is woken first, since its daemon ends it as soon as that goes on.
+    // The operator was wrong. The returning rank is terminated, and its worker starts a new one.
+    // Resume the rank first, because its daemon kills it as soon as the daemon resumes.
     cluster.sandbox.kill(last, Signal::CONT);
     cluster.sandbox.kill(daemon, Signal::CONT);
     let job = eventually(DEADLINE, "two ranks", || {

@@ -1,7 +1,7 @@
-//! Audited steps: they change no bit, and a rank that computes wrongly is named and left out, with the
-//! bits of a run in which all compute rightly.
+//! Tests of step audits. Audits do not affect the results. A rank that miscomputes is identified
+//! and excluded, and the results are bitwise identical to those of a fault-free run.
 
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 use std::time::Duration;
 
@@ -29,64 +29,60 @@ fn steps() -> String {
     format!("train.steps={STEPS}")
 }
 
-/// A job whose second process computes wrong contributions from step 20 on, where it is audited or
-/// audits.
+/// Returns a job whose second process computes wrong contributions from step 20 on, whenever it
+/// audits or is audited.
 fn faulty<'a>(sandbox: &'a Sandbox, num_workers: u32, how: &str) -> TrainCommand<'a> {
     job(sandbox, num_workers)
         .set("train.audit_every=1")
         .env("MUSTER_TEST_FLAW", &format!("2:20:{how}"))
 }
 
-/// Checks that a run has the bits of one without audits and deaths, and every step once.
+/// Checks that a run matches one without audits or failures, and ran every step exactly once.
 fn check(sandbox: &Sandbox, finished: &Finished, what: &str) {
     finished.check_completed(sandbox, what);
-    let bits = undisturbed(BINARY, "small.toml", &[&steps()]);
-    assert_eq!(finished.bits(), bits, "{what}");
+    let hashes = undisturbed(BINARY, "small.toml", &[&steps()]);
+    assert_eq!(finished.hashes(), hashes, "{what}");
     assert_eq!(finished.steps(), (1..=STEPS).collect::<Vec<_>>(), "{what}");
 }
 
-/// Checks that one worker is distrusted, by name, and that the others go on without it.
-fn check_left_out(finished: &Finished, num_workers: u32, what: &str) {
+/// Checks that only the faulty worker is distrusted, and that the others continue without it.
+fn check_excluded(finished: &Finished, num_workers: u32, what: &str) {
     let is_distrust = |event: &Value| event["event"] == "distrusted";
     let events = &finished.events;
     let at = events.iter().position(is_distrust);
-    let at = at.unwrap_or_else(|| panic!("{what}: nobody is distrusted: {events:#?}"));
+    let at = at.unwrap_or_else(|| panic!("{what}: no worker is distrusted: {events:#?}"));
     assert_eq!(events[at]["worker"], FAULTY_WORKER, "{what}");
     let reason = events[at]["reason"].as_str().unwrap();
     let words = "what rank 1 computes of shard ";
     assert!(reason.contains(words), "{what}: {reason}");
-    let behind = &events[at + 1..];
-    assert!(!behind.iter().any(is_distrust), "{what}: {behind:#?}");
-    let of_kind = |kind| behind.iter().filter(move |event| event["event"] == kind);
+    let later = &events[at + 1..];
+    assert!(!later.iter().any(is_distrust), "{what}: {later:#?}");
+    let of_kind = |kind| later.iter().filter(move |event| event["event"] == kind);
     let sizes: Vec<_> = of_kind("generation")
         .map(|world| &world["world_size"])
         .collect();
-    assert_eq!(
-        sizes,
-        [&Value::from(num_workers - 1)],
-        "{what}: {behind:#?}"
-    );
+    assert_eq!(sizes, [&Value::from(num_workers - 1)], "{what}: {later:#?}");
     let mut ranks = of_kind("rank");
     assert!(
         ranks.all(|rank| rank["worker"] != FAULTY_WORKER),
-        "{what}: {behind:#?}"
+        "{what}: {later:#?}"
     );
     let histories = events.iter().map(|event| &event["history"]);
     assert!(
         histories
             .clone()
             .eq(histories.map(|_| &events[0]["history"])),
-        "{what}: nothing fell back"
+        "{what}: the job must not roll back"
     );
 }
 
 #[test]
-fn audits_change_no_bit_and_accuse_nobody_whoever_is_killed() {
+fn audits_keep_results_and_accuse_no_rank_even_after_kills() {
     for (num_workers, every) in [(1, 1), (2, 1), (3, 7)] {
         let sandbox = Sandbox::new(BINARY);
         let audited = job(&sandbox, num_workers).set(&format!("train.audit_every={every}"));
         let finished = audited.start().finish();
-        let what = format!("{num_workers} workers, each {every} steps");
+        let what = format!("{num_workers} workers, audit every {every} steps");
         check(&sandbox, &finished, &what);
         assert_eq!(finished.of_kind("distrusted").count(), 0, "{what}");
     }
@@ -102,25 +98,25 @@ fn audits_change_no_bit_and_accuse_nobody_whoever_is_killed() {
 }
 
 #[test]
-fn one_of_three_ranks_that_computes_wrongly_is_named_and_left_out() {
+fn faulty_rank_among_three_is_identified_and_excluded() {
     for (how, redundancy) in [("once", "full"), ("lasting", "full"), ("lasting", "shadow")] {
         let sandbox = Sandbox::new(BINARY);
         let train = faulty(&sandbox, 3, how).set(&format!("workers.redundancy={redundancy}"));
         let finished = train.start().finish();
         let what = format!("{how}, {redundancy}");
         check(&sandbox, &finished, &what);
-        check_left_out(&finished, 3, &what);
+        check_excluded(&finished, 3, &what);
     }
 }
 
 #[test]
-fn a_coordinator_that_starts_again_still_leaves_the_worker_out() {
+fn restarted_coordinator_still_excludes_faulty_worker() {
     let (sandbox, failpoints) = (Sandbox::new(BINARY), Failpoints::new());
     let hold = failpoints.hold(|point| point.generation == 2 && point.place == "reduce");
     let train = faulty(&sandbox, 3, "lasting")
         .use_failpoints(&failpoints)
         .start();
-    let held = hold.wait("the world without it", DEADLINE);
+    let held = hold.wait("a world without the faulty worker", DEADLINE);
     train.wait_for(|event| event["event"] == "distrusted", DEADLINE);
     let processes = processes_of(&sandbox);
     let coordinator = processes
@@ -130,19 +126,19 @@ fn a_coordinator_that_starts_again_still_leaves_the_worker_out() {
     drop(held);
     let finished = train.finish();
     check(&sandbox, &finished, "a coordinator is killed");
-    check_left_out(&finished, 3, "a coordinator is killed");
+    check_excluded(&finished, 3, "a coordinator is killed");
 }
 
 #[test]
-fn one_of_two_ranks_is_left_out_where_it_contradicts_itself() {
+fn faulty_rank_among_two_is_excluded_if_it_contradicts_itself() {
     let sandbox = Sandbox::new(BINARY);
     let finished = faulty(&sandbox, 2, "once").start().finish();
     check(&sandbox, &finished, "two workers");
-    check_left_out(&finished, 2, "two workers");
+    check_excluded(&finished, 2, "two workers");
 }
 
 #[test]
-fn a_job_stops_where_nobody_can_tell_who_computes_wrongly() {
+fn job_fails_if_faulty_rank_cannot_be_identified() {
     for (num_workers, names) in [
         (1, &["rank 0 computed", "rank 0 on worker-0"][..]),
         (2, &["rank 0 on worker-0", "rank 1 on worker-1"]),
@@ -157,7 +153,7 @@ fn a_job_stops_where_nobody_can_tell_who_computes_wrongly() {
         let (events, stderr) = (&finished.events, &finished.stderr);
         assert_eq!(finished.status.code(), Some(1), "{events:#?}\n{stderr}");
         assert_eq!(finished.state(), "failed");
-        assert_eq!(processes_of(&sandbox), [], "nothing is left behind");
+        assert_eq!(processes_of(&sandbox), [], "no processes remain");
         let reason = finished.end()["reason"].as_str().unwrap();
         for name in names {
             assert!(reason.contains(name), "{reason}");

@@ -1,7 +1,7 @@
-//! Mistakes with a group of coordinators: each gives one message that says what to do, and changes
-//! nothing on any disk.
+//! Misconfigured coordinator groups. Each mistake produces one actionable error message and leaves
+//! the disk unchanged.
 
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -15,7 +15,7 @@ fn group() -> Group {
     Group::new(env!("CARGO_BIN_EXE_muster"), 3)
 }
 
-/// Every file below a folder, with what is in it.
+/// Returns the path and contents of every file under a directory.
 fn files(folder: &Path) -> BTreeMap<String, Vec<u8>> {
     let mut found = BTreeMap::new();
     let mut folders = vec![folder.to_owned()];
@@ -32,21 +32,24 @@ fn files(folder: &Path) -> BTreeMap<String, Vec<u8>> {
     found
 }
 
-/// Checks that a command was refused with all of `words`.
+/// Checks that a command failed with one error message that contains all of `words`.
 #[track_caller]
 fn check(output: &Output, code: i32, words: &[&str]) {
     let stderr = String::from_utf8_lossy(&output.stderr);
     assert_eq!(output.status.code(), Some(code), "{words:?}\n{stderr}");
-    assert!(output.stdout.is_empty(), "{words:?}: it serves");
+    assert!(
+        output.stdout.is_empty(),
+        "{words:?}: the coordinator started"
+    );
     for word in words {
         assert!(stderr.contains(word), "{word:?} is missing:\n{stderr}");
     }
     let errors = stderr.lines().filter(|line| line.starts_with("error:"));
-    assert_eq!(errors.count(), 1, "one message:\n{stderr}");
+    assert_eq!(errors.count(), 1, "expected one message:\n{stderr}");
     assert!(!stderr.contains("panicked"), "{stderr}");
 }
 
-/// A coordinator with these arguments, in a folder that is not there yet.
+/// Returns a coordinator command with these arguments and a data directory that does not exist.
 fn coordinator(sandbox: &Sandbox, arguments: &[&str]) -> Command {
     let mut command = sandbox.muster();
     command
@@ -57,7 +60,7 @@ fn coordinator(sandbox: &Sandbox, arguments: &[&str]) -> Command {
 }
 
 #[test]
-fn members_that_make_no_group_are_refused_before_anything_is_written() {
+fn invalid_peer_lists_are_rejected_before_anything_is_written() {
     let sandbox = Sandbox::new(env!("CARGO_BIN_EXE_muster"));
     let three = "1=a:1,2=b:1,3=c:1";
     let cases: [(&[&str], &[&str]); 9] = [
@@ -104,7 +107,7 @@ fn members_that_make_no_group_are_refused_before_anything_is_written() {
 }
 
 #[test]
-fn a_member_that_is_told_that_it_is_another_one_is_refused() {
+fn member_started_with_wrong_identity_is_rejected() {
     let mut group = group();
     let _ = group.leader();
     group.kill(1);
@@ -117,12 +120,16 @@ fn a_member_that_is_told_that_it_is_another_one_is_refused() {
         command.output().unwrap()
     };
     let peers = [1, 2, 3].map(|id| format!("{id}={}", group.address(id)));
-    let told = identity("2", &peers.join(","));
-    check(&told, 2, &["--id 2", "that of member 1", "leave --id out"]);
-    let others = [&peers[0], "2=127.0.0.1:1", &peers[2]].join(",");
-    let told = identity("1", &others);
+    let output = identity("2", &peers.join(","));
     check(
-        &told,
+        &output,
+        2,
+        &["--id 2", "that of member 1", "leave --id out"],
+    );
+    let others = [&peers[0], "2=127.0.0.1:1", &peers[2]].join(",");
+    let output = identity("1", &others);
+    check(
+        &output,
         2,
         &["disagrees with the group", "--moved", "coordinator add"],
     );
@@ -130,18 +137,18 @@ fn a_member_that_is_told_that_it_is_another_one_is_refused() {
     let file = data.join("identity.json");
     let text = fs::read_to_string(&file).unwrap();
     fs::write(&file, text.replace("\"format\": 1", "\"format\": 2")).unwrap();
-    let told = group.command(1).output().unwrap();
+    let output = group.command(1).output().unwrap();
     check(
-        &told,
+        &output,
         2,
         &["identity.json", "format 2", "use the version that wrote it"],
     );
     fs::write(&file, &text[..text.len() / 2]).unwrap();
-    let told = group.command(1).output().unwrap();
-    check(&told, 2, &["identity.json", "replace this member"]);
+    let output = group.command(1).output().unwrap();
+    check(&output, 2, &["identity.json", "replace this member"]);
     fs::remove_file(&file).unwrap();
-    let told = group.command(1).output().unwrap();
-    check(&told, 2, &["identity.json is missing"]);
+    let output = group.command(1).output().unwrap();
+    check(&output, 2, &["identity.json is missing"]);
     fs::write(&file, &text).unwrap();
 
     let after = files(&data);
@@ -152,16 +159,16 @@ fn a_member_that_is_told_that_it_is_another_one_is_refused() {
         found.map(|(_, bytes)| bytes.clone())
     };
     assert_eq!(identity(&before), identity(&after));
-    // The refused starts have changed nothing of what the member had stored.
+    // The rejected starts left the member's stored data intact.
     group.start(1);
     group.wait_until_applied(&[1, 2, 3]);
 }
 
 #[test]
-fn one_that_joins_where_nobody_knows_it_is_told_whom_to_ask() {
+fn unknown_member_that_joins_gets_instructions() {
     let group = group();
-    // No process listens at this port.
-    let nobody = "127.0.0.1:1";
+    // No process listens on this port.
+    let unreachable = "127.0.0.1:1";
     let cases: [(&str, &[&str]); 2] = [
         (
             group.address(1),
@@ -170,9 +177,9 @@ fn one_that_joins_where_nobody_knows_it_is_told_whom_to_ask() {
                 "muster coordinator add 127.0.0.1:0 --id 7",
             ],
         ),
-        (nobody, &[nobody, "Connection refused"]),
+        (unreachable, &[unreachable, "Connection refused"]),
     ];
-    // Each of them tries for a while, so that all try at the same time.
+    // Each command retries for a while, so run them concurrently.
     let all_join = || {
         std::thread::scope(|scope| {
             for (join, words) in cases {
@@ -193,7 +200,7 @@ fn one_that_joins_where_nobody_knows_it_is_told_whom_to_ask() {
 }
 
 #[test]
-fn one_that_was_given_other_peers_is_of_another_cluster_and_ends() {
+fn member_with_different_peers_exits() {
     let group = group();
     group.wait_until_applied(&[1, 2, 3]);
     let begin = || {
@@ -216,7 +223,7 @@ fn one_that_was_given_other_peers_is_of_another_cluster_and_ends() {
 }
 
 #[test]
-fn a_minority_that_is_asked_to_change_the_group_refuses_and_changes_nothing() {
+fn minority_rejects_membership_changes() {
     let mut group = group();
     let leader = group.leader();
     group.wait_until_applied(&[1, 2, 3]);
@@ -224,8 +231,9 @@ fn a_minority_that_is_asked_to_change_the_group_refuses_and_changes_nothing() {
     for id in &others {
         group.kill(*id);
     }
-    // As long as the member takes itself for the leader, it accepts changes, and may make them later.
-    eventually(Duration::from_secs(60), "that it leads no more", || {
+    // While the member believes that it is the leader, it accepts changes and may commit them
+    // later.
+    eventually(Duration::from_secs(60), "the leader to step down", || {
         let status = group.at_member(leader, &["coordinator", "status"]);
         let status = String::from_utf8(status.stdout).unwrap();
         status.contains("nobody leads").then_some(())
@@ -237,7 +245,7 @@ fn a_minority_that_is_asked_to_change_the_group_refuses_and_changes_nothing() {
         &["coordinator", "transfer", &gone],
         &["submit", "mlp.toml"],
     ];
-    // Each of them tries for a while, so that all try at the same time.
+    // Each command retries for a while, so run them concurrently.
     std::thread::scope(|scope| {
         let group = &group;
         for arguments in asked {
@@ -258,7 +266,7 @@ fn a_minority_that_is_asked_to_change_the_group_refuses_and_changes_nothing() {
 }
 
 #[test]
-fn a_backup_that_is_none_and_a_folder_that_is_used_are_refused() {
+fn restore_rejects_invalid_backup_and_nonempty_directory() {
     let group = Group::new(env!("CARGO_BIN_EXE_muster"), 1);
     group.cluster.submit("mlp.toml", &[]);
     let folder = group.cluster.sandbox.path().join("backup");
@@ -274,7 +282,7 @@ fn a_backup_that_is_none_and_a_folder_that_is_used_are_refused() {
     let new = group.cluster.sandbox.path().join("new");
     let even = ["--id", "1", "--peers", "1=a:1,2=b:1"];
     check(&restore(&new, &even), 2, &["1, 3 or 5"]);
-    assert!(!new.exists(), "nothing is written");
+    assert!(!new.exists(), "no files are written");
     let about = folder.join("backup.json");
     let text = fs::read_to_string(&about).unwrap();
     fs::write(&about, text.replace("\"format\":1", "\"format\":2")).unwrap();
@@ -291,5 +299,5 @@ fn a_backup_that_is_none_and_a_folder_that_is_used_are_refused() {
             "expected what `muster coordinator backup` writes",
         ],
     );
-    assert!(!new.exists(), "nothing is written");
+    assert!(!new.exists(), "no files are written");
 }

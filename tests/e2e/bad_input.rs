@@ -1,7 +1,7 @@
-//! Mistakes in job files, data and arguments: each gives one message with the place, what was
-//! expected and what to do, exit code 2, and writes nothing.
+//! Errors in job files, data and arguments. Each one exits with code 2, writes no files, and prints
+//! one message with the location, the expected value and the fix.
 
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 use std::fs;
 use std::net::TcpListener;
@@ -9,7 +9,7 @@ use std::process::Output;
 
 use muster_tests::{Cluster, Sandbox, processes_of};
 
-/// Runs `muster train` with arguments, and checks that it was refused with all of `words`.
+/// Runs `muster train` with `arguments`, and checks that it fails with all of `words`.
 fn refused(arguments: &[&str], words: &[&str]) {
     let sandbox = Sandbox::new(env!("CARGO_BIN_EXE_muster"));
     let output = sandbox
@@ -21,9 +21,9 @@ fn refused(arguments: &[&str], words: &[&str]) {
     check(&sandbox, &output, words);
 }
 
-/// Replaces a text in the job file, and checks that `muster train` refuses it with the place of the
+/// Replaces a string in the job file, and checks that `muster train` fails with the location of the
 /// change and all of `words`.
-fn fault(old: &str, new: &str, words: &[&str]) {
+fn check_edit_is_rejected(old: &str, new: &str, words: &[&str]) {
     let sandbox = Sandbox::new(env!("CARGO_BIN_EXE_muster"));
     let file = sandbox.path().join("job.toml");
     let text = fs::read_to_string(&file).unwrap();
@@ -51,7 +51,7 @@ fn check(sandbox: &Sandbox, output: &Output, words: &[&str]) {
         assert!(stderr.contains(word), "{word:?} is missing:\n{stderr}");
     }
     let lines = stderr.lines().filter(|line| !line.is_empty());
-    assert!(lines.count() <= 2, "one message, not a flood:\n{stderr}");
+    assert!(lines.count() <= 2, "expected a single message:\n{stderr}");
     assert!(!stderr.contains("panicked"), "{stderr}");
     let written: Vec<_> = fs::read_dir(sandbox.state_dir())
         .map(Iterator::collect)
@@ -61,49 +61,49 @@ fn check(sandbox: &Sandbox, output: &Output, words: &[&str]) {
 }
 
 #[test]
-fn a_job_for_gpus_is_refused_at_once_where_none_can_be_used() {
+fn gpu_job_is_rejected_immediately_without_usable_gpu() {
     if cfg!(feature = "cuda") {
         eprintln!("skipped: this build has CUDA, and the machine may have a GPU");
         return;
     }
     for device in ["cuda", "cuda:0"] {
         let set = format!("workers.device={device}");
-        let says = format!("job.toml: workers.device is \"{device}\", and this machine has");
-        let words = [says.as_str(), "write workers.device = \"cpu\""];
+        let message = format!("job.toml: workers.device is \"{device}\", and this machine has");
+        let words = [message.as_str(), "write workers.device = \"cpu\""];
         refused(&["--set", &set], &words);
     }
 }
 
 #[test]
-fn faults_of_the_job_file_are_named_with_their_line() {
-    fault("dropout = 0.5", "dropuot = 0.5", &["dropuot", "dropout"]);
-    fault("seed = 0", "seed = \"zero\"", &["train.seed", "number"]);
-    fault(
+fn job_file_errors_report_their_line() {
+    check_edit_is_rejected("dropout = 0.5", "dropuot = 0.5", &["dropuot", "dropout"]);
+    check_edit_is_rejected("seed = 0", "seed = \"zero\"", &["train.seed", "number"]);
+    check_edit_is_rejected(
         "global_batch_size = 64",
         "global_batch_size = 0",
         &["global_batch_size", "0"],
     );
-    fault("epochs = 30", "epochs = -3", &["epochs", "-3"]);
-    fault(
+    check_edit_is_rejected("epochs = 30", "epochs = -3", &["epochs", "-3"]);
+    check_edit_is_rejected(
         "logical_shards = 8",
         "logical_shards = 7",
         &["logical_shards", "64"],
     );
-    fault(
+    check_edit_is_rejected(
         "family = \"cnn\"",
         "family = \"transformer\"",
         &["transformer", "cnn", "mlp"],
     );
-    fault(
+    check_edit_is_rejected(
         "kind = \"adamw\"",
         "kind = \"adamx\"",
         &["adamx", "adam", "adamw", "sgd"],
     );
-    fault("[train]", "[train", &[]);
+    check_edit_is_rejected("[train]", "[train", &[]);
 }
 
 #[test]
-fn faults_of_the_command_line_are_named() {
+fn command_line_errors_are_reported() {
     refused(&["--set", "train.sede=7"], &["train.sede", "seed"]);
     refused(&["--set", "nonsense"], &["nonsense", "="]);
     refused(&["--workers", "9"], &["workers.max", "8"]);
@@ -120,8 +120,8 @@ fn faults_of_the_command_line_are_named() {
 }
 
 #[test]
-fn faults_of_the_data_are_named_with_their_row() {
-    fault(
+fn data_errors_report_their_row() {
+    check_edit_is_rejected(
         "source = \"digits.csv.gz\"",
         "source = \"absent.csv.gz\"",
         &["absent.csv.gz", "No such file"],
@@ -146,7 +146,7 @@ fn faults_of_the_data_are_named_with_their_row() {
 }
 
 #[test]
-fn a_checkpoint_folder_that_cannot_be_written_is_named() {
+fn unwritable_checkpoint_folder_is_reported() {
     let sandbox = Sandbox::new(env!("CARGO_BIN_EXE_muster"));
     fs::write(sandbox.path().join("taken"), "a file, not a folder").unwrap();
     let output = sandbox
@@ -158,7 +158,7 @@ fn a_checkpoint_folder_that_cannot_be_written_is_named() {
 }
 
 #[test]
-fn a_port_in_use_is_named() {
+fn port_in_use_is_reported() {
     let sandbox = Sandbox::new(env!("CARGO_BIN_EXE_muster"));
     let taken = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = taken.local_addr().unwrap().to_string();
@@ -173,12 +173,13 @@ fn a_port_in_use_is_named() {
     assert!(!data.exists());
 }
 
-/// Runs a coordinator with these settings, and checks that it was refused with all of `words`, and
-/// has not made its folder.
+/// Runs a coordinator with these settings, and checks that it fails with all of `words` without
+/// creating its data directory.
 fn refused_coordinator(settings: &[&str], words: &[&str]) {
     let sandbox = Sandbox::new(env!("CARGO_BIN_EXE_muster"));
     let data = sandbox.path().join("data");
-    // Where the settings are accepted, the coordinator fails as well, but complains of the port in use.
+    // If the settings are wrongly accepted, the coordinator still exits, because the port is in
+    // use.
     let taken = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = taken.local_addr().unwrap().to_string();
     let mut command = sandbox.muster();
@@ -189,7 +190,7 @@ fn refused_coordinator(settings: &[&str], words: &[&str]) {
 }
 
 #[test]
-fn settings_of_a_coordinator_that_contradict_each_other_are_refused() {
+fn conflicting_coordinator_settings_are_rejected() {
     for (detect, fallback) in [
         ("2000", "1999"),
         ("2000", "2000"),
@@ -203,7 +204,7 @@ fn settings_of_a_coordinator_that_contradict_each_other_are_refused() {
         ];
         refused_coordinator(&settings, &[&named[0], &named[1]]);
     }
-    // One of the two may be a default.
+    // The check also applies if one of the two has its default value.
     refused_coordinator(
         &["--fallback-after-ms", "1999"],
         &["--fallback-after-ms 1999", "--detect-ms 1000"],
@@ -214,7 +215,7 @@ fn settings_of_a_coordinator_that_contradict_each_other_are_refused() {
 }
 
 #[test]
-fn settings_of_a_coordinator_that_are_out_of_their_range_are_refused() {
+fn out_of_range_coordinator_settings_are_rejected() {
     for (setting, value, range) in [
         ("--detect-ms", "0", "200..=60000"),
         ("--detect-ms", "199", "200..=60000"),
@@ -229,9 +230,9 @@ fn settings_of_a_coordinator_that_are_out_of_their_range_are_refused() {
 }
 
 #[test]
-fn a_coordinator_that_does_not_answer_is_named_with_the_time_that_was_tried() {
+fn unreachable_coordinator_error_includes_address_and_timeout() {
     let sandbox = Sandbox::new(env!("CARGO_BIN_EXE_muster"));
-    // No process listens at this port.
+    // No process listens on this port.
     let address = "127.0.0.1:1";
     for command in [
         &["ps"][..],
@@ -249,7 +250,7 @@ fn a_coordinator_that_does_not_answer_is_named_with_the_time_that_was_tried() {
         check(&sandbox, &output, &[address, "1 s", "--coordinator"]);
     }
     let several = format!("{address},localhost:1");
-    // Long enough to ask both addresses, even on a busy machine.
+    // The timeout is long enough to try both addresses, even on a busy machine.
     let output = sandbox
         .muster()
         .args(["ps", "--coordinator", &several, "--timeout", "8"])
@@ -275,7 +276,7 @@ fn a_coordinator_that_does_not_answer_is_named_with_the_time_that_was_tried() {
 }
 
 #[test]
-fn a_log_filter_that_is_none_is_said_and_nothing_is_done() {
+fn invalid_log_filter_is_rejected_before_anything_runs() {
     let sandbox = Sandbox::new(env!("CARGO_BIN_EXE_muster"));
     let mut command = sandbox.muster();
     let output = command

@@ -1,14 +1,15 @@
-//! A short job under kills of random processes at random moments, all drawn from one seed: it ends
-//! with the bits of an undisturbed run, whichever processes were killed. With even seeds the test
-//! itself kills, at steps of the job; with odd ones `muster chaos` does, as users run it, at times
-//! of its own.
+//! Chaos tests: random processes of a short job are killed at random times, all derived from one
+//! seed. The results must be bitwise identical to those of an undisturbed run. For even seeds the
+//! test kills processes itself, at given steps. For odd seeds it runs `muster chaos` as a user
+//! would, which picks its own times.
 //!
 //! ```text
-//! CHAOS_SEED=7 cargo test --workspace --test e2e chaos::one_seed -- --nocapture      one seed, told
+//! CHAOS_SEED=7 cargo test --workspace --test e2e chaos::one_seed -- --nocapture      one seed,
+//! verbose
 //! CHAOS_SEEDS=0..200 cargo test --workspace --test e2e chaos::many_seeds -- --ignored --nocapture
 //! ```
 
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 use std::collections::BTreeMap;
 use std::io::{BufRead as _, BufReader, Read as _};
@@ -24,15 +25,15 @@ use serde_json::Value;
 
 const BINARY: &str = env!("CARGO_BIN_EXE_muster");
 
-/// The steps of this job are slow, so that kills at times of their own hit it in the middle.
+/// A job with slow steps, so that timed kills land while it is running.
 const FILE: &str = "job.toml";
 const STEPS: u64 = 60;
 const DEADLINE: Duration = Duration::from_secs(60);
 
-/// How long a rank may be silent where processes are paused.
+/// The failure detection timeout for runs that pause processes.
 const DETECT: Duration = Duration::from_secs(1);
 
-/// How often links are cut at most: a cut leaves no trace where the coordinator did not run meanwhile.
+/// Maximum number of link cuts. A cut goes unnoticed if the coordinator stalls while it lasts.
 const ATTEMPTS: usize = 5;
 
 /// A kind of process that may be killed.
@@ -53,19 +54,19 @@ impl Target {
     }
 }
 
-/// One kill. A run makes its kills in the order that the fields give them.
+/// One planned kill. Kills are executed in the derived sort order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Kill {
-    /// The step whose event comes first; 0 for the first event of the job.
+    /// The step event to wait for, or 0 for the job's first event.
     step: u64,
-    /// The time from that event to the kill.
+    /// The delay between that event and the kill.
     after_us: u64,
     target: Target,
-    /// Which of the processes of that kind, modulo their number.
+    /// The index among the processes of that kind, modulo their count.
     index: u64,
 }
 
-/// The job of a seed, and what is killed in it.
+/// The job configuration and kills derived from a seed.
 #[derive(Debug)]
 struct Plan {
     num_workers: u32,
@@ -74,12 +75,12 @@ struct Plan {
     kills: Kills,
 }
 
-/// The kills of a run, and who makes them.
+/// The kills of a run, by how they are executed.
 #[derive(Debug)]
 enum Kills {
-    /// The test itself.
+    /// Executed by the test itself.
     Direct(Vec<Kill>),
-    /// `muster chaos` with these arguments, from this step on.
+    /// Executed by `muster chaos` with these arguments, starting at this step.
     ByCommand {
         step: u64,
         num: u64,
@@ -87,11 +88,11 @@ enum Kills {
     },
 }
 
-/// SplitMix64 (Steele, Lea and Flood 2014), for which every seed is as good as any other.
+/// SplitMix64 (Steele, Lea and Flood 2014), which has no weak seeds.
 struct Rng(u64);
 
 impl Rng {
-    /// A number below `num`.
+    /// Returns a random number below `num`.
     fn below(&mut self, num: u64) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut z = self.0;
@@ -105,8 +106,8 @@ impl Plan {
     fn of(seed: u64) -> Self {
         let mut rng = Rng(seed);
         let num_workers = 2 + u32::try_from(rng.below(3)).unwrap();
-        // Five deaths in a row at one shard would end the job, and so would five quick ones of a
-        // coordinator.
+        // At most four kills: the job fails after five consecutive failures on one shard, or five
+        // coordinator failures in quick succession.
         let num_kills = 1 + rng.below(4);
         let kills = match seed % 2 {
             0 => Kills::Direct(draw_kills(&mut rng, num_kills)),
@@ -167,43 +168,42 @@ fn steps() -> String {
     format!("train.steps={STEPS}")
 }
 
-/// Waits for the event of a step; 0 for the first event of the job.
+/// Waits for a step's event, or for the job's first event if `step` is 0.
 fn wait_for_step(train: &Train<'_>, step: u64) {
-    let is_it = |event: &Value| match step {
+    let is_match = |event: &Value| match step {
         0 => true,
         step => event["event"] == "step" && event["step"].as_u64() >= Some(step),
     };
-    train.wait_for(is_it, DEADLINE);
+    train.wait_for(is_match, DEADLINE);
 }
 
-/// Kills the process that was drawn, if there is one of its kind; returns a line that says which it
-/// was.
-fn carry_out(sandbox: &Sandbox, train: &Train<'_>, kill: Kill) -> String {
+/// Kills the selected process, if one of its kind exists, and returns a description of it.
+fn execute_kill(sandbox: &Sandbox, train: &Train<'_>, kill: Kill) -> String {
     wait_for_step(train, kill.step);
-    // This sleep waits for no state: it is the moment that was drawn.
+    // This sleep is the random delay, not a wait for a condition.
     std::thread::sleep(Duration::from_micros(kill.after_us));
     let processes = processes_of(sandbox).into_iter();
     let of_kind: Vec<_> = processes.filter(|(_, line)| kill.target.is(line)).collect();
     let Some(index) = kill.index.checked_rem(of_kind.len() as u64) else {
-        return format!("{kill:?}: there is none");
+        return format!("{kill:?}: no such process");
     };
     let (pid, line) = &of_kind[usize::try_from(index).unwrap()];
-    sandbox.kill_if_there(*pid, Signal::KILL);
+    sandbox.kill_if_alive(*pid, Signal::KILL);
     format!("{kill:?}: {pid} {line}")
 }
 
-/// The address of a run's coordinator, from the command line of a worker.
+/// Reads the address of a run's coordinator from a worker's command line.
 fn address_of(sandbox: &Sandbox) -> String {
     eventually(DEADLINE, "a worker", || {
         let mut processes = processes_of(sandbox).into_iter();
         let (_, line) = processes.find(|(_, line)| Target::Worker.is(line))?;
-        let (_, behind) = line.split_once("--join ")?;
-        behind.split(' ').next().map(str::to_owned)
+        let (_, rest) = line.split_once("--join ")?;
+        rest.split(' ').next().map(str::to_owned)
     })
 }
 
-/// Runs `muster chaos`, and holds the job until the command has found it. The command does all that
-/// it was told to, unless the job ends before that. Returns the command's events, one for each act.
+/// Runs `muster chaos`, holding the job until the command has found it. The command must perform
+/// all `num` actions unless the job finishes first. Returns one event per action.
 fn chaos(sandbox: &Sandbox, held: HeldRank, arguments: &[String], num: u64) -> Vec<Value> {
     let mut command = sandbox.muster();
     command.args(["chaos", "digits", "--coordinator", &address_of(sandbox)]);
@@ -213,36 +213,44 @@ fn chaos(sandbox: &Sandbox, held: HeldRank, arguments: &[String], num: u64) -> V
         .stderr(Stdio::piped())
         .spawn()
         .unwrap();
-    // The first line says what the command is about to do, and comes once it has seen the job.
-    let (mut says, mut stderr) = (BufReader::new(child.stderr.take().unwrap()), String::new());
-    says.read_line(&mut stderr).unwrap();
+    // The command prints its plan as the first line, once it has found the job.
+    let (mut reader, mut stderr) = (BufReader::new(child.stderr.take().unwrap()), String::new());
+    reader.read_line(&mut stderr).unwrap();
     drop(held);
-    says.read_to_string(&mut stderr).unwrap();
+    reader.read_to_string(&mut stderr).unwrap();
     let output = child.wait_with_output().unwrap();
     let stdout = String::from_utf8(output.stdout).unwrap();
-    let told = stdout.lines().map(serde_json::from_str);
-    let mut told = told.collect::<Result<Vec<Value>, _>>().unwrap();
-    let said = || format!("{arguments:?}\n{stdout}\n{stderr}");
-    let end = told.pop().unwrap_or_else(|| panic!("{}", said()));
+    let actions = stdout.lines().map(serde_json::from_str);
+    let mut actions = actions.collect::<Result<Vec<Value>, _>>().unwrap();
+    let context = || format!("{arguments:?}\n{stdout}\n{stderr}");
+    let end = actions.pop().unwrap_or_else(|| panic!("{}", context()));
     let reason = end["reason"].as_str().unwrap();
-    let is_right = match reason {
-        "it was enough" => output.status.success() && told.len() as u64 == num,
+    let is_expected = match reason {
+        "it was enough" => output.status.success() && actions.len() as u64 == num,
         "the job has ended (completed)" => output.status.success(),
-        // The coordinator ends with the job, perhaps before it has told the command of that end.
+        // The coordinator exits with the job, possibly before it notifies the command.
         reason => reason.contains("did not answer"),
     };
-    assert!(is_right, "{}", said());
-    assert_eq!(end["acts"], told.len(), "{}", said());
-    for act in &told {
+    assert!(is_expected, "{}", context());
+    assert_eq!(end["acts"], actions.len(), "{}", context());
+    for act in &actions {
         let pid = u32::try_from(act["pid"].as_u64().unwrap()).unwrap();
         let what = act["event"].as_str().unwrap();
-        assert!(["killed", "missed", "paused"].contains(&what), "{}", said());
-        eventually(DEADLINE, &format!("what is said: {act}"), || {
-            let has_ended = processes_of(sandbox).iter().all(|(one, _)| *one != pid);
-            (has_ended || what == "paused" && !is_stopped(pid)).then_some(())
-        });
+        assert!(
+            ["killed", "missed", "paused"].contains(&what),
+            "{}",
+            context()
+        );
+        eventually(
+            DEADLINE,
+            &format!("the action to take effect: {act}"),
+            || {
+                let has_ended = processes_of(sandbox).iter().all(|(one, _)| *one != pid);
+                (has_ended || what == "paused" && !is_stopped(pid)).then_some(())
+            },
+        );
     }
-    told
+    actions
 }
 
 /// Whether a process is stopped by a signal.
@@ -259,7 +267,9 @@ fn run(seed: u64) -> (Vec<String>, Finished) {
     let (train, killed) = match &plan.kills {
         Kills::Direct(kills) => {
             let train = job.start();
-            let killed = kills.iter().map(|kill| carry_out(&sandbox, &train, *kill));
+            let killed = kills
+                .iter()
+                .map(|kill| execute_kill(&sandbox, &train, *kill));
             let killed: Vec<String> = killed.collect();
             (train, killed)
         }
@@ -270,25 +280,26 @@ fn run(seed: u64) -> (Vec<String>, Finished) {
         } => {
             let failpoints = Failpoints::new();
             let hold = failpoints.hold_at(0, *step);
-            // Pauses are longer than `DETECT`, so that the ranks notice them.
+            // Pauses last longer than `DETECT`, so the ranks notice them.
             let pauses = arguments.iter().any(|argument| argument == "--pause");
             let job = if pauses { job.detect(DETECT) } else { job };
             let train = job.use_failpoints(&failpoints).start();
-            let held = hold.wait("the step that was drawn", DEADLINE);
-            let told = chaos(&sandbox, held, arguments, *num);
-            (train, told.iter().map(Value::to_string).collect())
+            let held = hold.wait("the selected step", DEADLINE);
+            let actions = chaos(&sandbox, held, arguments, *num);
+            (train, actions.iter().map(Value::to_string).collect())
         }
     };
     let finished = train.finish();
-    let said = || {
+    let context = || {
         let Finished { events, stderr, .. } = &finished;
         format!("{plan:#?}\n{killed:#?}\n{events:#?}\n{stderr}")
     };
-    assert_eq!(finished.status.code(), Some(0), "{}", said());
+    assert_eq!(finished.status.code(), Some(0), "{}", context());
     let expected = undisturbed(BINARY, FILE, &[&steps()]);
-    assert_eq!(finished.bits(), expected, "{}", said());
-    assert_eq!(processes_of(&sandbox), [], "nothing is left behind");
-    // In every history the steps follow each other, each has one event, and the last history has all.
+    assert_eq!(finished.hashes(), expected, "{}", context());
+    assert_eq!(processes_of(&sandbox), [], "no processes remain");
+    // Each history has consecutive steps with one event each, and the last one reaches the final
+    // step.
     let mut histories: BTreeMap<u64, Vec<u64>> = BTreeMap::new();
     for event in finished.of_kind("step") {
         let number = |key: &str| event[key].as_u64().unwrap();
@@ -297,26 +308,26 @@ fn run(seed: u64) -> (Vec<String>, Finished) {
     }
     for steps in histories.values() {
         let follow = |pair: &[u64]| pair[1] == pair[0] + 1;
-        assert!(steps.windows(2).all(follow), "{steps:?}\n{}", said());
+        assert!(steps.windows(2).all(follow), "{steps:?}\n{}", context());
     }
     let last = histories
         .values()
         .next_back()
         .and_then(|steps| steps.last());
-    assert_eq!(last, Some(&STEPS), "{}", said());
+    assert_eq!(last, Some(&STEPS), "{}", context());
     (killed, finished)
 }
 
-/// The command that repeats a seed that failed.
+/// Returns a message with the command that reproduces a failed seed.
 fn repeat(seed: u64) -> String {
     format!(
-        "seed {seed} failed; once more:\n    CHAOS_SEED={seed} cargo test --workspace --test e2e chaos::\
-         one_seed -- --nocapture"
+        "seed {seed} failed; to reproduce:\n    CHAOS_SEED={seed} cargo test --workspace \
+         --test e2e chaos::one_seed -- --nocapture"
     )
 }
 
 #[test]
-fn ten_seeds_end_in_the_bits_of_an_undisturbed_run() {
+fn ten_seeds_match_an_undisturbed_run() {
     let mut num_killed = [0; 2];
     for seed in 0..10 {
         match catch_unwind(|| run(seed)) {
@@ -330,10 +341,10 @@ fn ten_seeds_end_in_the_bits_of_an_undisturbed_run() {
     assert!(num_killed.iter().all(|num| *num > 0), "{num_killed:?}");
 }
 
-/// `muster chaos --partition` cuts the links of a worker: packets to it and from it are dropped.
-/// The worker is left out and comes back, in the same history.
+/// `muster chaos --partition` drops all packets to and from a worker. The worker is excluded and
+/// later rejoins, without a rollback.
 #[test]
-fn a_worker_whose_links_are_cut_is_left_out_and_comes_back() {
+fn partitioned_worker_is_excluded_and_rejoins() {
     const JOB: &str = "digits-mlp";
     let mut cluster = Cluster::new(BINARY);
     for worker in ["a", "b"] {
@@ -343,10 +354,10 @@ fn a_worker_whose_links_are_cut_is_left_out_and_comes_back() {
     let _ = cluster.text(&[&["submit", "mlp.toml"][..], &sets.concat()[..]].concat());
     let show = || cluster.json(&["show", JOB, "--json"]);
     let generation_of = |job: &Value| job["generation"].as_u64().unwrap();
-    let mut before = eventually(DEADLINE, "steps of two", || {
+    let mut before = eventually(DEADLINE, "steps with two ranks", || {
         let job = show();
-        let is_it = job["world_size"] == 2 && job["step"].as_u64() > Some(20);
-        is_it.then(|| generation_of(&job))
+        let is_match = job["world_size"] == 2 && job["step"].as_u64() > Some(20);
+        is_match.then(|| generation_of(&job))
     });
     // With this seed the cut lasts 2.7 s, more than twice `detect_ms`.
     let how = [
@@ -357,7 +368,7 @@ fn a_worker_whose_links_are_cut_is_left_out_and_comes_back() {
         "1",
         "--json",
     ];
-    let mut left_out = None;
+    let mut excluded = None;
     for _ in 0..ATTEMPTS {
         let output = cluster.run(&[&["chaos", JOB, "--seed", "7"][..], &how[..]].concat());
         let stderr = String::from_utf8(output.stderr).unwrap();
@@ -367,28 +378,28 @@ fn a_worker_whose_links_are_cut_is_left_out_and_comes_back() {
         }
         assert!(output.status.success(), "{stderr}");
         let stdout = String::from_utf8(output.stdout).unwrap();
-        let told = stdout
+        let actions = stdout
             .lines()
             .map(|line| serde_json::from_str(line).unwrap());
-        let told: Vec<Value> = told.collect();
-        let cuts = told.iter().filter(|event| event["event"] == "cut");
+        let actions: Vec<Value> = actions.collect();
+        let cuts = actions.iter().filter(|event| event["event"] == "cut");
         let longest = cuts.filter_map(|event| event["for_s"].as_f64());
         let longest = longest.fold(0.0, f64::max);
         assert!(longest > 2.5, "{stdout}");
         let job = show();
         let worlds = job["worlds"].as_array().unwrap().iter();
         let new = worlds.filter(|world| generation_of(world) > before);
-        let mut of_one = new.filter(|world| world["world_size"] == 1);
-        left_out = of_one.next().map(generation_of);
-        if left_out.is_some() {
+        let mut single_rank = new.filter(|world| world["world_size"] == 1);
+        excluded = single_rank.next().map(generation_of);
+        if excluded.is_some() {
             break;
         }
         before = generation_of(&job);
     }
-    let left_out = left_out.expect("a world without the one that is cut off");
-    let at = eventually(DEADLINE, "two again", || {
+    let excluded = excluded.expect("a world without the partitioned worker");
+    let at = eventually(DEADLINE, "two ranks again", || {
         let job = show();
-        (job["world_size"] == 2 && generation_of(&job) > left_out).then_some(job)
+        (job["world_size"] == 2 && generation_of(&job) > excluded).then_some(job)
     });
     assert_eq!(at["history"], 1, "{at:#}");
     eventually(DEADLINE, "more steps", || {
@@ -400,7 +411,7 @@ fn a_worker_whose_links_are_cut_is_left_out_and_comes_back() {
     assert!(text.contains("verified up to step"), "{text}");
 }
 
-/// Shows the seed of `CHAOS_SEED`, if there is one.
+/// Runs the seed in `CHAOS_SEED`, if set, and prints its kills and events.
 #[test]
 fn one_seed() {
     let Ok(seed) = std::env::var("CHAOS_SEED") else {
@@ -413,9 +424,9 @@ fn one_seed() {
     }
 }
 
-/// Runs the seeds of `CHAOS_SEEDS=from..to`, and names all that fail.
+/// Runs the seeds in `CHAOS_SEEDS=from..to`, and lists those that fail.
 #[test]
-#[ignore = "for a quarter of an hour, not for a minute"]
+#[ignore = "takes about 15 minutes"]
 fn many_seeds() {
     let range = std::env::var("CHAOS_SEEDS").unwrap_or_else(|_| "0..200".to_owned());
     let (from, to) = range.split_once("..").unwrap();

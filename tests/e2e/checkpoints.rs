@@ -1,7 +1,7 @@
-//! Checkpoints that cannot be read or written: a damaged one is dropped, unless it is the only one;
-//! one that is only out of reach is kept.
+//! Checkpoints that cannot be read or written. A corrupt checkpoint is discarded unless it is the
+//! only one. A checkpoint that is merely inaccessible is kept.
 
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -18,7 +18,7 @@ use serde_json::Value;
 const BINARY: &str = env!("CARGO_BIN_EXE_muster");
 const STEPS: u64 = 120;
 
-/// No divisor of `STEPS`: the last checkpoint of a run is one that only its end calls for.
+/// Does not divide `STEPS`, so the final checkpoint is not a periodic one.
 const EVERY: u64 = 22;
 const DEADLINE: Duration = Duration::from_secs(60);
 
@@ -39,25 +39,25 @@ fn steps() -> String {
 }
 
 fn check_is_completed(finished: &Finished) {
-    let said = || format!("{:#?}\n{}", finished.events, finished.stderr);
-    assert_eq!(finished.status.code(), Some(0), "{}", said());
-    let bits = undisturbed(BINARY, "small.toml", &[&steps()]);
-    assert_eq!(finished.bits(), bits, "{}", said());
+    let context = || format!("{:#?}\n{}", finished.events, finished.stderr);
+    assert_eq!(finished.status.code(), Some(0), "{}", context());
+    let hashes = undisturbed(BINARY, "small.toml", &[&steps()]);
+    assert_eq!(finished.hashes(), hashes, "{}", context());
 }
 
-/// Checks that the job failed, with all of this in the reason.
+/// Checks that the job failed with a reason that contains all of `words`.
 fn check_has_failed(finished: &Finished, words: &[&str]) {
-    let said = || format!("{:#?}\n{}", finished.events, finished.stderr);
-    assert_eq!(finished.status.code(), Some(1), "{}", said());
-    assert_eq!(finished.state(), "failed", "{}", said());
+    let context = || format!("{:#?}\n{}", finished.events, finished.stderr);
+    assert_eq!(finished.status.code(), Some(1), "{}", context());
+    assert_eq!(finished.state(), "failed", "{}", context());
     let reason = finished.end()["reason"].as_str().unwrap();
     for word in words {
         assert!(reason.contains(word), "no {word:?} in {reason:?}");
     }
 }
 
-/// The steps that the job's worlds began with. On a busy machine there may be more worlds than
-/// losses, since shards move away from a rank that is slow for long.
+/// Returns the starting step of each world. On a busy machine there may be more worlds than
+/// failures, because shards move away from stragglers.
 fn from_steps(finished: &Finished) -> Vec<u64> {
     let worlds = finished.of_kind("generation");
     worlds
@@ -65,7 +65,7 @@ fn from_steps(finished: &Finished) -> Vec<u64> {
         .collect()
 }
 
-/// Runs the job until Ctrl-C behind its second checkpoint; returns the step at which it rests.
+/// Interrupts the job after its second checkpoint, and returns the step at which it stopped.
 fn interrupted(sandbox: &Sandbox, keep: u32) -> u64 {
     let train = job(sandbox, keep).start_and_interrupt(2 * EVERY + 5);
     let finished = train.finish();
@@ -73,7 +73,7 @@ fn interrupted(sandbox: &Sandbox, keep: u32) -> u64 {
     finished.end()["step"].as_u64().unwrap()
 }
 
-/// The only folder of checkpoints that the job has.
+/// Returns the job's only checkpoint directory.
 fn folder(sandbox: &Sandbox) -> PathBuf {
     let folders = sandbox.state_dir().join("train/digits/checkpoints");
     let mut folders = fs::read_dir(folders).unwrap();
@@ -82,7 +82,7 @@ fn folder(sandbox: &Sandbox) -> PathBuf {
     folder
 }
 
-/// The parameters in the newest checkpoint.
+/// Returns the parameter file of the newest checkpoint.
 fn newest(folder: &Path) -> PathBuf {
     let files = fs::read_dir(folder).unwrap();
     let paths = files.map(|entry| entry.unwrap().path());
@@ -98,7 +98,7 @@ fn alter(path: &Path) {
 }
 
 #[test]
-fn a_checkpoint_out_of_reach_ends_the_job_in_one_message_and_is_given_up_by_nobody() {
+fn inaccessible_checkpoint_fails_job_with_one_message_and_is_kept() {
     let sandbox = Sandbox::new(BINARY);
     let step = interrupted(&sandbox, 3);
     let folder = folder(&sandbox);
@@ -109,16 +109,20 @@ fn a_checkpoint_out_of_reach_ends_the_job_in_one_message_and_is_given_up_by_nobo
         check_has_failed(&finished, &[&name, why, "still counts", "--fresh"]);
         let reason = finished.end()["reason"].as_str().unwrap();
         assert_eq!(reason.matches("still counts").count(), 1, "{reason}");
-        assert_eq!(from_steps(&finished), [step], "it would be no other");
+        assert_eq!(
+            from_steps(&finished),
+            [step],
+            "no older checkpoint is tried"
+        );
         assert_eq!(finished.of_kind("damaged").count(), 0);
         assert_eq!(finished.end()["step"].as_u64(), Some(step));
-        assert_eq!(processes_of(&sandbox), [], "nothing is left behind");
+        assert_eq!(processes_of(&sandbox), [], "no processes remain");
     };
-    // The folder is gone, as when its file system is not mounted.
+    // The directory is missing, as if its file system were not mounted.
     fs::rename(&folder, &aside).unwrap();
     fails("its folder is not there");
     fs::rename(&aside, &folder).unwrap();
-    // A link to itself cannot be opened by any user, root included.
+    // No user, not even root, can open a symlink that points to itself.
     fs::rename(&file, &aside).unwrap();
     symlink(&file, &file).unwrap();
     fails("symbolic links");
@@ -126,12 +130,16 @@ fn a_checkpoint_out_of_reach_ends_the_job_in_one_message_and_is_given_up_by_nobo
     fs::rename(&aside, &file).unwrap();
 
     let finished = job(&sandbox, 3).start().finish();
-    assert_eq!(from_steps(&finished)[0], step, "it goes on where it was");
+    assert_eq!(
+        from_steps(&finished)[0],
+        step,
+        "the job resumes where it stopped"
+    );
     check_is_completed(&finished);
 }
 
 #[test]
-fn a_job_whose_only_checkpoint_is_damaged_fails_and_does_not_begin_anew() {
+fn job_with_only_a_corrupt_checkpoint_fails_instead_of_restarting() {
     let sandbox = Sandbox::new(BINARY);
     let step = interrupted(&sandbox, 1);
     let file = newest(&folder(&sandbox));
@@ -150,7 +158,7 @@ fn a_job_whose_only_checkpoint_is_damaged_fails_and_does_not_begin_anew() {
     check_is_completed(&finished);
 }
 
-/// A folder for checkpoints that can fail and be mended at any moment.
+/// A checkpoint directory that a test can break and repair at any time.
 struct Disk {
     link: PathBuf,
     folder: PathBuf,
@@ -173,12 +181,12 @@ impl Disk {
         fs::rename(next, &self.link).unwrap();
     }
 
-    /// From now on no checkpoint can be read or written.
+    /// Makes all further checkpoint reads and writes fail.
     fn fail(&self) {
         self.point_at(Path::new("/dev/null"));
     }
 
-    fn mend(&self) {
+    fn repair(&self) {
         self.point_at(&self.folder);
     }
 
@@ -187,14 +195,14 @@ impl Disk {
     }
 }
 
-/// Waits for the first event of a kind behind this step.
+/// Waits for the first event of this kind after `step`.
 fn wait_for(train: &Train<'_>, kind: &str, step: u64) -> Value {
-    let is_it = |event: &Value| event["event"] == kind && event["step"].as_u64() > Some(step);
-    train.wait_for(is_it, DEADLINE)
+    let is_match = |event: &Value| event["event"] == kind && event["step"].as_u64() > Some(step);
+    train.wait_for(is_match, DEADLINE)
 }
 
 #[test]
-fn a_checkpoint_that_cannot_be_written_is_told_and_the_next_one_is_tried() {
+fn checkpoint_write_failure_is_reported_and_next_checkpoint_is_tried() {
     let (sandbox, failpoints) = (Sandbox::new(BINARY), Failpoints::new());
     let disk = Disk::new(&sandbox);
     let hold = failpoints.hold(|point| point.place == "write params" && point.step == 2 * EVERY);
@@ -204,23 +212,23 @@ fn a_checkpoint_that_cannot_be_written_is_told_and_the_next_one_is_tried() {
         .use_failpoints(&failpoints);
     let train = train.start();
     let held = hold.wait("the second checkpoint", DEADLINE);
-    // All files of the first one are written, and its steps are recorded.
+    // Wait until the first checkpoint's files are written and its steps are recorded.
     wait_for(&train, "checkpoint", 0);
     disk.fail();
     drop(held);
-    let told = wait_for(&train, "unwritten", EVERY);
-    let reason = told["reason"].as_str().unwrap();
+    let event = wait_for(&train, "unwritten", EVERY);
+    let reason = event["reason"].as_str().unwrap();
     assert!(
         reason.contains("could not") && reason.contains("Not a directory"),
-        "{told}"
+        "{event}"
     );
     assert!(
-        told["rank"].is_u64() && told["worker"].is_string(),
-        "{told}"
+        event["rank"].is_u64() && event["worker"].is_string(),
+        "{event}"
     );
     wait_for(&train, "unwritten", 2 * EVERY);
     let held = again.wait("the fourth checkpoint", DEADLINE);
-    disk.mend();
+    disk.repair();
     drop(held);
     let finished = train.finish();
     check_is_completed(&finished);
@@ -245,7 +253,7 @@ fn a_checkpoint_that_cannot_be_written_is_told_and_the_next_one_is_tried() {
 }
 
 #[test]
-fn a_job_that_is_stopped_and_cannot_write_its_last_checkpoint_goes_on_from_the_one_before() {
+fn stopped_job_resumes_from_previous_checkpoint_if_final_write_fails() {
     let sandbox = Sandbox::new(BINARY);
     let disk = Disk::new(&sandbox);
     let job = || job(&sandbox, 3).set(&disk.setting());
@@ -253,30 +261,30 @@ fn a_job_that_is_stopped_and_cannot_write_its_last_checkpoint_goes_on_from_the_o
         wait_for(train, "checkpoint", 0);
         disk.fail();
     });
-    let told = wait_for(&train, "unwritten", STEPS - 1);
-    let reason = told["reason"].as_str().unwrap();
+    let event = wait_for(&train, "unwritten", STEPS - 1);
+    let reason = event["reason"].as_str().unwrap();
     assert!(
         reason.contains("keeps its state and tries again"),
         "{reason}"
     );
-    // The job has made all of its steps, and waits for the disk until it is interrupted.
+    // The job has run all its steps, and waits for the disk until it is interrupted.
     train.interrupt();
     let finished = train.finish();
     let last = format!("the last checkpoint, of step {STEPS}");
     check_has_failed(&finished, &[&last, "Not a directory", "run the job again"]);
-    let rests_at = finished.end()["step"].as_u64();
-    assert_eq!(rests_at, Some(EVERY));
+    let stopped_at = finished.end()["step"].as_u64();
+    assert_eq!(stopped_at, Some(EVERY));
 
-    disk.mend();
+    disk.repair();
     let finished = job().start().finish();
-    assert_eq!(from_steps(&finished).first().copied(), rests_at);
+    assert_eq!(from_steps(&finished).first().copied(), stopped_at);
     check_is_completed(&finished);
-    assert_eq!(processes_of(&sandbox), [], "nothing is left behind");
+    assert_eq!(processes_of(&sandbox), [], "no processes remain");
 }
 
-/// The run tries to write its last checkpoint for 15 s, and ends without a second request.
+/// The run retries its final checkpoint for 15 s, then exits without a second Ctrl-C.
 #[test]
-fn a_run_that_is_stopped_while_its_disk_fails_for_good_ends_by_itself() {
+fn stopped_run_exits_if_disk_fails_permanently() {
     let sandbox = Sandbox::new(BINARY);
     let disk = Disk::new(&sandbox);
     let job = job(&sandbox, 3).set(&disk.setting());
@@ -291,9 +299,9 @@ fn a_run_that_is_stopped_while_its_disk_fails_for_good_ends_by_itself() {
     assert_eq!(finished.end()["step"].as_u64(), Some(EVERY));
 }
 
-/// The disk fails as a network file system does whose server starts again.
+/// Simulates a network file system whose server restarts.
 #[test]
-fn a_run_that_is_stopped_while_its_disk_fails_for_a_moment_loses_no_step() {
+fn stopped_run_loses_no_step_if_disk_fails_briefly() {
     let sandbox = Sandbox::new(BINARY);
     let disk = Disk::new(&sandbox);
     let job = || job(&sandbox, 3).set(&disk.setting());
@@ -302,7 +310,7 @@ fn a_run_that_is_stopped_while_its_disk_fails_for_a_moment_loses_no_step() {
         train.interrupt();
     });
     wait_for(&train, "unwritten", EVERY);
-    disk.mend();
+    disk.repair();
     let finished = train.finish();
     assert_eq!(finished.state(), "interrupted", "{}", finished.stderr);
     let step = finished.end()["step"].as_u64();
@@ -312,15 +320,15 @@ fn a_run_that_is_stopped_while_its_disk_fails_for_a_moment_loses_no_step() {
     check_is_completed(&finished);
 }
 
-/// The disk is full when the run has made its last step.
+/// Simulates a disk that is full when the run finishes its last step.
 #[test]
-fn a_finished_run_keeps_its_state_until_its_last_checkpoint_can_be_written() {
+fn finished_run_keeps_state_until_final_checkpoint_is_written() {
     let sandbox = Sandbox::new(BINARY);
     let disk = Disk::new(&sandbox);
     let job = job(&sandbox, 3).set(&disk.setting());
     let train = job.start_and_hold(0, STEPS - 3, |_, _| disk.fail());
     wait_for(&train, "unwritten", STEPS - 1);
-    disk.mend();
+    disk.repair();
     let finished = train.finish();
     check_is_completed(&finished);
     assert_eq!(finished.histories().len(), 1, "no step was run again");
@@ -328,7 +336,7 @@ fn a_finished_run_keeps_its_state_until_its_last_checkpoint_can_be_written() {
     assert_eq!(last.and_then(|last| last["step"].as_u64()), Some(STEPS));
 }
 
-/// The steps that have checkpoint files in a folder's subfolders, as the files' names begin.
+/// Returns the `step-N` prefixes of the checkpoint files in the subdirectories of `folder`.
 fn steps_in(folder: &Path) -> BTreeSet<String> {
     let folders = fs::read_dir(folder).unwrap();
     let files = folders.flat_map(|folder| fs::read_dir(folder.unwrap().path()).unwrap());
@@ -337,15 +345,15 @@ fn steps_in(folder: &Path) -> BTreeSet<String> {
     names.map(|name| name[..13].to_owned()).collect()
 }
 
-/// Ranks go on without their coordinator, and leave out checkpoints that nobody would ever remove.
+/// Ranks keep training without a coordinator, but skip checkpoints that would never be deleted.
 #[test]
-fn checkpoints_do_not_pile_up_while_the_coordinator_is_away() {
+fn checkpoints_do_not_accumulate_while_coordinator_is_down() {
     const KEEP: usize = 2;
-    // A process that only stands still for a while, as on a busy machine, does not count as lost.
-    let patient = ["--detect-ms", "10000"];
-    let mut cluster = Cluster::with(BINARY, &patient);
+    // A long timeout, so that a process that stalls on a busy machine is not declared lost.
+    let long_timeout = ["--detect-ms", "10000"];
+    let mut cluster = Cluster::with(BINARY, &long_timeout);
     let failpoints = Failpoints::new();
-    // Behind the third checkpoint, when the first one is retired.
+    // Hold the job after the third checkpoint, which retires the first one.
     let hold = failpoints.hold_at(0, 10);
     cluster.use_failpoints(&failpoints);
     cluster.start_worker("a", 2);
@@ -365,16 +373,18 @@ fn checkpoints_do_not_pile_up_while_the_coordinator_is_away() {
         all.last().and_then(|newest| newest["step"].as_u64())
     };
     let held = hold.wait("three checkpoints", DEADLINE);
-    eventually(DEADLINE, "that all of them count, or did", || {
-        (newest(&cluster) == Some(9) && steps_in(&folder).len() == KEEP).then_some(())
-    });
+    eventually(
+        DEADLINE,
+        "all three to be committed, and the first deleted",
+        || (newest(&cluster) == Some(9) && steps_in(&folder).len() == KEEP).then_some(()),
+    );
     cluster.kill_coordinator();
     let away_from = held.point.step;
     drop(held);
     failpoints.wait_for("a hundred steps", DEADLINE, |point| {
         point.step > away_from + 100
     });
-    // `KEEP` checkpoints that count, and at most one more than `KEEP` that wait for the coordinator.
+    // `KEEP` committed checkpoints, plus at most `KEEP + 1` that await the coordinator.
     let steps = steps_in(&folder);
     assert!(steps.len() <= 2 * KEEP + 1, "{steps:?}");
 
@@ -382,17 +392,21 @@ fn checkpoints_do_not_pile_up_while_the_coordinator_is_away() {
     eventually(DEADLINE, "a checkpoint of a later step", || {
         (newest(&cluster) > Some(away_from + 100)).then_some(())
     });
-    let said = cluster.text(&["cancel", "digits-mlp"]);
-    assert!(said.contains("checkpoint"), "{said}");
+    let reply = cluster.text(&["cancel", "digits-mlp"]);
+    assert!(reply.contains("checkpoint"), "{reply}");
     let waited = cluster.run(&["wait", "digits-mlp"]);
-    assert_eq!(waited.status.code(), Some(1), "cancelled is not completed");
+    assert_eq!(
+        waited.status.code(),
+        Some(1),
+        "`wait` fails for a cancelled job"
+    );
     let job = cluster.json(&["show", "digits-mlp", "--json"]);
     assert_eq!(job["state"], "cancelled", "{job:#}");
 }
 
-/// Rank 0 writes a file for as long as the test holds it, and cannot write its next snapshot meanwhile.
+/// The test blocks rank 0 while it writes a file, so the rank cannot write its next snapshot.
 #[test]
-fn a_rank_that_waits_for_its_disk_leaves_a_world_that_is_closed_at_once() {
+fn rank_blocked_on_disk_leaves_closed_world_immediately() {
     let (sandbox, failpoints) = (Sandbox::new(BINARY), Failpoints::new());
     let hold = failpoints.hold(|point| point.place == "write params" && point.step == EVERY);
     let train = job_on(&sandbox, 3, 3).use_failpoints(&failpoints).start();
@@ -407,7 +421,7 @@ fn a_rank_that_waits_for_its_disk_leaves_a_world_that_is_closed_at_once() {
     train.kill(other.unwrap().pid, Signal::KILL);
     let is_out =
         |point: &Point| (point.process, point.place.as_str()) == (held.point.process, "closed");
-    failpoints.wait_for("the end of the world", DEADLINE, is_out);
+    failpoints.wait_for("the rank to leave its world", DEADLINE, is_out);
     drop(held);
     let finished = train.finish();
     check_is_completed(&finished);

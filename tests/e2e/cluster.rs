@@ -1,7 +1,7 @@
-//! A coordinator and workers that are started by hand, as on a cluster: submitted jobs, what the
-//! commands show of them, strangers at the ports, and a clean end.
+//! A manually started coordinator and workers, as on a real cluster: job submission, status
+//! commands, invalid connections and clean shutdown.
 
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 use std::io::Write as _;
 use std::net::TcpStream;
@@ -13,8 +13,8 @@ use serde_json::Value;
 
 const DEADLINE: Duration = Duration::from_secs(60);
 
-/// A cluster that does not take a pause of a process, as on a busy machine, for silence.
-fn patient() -> Cluster {
+/// Returns a cluster whose failure timeout tolerates process stalls on a busy machine.
+fn tolerant_cluster() -> Cluster {
     Cluster::with(env!("CARGO_BIN_EXE_muster"), &["--detect-ms", "10000"])
 }
 
@@ -28,8 +28,8 @@ fn submit(cluster: &Cluster, arguments: &[&str]) -> Value {
 }
 
 #[test]
-fn a_submitted_job_waits_says_why_runs_and_is_shown() {
-    let mut cluster = patient();
+fn submitted_job_queues_with_a_reason_then_runs_and_is_shown() {
+    let mut cluster = tolerant_cluster();
     assert!(cluster.text(&["ps"]).contains("no jobs"));
     assert!(cluster.text(&["nodes"]).contains("no workers"));
     let reply = submit(&cluster, &["--set", "workers.min=3"]);
@@ -59,7 +59,7 @@ fn a_submitted_job_waits_says_why_runs_and_is_shown() {
     );
     assert_eq!(job["worlds"][0]["world_size"], 3, "{job:#}");
     let peaks = job["peak_memory_bytes"].as_array().unwrap();
-    // The program's code alone takes more than 4 MiB.
+    // The executable's code alone takes more than 4 MiB.
     let is_real = |peak: &Value| peak.as_u64() > Some(4 << 20);
     assert!(peaks.len() == 3 && peaks.iter().all(is_real), "{job:#}");
     let shown = cluster.text(&["show", "digits-mlp"]);
@@ -75,13 +75,13 @@ fn a_submitted_job_waits_says_why_runs_and_is_shown() {
 }
 
 #[test]
-fn a_job_for_gpus_is_taken_and_waits_until_a_worker_lends_one() {
+fn gpu_job_is_queued_until_a_worker_offers_a_gpu() {
     let mut cluster = Cluster::new(env!("CARGO_BIN_EXE_muster"));
-    // Even where the machine has GPUs.
+    // Offer no GPUs, even if the machine has some.
     cluster.start_worker_as("a", "a", &["--gpus", "none"]);
     let reply = submit(&cluster, &["--set", "workers.device=cuda"]);
     assert_eq!(reply["status"], "queued");
-    eventually(DEADLINE, "the worker, and the reason", || {
+    eventually(DEADLINE, "the worker and the job's wait reason", || {
         let nodes = cluster.text(&["nodes", "--json"]);
         let node: Value = serde_json::from_str(nodes.lines().next()?).unwrap();
         assert_eq!(node["gpus"], serde_json::json!([]));
@@ -89,7 +89,7 @@ fn a_job_for_gpus_is_taken_and_waits_until_a_worker_lends_one() {
         let why = "waits for GPUs: 0 free, 1 needed; no worker lends one";
         (node["connected"] == true && ps.contains(why)).then_some(())
     });
-    // The device is no part of a job's identity: on processors it is the same job.
+    // The device is not part of a job's identity, so this is the same job on CPUs.
     assert!(!cluster.text(&["cancel", "digits-mlp"]).is_empty());
     assert_eq!(
         submit(&cluster, &["--set", "workers.device=auto"])["status"],
@@ -105,7 +105,7 @@ fn a_job_for_gpus_is_taken_and_waits_until_a_worker_lends_one() {
 }
 
 #[test]
-fn a_doctor_compares_clocks_and_connects() {
+fn doctor_checks_clocks_and_connectivity() {
     let cluster = Cluster::new(env!("CARGO_BIN_EXE_muster"));
     let address = cluster.address().to_owned();
     let arguments = [
@@ -117,11 +117,7 @@ fn a_doctor_compares_clocks_and_connects() {
         "127.0.0.1:1",
     ];
     let output = cluster.run(&arguments);
-    assert_eq!(
-        output.status.code(),
-        Some(1),
-        "nobody listens at one of them"
-    );
+    assert_eq!(output.status.code(), Some(1), "one peer is unreachable");
     let report: Value = serde_json::from_slice(&output.stdout).unwrap();
     let findings = report["findings"].as_array().unwrap();
     let of = |check: &str| -> Vec<&Value> {
@@ -137,7 +133,7 @@ fn a_doctor_compares_clocks_and_connects() {
         (&near["status"], &far["status"]),
         (&"ok".into(), &"FAIL".into())
     );
-    // The coordinator runs on the same machine, so that its clock agrees.
+    // The coordinator runs on the same machine, so there is no clock skew.
     assert_eq!(of("coordinator")[0]["status"], "ok", "{report:#}");
     assert!(
         of("disk sync")[0]["found"]
@@ -149,8 +145,8 @@ fn a_doctor_compares_clocks_and_connects() {
 }
 
 #[test]
-fn a_cancelled_job_rests_and_its_coordinator_comes_back_with_all_it_knew() {
-    let mut cluster = patient();
+fn cancelled_job_stops_and_survives_coordinator_restart() {
+    let mut cluster = tolerant_cluster();
     let worker = cluster.start_worker("a", 2);
     submit(&cluster, &["--set", "train.epochs=4000"]);
     eventually(DEADLINE, "some steps", || {
@@ -163,7 +159,11 @@ fn a_cancelled_job_rests_and_its_coordinator_comes_back_with_all_it_knew() {
             .contains("checkpoint")
     );
     let waited = cluster.run(&["wait", "digits-mlp"]);
-    assert_eq!(waited.status.code(), Some(1), "cancelled is not completed");
+    assert_eq!(
+        waited.status.code(),
+        Some(1),
+        "`wait` fails for a cancelled job"
+    );
     let before = cluster.json(&["show", "digits-mlp", "--json"]);
     assert_eq!(before["state"], "cancelled");
     let events = cluster.text(&["logs", "digits-mlp", "--events"]);
@@ -186,17 +186,17 @@ fn a_cancelled_job_rests_and_its_coordinator_comes_back_with_all_it_knew() {
     assert_eq!(
         cluster.text(&["logs", "digits-mlp", "--events"]),
         events,
-        "every event once"
+        "each event appears exactly once"
     );
 
-    // The same job goes on from where it rested.
+    // Resubmitting the job resumes it where it stopped.
     let reply = submit(&cluster, &["--set", "train.epochs=4000"]);
     assert_eq!(
         (&reply["status"], &reply["step"]),
         (&"resumed".into(), &before["step"])
     );
-    // A worker that is told to end ends its ranks first.
-    eventually(DEADLINE, "its ranks", || {
+    // On SIGTERM, a worker stops its ranks before it exits.
+    eventually(DEADLINE, "the job's ranks", || {
         let num_ranks = processes_of(&cluster.sandbox)
             .iter()
             .filter(|(_, line)| line.ends_with(" rank"))
@@ -204,16 +204,15 @@ fn a_cancelled_job_rests_and_its_coordinator_comes_back_with_all_it_knew() {
         (num_ranks == 2).then_some(())
     });
     cluster.sandbox.kill(worker, Signal::TERM);
-    eventually(DEADLINE, "the end of the worker", || {
+    eventually(DEADLINE, "the worker to exit", || {
         let all = processes_of(&cluster.sandbox);
         (!all
             .iter()
             .any(|(_, line)| line.contains(" worker ") || line.ends_with(" rank")))
         .then_some(())
     });
-    // The worker has reported the end of its ranks, so that the job does not wait for them to come
-    // back.
-    eventually(DEADLINE, "the reason why the job waits", || {
+    // The worker reported that its ranks exited, so the job does not wait for them to return.
+    eventually(DEADLINE, "the job's wait reason", || {
         cluster
             .text(&["ps"])
             .contains("waits for workers: 0 free, 1 needed")
@@ -223,7 +222,7 @@ fn a_cancelled_job_rests_and_its_coordinator_comes_back_with_all_it_knew() {
 }
 
 #[test]
-fn strangers_at_the_ports_disturb_nobody() {
+fn garbage_connections_do_not_disturb_the_cluster() {
     let mut cluster = Cluster::new(env!("CARGO_BIN_EXE_muster"));
     let garbage: [&[u8]; 4] = [
         &[0xff; 4096],
@@ -233,22 +232,22 @@ fn strangers_at_the_ports_disturb_nobody() {
     ];
     for bytes in garbage {
         let mut stream = TcpStream::connect(&cluster.address).unwrap();
-        // The coordinator may close the connection in the middle.
+        // The coordinator may close the connection mid-write.
         let _ = stream.write_all(bytes);
     }
-    // The last of them begins as HTTP/2 does, and is ended by the HTTP/2 server.
+    // The last one starts with the HTTP/2 preface, so the HTTP/2 server closes it instead.
     cluster.wait_for_refusals("coordinator", 3);
     let failpoints = Failpoints::new();
     cluster.use_failpoints(&failpoints);
     cluster.start_worker("a", 2);
-    // The job does not end before strangers have called at the port of its ranks.
+    // Hold the job until the garbage has been sent to the worker's rank port.
     let hold = failpoints.hold_at(0, 5);
     submit(
         &cluster,
         &["--set", "workers.min=2", "--set", "workers.max=2"],
     );
     let held = hold.wait("some steps", DEADLINE);
-    // The address at which the worker listens for its ranks.
+    // Find the address on which the worker listens for its ranks.
     let ports = eventually(DEADLINE, "a rank", || {
         let ranks: Vec<u32> = processes_of(&cluster.sandbox)
             .into_iter()
@@ -260,10 +259,10 @@ fn strangers_at_the_ports_disturb_nobody() {
         let address_file = text
             .split('\0')
             .find_map(|variable| variable.strip_prefix("MUSTER_RANK_DOOR="))?;
-        let said = std::fs::read_to_string(address_file).ok()?;
-        said.split(' ').next().map(str::to_owned)
+        let contents = std::fs::read_to_string(address_file).ok()?;
+        contents.split(' ').next().map(str::to_owned)
     });
-    // The same garbage, and a well-formed hello that names no rank.
+    // Send the same garbage, plus a well-formed hello that identifies no rank.
     let nameless: &[u8] = b"\x08\0\0\0\x0a\x06\x0a\x04xxxx";
     for bytes in garbage.into_iter().chain([nameless]) {
         TcpStream::connect(&ports)
@@ -277,9 +276,9 @@ fn strangers_at_the_ports_disturb_nobody() {
 }
 
 #[test]
-fn a_coordinator_that_says_nothing_does_not_hide_another() {
+fn unresponsive_coordinator_does_not_block_connecting_to_another() {
     let mut cluster = Cluster::new(env!("CARGO_BIN_EXE_muster"));
-    // The system accepts connections to this port, and no process answers them.
+    // The kernel accepts connections on this port, but no process responds.
     let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let both = format!("{},{}", silent.local_addr().unwrap(), cluster.address);
     let mut command = cluster.sandbox.muster();
@@ -295,12 +294,12 @@ fn a_coordinator_that_says_nothing_does_not_hide_another() {
 }
 
 #[test]
-fn a_follower_of_logs_outlives_a_coordinator_and_gets_each_line_once() {
+fn log_follower_survives_coordinator_restart_and_gets_each_line_once() {
     let mut cluster = Cluster::new(env!("CARGO_BIN_EXE_muster"));
     let worker = cluster.start_worker("a", 1);
     submit(&cluster, &["--set", "train.epochs=100000"]);
     let log_of_rank = cluster.log_of_first_process("a");
-    // A rank prints little: these lines stand in its log as if it had printed them.
+    // Ranks print little, so append lines to the rank's log to simulate output.
     let print = |text: &str| {
         let mut log = std::fs::OpenOptions::new()
             .append(true)
@@ -331,7 +330,7 @@ fn a_follower_of_logs_outlives_a_coordinator_and_gets_each_line_once() {
     wait_for("line one");
     cluster.kill_coordinator();
     cluster.start_coordinator();
-    // Lines that are printed before the worker notices that its coordinator is gone may be lost.
+    // Lines printed before the worker notices the coordinator's failure may be lost.
     eventually(DEADLINE, "the worker", || {
         let nodes = cluster.text(&["nodes", "--json"]);
         let node: Value = serde_json::from_str(nodes.lines().next()?).unwrap();

@@ -1,6 +1,6 @@
-//! The page that a coordinator serves, asked as a browser asks, and its numbers for Prometheus.
+//! The coordinator's dashboard and Prometheus metrics, requested over HTTP as a browser would.
 
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::TcpStream;
@@ -14,9 +14,9 @@ use crate::up::Up;
 const BINARY: &str = env!("CARGO_BIN_EXE_muster");
 const DEADLINE: Duration = Duration::from_secs(60);
 
-/// Asks for a path by this name of the server.
-fn ask(page: &str, host: &str, path: &str) -> BufReader<TcpStream> {
-    let address = page.strip_prefix("http://").unwrap();
+/// Sends a GET request for `path` with the given `Host` header.
+fn request(url: &str, host: &str, path: &str) -> BufReader<TcpStream> {
+    let address = url.strip_prefix("http://").unwrap();
     let mut stream = TcpStream::connect(address).unwrap();
     stream.set_read_timeout(Some(DEADLINE)).unwrap();
     write!(
@@ -27,15 +27,15 @@ fn ask(page: &str, host: &str, path: &str) -> BufReader<TcpStream> {
     BufReader::new(stream)
 }
 
-pub(crate) fn text(page: &str, path: &str) -> String {
+pub(crate) fn text(url: &str, path: &str) -> String {
     let mut text = String::new();
-    ask(page, "localhost", path)
+    request(url, "localhost", path)
         .read_to_string(&mut text)
         .unwrap();
     text
 }
 
-/// The next message of this kind for which `find` finds something.
+/// Returns the first result of `find` on the following server-sent events of this kind.
 fn next<T>(
     updates: &mut BufReader<TcpStream>,
     kind: &str,
@@ -54,19 +54,19 @@ fn next<T>(
             return found;
         }
     }
-    panic!("the server ended before a {kind}");
+    panic!("the stream closed before a {kind} event");
 }
 
 #[test]
-fn a_page_shows_the_curves_of_a_job_and_the_death_of_a_rank() {
+fn dashboard_shows_job_curves_and_rank_failure() {
     let (sandbox, failpoints) = (Sandbox::new(BINARY), Failpoints::new());
     let (name, value) = failpoints.variable();
     let mut muster = sandbox.muster();
     muster.env(name, value);
     let up = Up::start_by(muster, &sandbox, &[]);
-    let page = up.ready["dashboard"].as_str().unwrap().to_owned();
-    assert!(text(&page, "/").contains("<title>Muster</title>"));
-    assert!(text(&page, "/api/jobs/digits").starts_with("HTTP/1.1 404"));
+    let url = up.ready["dashboard"].as_str().unwrap().to_owned();
+    assert!(text(&url, "/").contains("<title>Muster</title>"));
+    assert!(text(&url, "/api/jobs/digits").starts_with("HTTP/1.1 404"));
 
     let hold = failpoints.hold_at(0, 30);
     let _ = up.text(&[
@@ -78,30 +78,30 @@ fn a_page_shows_the_curves_of_a_job_and_the_death_of_a_rank() {
         "train.steps=60",
     ]);
     let held = hold.wait("some steps", DEADLINE);
-    let mut updates = ask(&page, "127.0.0.1", "/api/updates?job=digits");
-    let last = next(&mut updates, "curves", |news| {
-        let last = news["curves"]["loss"]["points"].as_array()?.last()?;
+    let mut updates = request(&url, "127.0.0.1", "/api/updates?job=digits");
+    let last = next(&mut updates, "curves", |update| {
+        let last = update["curves"]["loss"]["points"].as_array()?.last()?;
         last[0].as_u64().filter(|step| *step >= 20)
     });
     assert!(last <= 30, "{last}");
     let pid = next(&mut updates, "job", |job| job["ranks"][1]["pid"].as_u64());
     sandbox.kill(u32::try_from(pid).unwrap(), Signal::KILL);
     drop(held);
-    let why = next(&mut updates, "curves", |news| {
-        let mut marks = news["marks"].as_array()?.iter();
+    let why = next(&mut updates, "curves", |update| {
+        let mut marks = update["marks"].as_array()?.iter();
         let lost = marks.find(|mark| mark["kind"] == "lost")?;
         lost["text"].as_str().map(str::to_owned)
     });
     assert!(why.starts_with("rank 1 on worker-1 is lost"), "{why}");
 
-    let metrics = text(&page, "/metrics");
+    let metrics = text(&url, "/metrics");
     assert!(
         metrics.contains("muster_worker_connected{worker=\"worker-0\"} 1"),
         "{metrics}"
     );
-    // A page of somebody else's that has this server's address behind its own name.
+    // DNS rebinding: a third-party site whose host name resolves to this server is rejected.
     let mut refused = String::new();
-    ask(&page, "muster.example", "/api/cluster")
+    request(&url, "muster.example", "/api/cluster")
         .read_to_string(&mut refused)
         .unwrap();
     assert!(refused.starts_with("HTTP/1.1 421"), "{refused}");

@@ -1,13 +1,13 @@
-//! Ranks whose vectors stay on devices: the bits of any world, deaths, and the sums of another order. The
-//! devices are this machine's processors, as CubeCL has them; everything but NCCL and a GPU's driver is
-//! what a GPU has. It takes minutes, for kernels are compiled and tuned in every process, and runs with
-//! the feature `cube-cpu` alone:
+//! Ranks that keep their vectors in device memory: identical results for any world size, rank
+//! failures, and the `fast` reduction order. The devices are this machine's CPUs through CubeCL, so
+//! everything except NCCL and the GPU driver runs as on a GPU. The tests take minutes, because
+//! every process compiles and tunes its kernels. They require the `cube-cpu` feature:
 //!
 //! ```sh
 //! cargo test -p muster --features cube-cpu --test e2e devices::
 //! ```
 
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 use std::path::Path;
 use std::time::Duration;
@@ -17,12 +17,12 @@ use muster_tests::{Finished, Sandbox, Signal, Train, TrainCommand};
 const STEPS: u64 = 40;
 const DEADLINE: Duration = Duration::from_secs(900);
 
-/// The digits, with a model that needs few kernels.
+/// Returns the digits job with a model that needs few kernels.
 fn job(sandbox: &Sandbox, num_workers: u32) -> TrainCommand<'_> {
     let file = sandbox.path().join("job.toml");
     let text = std::fs::read_to_string(&file).unwrap();
-    let is_of_cnn = |line: &&str| line.starts_with("channels") || line.starts_with("hidden");
-    let lines: Vec<&str> = text.lines().filter(|line| !is_of_cnn(line)).collect();
+    let is_cnn_key = |line: &&str| line.starts_with("channels") || line.starts_with("hidden");
+    let lines: Vec<&str> = text.lines().filter(|line| !is_cnn_key(line)).collect();
     let text = lines
         .join("\n")
         .replace("family = \"cnn\"", "family = \"mlp\"\nhidden = [32]");
@@ -49,7 +49,7 @@ fn finish(sandbox: &Sandbox, train: Train<'_>, what: &str) -> Finished {
     finished
 }
 
-/// How often ranks logged that their devices are connected, which each does once in a world.
+/// Counts the log lines in which a rank reports connected devices (once per rank and world).
 fn num_connected(folder: &Path) -> usize {
     let mut number = 0;
     for entry in std::fs::read_dir(folder).unwrap() {
@@ -65,14 +65,14 @@ fn num_connected(folder: &Path) -> usize {
 }
 
 #[test]
-fn any_world_ends_in_the_same_bits_also_when_a_rank_is_killed() {
+fn results_are_identical_for_any_world_size_and_after_a_kill() {
     let sandbox = Sandbox::new(env!("CARGO_BIN_EXE_muster"));
     let alone = finish(&sandbox, job(&sandbox, 1).start(), "one rank");
     assert_eq!(num_connected(sandbox.path()), 0);
 
     let sandbox = Sandbox::new(env!("CARGO_BIN_EXE_muster"));
     let two = finish(&sandbox, job(&sandbox, 2).start(), "two ranks");
-    assert_eq!(two.bits(), alone.bits());
+    assert_eq!(two.hashes(), alone.hashes());
     assert!(num_connected(sandbox.path()) >= 2);
 
     let sandbox = Sandbox::new(env!("CARGO_BIN_EXE_muster"));
@@ -80,16 +80,16 @@ fn any_world_ends_in_the_same_bits_also_when_a_rank_is_killed() {
     train.wait_for_step(10, DEADLINE);
     train.kill(train.pid_of_rank(1), Signal::KILL);
     let killed = finish(&sandbox, train, "one of three killed");
-    assert_eq!(killed.bits(), alone.bits());
+    assert_eq!(killed.hashes(), alone.hashes());
     assert!(killed.of_kind("generation").count() > 1);
     assert!(
         num_connected(sandbox.path()) >= 5,
-        "a new world connects anew"
+        "a new world reconnects the devices"
     );
 }
 
 #[test]
-fn the_other_order_trains_and_loses_no_step_either() {
+fn fast_reduction_trains_and_loses_no_step() {
     let sandbox = Sandbox::new(env!("CARGO_BIN_EXE_muster"));
     let train = job(&sandbox, 3).set("train.reduction=fast").start();
     train.wait_for_step(10, DEADLINE);
@@ -106,12 +106,12 @@ fn the_other_order_trains_and_loses_no_step_either() {
 }
 
 #[test]
-fn a_divided_model_ends_in_the_bits_of_the_whole() {
+fn partitioned_model_matches_unpartitioned_model() {
     let runs = [("whole", 1), ("segments", 2), ("stages", 2)];
     let [whole, segments, stages] = runs.map(|(partition, num_workers)| {
         let sandbox = Sandbox::new(env!("CARGO_BIN_EXE_muster"));
         let job = job(&sandbox, num_workers).set(&format!("workers.partition={partition}"));
-        finish(&sandbox, job.start(), partition).bits()
+        finish(&sandbox, job.start(), partition).hashes()
     });
     assert_eq!([segments, stages], [whole.clone(), whole]);
 }

@@ -1,7 +1,7 @@
-//! `muster scale` and `muster drain` on a job that runs: ranks enter and leave at step boundaries,
-//! in the same history.
+//! `muster scale` and `muster drain` on a running job. Ranks join and leave at step boundaries,
+//! without a rollback.
 
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 use std::time::Duration;
 
@@ -22,8 +22,7 @@ fn workers_of(job: &Value) -> Vec<String> {
         .collect()
 }
 
-/// A cluster with two workers and a job that runs for longer than any test here; it has made some
-/// steps.
+/// Returns a cluster with two workers and a job that has run some steps and outlasts any test.
 fn running() -> Cluster {
     let mut cluster = Cluster::new(env!("CARGO_BIN_EXE_muster"));
     cluster.start_worker("a", 1);
@@ -38,7 +37,7 @@ fn running() -> Cluster {
 }
 
 #[test]
-fn a_job_is_scaled_down_and_up_while_it_runs() {
+fn running_job_scales_down_and_up() {
     let cluster = running();
     let reply = cluster.json(&["scale", JOB, "1", "--json"]);
     assert_eq!(reply["workers"]["max"], 1);
@@ -55,7 +54,7 @@ fn a_job_is_scaled_down_and_up_while_it_runs() {
         let job = show(&cluster);
         (job["world_size"] == 2).then_some(job)
     });
-    assert_eq!(job["history"], 1, "nothing fell back: {job:#}");
+    assert_eq!(job["history"], 1, "no rollback: {job:#}");
 
     let refused = cluster.run(&["scale", JOB, "9"]);
     let stderr = String::from_utf8(refused.stderr).unwrap();
@@ -66,7 +65,7 @@ fn a_job_is_scaled_down_and_up_while_it_runs() {
 }
 
 #[test]
-fn a_drained_node_is_free_and_may_be_given_back() {
+fn drained_worker_is_freed_and_can_be_undrained() {
     let cluster = running();
     let text = cluster.text(&["drain", "b", "--wait"]);
     assert!(
@@ -75,10 +74,10 @@ fn a_drained_node_is_free_and_may_be_given_back() {
     );
     let job = show(&cluster);
     assert_eq!(workers_of(&job), ["a"]);
-    assert_eq!(job["history"], 1, "nothing fell back: {job:#}");
+    assert_eq!(job["history"], 1, "no rollback: {job:#}");
     let nodes = cluster.text(&["nodes"]);
     assert!(nodes.contains("connected, drained"), "{nodes}");
-    // No other worker is left to take the last rank's place, and so it stays.
+    // No other worker can take over the last rank, so it stays.
     let text = cluster.text(&["drain", "a"]);
     assert!(text.contains("until other workers have room"), "{text}");
     let reply = cluster.json(&["drain", "b", "--undo", "--json"]);
@@ -93,7 +92,7 @@ fn a_drained_node_is_free_and_may_be_given_back() {
 }
 
 #[test]
-fn a_drain_that_waits_says_what_for() {
+fn blocked_drain_reports_what_it_waits_for() {
     let mut cluster = Cluster::new(env!("CARGO_BIN_EXE_muster"));
     cluster.start_worker("a", 1);
     let set = ["workers.min=1", "workers.max=1", "train.epochs=100000"];
@@ -105,10 +104,11 @@ fn a_drain_that_waits_says_what_for() {
     command.args(["drain", "a", "--wait", "--coordinator", &cluster.address]);
     let number = cluster.children.len();
     cluster.spawn("drain", &mut command);
-    eventually(DEADLINE, "the reason of the wait", || {
+    eventually(DEADLINE, "the drain's wait reason", || {
         let log = std::fs::read_to_string(cluster.log_of("drain")).unwrap();
-        let says = "still waits: worker a gets no more ranks; job digits-mlp needs at least 1 rank";
-        (log.contains(says) && log.contains("until other workers have room")).then_some(())
+        let expected =
+            "still waits: worker a gets no more ranks; job digits-mlp needs at least 1 rank";
+        (log.contains(expected) && log.contains("until other workers have room")).then_some(())
     });
     cluster.start_worker("b", 1);
     let status = cluster.children[number].wait().unwrap();

@@ -1,6 +1,7 @@
-//! Data files as people have them: each trains to the bits of its clean form, or is refused by its cause.
+//! Real-world data files. Each one either trains to the same results as its clean equivalent, or is
+//! rejected with the cause.
 
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 use std::fs;
 use std::io::Write as _;
@@ -8,7 +9,7 @@ use std::process::Command;
 
 use muster_tests::Sandbox;
 
-/// The shortest job file for a table.
+/// A minimal job file for tabular data.
 const TABLE: &str = r#"model.family = "mlp"
 data.source = "rows.csv"
 train = { global_batch_size = 8, logical_shards = 2, epochs = 3 }
@@ -21,7 +22,7 @@ train = { global_batch_size = 4, logical_shards = 2, steps = 6 }
 optimizer = { kind = "adamw", learning_rate = 0.01 }
 "#;
 
-/// Rows of two features and one of three names.
+/// Returns CSV rows with two features and one of three class names.
 fn rows(names: [&str; 3]) -> String {
     let row = |row: usize| {
         let part = row as f64 / 16.0;
@@ -35,8 +36,8 @@ fn rows(names: [&str; 3]) -> String {
     (0..30).map(row).collect()
 }
 
-/// Trains a job file's text over a data file of that name, and returns the bits that it ends in.
-fn bits(job: &str, name: &str, bytes: &[u8], set: &[&str]) -> [String; 3] {
+/// Trains `job` on a data file with this name and contents, and returns the final hashes.
+fn hashes(job: &str, name: &str, bytes: &[u8], set: &[&str]) -> [String; 3] {
     let sandbox = Sandbox::new(env!("CARGO_BIN_EXE_muster"));
     fs::write(sandbox.path().join("own.toml"), job).unwrap();
     fs::write(sandbox.path().join(name), bytes).unwrap();
@@ -50,7 +51,7 @@ fn bits(job: &str, name: &str, bytes: &[u8], set: &[&str]) -> [String; 3] {
         .start()
         .finish();
     assert!(finished.status.success(), "{name}: {}", finished.stderr);
-    finished.bits()
+    finished.hashes()
 }
 
 fn gzipped(text: &[u8]) -> Vec<u8> {
@@ -60,9 +61,9 @@ fn gzipped(text: &[u8]) -> Vec<u8> {
 }
 
 #[test]
-fn a_table_trains_to_the_same_bits_in_every_form_in_which_it_is_saved() {
+fn table_gives_identical_results_in_every_file_format() {
     let clean = rows(["0", "1", "2"]);
-    let reference = bits(TABLE, "rows.csv", clean.as_bytes(), &[]);
+    let reference = hashes(TABLE, "rows.csv", clean.as_bytes(), &[]);
     let utf16 = format!(
         "\u{feff}length\twidth\tkind\r\n{}",
         clean.replace(',', "\t").replace('\n', "\r\n")
@@ -76,32 +77,36 @@ fn a_table_trains_to_the_same_bits_in_every_form_in_which_it_is_saved() {
             format!("length;width;kind\n{text}").into_bytes()
         }),
         (
-            "classes from 1, packed",
+            "1-based classes, gzipped",
             gzipped(rows(["1", "2", "3"]).as_bytes()),
         ),
-        ("what Excel calls Unicode text", utf16),
+        ("Excel's Unicode text format", utf16),
     ] {
-        // The trace names samples by their rows, and so it is the same as well.
-        assert_eq!(bits(TABLE, "rows.csv.gz", &bytes, &[]), reference, "{what}");
+        // The trace identifies samples by row, so it is identical too.
+        assert_eq!(
+            hashes(TABLE, "rows.csv.gz", &bytes, &[]),
+            reference,
+            "{what}"
+        );
     }
     let shaped = ["data.shape=[2]", "data.num_classes=3", "data.label=last"];
     assert_eq!(
-        bits(TABLE, "rows.csv", clean.as_bytes(), &shaped),
+        hashes(TABLE, "rows.csv", clean.as_bytes(), &shaped),
         reference,
-        "as older job files say it"
+        "explicit settings, as in older job files"
     );
 }
 
 #[test]
-fn texts_and_tokens_train_to_the_same_bits_however_they_are_written() {
+fn text_and_tokens_give_identical_results_in_every_encoding() {
     let text = "Es war einmal eine süße kleine Dirne, die hatte jedermann lieb. ".repeat(12);
-    let reference = bits(GPT, "a.txt", text.as_bytes(), &[]);
+    let reference = hashes(GPT, "a.txt", text.as_bytes(), &[]);
     assert_eq!(
-        bits(GPT, "b.txt", &gzipped(text.as_bytes()), &[]),
+        hashes(GPT, "b.txt", &gzipped(text.as_bytes()), &[]),
         reference
     );
     let utf16: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
-    assert_eq!(bits(GPT, "c.txt", &utf16, &[]), reference);
+    assert_eq!(hashes(GPT, "c.txt", &utf16, &[]), reference);
 
     let tokens = ["data.format=tokens", "data.vocabulary=256"];
     let wide: Vec<u8> = text
@@ -113,12 +118,12 @@ fn texts_and_tokens_train_to_the_same_bits_however_they_are_written() {
         .flat_map(|byte| u16::from(byte).to_le_bytes())
         .collect();
     assert_eq!(
-        bits(GPT, "a.tokens", &narrow, &tokens),
-        bits(GPT, "a.bin", &wide, &tokens)
+        hashes(GPT, "a.tokens", &narrow, &tokens),
+        hashes(GPT, "a.bin", &wide, &tokens)
     );
 }
 
-/// Runs a command in a sandbox to its end; its exit code, standard output and standard error.
+/// Runs a command to completion, and returns its exit code, stdout and stderr.
 fn run(mut command: Command) -> (Option<i32>, String, String) {
     let output = command.output().unwrap();
     let text = |bytes| String::from_utf8(bytes).unwrap();
@@ -130,7 +135,7 @@ fn run(mut command: Command) -> (Option<i32>, String, String) {
 }
 
 #[test]
-fn what_a_file_was_taken_for_is_told_before_anything_starts() {
+fn detected_data_format_is_printed_before_training() {
     let sandbox = Sandbox::new(env!("CARGO_BIN_EXE_muster"));
     fs::write(sandbox.path().join("own.toml"), TABLE).unwrap();
     let text = rows(["oak", "ash", "elm"]).replace(',', ";");
@@ -144,29 +149,30 @@ fn what_a_file_was_taken_for_is_told_before_anything_starts() {
         "--set",
         "train.global_batch_size=64",
     ]);
-    let (code, _, told) = run(train);
-    assert_eq!(code, Some(0), "{told}");
+    let (code, _, printed) = run(train);
+    assert_eq!(code, Some(0), "{printed}");
     for line in [
         "rows.csv: 30 rows, 2 features, 3 classes in column 3 (oak: 10, ash: 10, elm: 10); separated by semicolons",
         "warning: a step has more samples (train.global_batch_size = 64) than there are to train on (24)",
     ] {
         assert!(
-            told.lines().any(|told| told.starts_with(line)),
-            "{line}\n{told}"
+            printed.lines().any(|printed| printed.starts_with(line)),
+            "{line}\n{printed}"
         );
     }
     let mut data = sandbox.muster();
     data.args(["data", "rows.csv"]);
-    let (code, told, _) = run(data);
-    assert_eq!(code, Some(0), "{told}");
+    let (code, printed, _) = run(data);
+    assert_eq!(code, Some(0), "{printed}");
     assert!(
-        told.contains("elm    10") && told.ends_with("[data]\nsource = \"rows.csv\"\nlabel = 3\n"),
-        "{told}"
+        printed.contains("elm    10")
+            && printed.ends_with("[data]\nsource = \"rows.csv\"\nlabel = 3\n"),
+        "{printed}"
     );
 }
 
 #[test]
-fn a_file_that_no_job_can_learn_from_changes_nothing() {
+fn unusable_data_file_is_rejected_without_side_effects() {
     for (bytes, words) in [
         (&b"PAR1\x15\x04"[..], "rows.csv: this is a Parquet file; "),
         (
@@ -183,9 +189,9 @@ fn a_file_that_no_job_can_learn_from_changes_nothing() {
         fs::write(sandbox.path().join("rows.csv"), bytes).unwrap();
         let mut train = sandbox.muster();
         train.args(["train", "own.toml"]);
-        let (code, _, told) = run(train);
-        assert_eq!(code, Some(2), "{told}");
-        assert!(told.contains(words), "{told}");
+        let (code, _, printed) = run(train);
+        assert_eq!(code, Some(2), "{printed}");
+        assert!(printed.contains(words), "{printed}");
         assert_eq!(fs::read_dir(sandbox.state_dir()).unwrap().count(), 0);
     }
 }

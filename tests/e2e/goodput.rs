@@ -1,7 +1,7 @@
-//! Where the time of a job's ranks went: every rank-second is told, also behind a death, and by a
-//! coordinator that was started again.
+//! Goodput accounting: every rank-second is accounted for, including after a rank failure and a
+//! coordinator restart.
 
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 use std::time::Duration;
 
@@ -23,8 +23,8 @@ fn show(cluster: &Cluster) -> Value {
     cluster.json(&["show", JOB, "--json"])
 }
 
-/// The rank-seconds of a job: the time from each world to the next, times its ranks, and the wait
-/// for the first world.
+/// Computes a job's rank-seconds: each world's duration times its size, plus the wait for the first
+/// world.
 fn rank_seconds(events: &[Value]) -> f64 {
     let time = |event: &Value| event["time"].as_f64().unwrap();
     let size = |event: &Value| event["world_size"].as_f64().unwrap();
@@ -45,7 +45,7 @@ fn parts(time: &Value) -> f64 {
     PARTS.iter().map(|part| time[part].as_f64().unwrap()).sum()
 }
 
-/// Checks that two times are equal, but for the digits that a number loses as JSON.
+/// Checks that two time breakdowns are equal, up to JSON rounding.
 #[track_caller]
 fn assert_same(one: &Value, other: &Value) {
     for part in PARTS {
@@ -55,17 +55,17 @@ fn assert_same(one: &Value, other: &Value) {
 }
 
 #[test]
-fn every_second_of_every_rank_is_told_also_behind_a_death() {
+fn every_rank_second_is_accounted_for_after_a_failure() {
     let mut cluster = Cluster::new(env!("CARGO_BIN_EXE_muster"));
     let failpoints = Failpoints::new();
     cluster.use_failpoints(&failpoints);
     let hold = failpoints.hold_at(1, 100);
     let set = ["workers.min=1", "workers.max=2", "train.epochs=60"];
-    // The job waits for its worker for some time.
+    // Submit first, so that the job spends some time queued.
     cluster.submit("small.toml", &set);
     cluster.start_worker("a", 2);
     cluster.sandbox.kill_held(hold.wait("steps", DEADLINE));
-    // From here on ranks do not ask at failpoints any more, and are as fast as ever.
+    // Ranks stop checking failpoints from here on, and run at full speed.
     drop(failpoints);
     let live = show(&cluster);
     assert!(parts(&live["rank_time"]) > 0.0, "{live:#}");
@@ -77,10 +77,10 @@ fn every_second_of_every_rank_is_told_also_behind_a_death() {
         .map(|line| serde_json::from_str(line).unwrap())
         .collect();
     let time = &events.last().unwrap()["rank_time"];
-    let (told, expected) = (parts(time), rank_seconds(&events));
-    // Ranks and the leader take their events' times in different processes of one machine.
+    let (reported, expected) = (parts(time), rank_seconds(&events));
+    // The tolerance allows for ranks and the leader taking timestamps in different processes.
     assert!(
-        (told - expected).abs() < 0.01 * expected,
+        (reported - expected).abs() < 0.01 * expected,
         "{expected} rank-seconds: {time:#}"
     );
     assert!(
@@ -97,7 +97,7 @@ fn every_second_of_every_rank_is_told_also_behind_a_death() {
         assert!(time[part].as_f64() > Some(0.0), "{part}: {time:#}");
     }
     let goodput = events.last().unwrap()["goodput"].as_f64().unwrap();
-    assert!((goodput - time["useful_s"].as_f64().unwrap() / told).abs() < 1e-9);
+    assert!((goodput - time["useful_s"].as_f64().unwrap() / reported).abs() < 1e-9);
 
     let before = show(&cluster);
     assert_same(&before["rank_time"], time);

@@ -1,7 +1,7 @@
-//! Three coordinators that are started by hand: who leads, members that come and go, backups, and what
-//! commands that wait print when the leader dies.
+//! A manually started group of three coordinators: leadership, membership changes, backups, and the
+//! output of waiting commands during a failover.
 
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 use std::fs::File;
 use std::io::{BufRead as _, BufReader, Write as _};
@@ -16,8 +16,8 @@ const DEADLINE: Duration = Duration::from_secs(120);
 const JOB: &str = "digits-mlp";
 const STEPS: u64 = 300;
 
-/// The step behind which a leader dies, and one behind which a job can wait until the test has seen enough.
-const DEATH: u64 = 60;
+/// The step after which the leader is killed. `LAST` holds the job until the test is done.
+const KILL_STEP: u64 = 60;
 const LAST: u64 = 250;
 
 fn group() -> Group {
@@ -33,17 +33,17 @@ fn member(status: &Value, id: u64) -> Option<Value> {
     members.find(|member| member["id"] == id).cloned()
 }
 
-/// Waits until all members follow one leader and have all of its log; returns the leader and that
-/// status.
+/// Waits until all members follow one leader and have its entire log. Returns the leader and the
+/// group status.
 fn settled(group: &Group) -> (u64, Value) {
-    eventually(DEADLINE, "that all follow one", || {
+    eventually(DEADLINE, "all members to follow one leader", || {
         let status = group.status()?;
         let leader = leader_of(&status)?["id"].as_u64()?;
         let is_settled = |id: u64| {
             let one = member(&status, id)?;
             let role = if id == leader { "leader" } else { "follower" };
-            let is_it = one["role"] == role && one["term"] == status["term"];
-            (is_it && one["lag"] == 0).then_some(())
+            let is_match = one["role"] == role && one["term"] == status["term"];
+            (is_match && one["lag"] == 0).then_some(())
         };
         group.ids().into_iter().try_for_each(is_settled)?;
         Some((leader, status))
@@ -51,7 +51,7 @@ fn settled(group: &Group) -> (u64, Value) {
 }
 
 #[test]
-fn the_status_names_the_leader_and_how_each_member_does() {
+fn status_shows_leader_and_member_health() {
     let mut group = group();
     let (leader, status) = settled(&group);
     let seen = leader_of(&status).unwrap();
@@ -63,9 +63,9 @@ fn the_status_names_the_leader_and_how_each_member_does() {
         assert_eq!(one["kind"], "voter");
         assert!(one["num_syncs"].as_u64() > Some(0), "{status:#}");
     }
-    // A member that stands still for a second does not answer, and so this is tried again.
+    // Retry, because a member that stalls for a second is shown as unresponsive.
     let text_of = |group: &Group, num_silent: usize| {
-        eventually(DEADLINE, "who leads, in words", || {
+        eventually(DEADLINE, "the text status to show the leader", || {
             let status = || group.cluster.run(&["coordinator", "status"]);
             let (leader, status) = group.under_one_leader(|_| status());
             let text = String::from_utf8(status.stdout).unwrap();
@@ -75,9 +75,9 @@ fn the_status_names_the_leader_and_how_each_member_does() {
                 0
             };
             assert_eq!(status.status.code(), Some(code), "{text}");
-            let is_right = text.contains(&format!("member {leader} leads"))
+            let is_expected = text.contains(&format!("member {leader} leads"))
                 && text.matches("does not answer").count() == num_silent;
-            is_right.then_some(text)
+            is_expected.then_some(text)
         })
     };
     let _ = text_of(&group, 0);
@@ -93,59 +93,58 @@ fn the_status_names_the_leader_and_how_each_member_does() {
 }
 
 #[test]
-fn the_lead_goes_where_it_is_told_to_and_not_to_a_member_that_is_dead() {
+fn leadership_transfers_to_live_member_only() {
     let mut group = group();
     let transfer = |group: &Group, to: u64| {
         let to = to.to_string();
         let arguments = ["coordinator", "transfer", &to, "--timeout", "30"];
         group.cluster.run(&arguments)
     };
-    // Where the leader stands still for a while, another member may be elected than the one it was
-    // to hand over to, and so this is tried again.
-    let (second, said, why) = eventually(DEADLINE, "that another one leads", || {
+    // Retry, because if the leader stalls, a member other than the target may be elected.
+    let (second, output, why) = eventually(DEADLINE, "the target to become leader", || {
         let second = group.leader() % 3 + 1;
-        let said = transfer(&group, second);
+        let output = transfer(&group, second);
         let status = group.status()?;
         let leader = leader_of(&status)?;
-        let is_done = said.status.success() && leader["id"] == second;
+        let is_done = output.status.success() && leader["id"] == second;
         let why = leader["elected_why"].as_str()?.to_owned();
-        is_done.then_some((second, said, why))
+        is_done.then_some((second, output, why))
     });
-    let text = String::from_utf8(said.stdout).unwrap();
+    let text = String::from_utf8(output.stdout).unwrap();
     assert!(text.contains("leads"), "{text}");
     assert!(why.contains("hand"), "{why}");
 
     let third = second % 3 + 1;
     group.kill(third);
-    let refused = |(_, said): (u64, Output), words: &str| {
-        let stderr = String::from_utf8(said.stderr).unwrap();
-        assert_eq!(said.status.code(), Some(2), "{stderr}");
+    let refused = |(_, output): (u64, Output), words: &str| {
+        let stderr = String::from_utf8(output.stderr).unwrap();
+        assert_eq!(output.status.code(), Some(2), "{stderr}");
         assert!(stderr.contains(words), "{stderr}");
     };
     let to_dead = group.under_one_leader(|_| transfer(&group, third));
     refused(to_dead, "has not taken the lead");
     let to_itself = group.under_one_leader(|leader| transfer(&group, leader));
     refused(to_itself, "leads already");
-    let to_nobody = group.under_one_leader(|_| transfer(&group, 9));
-    refused(to_nobody, "its voters are 1, 2, 3");
+    let to_unknown = group.under_one_leader(|_| transfer(&group, 9));
+    refused(to_unknown, "its voters are 1, 2, 3");
 }
 
-/// Changes the group, and tries again where the member that was asked has just lost the lead.
+/// Changes the group's membership, retrying if the contacted member has just lost leadership.
 #[track_caller]
 fn change(group: &Group, arguments: &[&str]) -> String {
     let arguments = [&["coordinator"][..], arguments].concat();
-    eventually(DEADLINE, "a change of the group", || {
-        let said = group.cluster.run(&arguments);
-        let stderr = String::from_utf8(said.stderr).unwrap();
+    eventually(DEADLINE, "a membership change", || {
+        let output = group.cluster.run(&arguments);
+        let stderr = String::from_utf8(output.stderr).unwrap();
         let is_too_soon = ["try again", "ask it", "answer"].map(|words| stderr.contains(words));
-        let is_done = said.status.success();
+        let is_done = output.status.success();
         assert!(is_done || is_too_soon.contains(&true), "{stderr}");
-        is_done.then(|| String::from_utf8(said.stdout).unwrap())
+        is_done.then(|| String::from_utf8(output.stdout).unwrap())
     })
 }
 
 #[test]
-fn a_machine_is_replaced_while_a_job_runs() {
+fn member_is_replaced_while_a_job_runs() {
     let (mut group, failpoints) = (group(), Failpoints::new());
     group.cluster.use_failpoints(&failpoints);
     group.cluster.start_worker("a", 1);
@@ -158,40 +157,40 @@ fn a_machine_is_replaced_while_a_job_runs() {
     group.kill(gone);
 
     let address = group.free_address();
-    let said = change(&group, &["add", &address]);
-    assert!(said.contains("member 4"), "{said}");
-    // The member that answers may hear of the change later than the leader.
-    let of_4 = |group: &Group| member(&group.status()?, 4);
-    let new = eventually(DEADLINE, "the new member", || of_4(&group));
+    let output = change(&group, &["add", &address]);
+    assert!(output.contains("member 4"), "{output}");
+    // The responding member may learn of the change later than the leader.
+    let member_4 = |group: &Group| member(&group.status()?, 4);
+    let new = eventually(DEADLINE, "the new member", || member_4(&group));
     assert_eq!(new["kind"], "learner", "{new:#}");
     group.expect(4, &address);
     group.start(4);
-    eventually(DEADLINE, "its vote", || {
-        (of_4(&group)?["kind"] == "voter").then_some(())
+    eventually(DEADLINE, "the new member to become a voter", || {
+        (member_4(&group)?["kind"] == "voter").then_some(())
     });
-    let said = change(&group, &["remove", &gone.to_string()]);
-    assert!(said.contains("3 voters"), "{said}");
+    let output = change(&group, &["remove", &gone.to_string()]);
+    assert!(output.contains("3 voters"), "{output}");
     let kept: Vec<u64> = group.ids().into_iter().filter(|id| *id != gone).collect();
-    eventually(DEADLINE, "a group without the one that is gone", || {
+    eventually(DEADLINE, "a group without the removed member", || {
         let status = group.status()?;
         let members = status["members"].as_array()?.iter();
         let members: Vec<u64> = members.filter_map(|one| one["id"].as_u64()).collect();
         (members == kept).then_some(())
     });
 
-    // The new member counts: with it two of the three are a majority.
+    // The new member's vote is needed for a majority of two out of three.
     group.kill(leader);
     drop(last);
     assert!(group.cluster.text(&["wait", JOB]).contains("completed"));
     let job = group.cluster.json(&["show", JOB, "--json"]);
     assert_eq!(job["worlds"].as_array().unwrap().len(), 1, "{job:#}");
-    // The old leader comes back as a member of the same group.
+    // The old leader rejoins the same group.
     group.start(leader);
     group.wait_until_applied(&kept);
 }
 
 #[test]
-fn a_backup_of_a_running_group_begins_others() {
+fn backup_of_running_group_restores_into_new_groups() {
     let mut group = group();
     group.cluster.start_worker("a", 2);
     group.cluster.submit("mlp.toml", &["train.epochs=4"]);
@@ -203,11 +202,15 @@ fn a_backup_of_a_running_group_begins_others() {
     let ledger = |group: &Group| group.cluster.text(&["ledger", JOB, "--json"]);
     let backup = group.cluster.sandbox.path().join("backup");
     let backup = backup.display().to_string();
-    let said = group.cluster.text(&["coordinator", "backup", &backup]);
-    assert!(said.contains("holds all through entry"), "{said}");
+    let output = group.cluster.text(&["coordinator", "backup", &backup]);
+    assert!(output.contains("holds all through entry"), "{output}");
     let before = (job(&group), events(&group), ledger(&group));
     let again = group.cluster.run(&["coordinator", "backup", &backup]);
-    assert_eq!(again.status.code(), Some(2), "it is not written over");
+    assert_eq!(
+        again.status.code(),
+        Some(2),
+        "an existing backup is not overwritten"
+    );
     for id in group.ids() {
         group.kill(id);
     }
@@ -225,7 +228,7 @@ fn a_backup_of_a_running_group_begins_others() {
         assert!(verified.contains("verified up to step"), "{verified}");
         let waits = new.cluster.json(&["show", "waits", "--json"]);
         assert_eq!(waits["state"], "queued", "{waits:#}");
-        // The new group is like any other: it takes jobs, and goes on without its leader.
+        // The restored group is fully functional: it accepts jobs and survives a leader failure.
         new.cluster.start_worker("b", 2);
         new.cluster
             .submit("mlp.toml", &["name=\"new\"", "train.epochs=4"]);
@@ -236,7 +239,7 @@ fn a_backup_of_a_running_group_begins_others() {
     }
 }
 
-/// A command whose lines are read as they come.
+/// A running command whose output is read line by line.
 struct Lines {
     child: Child,
     lines: mpsc::Receiver<String>,
@@ -248,7 +251,7 @@ impl Lines {
         let mut child = command.stdout(Stdio::piped()).spawn().unwrap();
         let stdout = BufReader::new(child.stdout.take().unwrap());
         let (sender, lines) = mpsc::channel();
-        // The thread ends with the pipe.
+        // The thread exits when the pipe closes.
         std::thread::spawn(move || {
             for line in stdout.lines().map_while(Result::ok) {
                 if sender.send(line).is_err() {
@@ -269,9 +272,9 @@ impl Lines {
         }
     }
 
-    /// Reads until the command ends, and returns all lines.
+    /// Reads until the command exits, and returns all lines.
     fn rest(mut self) -> Vec<String> {
-        let status = eventually(DEADLINE, "the end of a command", || {
+        let status = eventually(DEADLINE, "the command to exit", || {
             self.child.try_wait().unwrap()
         });
         assert!(status.success(), "{status}");
@@ -282,20 +285,20 @@ impl Lines {
 
 impl Drop for Lines {
     fn drop(&mut self) {
-        // The command may have ended already.
+        // The command may have exited already.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
 }
 
 #[test]
-fn those_who_follow_a_job_see_all_of_it_though_its_leader_dies() {
+fn job_followers_miss_nothing_during_failover() {
     let (mut group, failpoints) = (group(), Failpoints::new());
     group.cluster.use_failpoints(&failpoints);
     group.cluster.start_worker("a", 1);
-    // The steps at which the leader dies, and at which the job waits until the test has seen enough.
-    let [at_death, last] = [DEATH, LAST].map(|step| failpoints.hold_at(0, step));
-    // No checkpoint while there is no leader: a rank logs when one has to wait for its commit.
+    // Hold the job where the leader is killed, and again near the end until the test is done.
+    let [at_kill, last] = [KILL_STEP, LAST].map(|step| failpoints.hold_at(0, step));
+    // Avoid checkpoints during the failover: a rank logs a line when a commit is delayed.
     let sets = [&steps()[..], "workers.max=1", "checkpoint.every_steps=1500"];
     group.cluster.submit("mlp.toml", &sets);
     let follow = |arguments: &[&str]| {
@@ -306,7 +309,7 @@ fn those_who_follow_a_job_see_all_of_it_though_its_leader_dies() {
     let mut logs = follow(&["logs", JOB, "--follow", "--json"]);
     let mut events = follow(&["logs", JOB, "--follow", "--events"]);
     let wait = follow(&["wait", JOB]);
-    // A rank prints little: these lines stand in its log as if it had printed them.
+    // Ranks print little, so append lines to the rank's log to simulate output.
     let log = group.cluster.log_of_first_process("a");
     let print = |lines: &[&str]| {
         let mut log = File::options().append(true).open(&log).unwrap();
@@ -320,31 +323,30 @@ fn those_who_follow_a_job_see_all_of_it_though_its_leader_dies() {
     let leader = group.leader();
     for id in group.ids() {
         let kept = group.data(id).join("logs").join(format!("{JOB}.jsonl"));
-        eventually(DEADLINE, "the lines at every member", || {
+        eventually(DEADLINE, "every member to store the lines", || {
             let kept = std::fs::read_to_string(&kept).ok()?;
             kept.contains("\"three\"").then_some(())
         });
     }
     group.kill(leader);
-    drop(at_death);
-    // Once steps arrive, the worker knows the next leader. Lines that are printed before that may
-    // be lost.
-    eventually(DEADLINE, "steps behind the death", || {
+    drop(at_kill);
+    // Once steps arrive, the worker has found the new leader. Lines printed earlier may be lost.
+    eventually(DEADLINE, "steps after the failover", || {
         let job = group.cluster.json(&["show", JOB, "--json"]);
-        (job["step"].as_u64() > Some(DEATH)).then_some(())
+        (job["step"].as_u64() > Some(KILL_STEP)).then_some(())
     });
     let after = ["four", "five"];
     print(&after);
     logs.read(after.len());
     let job = group.cluster.json(&["show", JOB, "--json"]);
-    assert_eq!(job["state"], "running", "the leader died in the middle");
+    assert_eq!(job["state"], "running", "the leader was killed mid-job");
     drop(last);
     assert_eq!(wait.rest(), [format!("job {JOB}: completed")]);
 
     let text = group.cluster.text(&["logs", JOB, "--events"]);
     let all: Vec<&str> = text.lines().collect();
     events.read(all.len() - events.seen.len());
-    assert_eq!(events.seen, all, "each event once, in their order");
+    assert_eq!(events.seen, all, "each event once, in order");
     let parsed = all
         .iter()
         .map(|line| serde_json::from_str::<Value>(line).unwrap());
@@ -357,26 +359,26 @@ fn those_who_follow_a_job_see_all_of_it_though_its_leader_dies() {
     };
     let followed: Vec<String> = logs.seen.iter().map(|line| text_of(line)).collect();
     let printed = [&before[..], &after[..]].concat();
-    assert_eq!(followed, printed, "each line once, in their order");
+    assert_eq!(followed, printed, "each line once, in order");
     let kept = group.cluster.text(&["logs", JOB, "--json"]);
     let kept: Vec<String> = kept.lines().take(printed.len()).map(text_of).collect();
-    assert_eq!(kept, printed, "they are kept at the new leader, too");
+    assert_eq!(kept, printed, "the new leader also stores the lines");
 }
 
 #[test]
-fn a_leader_that_is_stopped_and_wakes_answers_nothing_that_is_old() {
+fn resumed_former_leader_serves_no_stale_reads() {
     let mut group = group();
     let first = group.leader();
     group.signal(first, Signal::STOP);
-    let _ = group.leader_but(first);
+    let _ = group.leader_other_than(first);
     group.cluster.submit("mlp.toml", &[]);
     let (second, ()) = group.under_one_leader(|_| {
-        // The member runs again where this is a further attempt.
+        // On a retry the member is running, so stop it again.
         group.signal(first, Signal::STOP);
-        let _ = group.leader_but(first);
+        let _ = group.leader_other_than(first);
         group.signal(first, Signal::CONT);
-        // The member may have taken itself for the leader when it woke; it asks a majority before
-        // it answers.
+        // The member may still believe that it is the leader, but checks with a majority before it
+        // responds.
         let seen = group.at_member(first, &["show", JOB, "--json"]);
         let stderr = String::from_utf8(seen.stderr).unwrap();
         assert!(seen.status.success(), "{stderr}");
@@ -384,7 +386,7 @@ fn a_leader_that_is_stopped_and_wakes_answers_nothing_that_is_old() {
         assert_eq!(job["state"], "queued");
         group.wait_until_applied(&[1, 2, 3]);
     });
-    assert_ne!(second, first, "it does not disturb who leads");
+    assert_ne!(second, first, "the former leader causes no election");
     group.kill(second);
-    let _ = group.leader_but(second);
+    let _ = group.leader_other_than(second);
 }

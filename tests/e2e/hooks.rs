@@ -1,6 +1,6 @@
-//! Commands that a coordinator tells when jobs end.
+//! Hooks: commands that the coordinator runs when a job finishes.
 
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 use std::fs;
 use std::time::Duration;
@@ -12,15 +12,18 @@ const BINARY: &str = env!("CARGO_BIN_EXE_muster");
 const DEADLINE: Duration = Duration::from_secs(60);
 
 #[test]
-fn a_hook_hears_of_every_end_of_a_job_though_the_coordinator_is_started_anew() {
+fn job_end_hook_is_retried_across_coordinator_restart() {
     let folder = tempfile::tempdir().unwrap();
-    let (heard, deaf) = (folder.path().join("heard"), folder.path().join("deaf"));
-    fs::write(&deaf, "").unwrap();
-    // It takes nothing while this file is there.
+    let (received, blocker) = (
+        folder.path().join("received"),
+        folder.path().join("blocker"),
+    );
+    fs::write(&blocker, "").unwrap();
+    // The hook fails while this file exists.
     let hook = format!(
         "job-ended=! test -e {} && cat >> {}",
-        deaf.display(),
-        heard.display()
+        blocker.display(),
+        received.display()
     );
     let mut cluster = Cluster::with(BINARY, &["--hook", &hook]);
     cluster.start_worker("a", 1);
@@ -32,9 +35,9 @@ fn a_hook_hears_of_every_end_of_a_job_though_the_coordinator_is_started_anew() {
 
     cluster.kill_coordinator();
     cluster.start_coordinator();
-    fs::remove_file(&deaf).unwrap();
-    let message = eventually(DEADLINE, "the end of the job", || {
-        let text = fs::read_to_string(&heard).ok()?;
+    fs::remove_file(&blocker).unwrap();
+    let message = eventually(DEADLINE, "the job-ended notification", || {
+        let text = fs::read_to_string(&received).ok()?;
         let mut messages = text
             .lines()
             .filter_map(|line| serde_json::from_str::<Value>(line).ok());

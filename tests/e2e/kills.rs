@@ -1,8 +1,9 @@
-//! SIGKILL for each kind of process in the middle of plain steps: a rank, two ranks at once, a worker, the
-//! coordinator, the root and the whole tree. The job ends with the bits of an undisturbed run. Deaths at known
-//! points of a step, of a checkpoint and of a heal are in `phases.rs`; the simulator draws others.
+//! SIGKILL for each kind of process during ordinary steps: one rank, two ranks at once, a worker,
+//! the coordinator, the root process and the whole process tree. The results must be bitwise
+//! identical to those of an undisturbed run. `phases.rs` covers failures at specific points of a
+//! step, checkpoint or recovery, and the simulator covers random ones.
 
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 use std::time::Duration;
 
@@ -18,7 +19,7 @@ const STEPS: u64 = 120;
 const EVERY: u64 = 25;
 
 fn job(sandbox: &Sandbox, num_workers: u32) -> TrainCommand<'_> {
-    // So many checkpoints are kept that none is left out, however slow the coordinator is to answer.
+    // Keep enough checkpoints that none is skipped, even if the coordinator responds slowly.
     sandbox
         .train("small.toml")
         .workers(num_workers)
@@ -31,7 +32,7 @@ fn steps() -> String {
     format!("train.steps={STEPS}")
 }
 
-/// The process whose command line holds this text.
+/// Waits for a process whose command line contains `text`, and returns its id.
 fn pid_of(sandbox: &Sandbox, text: &str) -> u32 {
     eventually(DEADLINE, text, || {
         let mut processes = processes_of(sandbox).into_iter();
@@ -41,12 +42,13 @@ fn pid_of(sandbox: &Sandbox, text: &str) -> u32 {
 
 fn check(sandbox: &Sandbox, finished: &Finished, what: &str) {
     finished.check_completed(sandbox, what);
-    let bits = undisturbed(BINARY, "small.toml", &[&steps()]);
-    assert_eq!(finished.bits(), bits, "{what}");
+    let hashes = undisturbed(BINARY, "small.toml", &[&steps()]);
+    assert_eq!(finished.hashes(), hashes, "{what}");
     assert_eq!(finished.steps().into_iter().max(), Some(STEPS), "{what}");
 }
 
-/// Checks that every step was applied once and has one event, in so many worlds of one history.
+/// Checks that every step was applied and reported once, without a rollback, and that `num_worlds`
+/// accepts the number of worlds.
 fn check_no_step_is_lost(finished: &Finished, num_worlds: impl Fn(usize) -> bool, what: &str) {
     assert_eq!(finished.steps(), (1..=STEPS).collect::<Vec<_>>(), "{what}");
     assert_eq!(finished.end()["steps_run"], STEPS, "{what}");
@@ -56,7 +58,7 @@ fn check_no_step_is_lost(finished: &Finished, num_worlds: impl Fn(usize) -> bool
 }
 
 #[test]
-fn a_rank_that_is_killed_loses_no_step_and_changes_no_bit() {
+fn killed_rank_loses_no_step_and_keeps_results() {
     for (rank, step) in [(0, 37), (1, 88)] {
         let what = format!("rank {rank} at step {step}");
         let sandbox = Sandbox::new(BINARY);
@@ -72,10 +74,10 @@ fn a_rank_that_is_killed_loses_no_step_and_changes_no_bit() {
     }
 }
 
-/// Two of four ranks die at once: the others go on at the step where they are, and the processes
-/// that take the places of the dead get the state from them.
+/// The surviving ranks continue from their current step, and send the state to the replacement
+/// processes.
 #[test]
-fn two_of_four_ranks_killed_at_once_lose_no_step_and_change_no_bit() {
+fn killing_two_of_four_ranks_loses_no_step_and_keeps_results() {
     let (sandbox, failpoints) = (Sandbox::new(BINARY), Failpoints::new());
     let holds = [0, 2].map(|rank| failpoints.hold_at(rank, 61));
     let train = job(&sandbox, 4).use_failpoints(&failpoints).start();
@@ -89,7 +91,7 @@ fn two_of_four_ranks_killed_at_once_lose_no_step_and_change_no_bit() {
 }
 
 #[test]
-fn a_worker_that_is_killed_changes_no_bit_and_its_ranks_go_on_meanwhile() {
+fn ranks_continue_with_identical_results_when_their_worker_is_killed() {
     for (worker, step) in [("--name worker-0", 52), ("--name worker-1", 97)] {
         let sandbox = Sandbox::new(BINARY);
         let train = job(&sandbox, 2).start_and_hold(0, step, |_, _| {
@@ -103,7 +105,7 @@ fn a_worker_that_is_killed_changes_no_bit_and_its_ranks_go_on_meanwhile() {
 }
 
 #[test]
-fn a_coordinator_that_is_killed_interrupts_no_world() {
+fn killed_coordinator_does_not_interrupt_training() {
     let sandbox = Sandbox::new(BINARY);
     let train = job(&sandbox, 2).start_and_hold(1, 66, |_, _| {
         sandbox.kill(pid_of(&sandbox, "muster coordinator"), Signal::KILL);
@@ -114,34 +116,34 @@ fn a_coordinator_that_is_killed_interrupts_no_world() {
 }
 
 #[test]
-fn a_coordinator_that_is_killed_as_soon_as_it_is_there_is_started_again() {
+fn coordinator_killed_at_startup_is_restarted() {
     let (sandbox, failpoints) = (Sandbox::new(BINARY), Failpoints::new());
-    // The job does not complete before the kill.
+    // Hold the job so that it cannot complete before the kill.
     let hold = failpoints.hold_at(0, 1);
     let train = job(&sandbox, 2).use_failpoints(&failpoints).start();
     sandbox.kill(pid_of(&sandbox, "muster coordinator"), Signal::KILL);
     drop(hold);
-    check(&sandbox, &train.finish(), "the coordinator at its start");
+    check(&sandbox, &train.finish(), "the coordinator at startup");
 }
 
-/// Before the first checkpoint, and behind one.
+/// Covers kills before and after the first checkpoint.
 #[test]
-fn a_whole_tree_that_is_killed_goes_on_to_the_same_bits() {
+fn killed_process_tree_resumes_with_identical_results() {
     for step in [11, 83] {
         let sandbox = Sandbox::new(BINARY);
         let committed = step / EVERY * EVERY;
         drop(job(&sandbox, 2).start_and_hold(0, step, |train, _| {
-            // The checkpoint is written and committed beside training, and so may come late.
-            let is_it =
+            // The checkpoint is written and committed in the background, so it may arrive late.
+            let is_match =
                 |event: &Value| event["event"] == "checkpoint" && event["step"] == committed;
             if committed > 0 {
-                train.wait_for(is_it, DEADLINE);
+                train.wait_for(is_match, DEADLINE);
             }
             sandbox.kill_all();
         }));
         let finished = job(&sandbox, 2).start().finish();
         check(&sandbox, &finished, &format!("the tree at step {step}"));
-        // The job did not start over, but went on from the committed checkpoint.
+        // The job resumed from the committed checkpoint instead of starting over.
         let from = finished
             .of_kind("generation")
             .next()
@@ -151,7 +153,7 @@ fn a_whole_tree_that_is_killed_goes_on_to_the_same_bits() {
 }
 
 #[test]
-fn a_root_that_is_killed_takes_its_tree_with_it() {
+fn killing_root_process_terminates_its_tree() {
     let sandbox = Sandbox::new(BINARY);
     let _train = job(&sandbox, 2).start_and_hold(0, 20, |train, _| {
         let processes = processes_of(&sandbox);
@@ -159,7 +161,7 @@ fn a_root_that_is_killed_takes_its_tree_with_it() {
         assert!(processes.len() >= 6, "{there}: {processes:#?}");
         train.kill(train.pid(), Signal::KILL);
     });
-    eventually(DEADLINE, "the end of the tree", || {
+    eventually(DEADLINE, "all processes to exit", || {
         processes_of(&sandbox).is_empty().then_some(())
     });
 }

@@ -1,6 +1,6 @@
-//! `muster ledger --verify` proves what a disturbed run did, and names what was tampered with.
+//! `muster ledger --verify` verifies a run that had failures, and identifies tampered files.
 
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use serde_json::Value;
 const DEADLINE: Duration = Duration::from_secs(60);
 const JOB: &str = "digits";
 
-/// A job on two ranks of one worker.
+/// Submits a job with two ranks on one worker.
 fn submitted(epochs: &str, failpoints: Option<&Failpoints>) -> Cluster {
     let mut cluster = Cluster::new(env!("CARGO_BIN_EXE_muster"));
     let variable = failpoints.map(Failpoints::variable);
@@ -28,7 +28,7 @@ fn submitted(epochs: &str, failpoints: Option<&Failpoints>) -> Cluster {
     cluster
 }
 
-/// A job that ran to its end although a rank of it was killed.
+/// Runs a job to completion, killing one of its ranks along the way.
 fn disturbed() -> Cluster {
     let failpoints = Failpoints::new();
     let hold = failpoints.hold_at(1, 20);
@@ -46,7 +46,7 @@ fn fails_with(cluster: &Cluster, expected: &str) {
 }
 
 #[test]
-fn a_disturbed_run_is_proved_and_what_is_tampered_with_is_named() {
+fn run_with_failure_verifies_and_tampering_is_detected() {
     let cluster = disturbed();
     let text = cluster.text(&["ledger", JOB, "--verify"]);
     assert!(
@@ -64,7 +64,7 @@ fn a_disturbed_run_is_proved_and_what_is_tampered_with_is_named() {
         (&proof["verified"], &proof["step"]),
         (&true.into(), &90.into())
     );
-    // The steps that count, over all worlds, are every step once.
+    // Together, the worlds' committed steps cover every step exactly once.
     assert!(worlds.len() >= 2, "{worlds:#?}");
     let mut next = 0;
     for world in worlds
@@ -105,9 +105,9 @@ fn a_disturbed_run_is_proved_and_what_is_tampered_with_is_named() {
     fails_with(&cluster, "digits.csv.gz has BLAKE3");
 }
 
-/// The files of events follow from the log, which undoes changes that a person makes in them.
+/// Event files are derived from the coordinator's log, so a restart reverts manual edits.
 #[test]
-fn an_event_that_was_changed_in_its_file_is_put_right_from_the_log() {
+fn edited_event_file_is_restored_from_the_log() {
     let mut cluster = disturbed();
     let _ = cluster.text(&["ledger", JOB, "--verify"]);
     cluster.kill_coordinator();
@@ -127,7 +127,7 @@ fn an_event_that_was_changed_in_its_file_is_put_right_from_the_log() {
 }
 
 #[test]
-fn chaos_kills_as_often_as_it_was_told_and_the_run_is_proved() {
+fn chaos_kills_requested_number_of_ranks_and_run_verifies() {
     let cluster = submitted("train.epochs=100000", None);
     let arguments = [
         "--kill-every",

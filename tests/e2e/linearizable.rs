@@ -1,7 +1,8 @@
-//! Clients that submit, cancel, scale and look at jobs while coordinators are killed, stopped and cut
-//! off: they get the answers that a single coordinator which never fails could have given them.
+//! Linearizability tests. Clients submit, cancel, scale and read jobs while coordinators are
+//! killed, paused and partitioned. The responses must be ones that a single fault-free coordinator
+//! could have given.
 
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 #[path = "linearizable/model.rs"]
 mod model;
@@ -11,7 +12,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use model::{Answer, Ask, Job, OneJob};
+use model::{Answer, Job, OneJob, Op};
 use muster_proto::v1::clients_client::ClientsClient;
 use muster_proto::{leader, v1};
 use muster_tests::{Group, Machine, Network, Operation, Signal, eventually, linearizable};
@@ -24,13 +25,13 @@ const NUM_JOBS: u64 = 4;
 const MAX_WORKERS: u32 = 64;
 const DEADLINE: Duration = Duration::from_secs(60);
 
-/// How long one coordinator may take to answer, and how long a client tries an operation until it
-/// counts as one without an answer.
+/// The timeout for one request to one coordinator. After `OPERATION_TIMEOUT`, a client stops
+/// retrying and records the operation as unanswered.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(400);
 const OPERATION_TIMEOUT: Duration = Duration::from_millis(2500);
 const RETRY_WAIT: Duration = Duration::from_millis(20);
 
-/// A random number generator (splitmix64), with its seed.
+/// A seeded random number generator (SplitMix64).
 struct Rng(u64);
 
 impl Rng {
@@ -42,18 +43,18 @@ impl Rng {
         (bits ^ (bits >> 31)) % limit
     }
 
-    fn operation(&mut self) -> Ask {
+    fn operation(&mut self) -> Op {
         let max = 1 + u32::try_from(self.below(u64::from(MAX_WORKERS))).unwrap();
         match self.below(10) {
-            0..3 => Ask::Submit { max },
-            3 => Ask::Cancel,
-            4..6 => Ask::Scale { max },
-            _ => Ask::Show,
+            0..3 => Op::Submit { max },
+            3 => Op::Cancel,
+            4..6 => Op::Scale { max },
+            _ => Op::Show,
         }
     }
 }
 
-/// The smallest job with `max` as its `workers.max`.
+/// Returns a minimal job with `workers.max` set to `max`.
 fn submission(job: &str, max: u32) -> v1::Submit {
     let draft = format!(
         r#"
@@ -86,8 +87,8 @@ fn submission(job: &str, max: u32) -> v1::Submit {
     }
 }
 
-/// By job: the operations of all clients.
-type History = BTreeMap<String, Vec<Operation<Ask, Answer>>>;
+/// The operations of all clients, by job.
+type History = BTreeMap<String, Vec<Operation<Op, Answer>>>;
 
 /// The state that the clients of a run share.
 struct Observations {
@@ -111,35 +112,31 @@ impl Observations {
         u64::try_from(self.start.elapsed().as_nanos()).unwrap()
     }
 
-    /// Does an operation, and records its answer.
-    async fn operate(&self, client: &mut Client, job: &str, ask: Ask) {
+    /// Performs an operation and records its response.
+    async fn operate(&self, client: &mut Client, job: &str, op: Op) {
         let called = self.now();
-        let answer = client.ask(job, ask).await;
+        let answer = client.call(job, op).await;
         let answer = answer.map(|answer| (self.now(), answer));
         self.num_answered
             .fetch_add(u64::from(answer.is_some()), Ordering::Relaxed);
-        let operation = Operation {
-            ask,
-            called,
-            answer,
-        };
+        let operation = Operation { op, called, answer };
         let mut history = self.history.lock().unwrap();
         history.entry(job.to_owned()).or_default().push(operation);
     }
 
-    /// Waits until `num` more operations were answered.
+    /// Waits until `num` more operations have been answered.
     fn wait_for(&self, num: u64) {
         let answered = || self.num_answered.load(Ordering::Relaxed);
         let until = answered() + num;
         eventually(DEADLINE, "answers", || (answered() >= until).then_some(()));
     }
 
-    /// Checks that the answers are linearizable, job by job. Returns how many operations were
-    /// answered, and how many were not.
+    /// Checks that each job's responses are linearizable. Returns the numbers of answered and
+    /// unanswered operations.
     fn check(&self) -> Result<(usize, usize), String> {
         let history = self.history.lock().unwrap();
         for (job, operations) in &*history {
-            linearizable::<OneJob>(operations).map_err(|told| format!("job {job}: {told}"))?;
+            linearizable::<OneJob>(operations).map_err(|error| format!("job {job}: {error}"))?;
         }
         let all = history.values().flatten();
         let (answered, lost): (Vec<_>, Vec<_>) = all.partition(|one| one.answer.is_some());
@@ -150,12 +147,12 @@ impl Observations {
 struct Client {
     /// Connections to all members.
     members: Vec<ClientsClient<Channel>>,
-    /// The place of the member that is asked next.
+    /// The index of the member to contact next.
     at: usize,
     rng: Rng,
-    /// Whether it accepts stale answers, from any member.
+    /// Whether the client accepts stale reads from any member.
     is_stale: bool,
-    /// Whether it tries some operations only once.
+    /// Whether the client tries some operations only once.
     gives_up_early: bool,
 }
 
@@ -175,15 +172,15 @@ impl Client {
         }
     }
 
-    /// Asks members until one answers, under one request id; `None` where the client gives up.
-    async fn ask(&mut self, job: &str, ask: Ask) -> Option<Answer> {
+    /// Tries members, with the same request id, until one responds. Returns `None` on giving up.
+    async fn call(&mut self, job: &str, op: Op) -> Option<Answer> {
         let start = Instant::now();
         let [high, low] = [0; 2].map(|_: u64| self.rng.below(u64::MAX));
         let request_id = [high.to_be_bytes(), low.to_be_bytes()].concat();
-        // An operation that is tried once and not answered may have happened or not.
+        // An unanswered single attempt may or may not have taken effect.
         let tries_once = self.gives_up_early && self.rng.below(4) == 0;
         loop {
-            let tried = self.try_once(job, ask, request_id.clone());
+            let tried = self.try_once(job, op, request_id.clone());
             match tokio::time::timeout(ANSWER_TIMEOUT, tried).await {
                 Ok(Ok(answer)) => return Some(answer),
                 Ok(Err(status)) => match refusal(&status) {
@@ -200,16 +197,11 @@ impl Client {
         }
     }
 
-    async fn try_once(
-        &mut self,
-        job: &str,
-        ask: Ask,
-        request_id: Vec<u8>,
-    ) -> Result<Answer, Status> {
+    async fn try_once(&mut self, job: &str, op: Op, request_id: Vec<u8>) -> Result<Answer, Status> {
         let member = &mut self.members[self.at];
         let job = job.to_owned();
-        match ask {
-            Ask::Submit { max } => {
+        match op {
+            Op::Submit { max } => {
                 let request = v1::SubmitRequest {
                     request_id,
                     submit: Some(submission(&job, max)),
@@ -221,7 +213,7 @@ impl Client {
                     other => panic!("{job}: {other:?}"),
                 })
             }
-            Ask::Cancel => {
+            Op::Cancel => {
                 let stop = v1::Stop {
                     job,
                     why: v1::StopWhy::Cancelled.into(),
@@ -231,9 +223,9 @@ impl Client {
                     stop: Some(stop),
                 };
                 member.stop_job(request).await?;
-                Ok(Answer::Rests)
+                Ok(Answer::Stopped)
             }
-            Ask::Scale { max } => {
+            Op::Scale { max } => {
                 let request = v1::ScaleRequest {
                     request_id,
                     scale: Some(v1::Scale { job, max }),
@@ -241,7 +233,7 @@ impl Client {
                 member.scale_job(request).await?;
                 Ok(Answer::Scaled)
             }
-            Ask::Show => {
+            Op::Show => {
                 let mut request = Request::new(v1::ShowJobRequest { job });
                 if self.is_stale {
                     let yes = "1".parse().unwrap();
@@ -258,7 +250,7 @@ impl Client {
     }
 }
 
-/// The answer that a refusal amounts to; `None` where it leaves open whether the operation happened.
+/// Maps an error status to a response, or to `None` if the operation's outcome is unknown.
 fn refusal(status: &Status) -> Option<Answer> {
     match status.code() {
         Code::NotFound => Some(Answer::Unknown),
@@ -278,7 +270,7 @@ fn runtime() -> tokio::runtime::Runtime {
     builder.worker_threads(2).enable_all().build().unwrap()
 }
 
-/// Runs clients while `disturb` disturbs the group.
+/// Runs clients while `disturb` injects faults into the group.
 fn observe(
     seed: u64,
     group: &mut Group,
@@ -297,8 +289,8 @@ fn observe(
         runtime.spawn(async move {
             while !seen.ended.is_cancelled() {
                 let job = format!("job-{}", client.rng.below(NUM_JOBS));
-                let ask = client.rng.operation();
-                seen.operate(&mut client, &job, ask).await;
+                let op = client.rng.operation();
+                seen.operate(&mut client, &job, op).await;
             }
         })
     });
@@ -313,13 +305,13 @@ fn observe(
     seen
 }
 
-/// Injects faults into the group, drawn from a seed. Between two of them some operations are answered.
+/// Injects seeded random faults into the group, waiting for some responses between faults.
 fn disturb(seed: u64, num_faults: u64, may_cut: bool) -> impl FnOnce(&mut Group, &Observations) {
     move |group, seen| {
         let mut rng = Rng(seed);
         for _ in 0..num_faults {
             let kind = rng.below(if may_cut { 8 } else { 5 });
-            // In two of three cases the leader.
+            // Target the leader two times out of three.
             let id = match rng.below(3) {
                 0 => 1 + rng.below(3),
                 _ => group.leader(),
@@ -345,13 +337,13 @@ fn disturb(seed: u64, num_faults: u64, may_cut: bool) -> impl FnOnce(&mut Group,
                     let machine = group.machine(id);
                     group.cluster.network().cut(machine);
                     seen.wait_for(30);
-                    group.cluster.network().mend(machine);
+                    group.cluster.network().reconnect(machine);
                 }
                 _ => {
-                    // Clients still reach the member.
+                    // Partition the member from its peers, but not from clients.
                     cut_from_the_others(group, id, Network::cut_between);
                     seen.wait_for(30);
-                    cut_from_the_others(group, id, Network::mend_between);
+                    cut_from_the_others(group, id, Network::reconnect_between);
                 }
             }
             seen.wait_for(20);
@@ -367,28 +359,28 @@ fn cut_from_the_others(group: &Group, id: u64, cut: impl Fn(&Network, Machine, M
     }
 }
 
-/// Runs a seed; returns how many operations were answered, and how many were not.
+/// Runs one seed, and returns the numbers of answered and unanswered operations.
 fn run(seed: u64, num_faults: u64) -> (usize, usize) {
     let mut group = Group::new(env!("CARGO_BIN_EXE_muster"), 3);
     let seen = observe(seed, &mut group, disturb(seed, num_faults, false));
     let checked = seen.check();
-    let (answered, lost) = checked.unwrap_or_else(|told| panic!("seed {seed}: {told}"));
+    let (answered, lost) = checked.unwrap_or_else(|error| panic!("seed {seed}: {error}"));
     println!("seed {seed}: {answered} operations answered, {lost} not");
     group.wait_until_applied(&[1, 2, 3]);
     (answered, lost)
 }
 
 #[test]
-fn what_is_seen_of_a_group_whose_members_die_and_stop_is_linearizable() {
+fn group_is_linearizable_when_members_are_killed_and_paused() {
     for seed in [1, 2] {
         let (answered, _) = run(seed, 5);
-        assert!(answered > 200, "{answered} is next to nothing");
+        assert!(answered > 200, "too few answered operations: {answered}");
     }
 }
 
 #[test]
-fn what_is_seen_of_a_group_that_is_cut_is_linearizable() {
-    let name = "what_is_seen_of_a_group_that_is_cut_is_linearizable";
+fn group_is_linearizable_under_network_partitions() {
+    let name = "group_is_linearizable_under_network_partitions";
     let Some(network) = Network::enter(name) else {
         return;
     };
@@ -398,16 +390,16 @@ fn what_is_seen_of_a_group_that_is_cut_is_linearizable() {
     group.start_all();
     let seen = observe(seed, &mut group, disturb(seed, 6, true));
     let checked = seen.check();
-    let (answered, lost) = checked.unwrap_or_else(|told| panic!("seed {seed}: {told}"));
+    let (answered, lost) = checked.unwrap_or_else(|error| panic!("seed {seed}: {error}"));
     println!("seed {seed}: {answered} operations answered, {lost} not");
     group.wait_until_applied(&[1, 2, 3]);
 }
 
-/// The check can fail: a leader that is cut off from the others answers stale reads, and these are
-/// found. Reads that must be current it does not answer.
+/// Shows that the checker can fail: it detects stale reads served by a partitioned leader. That
+/// leader does not answer consistent reads.
 #[test]
-fn stale_reads_at_a_leader_that_is_cut_off_are_found_not_to_be_linearizable() {
-    let name = "stale_reads_at_a_leader_that_is_cut_off_are_found_not_to_be_linearizable";
+fn checker_detects_stale_reads_from_partitioned_leader() {
+    let name = "checker_detects_stale_reads_from_partitioned_leader";
     let Some(network) = Network::enter(name) else {
         return;
     };
@@ -425,15 +417,15 @@ fn stale_reads_at_a_leader_that_is_cut_off_are_found_not_to_be_linearizable() {
         at_old.is_stale = is_stale;
         let job = format!("stale-{is_stale}");
         let operations = async {
-            seen.operate(&mut at_old, &job, Ask::Show).await;
-            seen.operate(&mut at_others, &job, Ask::Submit { max: 3 })
+            seen.operate(&mut at_old, &job, Op::Show).await;
+            seen.operate(&mut at_others, &job, Op::Submit { max: 3 })
                 .await;
-            seen.operate(&mut at_old, &job, Ask::Show).await;
-            seen.operate(&mut at_others, &job, Ask::Show).await;
+            seen.operate(&mut at_old, &job, Op::Show).await;
+            seen.operate(&mut at_others, &job, Op::Show).await;
         };
         if !is_stale {
             cut_from_the_others(&group, old, Network::cut_between);
-            let _ = group.leader_but(old);
+            let _ = group.leader_other_than(old);
         }
         runtime.block_on(operations);
         let operations = seen.history.lock().unwrap()[&job].clone();
@@ -445,15 +437,15 @@ fn stale_reads_at_a_leader_that_is_cut_off_are_found_not_to_be_linearizable() {
         );
         let checked = seen.check();
         assert_eq!(checked.is_err(), is_stale, "{checked:?}");
-        if let Err(told) = checked {
-            println!("{told}");
+        if let Err(error) = checked {
+            println!("{error}");
         }
     }
 }
 
-/// Runs the seeds of `LINEARIZABLE_SEEDS=from..to`, with `LINEARIZABLE_BLOWS` faults each.
+/// Runs the seeds in `LINEARIZABLE_SEEDS=from..to`, with `LINEARIZABLE_BLOWS` faults each.
 #[test]
-#[ignore = "for minutes, not for seconds"]
+#[ignore = "takes several minutes"]
 fn many_seeds() {
     let range = std::env::var("LINEARIZABLE_SEEDS").unwrap_or_else(|_| "10..40".to_owned());
     let num_faults = std::env::var("LINEARIZABLE_BLOWS").unwrap_or_else(|_| "20".to_owned());

@@ -1,7 +1,8 @@
-//! Machines as they are: replaced programs, names in any letters, limits of memory and of open files, state
-//! folders on a file system that machines share, and workers that are not told who and where they are.
+//! Real-world host conditions: replaced binaries and libraries, non-ASCII program names, memory and
+//! open-file limits, state directories on a shared file system, and workers without a configured
+//! name or address.
 
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
@@ -15,14 +16,14 @@ const DEADLINE: Duration = Duration::from_secs(60);
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_muster");
 
-/// Submits a short job of so many ranks; returns its name.
+/// Submits a short job with this many ranks, and returns its name.
 fn submit(cluster: &Cluster, ranks: u32) -> &'static str {
     let ranks = ["min", "max"].map(|bound| format!("workers.{bound}={ranks}"));
     cluster.submit("mlp.toml", &["train.epochs=2", &ranks[0], &ranks[1]]);
     "digits-mlp"
 }
 
-/// The path of the same program under another name.
+/// Links or copies the binary to another name, and returns the new path.
 fn renamed_program(cluster: &Cluster, name: &str) -> PathBuf {
     let path = cluster.sandbox.path().join(name);
     if fs::hard_link(PROGRAM, &path).is_err() {
@@ -31,8 +32,7 @@ fn renamed_program(cluster: &Cluster, name: &str) -> PathBuf {
     path
 }
 
-/// The command that starts a worker with this program, and leaves to the worker all that it can
-/// find out.
+/// Returns a command that starts a worker from `program` and lets it auto-detect its settings.
 fn bare_worker(cluster: &Cluster, program: &Path) -> Command {
     let known = cluster.sandbox.muster();
     let mut command = Command::new(program);
@@ -49,7 +49,7 @@ fn bare_worker(cluster: &Cluster, program: &Path) -> Command {
     command
 }
 
-/// The same command, started by a shell that first runs `limit`.
+/// Wraps `command` in a shell that runs `limit` first.
 fn limited(command: &Command, limit: &str) -> Command {
     let mut shell = Command::new("sh");
     let script = format!("{limit} && exec \"$0\" \"$@\"");
@@ -66,7 +66,7 @@ fn limited(command: &Command, limit: &str) -> Command {
 }
 
 #[test]
-fn a_daemon_goes_on_with_its_own_build_when_the_program_is_replaced() {
+fn daemon_keeps_using_its_own_build_after_binary_is_replaced() {
     let mut cluster = Cluster::new(PROGRAM);
     let program = renamed_program(&cluster, "muster-old");
     let mut worker = bare_worker(&cluster, &program);
@@ -78,7 +78,7 @@ fn a_daemon_goes_on_with_its_own_build_when_the_program_is_replaced() {
     fs::rename(&newer, &program).unwrap();
     let job = submit(&cluster, 1);
     assert!(cluster.text(&["wait", job]).contains("completed"));
-    // A rank's process has the name of the program, so that people find it.
+    // A rank's process is named after the binary, so that users can find it.
     let mut command = bare_worker(&cluster, Path::new(PROGRAM));
     cluster.spawn("b", command.args(["--name", "b"]));
     cluster.submit("job.toml", &["train.epochs=100000"]);
@@ -90,15 +90,15 @@ fn a_daemon_goes_on_with_its_own_build_when_the_program_is_replaced() {
     });
 }
 
-/// Starts a worker with its own copy of the C library, which the test can replace; `None` where
-/// programs have no such library.
+/// Starts a worker with a private copy of the C library, and returns the copy's path so that the
+/// test can replace it. Returns `None` if libc is not dynamically linked.
 fn start_with_own_library(cluster: &mut Cluster, arguments: &[&str]) -> Option<PathBuf> {
     let maps = fs::read_to_string("/proc/self/maps").unwrap();
     let mut paths = maps
         .lines()
         .filter_map(|line| Some(&line[line.find('/')?..]));
     let Some(library) = paths.find(|path| path.contains("/libc.so")) else {
-        eprintln!("SKIPPED: programs have no such library here");
+        eprintln!("SKIPPED: libc is not dynamically linked");
         return None;
     };
     let folder = cluster.sandbox.path().join("libraries");
@@ -112,8 +112,8 @@ fn start_with_own_library(cluster: &mut Cluster, arguments: &[&str]) -> Option<P
     Some(own)
 }
 
-/// Replaces a library as package managers do. The new one has further bytes at its end, which
-/// change its digest and not what it does.
+/// Replaces a library as a package manager would. The new file has extra trailing bytes, which
+/// change its digest but not its behaviour.
 fn replace(library: &Path) {
     let newer = library.with_extension("newer");
     let bytes = [fs::read(library).unwrap(), b"newer".to_vec()].concat();
@@ -122,7 +122,7 @@ fn replace(library: &Path) {
 }
 
 #[test]
-fn a_worker_registers_again_when_the_system_replaces_its_c_library() {
+fn worker_reregisters_after_c_library_is_replaced() {
     let mut cluster = Cluster::new(PROGRAM);
     let Some(library) = start_with_own_library(&mut cluster, &[]) else {
         return;
@@ -138,7 +138,7 @@ fn a_worker_registers_again_when_the_system_replaces_its_c_library() {
 }
 
 #[test]
-fn a_job_waits_where_the_c_library_was_replaced_beneath_the_ranks_of_another() {
+fn job_waits_if_c_library_was_replaced_while_another_job_runs() {
     let mut cluster = Cluster::new(PROGRAM);
     let Some(library) = start_with_own_library(&mut cluster, &["--devices", "2"]) else {
         return;
@@ -150,22 +150,22 @@ fn a_job_waits_where_the_c_library_was_replaced_beneath_the_ranks_of_another() {
     });
     replace(&library);
     cluster.submit("mlp.toml", &["train.epochs=2", "workers.max=1"]);
-    eventually(DEADLINE, "a job that waits", || {
+    eventually(DEADLINE, "a waiting job", || {
         let reason = shown("digits-mlp")["reason"].clone();
         let waits = reason.as_str()?.contains("waits for workers");
         waits.then_some(())
     });
-    let told = cluster.text(&["cancel", "digits"]);
-    assert!(told.contains("digits"), "{told}");
+    let reply = cluster.text(&["cancel", "digits"]);
+    assert!(reply.contains("digits"), "{reply}");
     assert!(cluster.text(&["wait", "digits-mlp"]).contains("completed"));
     let worlds = shown("digits-mlp")["worlds"].clone();
     assert!(worlds.as_array().unwrap().len() <= 2, "{worlds:#}");
 }
 
 #[test]
-fn a_program_may_be_named_in_any_letters() {
+fn binary_may_have_a_non_ascii_name() {
     let mut cluster = Cluster::new(PROGRAM);
-    // The kernel keeps 15 bytes of a program's name: the last letter is cut in half.
+    // The kernel truncates process names to 15 bytes, which splits the last character.
     let program = renamed_program(&cluster, "обучение");
     let mut worker = bare_worker(&cluster, &program);
     cluster.spawn("a", worker.args(["--name", "a"]));
@@ -175,7 +175,7 @@ fn a_program_may_be_named_in_any_letters() {
 }
 
 #[test]
-fn long_lived_processes_may_open_as_many_files_as_the_system_allows() {
+fn long_lived_processes_raise_their_open_file_limit() {
     const LIMIT: &str = "ulimit -Sn 200 && ulimit -Hn 3000";
     let mut cluster = Cluster::without_processes(PROGRAM);
     let mut coordinator = cluster.sandbox.muster();
@@ -213,14 +213,14 @@ fn long_lived_processes_may_open_as_many_files_as_the_system_allows() {
             line.split_whitespace().nth(3)?.parse::<u32>().ok()
         };
         let found: Vec<u32> = three.into_iter().filter_map(limit).collect();
-        // A rank that has just started has not raised its limit yet.
+        // A rank that has just started may not have raised its limit yet.
         found.iter().all(|limit| *limit != 200).then_some(found)
     });
     assert_eq!(soft_limits, [3000; 3]);
 }
 
 #[test]
-fn workers_of_one_state_folder_have_a_folder_each_and_a_name_from_slurm() {
+fn workers_sharing_a_state_folder_get_subfolders_and_slurm_names() {
     let mut cluster = Cluster::new(PROGRAM);
     for node in ["node-1", "node-2"] {
         let mut worker = bare_worker(&cluster, Path::new(PROGRAM));
@@ -241,11 +241,11 @@ fn workers_of_one_state_folder_have_a_folder_each_and_a_name_from_slurm() {
 }
 
 #[test]
-fn a_worker_is_taken_again_when_its_clock_went_back_and_its_folder_is_new() {
+fn worker_rejoins_after_clock_rollback_with_new_state_folder() {
     let mut cluster = Cluster::new(PROGRAM);
     let folder = cluster.sandbox.state_dir().join("before");
     fs::create_dir(&folder).unwrap();
-    // An incarnation whose number is a time in the year 2255.
+    // This incarnation number is a timestamp in the year 2255.
     let life = r#"{"incarnation":9000000000000,"build":"","canary":"","libc":"","cpu":""}"#;
     fs::write(folder.join("life"), life).unwrap();
     let before = cluster.start_worker_as("a", "before", &[]);
@@ -259,8 +259,8 @@ fn a_worker_is_taken_again_when_its_clock_went_back_and_its_folder_is_new() {
 }
 
 #[test]
-fn workers_that_are_not_told_where_they_are_reach_each_other() {
-    let name = "workers_that_are_not_told_where_they_are_reach_each_other";
+fn workers_detect_their_addresses_and_reach_each_other() {
+    let name = "workers_detect_their_addresses_and_reach_each_other";
     let Some(network) = Network::enter(name) else {
         return;
     };
@@ -277,13 +277,13 @@ fn workers_that_are_not_told_where_they_are_reach_each_other() {
     assert_eq!(worlds[0]["world_size"], 2, "{worlds:#}");
     for name in ["a", "b"] {
         let log = fs::read_to_string(cluster.log_of(name)).unwrap();
-        let said = format!("is reached at {}", cluster.machine(name).ip());
-        assert!(log.contains(&said), "{log}");
+        let message = format!("is reached at {}", cluster.machine(name).ip());
+        assert!(log.contains(&message), "{log}");
     }
 }
 
 #[test]
-fn ranks_that_a_limit_of_memory_has_no_room_for_end_the_job_soon_and_by_name() {
+fn job_over_memory_limit_fails_quickly_with_the_cause() {
     let Some(group) = ControlGroup::new(400 << 20) else {
         return;
     };
@@ -300,13 +300,13 @@ fn ranks_that_a_limit_of_memory_has_no_room_for_end_the_job_soon_and_by_name() {
     let enter = format!("echo $$ > {}", group.members().display());
     let begun = Instant::now();
     let output = limited(&train, &enter).output().unwrap();
-    let said = String::from_utf8_lossy(&output.stderr).into_owned();
-    assert!(!output.status.success(), "{said}");
-    assert!(said.contains("killed for want of memory"), "{said}");
-    assert!(said.contains("400 MiB together"), "{said}");
+    let message = String::from_utf8_lossy(&output.stderr).into_owned();
+    assert!(!output.status.success(), "{message}");
+    assert!(message.contains("killed for want of memory"), "{message}");
+    assert!(message.contains("400 MiB together"), "{message}");
     assert!(
         begun.elapsed() < Duration::from_secs(30),
-        "after {:?}: {said}",
+        "after {:?}: {message}",
         begun.elapsed()
     );
     sandbox.kill_all();

@@ -1,22 +1,22 @@
-//! The binary as people use it, end to end: each module says in its first lines what it tests. They are one program, since
-//! forty would take a minute longer to build.
+//! End-to-end tests of the `muster` binary. Each module's header describes what it covers. They
+//! form one test executable, because forty separate ones would take a minute longer to build.
 
 mod abandon;
 
 mod audit;
 mod bad_groups;
 mod bad_input;
-mod balance;
-mod by_hand;
 mod chaos;
 mod checkpoints;
 mod cluster;
 mod dashboard;
+mod determinism;
 #[cfg(feature = "cube-cpu")]
 mod devices;
 mod elastic;
+mod failure_detection;
 mod files;
-mod following;
+mod fresh;
 mod goodput;
 mod group;
 mod group_partitions;
@@ -28,6 +28,7 @@ mod machine;
 mod models;
 mod moved;
 mod not_finite;
+mod operations;
 mod orphans;
 mod partitions;
 mod phases;
@@ -36,12 +37,11 @@ mod programs;
 mod redundancy;
 mod released;
 mod resume;
-mod same_bits;
 mod settings;
 mod signals;
-mod silence;
 mod stages;
-mod starting_over;
+mod standbys;
+mod stragglers;
 mod tasks;
 mod telemetry;
 mod top;

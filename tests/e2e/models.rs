@@ -1,6 +1,6 @@
-//! Trained models in use: from a data file to predictions, evaluations, texts and exported files.
+//! Using trained models: from a data file to predictions, evaluation, text generation and export.
 
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 mod best;
 mod saved;
@@ -11,7 +11,8 @@ use std::fs;
 use muster_tests::{Cluster, Finished, Sandbox, TrainCommand};
 use serde_json::Value;
 
-/// Has `trees.csv`, in which every seventh class is wrong, and the job that `muster init` writes for it.
+/// Returns a sandbox with `trees.csv`, in which every seventh label is wrong, and the job file that
+/// `muster init` generates for it.
 fn with_trees() -> Sandbox {
     let sandbox = Sandbox::new(env!("CARGO_BIN_EXE_muster"));
     write_trees(&sandbox, "trees.csv", &["oak", "fir", "elm"]);
@@ -46,7 +47,7 @@ fn write(sandbox: &Sandbox, file: &str, content: impl AsRef<[u8]>) {
     fs::write(sandbox.path().join(file), content).unwrap();
 }
 
-/// Standard output and error of a command that has to end with this code.
+/// Runs a command, checks its exit code, and returns its stdout and stderr.
 #[track_caller]
 fn run(sandbox: &Sandbox, line: &str, code: i32) -> [String; 2] {
     let output = sandbox
@@ -93,7 +94,7 @@ fn train(sandbox: &Sandbox, file: &str, num_workers: u32, settings: &str) -> Fin
     finished
 }
 
-/// The bytes of a model's tensors whose names begin so.
+/// Returns the bytes of a model's tensors whose names start with `prefix`.
 fn tensors(sandbox: &Sandbox, model: &str, prefix: &str) -> Vec<u8> {
     text(sandbox, &format!("export {model} out.safetensors"));
     let bytes = fs::read(sandbox.path().join("out.safetensors")).unwrap();
@@ -112,7 +113,7 @@ fn tensors(sandbox: &Sandbox, model: &str, prefix: &str) -> Vec<u8> {
 }
 
 #[test]
-fn three_commands_lead_from_a_table_to_predictions_that_its_evaluation_agrees_with() {
+fn init_train_and_predict_agree_with_evaluation() {
     let sandbox = with_trees();
     refused(&sandbox, "init trees.csv", "is there already");
     let finished = train(&sandbox, "trees.toml", 2, "");
@@ -141,16 +142,16 @@ fn three_commands_lead_from_a_table_to_predictions_that_its_evaluation_agrees_wi
         );
     }
 
-    let held_out = json(&sandbox, "evaluate trees");
+    let validation = json(&sandbox, "evaluate trees");
     for metric in ["loss", "accuracy"] {
         assert_eq!(
-            held_out[0][metric],
+            validation[0][metric],
             finished.end()["metrics"][format!("best_{metric}")]
         );
     }
     assert_eq!(
         json(&sandbox, "evaluate model.safetensors trees.csv --held-out"),
-        held_out
+        validation
     );
     let whole = json(&sandbox, "evaluate trees trees.csv");
     assert_eq!(
@@ -175,7 +176,7 @@ fn three_commands_lead_from_a_table_to_predictions_that_its_evaluation_agrees_wi
 }
 
 #[test]
-fn two_keys_are_a_job_whose_defaults_are_told_and_kept() {
+fn two_key_job_prints_and_records_its_defaults() {
     let sandbox = Sandbox::new(env!("CARGO_BIN_EXE_muster"));
     let row = |row: usize| format!("{}{}\n", format!("{},", row % 5).repeat(16), row % 2);
     write(&sandbox, "dots.csv", (0..40).map(row).collect::<String>());
@@ -184,11 +185,11 @@ fn two_keys_are_a_job_whose_defaults_are_told_and_kept() {
         "two.toml",
         "model.family = 'cnn'\ndata.source = 'dots.csv'\n",
     );
-    let [end, told] = run(&sandbox, "train two.toml --workers 1", 0);
+    let [end, stderr] = run(&sandbox, "train two.toml --workers 1", 0);
     assert!(
         end.contains("stopped early")
-            && told.contains("global_batch_size = 32, logical_shards = 4, patience = 10"),
-        "{told}{end}"
+            && stderr.contains("global_batch_size = 32, logical_shards = 4, patience = 10"),
+        "{stderr}{end}"
     );
     let runs = json(&sandbox, "runs");
     for (key, value) in [
@@ -208,7 +209,7 @@ fn two_keys_are_a_job_whose_defaults_are_told_and_kept() {
 }
 
 #[test]
-fn data_and_files_that_are_of_no_use_are_named() {
+fn unusable_data_and_model_files_are_reported() {
     let sandbox = with_trees();
     train(&sandbox, "trees.toml", 1, "train.steps=3");
     text(&sandbox, "export trees model.safetensors");
@@ -261,13 +262,13 @@ fn data_and_files_that_are_of_no_use_are_named() {
             .lines()
             .count(),
         2,
-        "the row before is predicted"
+        "the row before the bad one is predicted"
     );
     assert!(run(&sandbox, "predict trees unseen.csv", 0)[1].contains("warning: unseen.csv:2"));
 }
 
 #[test]
-fn a_language_model_goes_on_with_a_text_beyond_its_context() {
+fn language_model_generates_text_beyond_its_context() {
     let sandbox = Sandbox::new(env!("CARGO_BIN_EXE_muster"));
     write(&sandbox, "song.txt", "abacad.".repeat(300));
     text(&sandbox, "init song.txt");
@@ -309,7 +310,7 @@ fn a_language_model_goes_on_with_a_text_beyond_its_context() {
 }
 
 #[test]
-fn jobs_of_a_cluster_are_listed_used_and_started_from() {
+fn cluster_jobs_can_be_listed_used_and_fine_tuned() {
     let mut cluster = Cluster::new(env!("CARGO_BIN_EXE_muster"));
     cluster.start_worker("a", 1);
     job(
@@ -342,7 +343,7 @@ fn jobs_of_a_cluster_are_listed_used_and_started_from() {
 }
 
 #[test]
-fn the_recorded_model_of_version_1_predicts_as_ever() {
+fn recorded_version_1_model_gives_same_predictions() {
     let sandbox = Sandbox::new(env!("CARGO_BIN_EXE_muster"));
     write(
         &sandbox,

@@ -1,7 +1,7 @@
-//! Runs that go on from where their folders are now: a project or a state folder that was renamed, and a
-//! new machine that has nothing but the checkpoints.
+//! Resuming after directories have moved: a renamed project or state directory, and a new machine
+//! that has only the checkpoints.
 
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 use std::fs;
 use std::path::Path;
@@ -19,7 +19,7 @@ fn steps() -> String {
     format!("train.steps={STEPS}")
 }
 
-/// A project folder with a job of its own.
+/// Creates a project directory, and moves a job file and its data into it.
 fn project(sandbox: &Sandbox, name: &str) {
     let folder = sandbox.path().join(name);
     fs::create_dir(&folder).unwrap();
@@ -28,7 +28,7 @@ fn project(sandbox: &Sandbox, name: &str) {
     }
 }
 
-/// The job of a project, with its state in that folder and its checkpoints in the project's.
+/// Returns a project's job, with its state in `state` and its checkpoints in the project.
 fn job<'a>(sandbox: &'a Sandbox, project: &str, state: &str) -> TrainCommand<'a> {
     let train = sandbox.train(&format!("{project}/small.toml"));
     train
@@ -40,7 +40,7 @@ fn job<'a>(sandbox: &'a Sandbox, project: &str, state: &str) -> TrainCommand<'a>
         .set("checkpoint.folder=kept")
 }
 
-/// Checks that a run began at a step, and ended in the bits of an undisturbed one.
+/// Checks that a run started at step `from`, and that its results match an undisturbed run.
 fn check(finished: &Finished, from: u64, what: &str) {
     let (events, stderr) = (&finished.events, &finished.stderr);
     assert_eq!(
@@ -53,12 +53,12 @@ fn check(finished: &Finished, from: u64, what: &str) {
         .filter_map(|world| world["from_step"].as_u64())
         .collect();
     assert_eq!(worlds.first(), Some(&from), "{what}: {worlds:?}");
-    let bits = undisturbed(BINARY, "small.toml", &[&steps()]);
-    assert_eq!(finished.bits(), bits, "{what}");
+    let hashes = undisturbed(BINARY, "small.toml", &[&steps()]);
+    assert_eq!(finished.hashes(), hashes, "{what}");
 }
 
 #[test]
-fn a_run_goes_on_where_its_project_its_state_or_its_machine_is_another() {
+fn run_resumes_after_project_state_or_machine_changes() {
     let sandbox = Sandbox::new(BINARY);
     let rename = |from: &str, to: &str| {
         fs::rename(sandbox.path().join(from), sandbox.path().join(to)).unwrap();
@@ -75,54 +75,54 @@ fn a_run_goes_on_where_its_project_its_state_or_its_machine_is_another() {
     rename("one", "two");
     let third = interrupted(job(&sandbox, "b", "two"), second + 10);
     rename("b", "c");
-    // The new machine has none of the old state folder.
+    // The new machine does not have the old state directory.
     let finished = job(&sandbox, "c", "three").start().finish();
     check(&finished, third, "a new machine");
-    // The run writes a checkpoint of its own at once: the other machine may remove the one that it
-    // began from.
+    // The run writes its own checkpoint immediately, because the other machine may delete the one
+    // that it resumed from.
     let mut written = finished.of_kind("checkpoint");
     let own = written.find(|event| event["history"] != 0).unwrap();
     assert_eq!(own["step"], third + 1);
     let fresh = job(&sandbox, "c", "four").arg("--fresh").start().finish();
-    check(&fresh, 0, "it is to start over");
+    check(&fresh, 0, "--fresh starts over");
     let other = job(&sandbox, "c", "five").set("train.seed=9").start();
     let other = other.finish();
     assert_eq!(
         other.steps().len() as u64,
         STEPS,
-        "another job's checkpoints"
+        "another job's checkpoints are ignored"
     );
     assert_eq!(other.status.code(), Some(0), "{}", other.stderr);
 }
 
-/// The log of a run that was cut off still says that the job runs, in its old folders.
+/// After a crash, the coordinator's log still shows the job as running in its old directories.
 #[test]
-fn a_run_that_was_cut_off_goes_on_at_once_with_other_folders() {
+fn crashed_run_resumes_immediately_with_other_folders() {
     let sandbox = Sandbox::new(BINARY);
-    let cut_off = |project: &str, step: u64| {
+    let crash = |project: &str, step: u64| {
         let train = job(&sandbox, project, "state");
         let due = step / EVERY * EVERY;
-        let is_it = |event: &Value| event["event"] == "checkpoint" && event["step"] == due;
+        let is_match = |event: &Value| event["event"] == "checkpoint" && event["step"] == due;
         drop(train.start_and_hold(0, step, |train, _| {
-            train.wait_for(is_it, DEADLINE);
+            train.wait_for(is_match, DEADLINE);
             sandbox.kill_all();
         }));
     };
     project(&sandbox, "a");
-    cut_off("a", 30);
+    crash("a", 30);
     fs::rename(sandbox.path().join("a"), sandbox.path().join("b")).unwrap();
-    cut_off("b", 60);
+    crash("b", 60);
     let large = sandbox.path().join("large");
     let train = job(&sandbox, "b", "state");
     let train = train.set(&format!("checkpoint.folder={}", large.display()));
     check(&train.start().finish(), 50, "a larger disk");
-    assert!(large.is_dir(), "its checkpoints are there now");
+    assert!(large.is_dir(), "checkpoints are written to the new folder");
 }
 
-/// A job without a name is called after its folder. When that is renamed, the log knows no job of
-/// the new name.
+/// An unnamed job is named after its directory. After a rename, the coordinator's log has no job
+/// with the new name.
 #[test]
-fn a_job_that_is_called_after_its_folder_goes_on_when_that_is_renamed() {
+fn job_named_after_its_folder_resumes_after_rename() {
     let sandbox = Sandbox::new(BINARY);
     project(&sandbox, "a");
     let file = sandbox.path().join("a/small.toml");
@@ -137,9 +137,9 @@ fn a_job_that_is_called_after_its_folder_goes_on_when_that_is_renamed() {
     check(&finished, step, "another name");
 }
 
-/// Checkpoints in the state folder move with it.
+/// Checkpoints in the state directory move with it.
 #[test]
-fn a_run_that_keeps_its_checkpoints_in_its_state_folder_goes_on_when_that_is_renamed() {
+fn run_with_checkpoints_in_state_folder_resumes_after_rename() {
     let sandbox = Sandbox::new(BINARY);
     let at = |state: &Path| {
         let train = sandbox.train("small.toml").workers(2);
@@ -150,5 +150,5 @@ fn a_run_that_keeps_its_checkpoints_in_its_state_folder_goes_on_when_that_is_ren
     let finished = at(&old).start_and_interrupt(30).finish();
     let step = finished.end()["step"].as_u64().unwrap();
     fs::rename(&old, &new).unwrap();
-    check(&at(&new).start().finish(), step, "its state");
+    check(&at(&new).start().finish(), step, "a renamed state folder");
 }

@@ -1,21 +1,22 @@
-//! A sample whose gradient is not finite: the job stops and names it, or skips the steps that read
-//! it, with the same bits on any number of workers and whoever is killed on the way.
+//! A sample with a non-finite gradient. The job either fails and identifies the sample, or skips
+//! the steps that read it. Results are bitwise identical for any number of workers, even if ranks
+//! are killed.
 
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 use std::fs;
 
 use muster_tests::{Finished, Sandbox, TrainCommand, processes_of};
 use serde_json::Value;
 
-/// Of the 240 rows 192 are trained on: 6 steps an epoch.
+/// 192 of the 240 rows are training rows, which gives 6 steps per epoch.
 const NUM_ROWS: u64 = 240;
 const STEPS_PER_EPOCH: u64 = 6;
 
-/// A row that is trained on. Its features are finite as `f32`, but their products with weights are not.
+/// A training row whose features are finite as `f32`, but overflow when multiplied by weights.
 const BAD_ROW: u64 = 100;
 
-/// A job over rows of eight numbers, one of which overflows in the model.
+/// Returns a job on rows of eight features, with one row that overflows in the model.
 fn job(sandbox: &Sandbox, num_workers: u32, steps: u64) -> TrainCommand<'_> {
     let row = |row: u64| {
         let label = row * 7 % 4;
@@ -47,7 +48,7 @@ fn skipping(sandbox: &Sandbox, num_workers: u32) -> TrainCommand<'_> {
     job(sandbox, num_workers, STEPS).set("train.not_finite=skip")
 }
 
-/// The numbers of the steps that made no update, each with its reason.
+/// Returns each skipped step with its reason.
 fn skipped(finished: &Finished) -> Vec<(u64, String)> {
     let skipped = finished.of_kind("step").filter_map(|step| {
         let why = step["skipped"].as_str()?;
@@ -57,7 +58,7 @@ fn skipped(finished: &Finished) -> Vec<(u64, String)> {
 }
 
 #[test]
-fn a_job_stops_at_a_gradient_that_is_not_finite_and_names_step_shard_and_samples() {
+fn non_finite_gradient_fails_job_and_reports_step_shard_and_samples() {
     let mut reasons = Vec::new();
     for num_workers in [1, 3] {
         let sandbox = Sandbox::new(env!("CARGO_BIN_EXE_muster"));
@@ -65,10 +66,13 @@ fn a_job_stops_at_a_gradient_that_is_not_finite_and_names_step_shard_and_samples
         let (events, stderr) = (&finished.events, &finished.stderr);
         assert_eq!(finished.status.code(), Some(1), "{events:#?}\n{stderr}");
         assert_eq!(finished.state(), "failed");
-        assert_eq!(processes_of(&sandbox), [], "nothing is left behind");
+        assert_eq!(processes_of(&sandbox), [], "no processes remain");
         assert_eq!(skipped(&finished), []);
         let num_steps = finished.of_kind("step").count() as u64;
-        assert!(num_steps < STEPS_PER_EPOCH, "the first epoch has it");
+        assert!(
+            num_steps < STEPS_PER_EPOCH,
+            "the bad row is in the first epoch"
+        );
         let reason = finished.end()["reason"].as_str().unwrap();
         let (_, reason) = reason.split_once(": ").unwrap();
         let was = format!(
@@ -89,7 +93,7 @@ fn a_job_stops_at_a_gradient_that_is_not_finite_and_names_step_shard_and_samples
 }
 
 #[test]
-fn a_job_that_skips_ends_in_the_same_bits_whatever_its_workers_and_whoever_is_killed() {
+fn skipping_gives_identical_results_for_any_workers_and_kills() {
     let sandbox = Sandbox::new(env!("CARGO_BIN_EXE_muster"));
     let one = skipping(&sandbox, 1).start().finish();
     one.check_completed(&sandbox, "one worker");
@@ -97,9 +101,9 @@ fn a_job_that_skips_ends_in_the_same_bits_whatever_its_workers_and_whoever_is_ki
     let num_bad = bad_steps.len();
     assert_eq!(num_bad, NUM_EPOCHS, "one in each epoch: {bad_steps:#?}");
     assert_eq!(one.end()["steps_skipped"], num_bad);
-    let is_whole = |step: &Value| step["skipped"].is_null() && step["grad_norm"].is_number();
-    let num_whole = one.of_kind("step").filter(|step| is_whole(step)).count();
-    assert_eq!((num_whole + num_bad) as u64, STEPS);
+    let is_applied = |step: &Value| step["skipped"].is_null() && step["grad_norm"].is_number();
+    let num_applied = one.of_kind("step").filter(|step| is_applied(step)).count();
+    assert_eq!((num_applied + num_bad) as u64, STEPS);
 
     for (num_workers, redundancy) in [(3, "full"), (3, "shadow"), (2, "none")] {
         let sandbox = Sandbox::new(env!("CARGO_BIN_EXE_muster"));
@@ -108,11 +112,11 @@ fn a_job_that_skips_ends_in_the_same_bits_whatever_its_workers_and_whoever_is_ki
         let finished = train.start().finish();
         let what = format!("{num_workers} workers, {redundancy}");
         finished.check_completed(&sandbox, &what);
-        assert_eq!(finished.bits(), one.bits(), "{what}");
+        assert_eq!(finished.hashes(), one.hashes(), "{what}");
         assert_eq!(skipped(&finished), bad_steps, "{what}");
     }
 
-    // At this point the bad step is computed, and the coordinator has not heard of it yet.
+    // At the kill, the bad step has been computed but not yet reported to the coordinator.
     for (number, rank, redundancy) in [(3, 0, "full"), (6, 1, "shadow")] {
         let (bad, _) = bad_steps[number];
         let what = format!("rank {rank} is killed before step {bad}, {redundancy}");
@@ -120,7 +124,7 @@ fn a_job_that_skips_ends_in_the_same_bits_whatever_its_workers_and_whoever_is_ki
         let train = skipping(&sandbox, 2).set(&format!("workers.redundancy={redundancy}"));
         let finished = train.start_and_kill(rank, bad - 1).finish();
         finished.check_completed(&sandbox, &what);
-        assert_eq!(finished.bits(), one.bits(), "{what}");
+        assert_eq!(finished.hashes(), one.hashes(), "{what}");
         assert_eq!(skipped(&finished), bad_steps, "{what}");
         assert_eq!(finished.end()["steps_skipped"], num_bad, "{what}");
         assert!(finished.of_kind("lost").count() > 0, "{what}");
@@ -128,13 +132,17 @@ fn a_job_that_skips_ends_in_the_same_bits_whatever_its_workers_and_whoever_is_ki
 }
 
 #[test]
-fn a_job_that_stopped_goes_on_with_what_its_message_offers() {
+fn failed_job_resumes_with_the_suggested_setting() {
     let sandbox = Sandbox::new(env!("CARGO_BIN_EXE_muster"));
     let finished = job(&sandbox, 1, 60).start().finish();
     assert_eq!(finished.state(), "failed");
     let again = job(&sandbox, 1, 60).set("train.not_finite=stop").start();
-    assert_eq!(again.finish().state(), "failed", "the default is no change");
-    // No learning rate helps against such a row, and so the message offers none.
+    assert_eq!(
+        again.finish().state(),
+        "failed",
+        "setting the default changes nothing"
+    );
+    // No learning rate fixes such a row, so the message does not suggest one.
     let reason = finished.end()["reason"].as_str().unwrap();
     let offered = format!("Row {BAD_ROW} holds the value ");
     for words in [offered.as_str(), "train.not_finite = \"skip\"", "--fresh"] {
@@ -143,13 +151,13 @@ fn a_job_that_stopped_goes_on_with_what_its_message_offers() {
     assert!(!reason.contains("learning_rate"), "{reason}");
     let skips = job(&sandbox, 1, 60).set("train.not_finite=skip");
     let finished = skips.start().finish();
-    finished.check_completed(&sandbox, "it goes on");
+    finished.check_completed(&sandbox, "the resumed run");
     assert_eq!(skipped(&finished).len(), 10);
 }
 
-/// With this learning rate the parameters diverge before the first checkpoint.
+/// With this learning rate, the parameters diverge before the first checkpoint.
 #[test]
-fn a_job_whose_parameters_ran_away_goes_on_with_a_lower_rate() {
+fn diverged_job_resumes_with_lower_learning_rate() {
     let sandbox = Sandbox::new(env!("CARGO_BIN_EXE_muster"));
     let job = |rate: &str| {
         let job = sandbox.train("mlp.toml").workers(1).set("train.steps=40");

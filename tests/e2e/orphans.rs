@@ -1,7 +1,8 @@
-//! SIGKILL for the daemon of a worker while its ranks work: they go on, and a restarted daemon takes
-//! them back; without one they end, and the job goes on without them.
+//! SIGKILL for a worker daemon while its ranks are training. The ranks keep running, and a
+//! restarted daemon adopts them. If no daemon returns, they exit and the job continues without
+//! them.
 
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 use std::time::Duration;
 
@@ -12,22 +13,22 @@ const DEADLINE: Duration = Duration::from_secs(90);
 const JOB: &str = "digits";
 const STEPS: u64 = 300;
 
-/// How long ranks go on without their daemon, in milliseconds: longer than it is away.
+/// The time in milliseconds that ranks survive without a daemon. Longer than any outage here.
 const LONG: &str = "30000";
 
 fn steps() -> String {
     format!("train.steps={STEPS}")
 }
 
-/// A coordinator whose workers are started by [`start`].
+/// Starts a coordinator. Use [`start`] to add workers.
 fn cluster(failpoints: &Failpoints) -> Cluster {
-    // A process that only stands still for a while, as on a busy machine, does not count as lost.
+    // A long timeout, so that a process that stalls on a busy machine is not declared lost.
     let mut cluster = Cluster::with(BINARY, &["--detect-ms", "10000"]);
     cluster.use_failpoints(failpoints);
     cluster
 }
 
-/// Starts the daemon of a worker, always with the same command; returns its process id.
+/// Starts or restarts a worker daemon, and returns its process id.
 fn start(cluster: &mut Cluster, name: &str, orphan_ms: &str) -> u32 {
     let arguments = ["--threads", "1", "--orphan-ms", orphan_ms];
     cluster.start_worker_as(name, name, &arguments)
@@ -41,13 +42,13 @@ fn kill(cluster: &mut Cluster, daemon: u32) {
     child.unwrap().wait().unwrap();
 }
 
-/// Waits for both workers, and submits a job of two ranks.
+/// Waits for both workers, and submits a two-rank job.
 fn submit(cluster: &Cluster, min: &str) {
     cluster.wait_for_workers(2);
     cluster.submit("small.toml", &[&steps(), min, "workers.max=2"]);
 }
 
-/// Waits until the coordinator knows of a step.
+/// Waits until the coordinator has recorded `step`.
 fn wait_for_step(cluster: &Cluster, step: u64) {
     eventually(DEADLINE, "a step", || {
         let job = cluster.json(&["show", JOB, "--json"]);
@@ -55,14 +56,14 @@ fn wait_for_step(cluster: &Cluster, step: u64) {
     });
 }
 
-/// The process ids of all ranks.
+/// Returns the process ids of all ranks.
 fn ranks(cluster: &Cluster) -> Vec<u32> {
     let processes = processes_of(&cluster.sandbox).into_iter();
     let ranks = processes.filter(|(_, line)| line.ends_with(" rank"));
     ranks.map(|(pid, _)| pid).collect()
 }
 
-/// The process id of a worker's rank, by the newest event about it.
+/// Returns the process id of a worker's rank, from its newest `rank` event.
 fn rank_of(cluster: &Cluster, worker: &str) -> u32 {
     let ranks = cluster.events_of(JOB, "rank").into_iter().rev();
     let mut pids = ranks.filter(|event| event["worker"] == worker);
@@ -74,14 +75,14 @@ fn log(cluster: &Cluster, name: &str) -> String {
     std::fs::read_to_string(cluster.log_of(name)).unwrap()
 }
 
-/// Waits for the job's end, and checks that it has the bits of an undisturbed run.
+/// Waits for the job to finish, and checks that its results match an undisturbed run.
 fn finish(cluster: &Cluster) {
     let expected = undisturbed(BINARY, "small.toml", &[&steps()]);
-    assert_eq!(cluster.bits(JOB), expected);
+    assert_eq!(cluster.hashes(JOB), expected);
 }
 
 #[test]
-fn a_restarted_daemon_takes_its_ranks_back_with_nothing_lost() {
+fn restarted_daemon_adopts_its_ranks_without_loss() {
     let failpoints = Failpoints::new();
     let mut cluster = cluster(&failpoints);
     let daemons = ["a", "b"].map(|name| start(&mut cluster, name, LONG));
@@ -91,16 +92,16 @@ fn a_restarted_daemon_takes_its_ranks_back_with_nothing_lost() {
     wait_for_step(&cluster, 20);
     let processes = ranks(&cluster);
     assert_eq!(processes.len(), 2);
-    // One of the two runs rank 0, whose records wait while its daemon is away.
+    // One of the two workers runs rank 0, whose step records are buffered while its daemon is down.
     for (name, daemon, step) in [("a", daemons[0], 100), ("b", daemons[1], 180)] {
         kill(&mut cluster, daemon);
         let hold = failpoints.hold_at(0, step);
         drop(held);
         held = hold.wait("steps without the daemon", DEADLINE);
-        // Ranks do not end when they print while their daemon is away.
+        // Printing while the daemon is down must not crash a rank.
         assert_eq!(ranks(&cluster), processes, "without daemon {name}");
         start(&mut cluster, name, LONG);
-        eventually(DEADLINE, "the return of the rank", || {
+        eventually(DEADLINE, "the daemon to adopt its rank", || {
             let log = log(&cluster, name);
             log.contains("takes ranks back").then_some(())
         });
@@ -115,8 +116,8 @@ fn a_restarted_daemon_takes_its_ranks_back_with_nothing_lost() {
     let steps = cluster.events_of(JOB, "step").into_iter();
     let steps: Vec<_> = steps.filter_map(|event| event["step"].as_u64()).collect();
     let all: Vec<_> = (1..=STEPS).collect();
-    assert_eq!(steps, all, "each step is told once");
-    eventually(DEADLINE, "the end of the ranks", || {
+    assert_eq!(steps, all, "each step is reported once");
+    eventually(DEADLINE, "the ranks to exit", || {
         ranks(&cluster).is_empty().then_some(())
     });
     let roster = cluster.sandbox.state_dir().join("a/ranks");
@@ -126,7 +127,7 @@ fn a_restarted_daemon_takes_its_ranks_back_with_nothing_lost() {
 }
 
 #[test]
-fn a_rank_that_is_killed_while_its_daemon_is_away_is_missed_by_the_next_one() {
+fn restarted_daemon_detects_rank_killed_during_outage() {
     let failpoints = Failpoints::new();
     let mut cluster = cluster(&failpoints);
     let [daemon, _] = ["a", "b"].map(|name| start(&mut cluster, name, LONG));
@@ -145,20 +146,19 @@ fn a_rank_that_is_killed_while_its_daemon_is_away_is_missed_by_the_next_one() {
 }
 
 #[test]
-fn ranks_without_a_daemon_end_after_a_while_and_the_job_goes_on_without_them() {
+fn orphaned_ranks_time_out_and_job_continues_without_them() {
     let failpoints = Failpoints::new();
     let mut cluster = cluster(&failpoints);
     let [daemon, _] = ["a", "b"].map(|name| start(&mut cluster, name, "300"));
-    // Only a world of two has a rank 1; while that is held, the job does not end before the orphan
-    // does.
+    // Only a two-rank world has a rank 1. Holding it keeps the job running until the orphan exits.
     let hold =
         failpoints.hold(|point| point.rank == 1 && point.step >= 20 && point.place == "reduce");
     submit(&cluster, "workers.min=1");
-    let held = hold.wait("some steps of two", DEADLINE);
+    let held = hold.wait("some steps with two ranks", DEADLINE);
     wait_for_step(&cluster, 20);
     let rank = rank_of(&cluster, "a");
     kill(&mut cluster, daemon);
-    eventually(DEADLINE, "the end of the orphan", || {
+    eventually(DEADLINE, "the orphan to exit", || {
         (!ranks(&cluster).contains(&rank)).then_some(())
     });
     drop(held);
@@ -168,16 +168,16 @@ fn ranks_without_a_daemon_end_after_a_while_and_the_job_goes_on_without_them() {
 }
 
 #[test]
-fn a_second_daemon_is_refused_the_state_folder_of_the_first() {
+fn second_daemon_cannot_use_the_same_state_folder() {
     let mut cluster = cluster(&Failpoints::new());
     let first = start(&mut cluster, "a", LONG);
-    eventually(DEADLINE, "the first", || {
+    eventually(DEADLINE, "the first daemon", || {
         log(&cluster, "a").contains("worker runs").then_some(())
     });
     start(&mut cluster, "a", LONG);
     let second = cluster.children.last_mut().unwrap();
     assert_eq!(second.wait().unwrap().code(), Some(2));
-    let said = format!("in use by another worker (pid {first})");
+    let expected = format!("in use by another worker (pid {first})");
     let log = log(&cluster, "a");
-    assert!(log.contains(&said), "{log}");
+    assert!(log.contains(&expected), "{log}");
 }

@@ -1,14 +1,14 @@
-//! SIGKILL for a rank at known points of a step: while it computes, between two frames of a
-//! reduction, while it updates, while it writes a checkpoint; and for a second one while the first
-//! death is being healed. Every survivor applies every step once, no shard is computed twice but those
-//! whose contributions were lost with a rank, and the bits are those of an undisturbed run.
+//! SIGKILL for a rank at specific points of a step: during computation, between two all-reduce
+//! frames, during the update, and while writing a checkpoint. A second rank may also be killed
+//! during recovery. Every survivor must apply every step exactly once, only shards whose
+//! contributions were lost may be recomputed, and the results must match an undisturbed run.
 
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
-#[path = "phases/divided.rs"]
-mod divided;
-#[path = "phases/heals.rs"]
-mod heals;
+#[path = "phases/partitioned.rs"]
+mod partitioned;
+#[path = "phases/recovery.rs"]
+mod recovery;
 #[path = "phases/segments.rs"]
 mod segments;
 
@@ -27,7 +27,7 @@ const SHARDS: u64 = 8;
 
 const DEADLINE: Duration = Duration::from_secs(60);
 
-/// How many steps are applied before the one in which ranks are killed.
+/// The number of steps applied before the step in which ranks are killed.
 const AT: u64 = 9;
 
 fn job(sandbox: &Sandbox, num_workers: u32) -> TrainCommand<'_> {
@@ -45,7 +45,7 @@ fn sandbox_and_failpoints() -> (Sandbox, Failpoints) {
     (Sandbox::new(BINARY), Failpoints::new())
 }
 
-/// Accepts a rank of the first world at a place of step [`AT`].
+/// Matches a rank of the first world at a failpoint in step [`AT`].
 fn first(rank: u64, place: &'static str) -> impl Fn(&Point) -> bool + Send + Clone {
     move |point| {
         (point.generation, point.rank, point.step) == (1, rank, AT)
@@ -53,7 +53,7 @@ fn first(rank: u64, place: &'static str) -> impl Fn(&Point) -> bool + Send + Clo
     }
 }
 
-/// By world: its history, and the step that it began from.
+/// Returns the history and starting step of each world.
 fn worlds(finished: &Finished) -> Vec<(u64, u64)> {
     let worlds = finished.of_kind("generation");
     let number = |world: &Value, key: &str| world[key].as_u64().unwrap();
@@ -64,17 +64,17 @@ fn worlds(finished: &Finished) -> Vec<(u64, u64)> {
 
 /// Waits until the first checkpoint is committed.
 fn wait_for_checkpoint(train: &Train<'_>) {
-    let is_it = |event: &Value| event["event"] == "checkpoint" && event["step"] == EVERY;
-    train.wait_for(is_it, DEADLINE);
+    let is_match = |event: &Value| event["event"] == "checkpoint" && event["step"] == EVERY;
+    train.wait_for(is_match, DEADLINE);
 }
 
 fn check(sandbox: &Sandbox, finished: &Finished, what: &str) {
     finished.check_completed(sandbox, what);
-    let bits = undisturbed(BINARY, "small.toml", &[&steps()]);
-    assert_eq!(finished.bits(), bits, "{what}: {:#?}", finished.events);
+    let hashes = undisturbed(BINARY, "small.toml", &[&steps()]);
+    assert_eq!(finished.hashes(), hashes, "{what}: {:#?}", finished.events);
 }
 
-/// Checks that no step was lost and none has two events, and that all worlds are of one history.
+/// Checks that every step was reported exactly once, and that there was no rollback.
 fn check_no_step_is_lost(finished: &Finished, num_lost: usize, what: &str) {
     assert_eq!(finished.steps(), (1..=STEPS).collect::<Vec<_>>(), "{what}");
     assert_eq!(finished.end()["steps_run"], STEPS, "{what}");
@@ -90,7 +90,11 @@ fn check_no_step_is_lost(finished: &Finished, num_lost: usize, what: &str) {
         .of_kind("checkpoint")
         .map(|event| event["step"].as_u64());
     let last = steps.max().flatten();
-    assert_eq!(last, Some(STEPS), "{what}: checkpoints count");
+    assert_eq!(
+        last,
+        Some(STEPS),
+        "{what}: the final checkpoint is committed"
+    );
 }
 
 /// Checks that no process applied a step twice.
@@ -107,9 +111,9 @@ fn check_updates(failpoints: &Failpoints, what: &str) {
     assert_eq!(updates.len(), num, "{what}: {:#?}", failpoints.passed());
 }
 
-/// Checks that each shard of each step was computed once, over all worlds, by a process that was
-/// not killed before the step was applied, or whose sums were in it. The contributions that were
-/// lost with a killed process are computed again. Returns how many of them were, of step [`AT`].
+/// Checks that each shard of each step was computed exactly once across all worlds, not counting
+/// contributions that were lost with a killed process and so had to be recomputed. Returns the
+/// number of recomputed shards in step [`AT`].
 fn check_contributions(failpoints: &Failpoints, killed: &[&Point], what: &str) -> u64 {
     let passed = failpoints.passed();
     let mut num_begun = 0;
@@ -118,14 +122,14 @@ fn check_contributions(failpoints: &Failpoints, killed: &[&Point], what: &str) -
         let lives = |point: &&Point| killed.iter().all(|one| one.process != point.process);
         let updates = here().filter(|point| point.place == "updated");
         let applied_in = updates.filter(lives).map(|point| point.generation).min();
-        let is_in_vain = |point: &Point| {
+        let is_wasted = |point: &Point| {
             let mut killed = killed.iter().filter(|one| one.process == point.process);
             killed.any(|one| Some(one.generation) < applied_in)
         };
         let shard = |point: &Point| point.place.strip_prefix("compute ")?.parse::<u64>().ok();
-        let begun = here().filter_map(|point| Some((shard(point)?, is_in_vain(point))));
+        let begun = here().filter_map(|point| Some((shard(point)?, is_wasted(point))));
         let begun: Vec<(u64, bool)> = begun.collect();
-        let counts = begun.iter().filter(|(_, is_in_vain)| !is_in_vain);
+        let counts = begun.iter().filter(|(_, is_wasted)| !is_wasted);
         let mut counts: Vec<u64> = counts.map(|(shard, _)| *shard).collect();
         counts.sort_unstable();
         let all: Vec<u64> = (0..SHARDS).collect();
@@ -137,9 +141,9 @@ fn check_contributions(failpoints: &Failpoints, killed: &[&Point], what: &str) -
     num_begun - SHARDS
 }
 
-/// Checks a run in which ranks were killed at these points, and no step was lost. Returns how many
-/// shards of step [`AT`] were computed again.
-fn check_healed(
+/// Checks that a run lost no step although ranks were killed at these points. Returns the number of
+/// recomputed shards in step [`AT`].
+fn check_recovered(
     sandbox: &Sandbox,
     finished: &Finished,
     failpoints: &Failpoints,
@@ -152,8 +156,8 @@ fn check_healed(
     check_contributions(failpoints, killed, what)
 }
 
-/// Kills rank 2 of four at a place, once `meanwhile` has waited for the other ranks. Returns how
-/// many shards of that step are computed again.
+/// Kills rank 2 of four at a failpoint, after `meanwhile` has waited for the other ranks. Returns
+/// the number of recomputed shards in that step.
 fn killed_at(place: &'static str, meanwhile: impl Fn(&Failpoints)) -> u64 {
     killed_with("full", place, meanwhile)
 }
@@ -170,7 +174,7 @@ fn killed_with(redundancy: &str, place: &'static str, meanwhile: impl Fn(&Failpo
     meanwhile(&failpoints);
     let killed = sandbox.kill_held(held);
     let finished = train.finish();
-    check_healed(&sandbox, &finished, &failpoints, &[&killed], place)
+    check_recovered(&sandbox, &finished, &failpoints, &[&killed], place)
 }
 
 fn waits_for(rank: u64, place: &'static str) -> impl Fn(&Failpoints) {
@@ -188,45 +192,45 @@ fn updates_of(ranks: &'static [u64]) -> impl Fn(&Failpoints) {
 fn nothing(_: &Failpoints) {}
 
 #[test]
-fn a_rank_that_is_killed_while_it_computes_loses_nothing() {
-    // The rank had begun one of its two shards.
+fn rank_killed_while_computing_loses_nothing() {
+    // The rank has started one of its two shards.
     assert_eq!(killed_at("compute", nothing), 1);
-    // The rank has computed both shards and sent none, and the others wait for it.
+    // The rank has computed both shards but sent neither, and the others are waiting for it.
     assert_eq!(killed_at("reduce", waits_for(0, "sent 6 ")), 2);
 }
 
-/// A reduction among four, each with one sum: notes to the three others, sums to the three owners of
-/// the other chunks, and the total of its own chunk to all three, each time to rank 3 first, then to
-/// 0, then to 1.
+/// In an all-reduce among four ranks with one partial sum each, rank 2 sends nine frames: three
+/// shard notes, three sums to the owners of the other chunks, and three copies of its own chunk's
+/// total. Each round goes to ranks 3, 0 and 1, in that order.
 #[test]
-fn a_rank_that_is_killed_between_its_frames_loses_nothing() {
-    // No rank has all totals: the others keep the contributions of their six shards.
+fn rank_killed_between_frames_loses_nothing() {
+    // No rank has all totals. The survivors keep the contributions of their six shards.
     for place in ["sent 1 ", "sent 3 ", "sent 4 ", "sent 6 "] {
         assert_eq!(killed_at(place, nothing), 2, "{place}");
     }
-    // One other rank, then two, have all totals and apply the step; those that lack the last total
-    // get the whole vector from them.
+    // One survivor, then two, have all totals and apply the step. They send the full vector to the
+    // ranks that are missing the last total.
     assert_eq!(killed_at("sent 7 ", updates_of(&[3])), 0);
     assert_eq!(killed_at("sent 8 ", updates_of(&[3, 0])), 0);
 }
 
 #[test]
-fn a_rank_that_is_killed_behind_its_last_frame_loses_nothing() {
+fn rank_killed_after_last_frame_loses_nothing() {
     assert_eq!(killed_at("sent 9 ", updates_of(&[3, 0, 1])), 0);
     assert_eq!(killed_at("reduced", updates_of(&[3, 0, 1])), 0);
 }
 
 #[test]
-fn a_rank_that_is_killed_while_it_updates_loses_nothing() {
-    // By then other ranks may have applied the step, or none.
+fn rank_killed_during_update_loses_nothing() {
+    // Other ranks may or may not have applied the step by then.
     let again = killed_at("update", nothing);
-    println!("{again} shards are computed again");
+    println!("{again} shards were recomputed");
     assert_eq!(killed_at("updated", updates_of(&[3, 0, 1])), 0);
 }
 
-/// Ranks 0 and 1 write the files of a checkpoint, beside training.
+/// Ranks 0 and 1 write the checkpoint files in the background.
 #[test]
-fn a_rank_that_is_killed_while_it_writes_a_checkpoint_costs_no_step_and_no_checkpoint() {
+fn rank_killed_while_checkpointing_loses_no_step_or_checkpoint() {
     for (rank, place) in [
         (0, "write params"),
         (0, "written params"),
@@ -240,6 +244,6 @@ fn a_rank_that_is_killed_while_it_writes_a_checkpoint_costs_no_step_and_no_check
         assert_eq!(held.point.step, EVERY);
         let killed = sandbox.kill_held(held);
         let finished = train.finish();
-        check_healed(&sandbox, &finished, &failpoints, &[&killed], place);
+        check_recovered(&sandbox, &finished, &failpoints, &[&killed], place);
     }
 }

@@ -1,7 +1,7 @@
-//! Ranks that die at the same step again and again: the job stops, and says at which step and shards,
-//! which samples those have, and what the last rank printed.
+//! Ranks that crash repeatedly at the same step. The job fails, and reports the step, the shards,
+//! their samples and the last rank's output.
 
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 use std::time::Duration;
 
@@ -10,24 +10,24 @@ use muster_tests::{Failpoints, Point, Sandbox, Signal};
 const DEADLINE: Duration = Duration::from_secs(60);
 
 #[test]
-fn a_job_whose_ranks_die_at_one_step_stops_and_names_its_samples() {
-    let is_it = |point: &Point| point.step == 1 && point.place == "reduce";
+fn repeated_crashes_at_one_step_fail_job_and_report_samples() {
+    let is_match = |point: &Point| point.step == 1 && point.place == "reduce";
     let (sandbox, failpoints) = (
         Sandbox::new(env!("CARGO_BIN_EXE_muster")),
         Failpoints::new(),
     );
-    let mut next = failpoints.hold(is_it);
+    let mut next = failpoints.hold(is_match);
     let train = sandbox.train("job.toml").workers(1).set("train.steps=100");
     let train = train.use_failpoints(&failpoints).start();
     for generation in 1..=5 {
         let held = next.wait("the second step", DEADLINE);
         assert_eq!(held.point.generation, generation);
-        // The coordinator knows that a step was applied once there is an event of it.
+        // A step's event shows that the coordinator knows that the step was applied.
         let is_first = |event: &serde_json::Value| {
             event["event"] == "step" && event["generation"] == generation
         };
         assert_eq!(train.wait_for(is_first, DEADLINE)["step"], 1);
-        next = failpoints.hold(is_it);
+        next = failpoints.hold(is_match);
         sandbox.kill_held(held);
     }
     let finished = train.finish();
@@ -45,32 +45,32 @@ fn a_job_whose_ranks_die_at_one_step_stops_and_names_its_samples() {
     }
 }
 
-/// Three ranks with 0..3, 3..6 and 6..8 of eight shards. The shards of the first dead rank are
-/// divided over the other two, so that the second death leaves only one shard to suspect.
+/// Three ranks compute shards 0..3, 3..6 and 6..8. The first failed rank's shards are split between
+/// the other two, so the second failure narrows the suspects down to one shard.
 #[test]
-fn a_shard_that_kills_whoever_computes_it_is_named_with_its_samples() {
+fn shard_that_crashes_every_rank_is_reported_with_its_samples() {
     const STEP: u64 = 5;
-    let is_it = |point: &Point| point.step == STEP && point.place == "compute 5";
+    let is_match = |point: &Point| point.step == STEP && point.place == "compute 5";
     let (sandbox, failpoints) = (
         Sandbox::new(env!("CARGO_BIN_EXE_muster")),
         Failpoints::new(),
     );
     let train = sandbox.train("job.toml").workers(3).arg("--threads");
     let train = train.arg("1").use_failpoints(&failpoints).start();
-    let mut next = failpoints.hold(is_it);
+    let mut next = failpoints.hold(is_match);
     let mut dead = Vec::new();
     for _ in 0..5 {
         let held = next.wait("the rank that computes the shard", DEADLINE);
         if dead.is_empty() {
-            // The others have computed all of theirs, since shards that they lack would be divided
-            // as well.
+            // Wait until the other ranks finish their shards, because unfinished ones would also be
+            // redistributed.
             for rank in [0, 2] {
-                failpoints.wait_for("the others", DEADLINE, |point| {
+                failpoints.wait_for("the other ranks", DEADLINE, |point| {
                     (point.rank, point.step) == (rank, STEP) && point.place == "reduce"
                 });
             }
         }
-        next = failpoints.hold(is_it);
+        next = failpoints.hold(is_match);
         train.kill(held.point.pid, Signal::KILL);
         dead.push(held.point.clone());
     }
@@ -85,14 +85,14 @@ fn a_shard_that_kills_whoever_computes_it_is_named_with_its_samples() {
     ] {
         assert!(reason.contains(part), "{part:?} is not in {reason:?}");
     }
-    let rows = |behind: &str, before: &str| -> Vec<u32> {
-        let (_, rest) = reason.split_once(behind).unwrap();
+    let rows = |after: &str, before: &str| -> Vec<u32> {
+        let (_, rest) = reason.split_once(after).unwrap();
         let (rows, _) = rest.split_once(before).unwrap();
         rows.split(", ").map(|row| row.parse().unwrap()).collect()
     };
     let named = rows("begins with rows ", " of the data");
     assert_eq!(named, rows("rows=[", "]"), "{reason}");
-    // The example has 1797 images, a fifth of which is not trained on.
+    // The example has 1797 images, a fifth of which form the validation set.
     assert!(
         named.len() == 4 && named.iter().all(|row| *row < 1797),
         "{reason}"

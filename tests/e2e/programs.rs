@@ -1,7 +1,7 @@
-//! Programs as ranks, as `muster run` starts them: shell scripts here, which find their places and each other's failures
-//! like any other program.
+//! User programs as ranks, started by `muster run`. The programs here are shell scripts, which get
+//! their rank assignment and failure handling like any other program.
 
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 use std::fs;
 use std::process::{Child, Command, Output, Stdio};
@@ -11,14 +11,15 @@ use muster_tests::{Sandbox, Signal, eventually, processes_of};
 
 const DEADLINE: Duration = Duration::from_secs(60);
 
-/// Says which attempt of which rank it is, and waits until there is a file `go`.
+/// A script that writes its pid to a file named after its attempt and rank, then waits for a file
+/// named `go`.
 const WAITS: &str = "echo $$ > pid-$TORCHELASTIC_RESTART_COUNT-$RANK; until [ -e go ]; do sleep 0.02; done; echo done";
 
 fn sandbox() -> Sandbox {
     Sandbox::new(env!("CARGO_BIN_EXE_muster"))
 }
 
-/// `muster run` with these options and a shell script as its program.
+/// Returns a `muster run` command with these options that runs a shell script.
 fn run(sandbox: &Sandbox, options: &[&str], script: &str) -> Command {
     let mut command = sandbox.muster();
     command.args(["run", "--detect-ms", "10000"]).args(options);
@@ -27,23 +28,23 @@ fn run(sandbox: &Sandbox, options: &[&str], script: &str) -> Command {
     command
 }
 
-/// The lines of standard output in order, and standard error; checks the exit code, and that nothing is left.
+/// Checks the exit code and that no process remains. Returns the sorted stdout lines, and stderr.
 #[track_caller]
 fn ended(sandbox: &Sandbox, output: &Output, code: i32) -> (Vec<String>, String) {
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     let (stdout, stderr) = (text(&output.stdout), text(&output.stderr));
     assert_eq!(output.status.code(), Some(code), "{stdout}\n{stderr}");
     let left = processes_of(sandbox);
-    assert!(left.is_empty(), "{left:?} is left behind");
+    assert!(left.is_empty(), "processes still running: {left:?}");
     let mut lines: Vec<String> = stdout.lines().map(str::to_owned).collect();
     lines.sort();
     (lines, stderr)
 }
 
-/// The process of a rank's program in a world, once it runs.
+/// Waits until a rank's program runs in this world, and returns its process id.
 fn pid_of(sandbox: &Sandbox, world: u32, rank: u32) -> u32 {
     let file = sandbox.path().join(format!("pid-{}-{rank}", world - 1));
-    eventually(DEADLINE, "a program's number", || {
+    eventually(DEADLINE, "the program's pid file", || {
         fs::read_to_string(&file).ok()?.trim().parse().ok()
     })
 }
@@ -53,7 +54,7 @@ fn go(sandbox: &Sandbox) {
 }
 
 #[test]
-fn every_rank_finds_its_place_and_prints_behind_its_number() {
+fn ranks_get_their_environment_and_output_is_prefixed() {
     let sandbox = sandbox();
     let script = "echo $RANK of $WORLD_SIZE, $LOCAL_RANK here, \"$OMP_NUM_THREADS\"; test -n \"$MASTER_PORT\"";
     let output = run(&sandbox, &["--nproc", "3", "--threads", "2"], script).output();
@@ -65,7 +66,7 @@ fn every_rank_finds_its_place_and_prints_behind_its_number() {
 }
 
 #[test]
-fn programs_of_one_name_in_two_folders_are_two_jobs() {
+fn same_program_name_in_two_folders_gives_two_jobs() {
     let sandbox = sandbox();
     for (folder, remark) in [
         ("a", ""),
@@ -90,9 +91,9 @@ fn programs_of_one_name_in_two_folders_are_two_jobs() {
 }
 
 #[test]
-fn all_ranks_begin_anew_where_one_is_killed_and_nothing_is_left_of_the_old_ones() {
+fn killing_one_rank_restarts_all_and_cleans_up_old_processes() {
     let sandbox = sandbox();
-    // A child in a group of its own is no way out.
+    // A child in a separate process group must not escape the cleanup.
     let script = format!("setsid sleep 1000 & {WAITS}");
     let child = run(&sandbox, &["--nproc", "2"], &script).spawn().unwrap();
     let (first, other) = (pid_of(&sandbox, 1, 0), pid_of(&sandbox, 1, 1));
@@ -110,7 +111,7 @@ fn all_ranks_begin_anew_where_one_is_killed_and_nothing_is_left_of_the_old_ones(
 }
 
 #[test]
-fn a_program_that_fails_at_once_is_not_started_again() {
+fn program_that_fails_immediately_is_not_restarted() {
     let sandbox = sandbox();
     let script = "echo $TORCHELASTIC_RESTART_COUNT; echo no such column >&2; exit 3";
     let output = run(&sandbox, &[], script).output().unwrap();
@@ -120,7 +121,7 @@ fn a_program_that_fails_at_once_is_not_started_again() {
 }
 
 #[test]
-fn no_process_outlives_a_run_that_is_killed() {
+fn no_process_outlives_a_killed_run() {
     let sandbox = sandbox();
     let script = format!("sleep 1000 & {WAITS}");
     let mut child: Child = run(&sandbox, &["--nproc", "2"], &script).spawn().unwrap();
@@ -128,13 +129,13 @@ fn no_process_outlives_a_run_that_is_killed() {
     pid_of(&sandbox, 1, 1);
     child.kill().unwrap();
     child.wait().unwrap();
-    eventually(DEADLINE, "the end of all processes", || {
+    eventually(DEADLINE, "all processes to exit", || {
         processes_of(&sandbox).is_empty().then_some(())
     });
 }
 
 #[test]
-fn an_interrupted_program_may_end_itself() {
+fn interrupted_program_can_exit_gracefully() {
     let sandbox = sandbox();
     let script = format!("trap 'echo saves; exit 0' INT; {WAITS}");
     let child = run(&sandbox, &["--nproc", "2"], &script).spawn().unwrap();
@@ -142,13 +143,13 @@ fn an_interrupted_program_may_end_itself() {
     pid_of(&sandbox, 1, 1);
     sandbox.kill(child.id(), Signal::INT);
     let (mut lines, _) = ended(&sandbox, &child.wait_with_output().unwrap(), 130);
-    // The shell itself may say that it was told to end.
+    // The shell may print its own message about the signal.
     lines.retain(|line| line.ends_with("saves"));
     assert_eq!(lines, ["[0] saves", "[1] saves"]);
 }
 
 #[test]
-fn what_cannot_run_is_refused_before_anything_starts() {
+fn invalid_program_is_rejected_before_anything_starts() {
     let sandbox = sandbox();
     let refused = |command: &[&str]| {
         let output = sandbox.muster().arg("run").arg("--").args(command).output();

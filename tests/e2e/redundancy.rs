@@ -1,7 +1,7 @@
-//! `workers.redundancy`: which ranks keep the optimizer's state decides which deaths a job survives
-//! without a checkpoint, and changes no bit.
+//! `workers.redundancy` selects which ranks hold the optimizer state, and so which failures a job
+//! survives without a checkpoint. It does not affect the results.
 
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 use std::time::Duration;
 
@@ -27,21 +27,21 @@ fn steps() -> String {
     format!("train.steps={STEPS}")
 }
 
-/// Checks that a run ended in the bits of one rank that keeps everything.
+/// Checks that a run's results match those of a single rank that holds all the state.
 fn check(sandbox: &Sandbox, finished: &Finished, what: &str) {
     finished.check_completed(sandbox, what);
-    let bits = undisturbed(BINARY, "small.toml", &[&steps()]);
-    assert_eq!(finished.bits(), bits, "{what}");
+    let hashes = undisturbed(BINARY, "small.toml", &[&steps()]);
+    assert_eq!(finished.hashes(), hashes, "{what}");
 }
 
-/// Waits until a checkpoint is committed, which a job can fall back to.
+/// Waits until a checkpoint is committed, so that the job can roll back to it.
 fn wait_for_checkpoint(train: &Train<'_>) {
     train.wait_for(|event| event["event"] == "checkpoint", DEADLINE);
 }
 
-/// Where every rank keeps all of the state, `same_bits.rs` shows it.
+/// `determinism.rs` covers the case in which every rank holds all the state.
 #[test]
-fn any_number_of_ranks_ends_in_the_same_bits_whoever_keeps_the_state() {
+fn results_are_identical_for_any_redundancy_and_world_size() {
     for (redundancy, partition, sizes) in [
         ("shadow", "whole", &[1, 2, 4][..]),
         ("none", "whole", &[1, 2, 4]),
@@ -58,9 +58,9 @@ fn any_number_of_ranks_ends_in_the_same_bits_whoever_keeps_the_state() {
     }
 }
 
-/// The same job goes on with another partition and another number of ranks each time that it was interrupted.
+/// After each interruption, the job resumes with a different partition and number of ranks.
 #[test]
-fn a_checkpoint_of_any_partition_is_loaded_into_any_other() {
+fn checkpoint_of_any_partition_loads_into_any_other() {
     let sandbox = Sandbox::new(BINARY);
     let part = |redundancy: &str, partition: &str, num_workers| {
         let job = job(&sandbox, redundancy, num_workers);
@@ -85,7 +85,7 @@ fn check_no_step_is_lost(finished: &Finished, what: &str) {
 }
 
 #[test]
-fn with_shadows_a_rank_that_is_killed_costs_no_step() {
+fn with_shadows_killed_rank_loses_no_step() {
     for (rank, step) in [(0, 30), (2, 71)] {
         let sandbox = Sandbox::new(BINARY);
         let train = job(&sandbox, "shadow", 3).start_and_kill(rank, step);
@@ -96,8 +96,8 @@ fn with_shadows_a_rank_that_is_killed_costs_no_step() {
     }
 }
 
-/// Kills two of four ranks in their first world. Both are stopped before either is killed, so that
-/// neither can report the death of the other.
+/// Kills two of four ranks in the first world. Both are stopped before either is killed, so that
+/// neither can report the other's failure.
 fn two_killed_at_once(sandbox: &Sandbox, ranks: [u64; 2], step: u64) -> Finished {
     let failpoints = Failpoints::new();
     let holds = ranks.map(|rank| failpoints.hold_at(rank, step));
@@ -115,10 +115,10 @@ fn two_killed_at_once(sandbox: &Sandbox, ranks: [u64; 2], step: u64) -> Finished
     train.finish()
 }
 
-/// Of four ranks the first two keep every even segment, and the other two every odd one: one of
-/// each pair is enough.
+/// Ranks 0 and 1 hold the even segments, and ranks 2 and 3 the odd ones. One survivor of each pair
+/// is enough.
 #[test]
-fn with_shadows_two_deaths_at_once_that_leave_one_holder_of_each_segment_cost_no_step() {
+fn with_shadows_double_failure_loses_no_step_if_each_segment_survives() {
     for (ranks, step) in [([0, 2], 30), ([2, 1], 98)] {
         let sandbox = Sandbox::new(BINARY);
         let finished = two_killed_at_once(&sandbox, ranks, step);
@@ -130,23 +130,23 @@ fn with_shadows_two_deaths_at_once_that_leave_one_holder_of_each_segment_cost_no
 }
 
 #[test]
-fn with_shadows_two_deaths_at_once_that_leave_no_holder_of_a_segment_fall_back() {
+fn with_shadows_double_failure_rolls_back_if_a_segment_is_lost() {
     let sandbox = Sandbox::new(BINARY);
     let finished = two_killed_at_once(&sandbox, [0, 1], 40);
     check(&sandbox, &finished, "ranks 0 and 1");
     let events = &finished.events;
     assert_eq!(finished.histories(), [1, 2], "{events:#?}");
     let mut worlds = finished.of_kind("generation");
-    let fallen = worlds.find(|world| world["history"] == 2).unwrap();
-    assert_eq!(fallen["from_step"], 25, "{events:#?}");
-    let reason = fallen["reason"].as_str().unwrap();
-    let says = "with it went segment 0 of the optimizer's state; falls back to step 25";
-    assert!(reason.contains(says), "{reason}");
+    let rollback = worlds.find(|world| world["history"] == 2).unwrap();
+    assert_eq!(rollback["from_step"], 25, "{events:#?}");
+    let reason = rollback["reason"].as_str().unwrap();
+    let expected = "with it went segment 0 of the optimizer's state; falls back to step 25";
+    assert!(reason.contains(expected), "{reason}");
 }
 
-/// Ranks die one after another, each when the death before is healed, down to the last one.
+/// Ranks are killed one at a time, each after the previous recovery, until one remains.
 #[test]
-fn with_shadows_the_last_rank_has_everything() {
+fn with_shadows_last_surviving_rank_has_all_state() {
     let (sandbox, failpoints) = (Sandbox::new(BINARY), Failpoints::new());
     let holds = [failpoints.hold_at(2, 20), failpoints.hold_at(1, 40)];
     let train = job(&sandbox, "shadow", 3)
@@ -155,7 +155,7 @@ fn with_shadows_the_last_rank_has_everything() {
     for (hold, step) in holds.into_iter().zip([20, 40]) {
         let held = hold.wait("the last rank", DEADLINE);
         let generation = held.point.generation;
-        // By this step the rank that will be left has all segments that it gets when this world begins.
+        // By this step, the eventual survivor has received all its segments for this world.
         failpoints.wait_for("the first rank", DEADLINE, |point| {
             (point.generation, point.rank, point.step) == (generation, 0, step)
                 && point.place == "reduce"
@@ -163,14 +163,14 @@ fn with_shadows_the_last_rank_has_everything() {
         sandbox.kill_held(held);
     }
     let finished = train.finish();
-    let what = "a rank after another";
+    let what = "one rank after another";
     check(&sandbox, &finished, what);
     check_no_step_is_lost(&finished, what);
     assert_eq!(finished.of_kind("lost").count(), 2, "{what}");
 }
 
 #[test]
-fn without_redundancy_a_death_falls_back_and_changes_no_bit() {
+fn without_redundancy_failure_rolls_back_with_identical_results() {
     let sandbox = Sandbox::new(BINARY);
     let train = job(&sandbox, "none", 2).start_and_hold(0, 40, |train, rank| {
         wait_for_checkpoint(train);
@@ -181,21 +181,21 @@ fn without_redundancy_a_death_falls_back_and_changes_no_bit() {
     let events = &finished.events;
     assert_eq!(finished.histories().len(), 2, "{events:#?}");
     let mut worlds = finished.of_kind("generation");
-    let says_why = |world: &Value| {
+    let has_reason = |world: &Value| {
         let reason = world["reason"].as_str().unwrap_or_default();
         reason.contains("of the optimizer's state; falls back to step 25")
     };
-    assert!(worlds.any(says_why), "{events:#?}");
+    assert!(worlds.any(has_reason), "{events:#?}");
 }
 
-/// Ranks that keep everything can read a checkpoint of segments, and the other way round.
+/// Ranks that hold all the state can read a sharded checkpoint, and vice versa.
 #[test]
-fn redundancy_may_change_where_a_job_resumes() {
+fn redundancy_can_change_on_resume() {
     for (first, second) in [("none", "full"), ("full", "shadow")] {
         let sandbox = Sandbox::new(BINARY);
         drop(job(&sandbox, first, 2).start_and_hold(0, 60, |train, _| {
-            let is_it = |event: &Value| event["event"] == "checkpoint" && event["step"] == 50;
-            train.wait_for(is_it, DEADLINE);
+            let is_match = |event: &Value| event["event"] == "checkpoint" && event["step"] == 50;
+            train.wait_for(is_match, DEADLINE);
             sandbox.kill_all();
         }));
         let finished = job(&sandbox, second, 2).start().finish();
@@ -207,12 +207,12 @@ fn redundancy_may_change_where_a_job_resumes() {
 }
 
 #[test]
-fn without_redundancy_ranks_hand_over_what_they_keep_before_they_leave() {
+fn without_redundancy_ranks_hand_over_segments_before_leaving() {
     const JOB: &str = "digits";
-    // A rank that only stands still for a while, as on a busy machine, does not count as lost, with
+    // A long timeout, so that a rank that stalls on a busy machine is not declared lost, along with
     // its segments.
-    let patient = ["--detect-ms", "10000"];
-    let mut cluster = Cluster::with(BINARY, &patient);
+    let long_timeout = ["--detect-ms", "10000"];
+    let mut cluster = Cluster::with(BINARY, &long_timeout);
     for name in ["a", "b", "c"] {
         cluster.start_worker(name, 1);
     }
@@ -243,7 +243,7 @@ fn without_redundancy_ranks_hand_over_what_they_keep_before_they_leave() {
         );
     }
     let job = wait_for_size(1);
-    assert_eq!(job["history"], 1, "nothing fell back: {job:#}");
+    assert_eq!(job["history"], 1, "no rollback: {job:#}");
     let ledger = cluster.run(&["ledger", JOB, "--verify", "--json"]);
     let text = String::from_utf8(ledger.stdout).unwrap();
     assert!(text.contains("\"verified\":true"), "{text}");

@@ -1,8 +1,7 @@
-//! Data that released builds stored opens in this one, and what they took from people and scripts is still
-//! taken: commands with their flags, keys of job files, events with their fields. The recordings are in
-//! `tests/released`.
+//! Backward compatibility. This build must open data stored by released builds, and keep their
+//! commands, flags, job file keys and event fields. The recordings are in `tests/released`.
 
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 mod first;
 mod second;
@@ -19,16 +18,16 @@ use serde_json::Value;
 
 const BINARY: &str = env!("CARGO_BIN_EXE_muster");
 
-/// The folder that the recorded data has in its paths, and the one above it.
+/// The directory that appears in the recorded data's absolute paths. `PARENT` is its parent.
 const FOLDER: &str = "/var/tmp/muster-released";
-const ABOVE: &str = "/var/tmp";
+const PARENT: &str = "/var/tmp";
 
-/// Where the recorded coordinator listens.
+/// The address of the recorded coordinator.
 const ADDRESS: &str = "127.0.0.1:4611";
 
 const RECORDINGS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/released");
 
-/// The recordings, a folder for each commit.
+/// Returns the recording directories, one per released commit.
 fn recordings() -> Vec<PathBuf> {
     let entries = fs::read_dir(RECORDINGS).unwrap();
     let paths = entries.map(|entry| entry.unwrap().path());
@@ -51,7 +50,7 @@ fn strings(array: &Value) -> impl Iterator<Item = &str> {
 }
 
 #[test]
-fn every_command_and_flag_is_still_taken() {
+fn every_command_and_flag_is_still_accepted() {
     let sandbox = Sandbox::new(BINARY);
     for recording in recordings() {
         let recorded = json(&recording.join("commands.json"));
@@ -59,19 +58,19 @@ fn every_command_and_flag_is_still_taken() {
             for flag in strings(flags) {
                 let mut muster = sandbox.muster();
                 muster.args(command.split_whitespace());
-                // With this flag no command does anything.
+                // `--help` keeps the command from running.
                 let output = muster.args([flag, "--help"]).output().unwrap();
-                let told = [output.stdout, output.stderr].concat();
-                let told = String::from_utf8(told).unwrap();
+                let printed = [output.stdout, output.stderr].concat();
+                let printed = String::from_utf8(printed).unwrap();
                 let refusals = ["unexpected argument", "unrecognized subcommand"];
-                let is_refused = refusals.iter().any(|words| told.contains(words));
-                assert!(!is_refused, "muster {command} {flag}: {told}");
+                let is_refused = refusals.iter().any(|words| printed.contains(words));
+                assert!(!is_refused, "muster {command} {flag}: {printed}");
             }
         }
     }
 }
 
-/// The keys that a job reference explains, such as `train.seed`.
+/// Returns the keys documented in a job reference, such as `train.seed`.
 fn keys(reference: &str) -> BTreeSet<String> {
     let (mut keys, mut section) = (BTreeSet::new(), "");
     for line in reference.lines() {
@@ -80,7 +79,7 @@ fn keys(reference: &str) -> BTreeSet<String> {
             section = name;
         }
         let line = line.strip_prefix("# ").unwrap_or(line);
-        // Only in a sentence are there words before an equals sign.
+        // Several words before the equals sign indicate prose, not a key.
         if let Some((key, _)) = line.split_once(" = ")
             && !key.contains(' ')
         {
@@ -119,25 +118,25 @@ fn every_recorded_key_of_a_program_job_is_known() {
     assert!(recorded.is_subset(&known), "{recorded:?}, {known:?}");
 }
 
-/// The data of a recording in its place. Dropping it removes the data.
+/// A recording, unpacked at its original path. Dropping it removes the data.
 struct Unpacked {
-    /// Held, so that two tests do not use the folder at once. It is the folder above that is locked, since a file
-    /// would be left behind.
+    /// Keeps two tests from using the directory at once. The lock is on the parent directory,
+    /// because a lock file would never be cleaned up.
     _lock: File,
 }
 
 impl Unpacked {
     fn new(release: &str) -> Self {
-        let lock = File::open(ABOVE).unwrap();
+        let lock = File::open(PARENT).unwrap();
         lock.lock().unwrap();
-        // A test that was killed may have left it.
+        // A killed test may have left the directory in place.
         if Path::new(FOLDER).exists() {
             fs::remove_dir_all(FOLDER).unwrap();
         }
         let unpacked = Self { _lock: lock };
         let packed = File::open(format!("{RECORDINGS}/{release}/state.tar.gz")).unwrap();
         let mut tar = Command::new("tar")
-            .args(["-C", ABOVE, "-xof", "-"])
+            .args(["-C", PARENT, "-xof", "-"])
             .stdin(Stdio::piped())
             .spawn()
             .unwrap();
@@ -151,7 +150,7 @@ impl Unpacked {
 
 impl Drop for Unpacked {
     fn drop(&mut self) {
-        // What cannot be removed is reported by the next test that wants the folder.
+        // If this fails, the next test that needs the directory reports it.
         let _ = fs::remove_dir_all(FOLDER);
     }
 }

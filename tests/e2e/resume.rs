@@ -1,6 +1,6 @@
-//! A job that is interrupted, changed, finished or damaged, and then run again.
+//! Rerunning a job after it was interrupted, changed or finished, or its checkpoint was corrupted.
 
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 use std::fs;
 use std::path::PathBuf;
@@ -29,12 +29,12 @@ fn undisturbed() -> [String; 3] {
     muster_tests::undisturbed(BINARY, "small.toml", &[&steps()])
 }
 
-/// Runs the job until Ctrl-C at a step, when the checkpoint before that is committed.
+/// Runs the job, and interrupts it at `step` once the preceding checkpoint is committed.
 fn interrupted(sandbox: &Sandbox, workers: u32, step: u64) -> Finished {
     let train = job(sandbox).workers(workers);
     let train = train.start_and_stop(step, |train| {
         if step >= 50 {
-            train.wait_for(counts(50), DEADLINE);
+            train.wait_for(is_checkpoint_from(50), DEADLINE);
         }
         train.interrupt();
     });
@@ -47,7 +47,7 @@ fn interrupted(sandbox: &Sandbox, workers: u32, step: u64) -> Finished {
         finished.stderr
     );
     assert_eq!(finished.state(), "interrupted");
-    assert_eq!(processes_of(sandbox), [], "nothing is left behind");
+    assert_eq!(processes_of(sandbox), [], "no processes remain");
     finished
 }
 
@@ -59,12 +59,12 @@ fn from_step(finished: &Finished) -> u64 {
         .unwrap()
 }
 
-/// Accepts the event of a committed checkpoint of this step, or of a later one.
-fn counts(step: u64) -> impl Fn(&Value) -> bool {
+/// Matches the event of a committed checkpoint at or after `step`.
+fn is_checkpoint_from(step: u64) -> impl Fn(&Value) -> bool {
     move |event| event["event"] == "checkpoint" && event["step"].as_u64() >= Some(step)
 }
 
-/// The files in the only folder of checkpoints that the job has.
+/// Returns the state files in the job's only checkpoint directory.
 fn checkpoint_files(sandbox: &Sandbox) -> Vec<PathBuf> {
     let list = |folder: PathBuf| {
         let entries = fs::read_dir(folder)
@@ -77,13 +77,13 @@ fn checkpoint_files(sandbox: &Sandbox) -> Vec<PathBuf> {
     let folders = list(sandbox.state_dir().join("train/digits/checkpoints"));
     assert_eq!(folders.len(), 1, "{folders:#?}");
     let mut files = list(folders[0].clone());
-    // The file that describes a checkpoint is no part of the state.
+    // A checkpoint's metadata file is not part of the state.
     files.retain(|path| path.extension().is_some_and(|kind| kind == "safetensors"));
     files
 }
 
 #[test]
-fn an_interrupted_job_rests_behind_a_checkpoint_and_goes_on_with_other_workers() {
+fn interrupted_job_checkpoints_and_resumes_with_other_workers() {
     let sandbox = Sandbox::new(BINARY);
     let first = interrupted(&sandbox, 2, 60);
     let step = first.end()["step"].as_u64().unwrap();
@@ -96,12 +96,12 @@ fn an_interrupted_job_rests_behind_a_checkpoint_and_goes_on_with_other_workers()
         Some(&step),
         "the last step is in a checkpoint"
     );
-    // Twice more, each with another number of workers.
+    // Resume twice, each time with a different number of workers.
     let second = interrupted(&sandbox, 3, step + 30);
     assert_eq!(from_step(&second), step, "no step is run again");
     let last = job(&sandbox).workers(1).start().finish();
     assert_eq!(last.status.code(), Some(0), "{}", last.stderr);
-    assert_eq!(last.bits(), undisturbed());
+    assert_eq!(last.hashes(), undisturbed());
 
     let again = job(&sandbox).workers(2).start().finish();
     assert_eq!(again.status.code(), Some(0), "{}", again.stderr);
@@ -110,40 +110,40 @@ fn an_interrupted_job_rests_behind_a_checkpoint_and_goes_on_with_other_workers()
         0,
         "a finished job runs no step"
     );
-    assert_eq!(again.bits(), last.bits());
+    assert_eq!(again.hashes(), last.hashes());
 
     let fresh = job(&sandbox).workers(2).arg("--fresh").start().finish();
     assert_eq!(fresh.of_kind("step").count() as u64, STEPS);
-    assert_eq!(fresh.bits(), last.bits());
+    assert_eq!(fresh.hashes(), last.hashes());
 }
 
 #[test]
-fn a_run_that_is_asked_twice_to_end_does_so_and_loses_no_committed_step() {
+fn second_stop_request_exits_without_losing_committed_steps() {
     let (sandbox, failpoints) = (Sandbox::new(BINARY), Failpoints::new());
     let hold = failpoints.hold_at(0, 30);
     let train = job(&sandbox).workers(2).use_failpoints(&failpoints).start();
-    let held = hold.wait("a step behind the first checkpoint", DEADLINE);
-    train.wait_for(counts(25), DEADLINE);
-    // While a rank is held, the job neither stops at a step nor completes.
+    let held = hold.wait("a step after the first checkpoint", DEADLINE);
+    train.wait_for(is_checkpoint_from(25), DEADLINE);
+    // While a rank is held, the job can neither stop at a step boundary nor complete.
     train.kill(train.pid(), Signal::HUP);
-    failpoints.wait_for("that rank 0 is told to stop", DEADLINE, |point| {
+    failpoints.wait_for("rank 0 to receive the stop request", DEADLINE, |point| {
         point.rank == 0 && point.place == "told to stop"
     });
     train.interrupt();
     let finished = train.finish();
     drop(held);
     assert_eq!(finished.status.code(), Some(130), "{}", finished.stderr);
-    eventually(DEADLINE, "the end of all processes", || {
+    eventually(DEADLINE, "all processes to exit", || {
         processes_of(&sandbox).is_empty().then_some(())
     });
     let last = job(&sandbox).workers(2).start().finish();
     assert!(from_step(&last) >= 25);
-    assert_eq!(last.bits(), undisturbed());
+    assert_eq!(last.hashes(), undisturbed());
 }
 
-/// The machines of a job lose power, and one of them does not come back.
+/// Simulates a power failure after which one machine does not come back.
 #[test]
-fn a_job_whose_processes_were_all_killed_goes_on_with_fewer_workers() {
+fn cluster_job_resumes_with_fewer_workers_after_all_processes_are_killed() {
     const JOB: &str = "digits";
     let failpoints = Failpoints::new();
     let mut cluster = Cluster::with(BINARY, &["--fallback-after-ms", "2000"]);
@@ -155,10 +155,10 @@ fn a_job_whose_processes_were_all_killed_goes_on_with_fewer_workers() {
     let hold = failpoints.hold_at(0, 60);
     let sets = [&steps()[..], CHECKPOINTS, "workers.min=2", "workers.max=3"];
     cluster.submit("small.toml", &sets);
-    let held = hold.wait("a step behind two checkpoints", DEADLINE);
+    let held = hold.wait("a step after two checkpoints", DEADLINE);
     eventually(DEADLINE, "the second checkpoint", || {
         let committed = cluster.events_of(JOB, "checkpoint");
-        committed.iter().any(counts(50)).then_some(())
+        committed.iter().any(is_checkpoint_from(50)).then_some(())
     });
     cluster.sandbox.kill_all();
     drop(held);
@@ -166,30 +166,37 @@ fn a_job_whose_processes_were_all_killed_goes_on_with_fewer_workers() {
     for name in ["a", "b"] {
         cluster.start_worker(name, 1);
     }
-    assert_eq!(cluster.bits(JOB), undisturbed());
+    assert_eq!(cluster.hashes(JOB), undisturbed());
     let worlds = cluster.events_of(JOB, "generation");
     let next = worlds.iter().find(|world| world["history"] == 2).unwrap();
-    assert_eq!(next["from_step"], 50, "what was committed counts");
+    assert_eq!(
+        next["from_step"], 50,
+        "resumes from the committed checkpoint"
+    );
     assert_eq!(next["world_size"], 2, "{worlds:#?}");
 }
 
-/// The same for `muster train`, whose coordinator waits for 40 s until it gives the missing worker up.
+/// The same scenario for `muster train`, whose coordinator waits 40 s for the missing worker.
 #[test]
-fn a_run_that_was_killed_goes_on_with_fewer_workers() {
+fn killed_run_resumes_with_fewer_workers() {
     let sandbox = Sandbox::new(BINARY);
     let train = job(&sandbox).workers(3);
     drop(train.start_and_hold(0, 60, |train, _| {
-        train.wait_for(counts(50), DEADLINE);
+        train.wait_for(is_checkpoint_from(50), DEADLINE);
         sandbox.kill_all();
     }));
     let last = job(&sandbox).workers(2).start().finish();
     assert_eq!(last.status.code(), Some(0), "{}", last.stderr);
-    assert_eq!(last.bits(), undisturbed());
-    assert_eq!(from_step(&last), 50, "what was committed counts");
+    assert_eq!(last.hashes(), undisturbed());
+    assert_eq!(
+        from_step(&last),
+        50,
+        "resumes from the committed checkpoint"
+    );
 }
 
 #[test]
-fn another_job_of_the_same_name_is_refused_and_told_what_differs() {
+fn different_job_with_same_name_is_rejected_with_the_difference() {
     let sandbox = Sandbox::new(BINARY);
     interrupted(&sandbox, 1, 10);
     let other = job(&sandbox).set("train.seed=5").start().finish();
@@ -200,7 +207,7 @@ fn another_job_of_the_same_name_is_refused_and_told_what_differs() {
 }
 
 #[test]
-fn a_truncated_and_an_altered_checkpoint_are_told_and_the_one_before_is_used() {
+fn corrupt_checkpoint_is_reported_and_previous_one_is_used() {
     let expected = undisturbed();
     let truncate = |path: &PathBuf| {
         let bytes = fs::read(path).unwrap();
@@ -247,18 +254,18 @@ fn a_truncated_and_an_altered_checkpoint_are_told_and_the_one_before_is_used() {
             .filter_map(|event| event["from_step"].as_u64())
             .collect();
         assert!(worlds[1] < step && worlds[1] > 0, "{what}: {worlds:?}");
-        assert_eq!(finished.bits(), expected, "{what}");
+        assert_eq!(finished.hashes(), expected, "{what}");
     }
 }
 
 #[test]
-fn only_so_many_checkpoints_are_kept() {
+fn old_checkpoints_are_deleted() {
     let sandbox = Sandbox::new(BINARY);
     let job = sandbox.train("small.toml").workers(2);
     let job = job.set("train.steps=400").set("checkpoint.every_steps=50");
     let finished = job.set("checkpoint.keep=2").start().finish();
-    // Eight checkpoints are due. Some are left out where the coordinator is slow to answer: one
-    // more than are kept may wait for it, and the last one is never left out.
+    // Eight checkpoints are due. Some are skipped if the coordinator responds slowly: at most
+    // `keep + 1` may await a commit, and the final one is never skipped.
     let num_checkpoints = finished.of_kind("checkpoint").count();
     assert!((4..=8).contains(&num_checkpoints), "{num_checkpoints}");
     let names: Vec<_> = checkpoint_files(&sandbox);
@@ -266,7 +273,7 @@ fn only_so_many_checkpoints_are_kept() {
 }
 
 #[test]
-fn a_second_run_of_the_same_job_is_refused_while_the_first_runs() {
+fn concurrent_run_of_the_same_job_is_rejected() {
     let sandbox = Sandbox::new(BINARY);
     let first = job(&sandbox).workers(1).start_and_hold(0, 1, |_, _| {
         let mut second = sandbox.muster();

@@ -1,6 +1,7 @@
-//! Runs that go on with changed settings: from their last step, and the ledger says what changed.
+//! Resuming with changed settings. The run continues from its last step, and the ledger records the
+//! changes.
 
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 use std::time::Duration;
 
@@ -8,7 +9,7 @@ use muster_tests::{Cluster, Finished, Sandbox, eventually};
 
 const DEADLINE: Duration = Duration::from_secs(60);
 
-/// The reason of the first world of a run, and the step that it begins with.
+/// Returns the starting step and the reason of a run's first world.
 fn begins(finished: &Finished) -> (u64, String) {
     let world = finished.of_kind("generation").next().unwrap();
     let reason = world["reason"].as_str().unwrap().to_owned();
@@ -16,7 +17,7 @@ fn begins(finished: &Finished) -> (u64, String) {
 }
 
 #[test]
-fn a_finished_run_trains_longer_with_other_rates_and_to_the_same_bits_on_any_workers() {
+fn finished_run_extends_with_new_settings_identically_on_any_workers() {
     let first = ["train.steps=40", "checkpoint.every_steps=25"];
     let then = [
         "train.steps=70",
@@ -34,11 +35,11 @@ fn a_finished_run_trains_longer_with_other_rates_and_to_the_same_bits_on_any_wor
         finished.check_completed(sandbox, &format!("{settings:?}"));
         finished
     };
-    let mut bits = Vec::new();
-    for (before, behind) in [(2, 1), (1, 3)] {
+    let mut hashes = Vec::new();
+    for (before, after) in [(2, 1), (1, 3)] {
         let sandbox = Sandbox::new(env!("CARGO_BIN_EXE_muster"));
         run(&sandbox, before, &first);
-        let finished = run(&sandbox, behind, &then);
+        let finished = run(&sandbox, after, &then);
         let (step, reason) = begins(&finished);
         assert_eq!(step, 40, "no step is run again");
         for change in [
@@ -52,8 +53,8 @@ fn a_finished_run_trains_longer_with_other_rates_and_to_the_same_bits_on_any_wor
         let mut rates = finished.of_kind("step").map(|step| &step["learning_rate"]);
         assert!(rates.all(|rate| *rate == 0.0005));
         assert_eq!(finished.end()["step"], 70);
-        bits.push(finished.bits());
-        // The run has made all of these steps before, and so its learning rates do not matter.
+        hashes.push(finished.hashes());
+        // These steps have already run, so the new learning rate has no effect.
         let again = run(
             &sandbox,
             1,
@@ -61,11 +62,11 @@ fn a_finished_run_trains_longer_with_other_rates_and_to_the_same_bits_on_any_wor
         );
         assert_eq!(again.steps(), [0; 0], "no step was left to run");
     }
-    assert_eq!(bits[0], bits[1]);
+    assert_eq!(hashes[0], hashes[1]);
 }
 
 #[test]
-fn the_ledger_shows_what_changed_and_proves_the_steps_before_and_behind() {
+fn ledger_records_changes_and_verifies_steps_before_and_after() {
     let mut cluster = Cluster::new(env!("CARGO_BIN_EXE_muster"));
     cluster.start_worker("a", 2);
     let job = "digits-mlp";
@@ -87,7 +88,7 @@ fn the_ledger_shows_what_changed_and_proves_the_steps_before_and_behind() {
         let view = cluster.json(&["show", job, "--json"]);
         (!view["checkpoints"].as_array().unwrap().is_empty()).then_some(())
     });
-    // While the job runs, other learning rates are refused, and not silently ignored.
+    // While the job runs, a different learning rate is rejected, not silently ignored.
     let other = ["train.epochs=100000", "optimizer.learning_rate=0.0001"];
     let refused = submit(&other);
     let stderr = String::from_utf8(refused.stderr).unwrap();

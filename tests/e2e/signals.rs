@@ -1,10 +1,11 @@
-//! Signals to any or all processes of a run: a checkpoint at the present step, and no step lost.
+//! Signals to some or all processes of a run. The job checkpoints its current step and loses no
+//! steps.
 //!
 //! ```text
 //! STOPS=50 cargo test --workspace --test e2e signals::many_times -- --ignored --nocapture
 //! ```
 
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 use std::time::Duration;
 
@@ -17,10 +18,10 @@ use serde_json::Value;
 const BINARY: &str = env!("CARGO_BIN_EXE_muster");
 const DEADLINE: Duration = Duration::from_secs(90);
 
-/// The exit code of a run that was interrupted.
+/// The exit code of an interrupted run.
 const INTERRUPTED: Option<i32> = Some(130);
 
-/// No regular checkpoint comes that could make up for a step that a signal costs.
+/// Disables periodic checkpoints, which could hide a step lost to a signal.
 const NO_CHECKPOINTS: &str = "checkpoint.every_steps=1000000";
 
 fn job(sandbox: &Sandbox, steps: u64) -> TrainCommand<'_> {
@@ -35,38 +36,37 @@ fn job_of<'a>(sandbox: &'a Sandbox, file: &str, steps: u64) -> TrainCommand<'a> 
         .set(NO_CHECKPOINTS)
 }
 
-/// Checks that a run was interrupted behind a checkpoint of its last step; returns that step.
+/// Checks that a run was interrupted after checkpointing its last step, and returns that step.
 #[track_caller]
-fn check_rests(sandbox: &Sandbox, finished: &Finished, what: &str) -> u64 {
+fn check_interrupted(sandbox: &Sandbox, finished: &Finished, what: &str) -> u64 {
     let Finished { events, stderr, .. } = finished;
     let code = finished.status.code();
     assert_eq!(code, INTERRUPTED, "{what}\n{events:#?}\n{stderr}");
     assert_eq!(finished.state(), "interrupted", "{what}");
     let step = finished.end()["step"].as_u64().unwrap();
-    let told = finished.steps().last().copied();
+    let reported = finished.steps().last().copied();
     assert!(
-        told.is_none_or(|told| told == step),
-        "{what}: {told:?}, {step}"
+        reported.is_none_or(|reported| reported == step),
+        "{what}: {reported:?}, {step}"
     );
     let checkpoint = finished.of_kind("checkpoint").last();
     let checkpoint = checkpoint.and_then(|event| event["step"].as_u64());
-    // Where this run made no step, the checkpoint of the run before counts.
-    let is_there = checkpoint == Some(step) || told.is_none();
-    assert!(is_there, "{what}: {checkpoint:?} of {step}\n{events:#?}");
-    assert_eq!(processes_of(sandbox), [], "{what}: nothing is left behind");
+    // If this run made no progress, the previous run's checkpoint is still current.
+    let is_present = checkpoint == Some(step) || reported.is_none();
+    assert!(is_present, "{what}: {checkpoint:?} of {step}\n{events:#?}");
+    assert_eq!(processes_of(sandbox), [], "{what}: no processes remain");
     step
 }
 
-/// Ends one job again and again by SIGTERM to all of its processes, each time after a random number
-/// of events, and lets it go on. Checks that the job makes every step once, and ends with the bits
-/// of an undisturbed run.
-fn end_all_processes(num_stops: u64) {
+/// Repeatedly sends SIGTERM to all processes of a job after a random number of events, and resumes
+/// it. Checks that every step runs exactly once, and that the results match an undisturbed run.
+fn terminate_all_repeatedly(num_stops: u64) {
     const MAX_EVENTS: u64 = 60;
-    // Its steps are slow, so that few of them come between an event and the signal that follows it.
+    // This job has slow steps, so few of them run between an event and the signal.
     const FILE: &str = "job.toml";
     let steps = MAX_EVENTS * (num_stops + 1);
     let sandbox = Sandbox::new(BINARY);
-    let (mut told, mut state) = (Vec::new(), num_stops);
+    let (mut reported, mut state) = (Vec::new(), num_stops);
     for number in 0..num_stops {
         // A linear congruential generator (Knuth, MMIX).
         state = state
@@ -78,37 +78,37 @@ fn end_all_processes(num_stops: u64) {
         train.wait_for_events(num_events, DEADLINE);
         sandbox.signal_all(Signal::TERM);
         let finished = train.finish();
-        let step = check_rests(&sandbox, &finished, &what);
-        told.extend(finished.steps());
+        let step = check_interrupted(&sandbox, &finished, &what);
+        reported.extend(finished.steps());
         let all: Vec<u64> = (1..=step).collect();
-        assert_eq!(told, all, "{what}: each step once");
+        assert_eq!(reported, all, "{what}: each step once");
         println!("{what}: at step {step}");
     }
     let last = job_of(&sandbox, FILE, steps).start().finish();
     last.check_completed(&sandbox, "the last run");
-    told.extend(last.steps());
-    assert_eq!(told, (1..=steps).collect::<Vec<_>>());
+    reported.extend(last.steps());
+    assert_eq!(reported, (1..=steps).collect::<Vec<_>>());
     let expected = undisturbed(BINARY, FILE, &[&format!("train.steps={steps}")]);
-    assert_eq!(last.bits(), expected);
+    assert_eq!(last.hashes(), expected);
 }
 
 #[test]
 fn sigterm_to_all_processes_of_a_run_loses_no_step() {
-    end_all_processes(2);
+    terminate_all_repeatedly(2);
 }
 
 #[test]
-#[ignore = "some minutes; STOPS says how often"]
+#[ignore = "takes several minutes; STOPS sets the number of stops"]
 fn sigterm_to_all_processes_of_a_run_many_times() {
     let stops = std::env::var("STOPS").unwrap_or_else(|_| "50".to_owned());
-    end_all_processes(stops.parse().unwrap());
+    terminate_all_repeatedly(stops.parse().unwrap());
 }
 
-/// Ctrl-C, a terminal that closes, and the warnings of a time limit, each for every process.
-/// SIGTERM reaches the first process twice, as from a service manager that signals a group and its
+/// Sends every process the signals for Ctrl-C, a closed terminal and time limit warnings. The root
+/// process gets SIGTERM twice, as from a service manager that signals both a process group and its
 /// leader.
 #[test]
-fn every_signal_that_asks_for_an_end_gives_a_checkpoint_at_the_present_step() {
+fn every_stop_signal_checkpoints_the_current_step() {
     const STEPS: u64 = 400;
     let sandbox = Sandbox::new(BINARY);
     let signals = [
@@ -126,14 +126,17 @@ fn every_signal_that_asks_for_an_end_gives_a_checkpoint_at_the_present_step() {
                 train.kill(train.pid(), signal);
             }
         });
-        let step = check_rests(&sandbox, &train.finish(), name);
-        assert!(step >= at + 20, "{name}: {step} behind {at}");
+        let step = check_interrupted(&sandbox, &train.finish(), name);
+        assert!(
+            step >= at + 20,
+            "{name}: stopped at {step} after starting at {at}"
+        );
         at = step;
     }
 }
 
 #[test]
-fn a_run_that_was_started_to_ignore_the_end_of_its_terminal_goes_on() {
+fn run_started_with_sighup_ignored_continues() {
     const STEPS: u64 = 60;
     let sandbox = Sandbox::new(BINARY);
     let train = job(&sandbox, STEPS).ignoring("HUP");
@@ -143,7 +146,7 @@ fn a_run_that_was_started_to_ignore_the_end_of_its_terminal_goes_on() {
     assert_eq!(finished.steps(), (1..=STEPS).collect::<Vec<_>>());
 }
 
-/// The steps and the worlds of a cluster's job, by its events.
+/// Returns the steps and worlds of a cluster job, from its events.
 fn steps_and_worlds(cluster: &Cluster, job: &str) -> (Vec<u64>, Vec<Value>) {
     let events = cluster.events(job);
     let steps = events.iter().filter(|event| event["event"] == "step");
@@ -157,9 +160,9 @@ fn steps_and_worlds(cluster: &Cluster, job: &str) -> (Vec<u64>, Vec<Value>) {
     )
 }
 
-/// Sends SIGTERM to all processes of a job that needs two workers, with or without the coordinator,
-/// and checks that the job goes on when the daemons are started again.
-fn end_daemons(with_coordinator: bool) {
+/// Sends SIGTERM to all processes of a job that needs two workers, optionally including the
+/// coordinator. Checks that the job resumes when the daemons restart.
+fn terminate_daemons(with_coordinator: bool) {
     const STEPS: u64 = 300;
     let failpoints = Failpoints::new();
     let mut cluster = Cluster::new(BINARY);
@@ -171,15 +174,15 @@ fn end_daemons(with_coordinator: bool) {
     let steps = format!("train.steps={STEPS}");
     let settings = [&steps[..], NO_CHECKPOINTS, "workers.min=2", "workers.max=2"];
     cluster.submit("small.toml", &settings);
-    let held = hold.wait("rank 0 behind step 40", DEADLINE);
+    let held = hold.wait("rank 0 to finish step 40", DEADLINE);
     let stays = (!with_coordinator).then(|| cluster.coordinator());
     for (pid, _) in processes_of(&cluster.sandbox) {
         if stays != Some(pid) {
-            cluster.sandbox.kill_if_there(pid, Signal::TERM);
+            cluster.sandbox.kill_if_alive(pid, Signal::TERM);
         }
     }
     drop(held);
-    eventually(DEADLINE, "the end of the daemons", || {
+    eventually(DEADLINE, "the daemons to exit", || {
         let processes = processes_of(&cluster.sandbox);
         let mut left = processes.iter().map(|(pid, _)| *pid);
         left.all(|pid| stays == Some(pid)).then_some(())
@@ -195,19 +198,19 @@ fn end_daemons(with_coordinator: bool) {
 }
 
 #[test]
-fn workers_that_are_told_to_end_lose_no_step() {
-    end_daemons(false);
+fn sigterm_to_workers_loses_no_step() {
+    terminate_daemons(false);
 }
 
-/// SIGTERM to all processes is how systemd ends a control group, and Slurm an allocation.
+/// systemd stops a control group, and Slurm an allocation, by sending SIGTERM to all processes.
 #[test]
-fn a_cluster_whose_processes_are_all_told_to_end_loses_no_step() {
-    end_daemons(true);
+fn sigterm_to_whole_cluster_loses_no_step() {
+    terminate_daemons(true);
 }
 
-/// One of two workers is told to end: its rank leaves the job to the other one.
+/// One of two workers gets SIGTERM, and its rank hands the job over to the other.
 #[test]
-fn a_worker_that_is_told_to_end_hands_its_part_over() {
+fn terminated_worker_hands_over_its_work() {
     const STEPS: u64 = 400;
     let failpoints = Failpoints::new();
     let mut cluster = Cluster::new(BINARY);
@@ -220,13 +223,13 @@ fn a_worker_that_is_told_to_end_hands_its_part_over() {
     cluster.submit("small.toml", &[&steps, "workers.min=1", "workers.max=2"]);
     let mut held = Some(begun.wait("some steps", DEADLINE));
     cluster.sandbox.kill(worker, Signal::TERM);
-    // A rank leaves after a second of steps. The job does not end before that.
-    failpoints.step_until("the end of the worker", DEADLINE, || {
+    // A rank leaves after one second of steps. Keep the job running until then.
+    failpoints.step_until("the worker to exit", DEADLINE, || {
         // From here on `step_until` holds the job at each step.
         drop(held.take());
         let processes = processes_of(&cluster.sandbox);
-        let is_there = processes.iter().any(|(pid, _)| *pid == worker);
-        (!is_there).then_some(())
+        let is_present = processes.iter().any(|(pid, _)| *pid == worker);
+        (!is_present).then_some(())
     });
     assert!(cluster.text(&["wait", "digits"]).contains("completed"));
     let (steps, worlds) = steps_and_worlds(&cluster, "digits");

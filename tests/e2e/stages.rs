@@ -1,12 +1,12 @@
-//! Models that are cut into stages, and the planner that cuts them. `phases/divided.rs` has their deaths.
+//! Pipeline parallelism and the partition planner. `phases/partitioned.rs` covers rank failures.
 
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 use std::fs;
 use std::time::Duration;
 
 use muster_tests::{
-    Cluster, ControlGroup, Finished, Sandbox, Signal, TrainCommand, bits_of, eventually,
+    Cluster, ControlGroup, Finished, Sandbox, Signal, TrainCommand, eventually, hashes_of,
     undisturbed,
 };
 use serde_json::Value;
@@ -25,9 +25,9 @@ fn train(sandbox: &Sandbox, job: &str, num_ranks: u32, settings: &str) -> Finish
         .finish()
 }
 
-/// Its embedding is tied to its head, its gradient is clipped by a norm of several blocks, and it drops out.
+/// The model has tied embeddings, gradient clipping with a norm over several blocks, and dropout.
 #[test]
-fn a_gpt_ends_in_the_same_bits_however_it_is_cut() {
+fn gpt_results_are_identical_for_any_partition() {
     let sandbox = Sandbox::new(BINARY);
     let small = "model.width=64 model.context=16 model.dropout=0.1 data.holdout=0.02 train.global_batch_size=7 \
                  train.logical_shards=7 train.steps=4 schedule.warmup_steps=1";
@@ -51,7 +51,7 @@ fn a_gpt_ends_in_the_same_bits_however_it_is_cut() {
         );
         cut.check_completed(&sandbox, name);
         assert_eq!(cut.of_kind("partition").next().unwrap()["name"], name);
-        assert_eq!(cut.bits(), whole.bits(), "{name}");
+        assert_eq!(cut.hashes(), whole.hashes(), "{name}");
         assert_eq!(cut.end()["metrics"], whole.end()["metrics"], "{name}");
         let curves = |run: &Finished| -> Vec<_> {
             run.of_kind("step")
@@ -63,7 +63,7 @@ fn a_gpt_ends_in_the_same_bits_however_it_is_cut() {
 }
 
 #[test]
-fn a_gradient_that_is_no_number_is_named_as_by_a_whole_model() {
+fn nan_gradient_is_reported_the_same_with_and_without_stages() {
     let sandbox = Sandbox::new(BINARY);
     let [whole, staged] = ["whole", "stages"].map(|partition| {
         let settings = format!(
@@ -71,7 +71,7 @@ fn a_gradient_that_is_no_number_is_named_as_by_a_whole_model() {
         );
         let finished = train(&sandbox, "small.toml", 2, &settings);
         assert_eq!(finished.state(), "failed");
-        // Either rank may be the first to tell.
+        // Either rank may report first, so strip the prefix that names it.
         finished.end()["reason"]
             .as_str()
             .unwrap()
@@ -83,13 +83,13 @@ fn a_gradient_that_is_no_number_is_named_as_by_a_whole_model() {
     assert_eq!(staged, whole);
 }
 
-fn wait_for(cluster: &Cluster, what: &str, is_so: impl Fn(&Value) -> bool) -> Value {
+fn wait_for(cluster: &Cluster, what: &str, predicate: impl Fn(&Value) -> bool) -> Value {
     eventually(DEADLINE, what, || {
-        Some(cluster.json(&["show", JOB, "--json"])).filter(&is_so)
+        Some(cluster.json(&["show", JOB, "--json"])).filter(&predicate)
     })
 }
 
-/// Waits until a world of so many ranks has made steps.
+/// Waits until a world with `size` ranks has run some steps.
 fn wait_for_steps_of(cluster: &Cluster, size: usize) -> Value {
     wait_for(cluster, "steps of a world", |job| {
         let first = job["worlds"]
@@ -101,7 +101,7 @@ fn wait_for_steps_of(cluster: &Cluster, size: usize) -> Value {
 }
 
 #[test]
-fn a_world_that_is_scaled_is_cut_anew() {
+fn scaled_world_is_repartitioned() {
     let mut cluster = Cluster::with(BINARY, &["--detect-ms", "10000"]);
     cluster.start_worker("a", 4);
     let model = ["model.hidden=[96,96,96]", "schedule.kind=constant"];
@@ -132,17 +132,19 @@ fn a_world_that_is_scaled_is_cut_anew() {
         "{shown}"
     );
     assert!(cluster.run(&["cancel", JOB]).status.success());
-    let job = wait_for(&cluster, "the end", |job| job["state"] == "cancelled");
+    let job = wait_for(&cluster, "the job to be cancelled", |job| {
+        job["state"] == "cancelled"
+    });
     assert_eq!(job["history"], 1);
     let steps = format!("train.steps={}", job["step"]);
     assert_eq!(
-        bits_of(&cluster.events_of(JOB, "finished")[0]),
+        hashes_of(&cluster.events_of(JOB, "finished")[0]),
         undisturbed(BINARY, "small.toml", &[model[0], model[1], &steps])
     );
     assert!(cluster.run(&["ledger", JOB, "--verify"]).status.success());
 }
 
-/// 39 MB of parameters: three ranks of 245 MB have room for them and their shadows, two of them have not.
+/// 39 MB of parameters. With shadows, the model fits on three ranks of 245 MB, but not on two.
 const LARGE: [&str; 5] = [
     "model.hidden=[800,800,800,800,800,800,800,800,800,800,800,800,800,800,800,800]",
     "train.global_batch_size=4",
@@ -151,7 +153,7 @@ const LARGE: [&str; 5] = [
     "workers.partition=auto",
 ];
 
-/// Kills a rank whose place no process can take.
+/// Kills a rank and drains its worker, so that no process can replace it.
 fn lose_first_rank(cluster: &Cluster, job: &Value) {
     let rank = &job["ranks"][0];
     assert!(
@@ -167,7 +169,7 @@ fn lose_first_rank(cluster: &Cluster, job: &Value) {
 }
 
 #[test]
-fn ranks_that_are_too_few_for_a_model_keep_its_state_and_wait() {
+fn too_few_ranks_for_the_model_keep_their_state_and_wait() {
     let groups: Option<Vec<_>> = (0..4).map(|_| ControlGroup::new(245_000_000)).collect();
     let Some(groups) = groups else { return };
     let mut cluster = Cluster::with(BINARY, &["--detect-ms", "10000"]);
@@ -185,26 +187,30 @@ fn ranks_that_are_too_few_for_a_model_keep_its_state_and_wait() {
     start(&mut cluster, 1);
     cluster.wait_for_workers(2);
     cluster.submit("small.toml", &LARGE);
-    wait_for(&cluster, "a third rank to be wanted", is_waiting);
+    wait_for(&cluster, "the job to wait for a third rank", is_waiting);
     start(&mut cluster, 2);
     let job = wait_for_steps_of(&cluster, 3);
 
     lose_first_rank(&cluster, &job);
-    wait_for(&cluster, "a third rank to be wanted again", is_waiting);
+    wait_for(
+        &cluster,
+        "the job to wait for a third rank again",
+        is_waiting,
+    );
     start(&mut cluster, 3);
     wait_for(&cluster, "the next world", |next| {
         next["generation"] != job["generation"]
     });
     let job = wait_for_steps_of(&cluster, 3);
 
-    // Those that are left can still write what they have.
+    // The remaining ranks can still write a checkpoint.
     lose_first_rank(&cluster, &job);
     let waiting = wait_for(&cluster, "the job to wait once more", is_waiting);
     assert!(cluster.run(&["cancel", JOB]).status.success());
     let end = wait_for(&cluster, "the end", |job| job["state"] == "cancelled");
     assert_eq!(end["history"], 1);
     let lost = cluster.events_of(JOB, "lost");
-    assert_eq!(lost.len(), 2, "none for want of memory: {lost:#?}");
+    assert_eq!(lost.len(), 2, "no rank ran out of memory: {lost:#?}");
     assert!(
         end["checkpoints"][0]["step"].as_u64() >= waiting["step"].as_u64(),
         "{end:#}"
@@ -212,7 +218,7 @@ fn ranks_that_are_too_few_for_a_model_keep_its_state_and_wait() {
 }
 
 #[test]
-fn a_checkpoint_that_lacks_a_segment_is_named_and_the_one_before_is_taken() {
+fn checkpoint_with_missing_segment_is_reported_and_previous_one_is_used() {
     let sandbox = Sandbox::new(BINARY);
     let steps = "train.steps=40";
     let job = || {
@@ -242,11 +248,11 @@ fn a_checkpoint_that_lacks_a_segment_is_named_and_the_one_before_is_taken() {
         damaged["reason"].as_str().unwrap().contains(&name),
         "{damaged}"
     );
-    assert_eq!(second.bits(), undisturbed(BINARY, "small.toml", &[steps]));
+    assert_eq!(second.hashes(), undisturbed(BINARY, "small.toml", &[steps]));
 }
 
 #[test]
-fn a_plan_says_what_goes_where_or_what_would_fit() {
+fn plan_shows_placement_or_what_would_fit() {
     let sandbox = Sandbox::new(BINARY);
     let plan = |options: &str| {
         let large = LARGE.iter().flat_map(|set| ["--set", set]);
@@ -296,13 +302,13 @@ fn a_plan_says_what_goes_where_or_what_would_fit() {
             "the 17 sections",
         ),
     ] {
-        let (found, said) = plan(options);
+        let (found, printed) = plan(options);
         assert!(
-            found == code && said.contains(words),
-            "{options}: {found}: {said}"
+            found == code && printed.contains(words),
+            "{options}: {found}: {printed}"
         );
     }
-    // 77 GB of state, of which nothing is made.
+    // Planning for 77 GB of state must not allocate it.
     let huge =
         "--set model.layers=32 --set model.width=4096 --workers 4 --memory 128GB --gpu-memory 80GB";
     let output = sandbox

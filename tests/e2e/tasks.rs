@@ -1,7 +1,7 @@
-//! One run over several machines, as Slurm starts it: every task is the same command, and its variables say which one it
-//! is. The machines are processes of this one.
+//! Multi-node runs, launched by Slurm or over SSH. Under Slurm every task runs the same command,
+//! and environment variables identify it. Local processes stand in for the machines.
 
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt as _;
@@ -14,7 +14,7 @@ const BINARY: &str = env!("CARGO_BIN_EXE_muster");
 const STEPS: &str = "train.steps=120";
 const DEADLINE: Duration = Duration::from_secs(60);
 
-/// What Slurm tells a task of this test's step, which no other test has.
+/// Returns the Slurm variables for a task, with a job id that is unique to this test process.
 fn variables(task: u32, num_tasks: u32) -> Vec<(&'static str, String)> {
     vec![
         ("SLURM_STEP_NUM_TASKS", num_tasks.to_string()),
@@ -37,7 +37,7 @@ fn task(sandbox: &Sandbox, task: u32, num_tasks: u32, set: &str) -> Command {
 }
 
 #[test]
-fn all_tasks_of_a_step_are_one_run_that_goes_on_when_one_of_them_dies() {
+fn slurm_tasks_form_one_run_that_survives_a_task_failure() {
     let (sandbox, failpoints) = (Sandbox::new(BINARY), Failpoints::new());
     let mut first = sandbox.train("small.toml").set(STEPS);
     for (name, value) in variables(0, 3) {
@@ -50,7 +50,7 @@ fn all_tasks_of_a_step_are_one_run_that_goes_on_when_one_of_them_dies() {
         let mut command = task(&sandbox, number, 3, STEPS);
         command.env(name, &value).spawn().unwrap()
     });
-    let held = hold.wait("a step of all machines", DEADLINE);
+    let held = hold.wait("a step on all machines", DEADLINE);
     let world = train.wait_for(|event| event["event"] == "generation", DEADLINE);
     assert_eq!(world["world_size"], 3, "{world}");
     sandbox.kill(others[0].id(), Signal::KILL);
@@ -60,13 +60,16 @@ fn all_tasks_of_a_step_are_one_run_that_goes_on_when_one_of_them_dies() {
     assert!(others[1].wait().unwrap().success());
     finished.check_completed(&sandbox, "three tasks");
     assert_eq!(finished.histories(), [1], "no step was lost");
-    assert_eq!(finished.bits(), undisturbed(BINARY, "small.toml", &[STEPS]));
+    assert_eq!(
+        finished.hashes(),
+        undisturbed(BINARY, "small.toml", &[STEPS])
+    );
 }
 
 #[test]
-fn machines_that_are_named_take_part_over_ssh() {
+fn listed_hosts_join_over_ssh() {
     let sandbox = Sandbox::new(BINARY);
-    // Does here what ssh does elsewhere.
+    // A fake `ssh` that runs the command locally.
     let ssh = r#"#!/bin/sh
         while [ "$1" != -- ]; do shift; done
         [ "$2" != nowhere ] || exit 255
@@ -111,7 +114,7 @@ fn machines_that_are_named_take_part_over_ssh() {
 }
 
 #[test]
-fn a_fault_of_the_job_file_ends_every_task() {
+fn job_file_error_stops_every_task() {
     let sandbox = Sandbox::new(BINARY);
     let tasks = [0, 1].map(|number| task(&sandbox, number, 2, "train.stepz=1").spawn().unwrap());
     let ended = tasks.map(|task| task.wait_with_output().unwrap());
@@ -119,7 +122,11 @@ fn a_fault_of_the_job_file_ends_every_task() {
         ended.each_ref().map(|task| task.status.code()),
         [Some(2); 2]
     );
-    let said = ended.map(|task| String::from_utf8(task.stderr).unwrap());
-    assert!(said[0].contains("did you mean \"steps\""), "{}", said[0]);
-    assert_eq!(said[1], "", "one of them says it");
+    let stderr = ended.map(|task| String::from_utf8(task.stderr).unwrap());
+    assert!(
+        stderr[0].contains("did you mean \"steps\""),
+        "{}",
+        stderr[0]
+    );
+    assert_eq!(stderr[1], "", "only one task prints the error");
 }

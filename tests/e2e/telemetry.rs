@@ -1,6 +1,6 @@
-//! What a run tells a collector of OpenTelemetry, which is a small server of HTTP here.
+//! OpenTelemetry export from a run, with a small HTTP server as the collector.
 
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{TcpListener, TcpStream};
@@ -11,8 +11,8 @@ use muster_tests::Sandbox;
 
 const BINARY: &str = env!("CARGO_BIN_EXE_muster");
 
-/// Takes requests until the connection ends.
-fn take(stream: TcpStream, told: &Sender<(String, Vec<u8>)>) -> Option<()> {
+/// Handles requests until the connection closes.
+fn serve(stream: TcpStream, requests: &Sender<(String, Vec<u8>)>) -> Option<()> {
     let mut reader = BufReader::new(stream);
     loop {
         let (mut path, mut length) = (None, 0);
@@ -32,30 +32,30 @@ fn take(stream: TcpStream, told: &Sender<(String, Vec<u8>)>) -> Option<()> {
         }
         let mut body = vec![0; length];
         reader.read_exact(&mut body).ok()?;
-        told.send((path?, body)).ok()?;
+        requests.send((path?, body)).ok()?;
         let answer =
             "HTTP/1.1 200 OK\r\nContent-Type: application/x-protobuf\r\nContent-Length: 0\r\n\r\n";
         reader.get_mut().write_all(answer.as_bytes()).ok()?;
     }
 }
 
-/// A collector; what it is told comes as paths with bodies.
+/// Starts a collector. Returns its URL and a channel with the path and body of each request.
 fn collector() -> (String, Receiver<(String, Vec<u8>)>) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
-    let (sender, told) = channel();
+    let (sender, requests) = channel();
     thread::spawn(move || {
         for stream in listener.incoming().flatten() {
             let sender = sender.clone();
-            thread::spawn(move || take(stream, &sender));
+            thread::spawn(move || serve(stream, &sender));
         }
     });
-    (format!("http://{address}"), told)
+    (format!("http://{address}"), requests)
 }
 
 #[test]
-fn coordinator_workers_and_ranks_tell_of_one_trace() {
-    let (address, told) = collector();
+fn coordinator_workers_and_ranks_export_traces() {
+    let (address, requests) = collector();
     let sandbox = Sandbox::new(BINARY);
     let mut muster = sandbox.muster();
     muster.args(["train", "small.toml", "--workers", "2"]);
@@ -64,9 +64,9 @@ fn coordinator_workers_and_ranks_tell_of_one_trace() {
     let output = muster.output().unwrap();
     assert!(output.status.success(), "{output:?}");
 
-    let told: Vec<(String, Vec<u8>)> = told.try_iter().collect();
+    let requests: Vec<(String, Vec<u8>)> = requests.try_iter().collect();
     let has = |path: &str, texts: &[&str]| {
-        told.iter().any(|(of, body)| {
+        requests.iter().any(|(of, body)| {
             let body = String::from_utf8_lossy(body);
             of == path && texts.iter().all(|text| body.contains(text))
         })
@@ -81,5 +81,5 @@ fn coordinator_workers_and_ranks_tell_of_one_trace() {
         &["muster-rank", "prepare", "step 1", "reduce"]
     ));
     assert!(has("/v1/logs", &["muster-coordinator", "job digits"]));
-    assert!(!told.iter().any(|(path, _)| path == "/v1/metrics"));
+    assert!(!requests.iter().any(|(path, _)| path == "/v1/metrics"));
 }

@@ -1,6 +1,6 @@
-//! `muster top` in a real terminal of 80 columns and 24 lines, which tmux makes and reads.
+//! `muster top` in a real 80x24 terminal, created and read through tmux.
 
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 use std::process::Command;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use crate::up::Up;
 const BINARY: &str = env!("CARGO_BIN_EXE_muster");
 const DEADLINE: Duration = Duration::from_secs(60);
 
-/// A terminal, which ends with its server.
+/// A tmux terminal. Dropping it kills its tmux server.
 struct Terminal(String);
 
 impl Terminal {
@@ -26,7 +26,7 @@ impl Terminal {
         String::from_utf8_lossy(&output.stdout).into_owned()
     }
 
-    /// Waits until the screen has this text, and returns the screen.
+    /// Waits until the screen contains `text`, and returns the screen.
     fn shows(&self, text: &str) -> String {
         eventually(DEADLINE, text, || {
             let screen = self.tmux(&["capture-pane", "-p"]);
@@ -42,7 +42,7 @@ impl Drop for Terminal {
 }
 
 #[test]
-fn a_cluster_and_a_job_are_seen_in_a_terminal() {
+fn top_shows_cluster_and_job() {
     if Command::new("tmux").arg("-V").output().is_err() {
         eprintln!("SKIPPED: tmux is not installed");
         return;

@@ -1,7 +1,7 @@
-//! Shared memory or TCP, with a reduction that begins during the backward pass or behind it: the bits are the same, also
-//! where a rank dies between two frames.
+//! Shared memory and TCP transports, with and without overlapping the all-reduce with the backward
+//! pass. Results are bitwise identical, even if a rank is killed between two frames.
 
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use muster_tests::{Failpoints, Sandbox, Signal, undisturbed};
 
 const BINARY: &str = env!("CARGO_BIN_EXE_muster");
 
-/// Three stripes of three ranks.
+/// A model large enough for three stripes with three ranks.
 const SETTINGS: [&str; 3] = [
     "model.hidden=[500,500,500]",
     "train.steps=8",
@@ -17,7 +17,7 @@ const SETTINGS: [&str; 3] = [
 ];
 
 #[test]
-fn every_way_gives_the_same_bits_though_a_rank_dies_on_it() {
+fn every_transport_gives_identical_results_despite_rank_failure() {
     let expected = undisturbed(BINARY, "mlp.toml", &SETTINGS);
     for (shared, overlap, is_ahead) in [
         ("", "", false),
@@ -58,13 +58,13 @@ fn every_way_gives_the_same_bits_though_a_rank_dies_on_it() {
 
         sandbox.kill(held.point.pid, Signal::KILL);
         let finished = train.finish();
-        assert_eq!(finished.bits(), expected, "{what}");
+        assert_eq!(finished.hashes(), expected, "{what}");
         assert_eq!(finished.of_kind("step").count(), 8, "{what}");
     }
 }
 
 #[test]
-fn a_variable_that_makes_no_sense_is_named() {
+fn invalid_transport_variable_is_reported() {
     for name in ["MUSTER_SHARED_MEMORY", "MUSTER_OVERLAP", "MUSTER_STREAMS"] {
         let sandbox = Sandbox::new(BINARY);
         let finished = sandbox
@@ -73,10 +73,10 @@ fn a_variable_that_makes_no_sense_is_named() {
             .env(name, "of")
             .start()
             .finish();
-        let said = format!("{:?} {}", finished.events, finished.stderr);
+        let printed = format!("{:?} {}", finished.events, finished.stderr);
         assert!(
-            !finished.status.success() && said.contains(name) && said.contains("set it to"),
-            "{said}"
+            !finished.status.success() && printed.contains(name) && printed.contains("set it to"),
+            "{printed}"
         );
     }
 }

@@ -1,14 +1,14 @@
-//! Several coordinators on this machine, in one process tree: `muster train --coordinators 3` whose
-//! leader dies again and again, and `muster up`, which stays and comes back.
+//! Several local coordinators in one process tree: `muster train --coordinators 3` with repeated
+//! leader failures, and the persistent, restartable cluster of `muster up`.
 
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 use std::io::{BufRead as _, BufReader};
 use std::process::{Child, Command, ExitStatus, Output, Stdio};
 use std::time::Duration;
 
 use muster_tests::{
-    Failpoints, Sandbox, Signal, bits_of, eventually, leader_of, processes_of, status_of,
+    Failpoints, Sandbox, Signal, eventually, hashes_of, leader_of, processes_of, status_of,
     undisturbed,
 };
 use serde_json::Value;
@@ -16,7 +16,7 @@ use serde_json::Value;
 const BINARY: &str = env!("CARGO_BIN_EXE_muster");
 const DEADLINE: Duration = Duration::from_secs(90);
 
-/// How often the leader dies.
+/// The number of times that the leader is killed.
 const NUM_KILLS: u64 = 3;
 
 const STEPS: u64 = 400;
@@ -25,18 +25,18 @@ fn steps() -> String {
     format!("train.steps={STEPS}")
 }
 
-/// The addresses of a tree's coordinators, from the command line of a worker.
+/// Reads the coordinators' addresses from a worker's command line.
 fn addresses_of(sandbox: &Sandbox) -> String {
     eventually(DEADLINE, "a worker", || {
         let mut processes = processes_of(sandbox).into_iter();
         let (_, line) = processes.find(|(_, line)| line.contains(" worker "))?;
-        let (_, behind) = line.split_once("--join ")?;
-        behind.split(' ').next().map(str::to_owned)
+        let (_, rest) = line.split_once("--join ")?;
+        rest.split(' ').next().map(str::to_owned)
     })
 }
 
 #[test]
-fn a_run_whose_leader_is_killed_again_and_again_is_one_world_with_the_same_bits() {
+fn repeated_leader_kills_keep_one_world_and_identical_results() {
     let (sandbox, failpoints) = (Sandbox::new(BINARY), Failpoints::new());
     let hold = failpoints.hold_at(0, 10);
     let train = sandbox.train("small.toml").workers(2).set(&steps());
@@ -57,8 +57,8 @@ fn a_run_whose_leader_is_killed_again_and_again_is_one_world_with_the_same_bits(
         let step = number * STEPS / 5;
         let hold = failpoints.hold_at(0, step);
         drop(held);
-        held = hold.wait("steps behind the death", DEADLINE);
-        // The next leader learns of them.
+        held = hold.wait("steps after the kill", DEADLINE);
+        // The new leader records these steps.
         train.wait_for_step(step, DEADLINE);
     }
     drop(held);
@@ -69,8 +69,8 @@ fn a_run_whose_leader_is_killed_again_and_again_is_one_world_with_the_same_bits(
     assert_eq!(worlds.len(), 1, "killed {killed:?}: {worlds:#?}");
     assert_eq!(finished.steps(), (1..=STEPS).collect::<Vec<_>>());
     let expected = undisturbed(BINARY, "small.toml", &[&steps()]);
-    assert_eq!(finished.bits(), expected, "killed {killed:?}");
-    assert_eq!(processes_of(&sandbox), [], "nothing is left behind");
+    assert_eq!(finished.hashes(), expected, "killed {killed:?}");
+    assert_eq!(processes_of(&sandbox), [], "no processes remain");
 }
 
 /// A running `muster up --json`.
@@ -86,7 +86,7 @@ impl<'a> Up<'a> {
         Self::start_by(sandbox.muster(), sandbox, arguments)
     }
 
-    /// The same, by a command that may have environment variables of its own.
+    /// Starts `muster up` from `command`, which may set extra environment variables.
     pub(crate) fn start_by(mut command: Command, sandbox: &'a Sandbox, arguments: &[&str]) -> Self {
         let log = std::fs::File::create(sandbox.path().join("up.log")).unwrap();
         command
@@ -135,13 +135,13 @@ impl<'a> Up<'a> {
         serde_json::from_str(&self.text(&["show", job, "--json"])).unwrap()
     }
 
-    /// Ends the cluster as Ctrl-C does.
+    /// Stops the cluster with SIGINT, like Ctrl-C.
     #[track_caller]
     pub(crate) fn interrupt(self) {
-        self.interrupt_and(|has_ended| eventually(DEADLINE, "the end of the command", has_ended));
+        self.interrupt_and(|has_ended| eventually(DEADLINE, "the command to exit", has_ended));
     }
 
-    /// The same; `wait` calls what it is given until that says how the command ended.
+    /// Like `interrupt`, but `wait` polls the given closure until it returns the exit status.
     #[track_caller]
     fn interrupt_and(
         mut self,
@@ -151,20 +151,20 @@ impl<'a> Up<'a> {
         let status = wait(&mut || self.child.try_wait().unwrap());
         let log = std::fs::read_to_string(self.sandbox.path().join("up.log")).unwrap();
         assert_eq!(status.code(), Some(0), "{log}");
-        assert_eq!(processes_of(self.sandbox), [], "nothing is left behind");
+        assert_eq!(processes_of(self.sandbox), [], "no processes remain");
     }
 }
 
 impl Drop for Up<'_> {
     fn drop(&mut self) {
-        // The process may have ended already; its children end with it.
+        // The process may have exited already. Its children exit with it.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
 }
 
 #[test]
-fn a_cluster_on_this_machine_says_what_it_is_and_comes_back_with_its_jobs_at_other_ports() {
+fn local_cluster_reports_its_processes_and_restarts_with_its_jobs_on_new_ports() {
     let (sandbox, failpoints) = (Sandbox::new(BINARY), Failpoints::new());
     let (name, value) = failpoints.variable();
     let mut muster = sandbox.muster();
@@ -202,21 +202,22 @@ fn a_cluster_on_this_machine_says_what_it_is_and_comes_back_with_its_jobs_at_oth
     ];
     let hold = failpoints.hold_at(0, 60);
     let _ = up.text(&[&["submit", "small.toml"], &long[..]].concat());
-    let mut held = Some(hold.wait("a step behind the first checkpoint", DEADLINE));
+    let mut held = Some(hold.wait("a step after the first checkpoint", DEADLINE));
     eventually(DEADLINE, "a checkpoint", || {
         let job = up.show("digits");
         (!job["checkpoints"].as_array()?.is_empty()).then_some(())
     });
     let before = up.addresses.clone();
     up.interrupt_and(|has_ended| {
-        failpoints.step_until("the end of the command", DEADLINE, || {
-            // From here on `step_until` holds the job at each step, so that it does not end before the cluster.
+        failpoints.step_until("the command to exit", DEADLINE, || {
+            // From here on `step_until` holds the job at each step, so that it cannot finish before
+            // the cluster stops.
             drop(held.take());
             has_ended()
         })
     });
 
-    // Without `--coordinators` there are as many as before.
+    // Without `--coordinators`, the previous number is used.
     let up = Up::start(&sandbox, &[]);
     assert_eq!(up.ready["coordinators"].as_array().unwrap().len(), 3);
     let known: Vec<&str> = before.split(',').collect();
@@ -227,15 +228,15 @@ fn a_cluster_on_this_machine_says_what_it_is_and_comes_back_with_its_jobs_at_oth
         up.addresses
     );
     let again = up.show("digits-mlp");
-    assert_eq!(again, done, "it is as it was");
+    assert_eq!(again, done, "the finished job is unchanged");
     assert!(up.text(&["wait", "digits"]).contains("completed"));
     let worlds = up.show("digits")["worlds"].clone();
     assert!(worlds.as_array().unwrap().len() > 1, "{worlds:#}");
     let events = up.text(&["logs", "digits", "--events"]);
     let end: Value = serde_json::from_str(events.lines().last().unwrap()).unwrap();
     let expected = undisturbed(BINARY, "small.toml", &[&steps()]);
-    assert_eq!(bits_of(&end), expected);
-    // The group itself knows the new addresses of its members.
+    assert_eq!(hashes_of(&end), expected);
+    // The group's membership has the new addresses.
     let status = status_of(&mut sandbox.muster(), &up.addresses).unwrap();
     let members = status["members"].as_array().unwrap().iter();
     let addresses: Vec<&str> = members
@@ -246,7 +247,7 @@ fn a_cluster_on_this_machine_says_what_it_is_and_comes_back_with_its_jobs_at_oth
 }
 
 #[test]
-fn another_number_of_coordinators_than_before_is_refused_and_a_second_one_too() {
+fn second_instance_and_changed_coordinator_count_are_rejected() {
     let sandbox = Sandbox::new(BINARY);
     let up = Up::start(&sandbox, &["--coordinators", "3"]);
     let refused = |arguments: &[&str]| {

@@ -1,10 +1,10 @@
-//! A coordinator and workers that are started by hand, as on a cluster.
+//! A test cluster: a coordinator and workers that are started as separate commands.
 
 #![allow(
     clippy::missing_panics_doc,
-    reason = "a helper that fails panics, as an assertion does"
+    reason = "test helpers panic on failure, like assertions"
 )]
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 use std::collections::BTreeMap;
 use std::fs::OpenOptions;
@@ -17,7 +17,7 @@ use rustix::process::Signal;
 use serde_json::Value;
 
 use crate::failpoints::Failpoints;
-use crate::finished::bits_of;
+use crate::finished::hashes_of;
 use crate::network::{Machine, Network};
 use crate::sandbox::Sandbox;
 use crate::wait::eventually;
@@ -29,40 +29,39 @@ const COORDINATOR: &str = "coordinator";
 /// A coordinator and its workers in a sandbox. Dropping it kills them.
 #[derive(Debug)]
 pub struct Cluster {
-    /// The folder of its processes.
+    /// The sandbox that the processes run in.
     pub sandbox: Sandbox,
-    /// Where its coordinator listens; of a group, the addresses of all members with commas between
-    /// them.
+    /// The coordinator's address or, for a group, the comma-separated addresses of all members.
     pub address: String,
-    /// The processes that were started, in that order.
+    /// The started processes, in start order.
     pub children: Vec<Child>,
-    /// The newest coordinator's place among the children.
+    /// The index of the newest coordinator in `children`.
     coordinator: usize,
-    /// Further arguments of the coordinator, at each start.
+    /// Extra arguments for every start of the coordinator.
     settings: Vec<String>,
-    /// Environment variables of the workers that are started from now on.
+    /// Environment variables for workers that are started later.
     pub environment: Vec<(String, String)>,
-    /// The machine of each process, where they are not all on this one.
+    /// The simulated machine of each process, if network namespaces are used.
     pub machines: Option<Machines>,
 }
 
-/// The machines of a cluster, by the names of its processes.
+/// The simulated machines of a cluster, by process name.
 #[derive(Debug)]
 pub struct Machines {
     /// The network that connects them.
     pub network: Network,
-    /// `coordinator` and the names of the workers.
+    /// The machines, keyed by `coordinator` or a worker name.
     pub by_name: BTreeMap<String, Machine>,
 }
 
 impl Cluster {
-    /// A coordinator of the binary at this path: `Cluster::new(env!("CARGO_BIN_EXE_muster"))`.
+    /// Starts a coordinator from this binary: `Cluster::new(env!("CARGO_BIN_EXE_muster"))`.
     #[must_use]
     pub fn new(binary: &str) -> Self {
         Self::with(binary, &[])
     }
 
-    /// The same, with further arguments for the coordinator.
+    /// Like [`new`](Self::new), with extra coordinator arguments.
     #[must_use]
     pub fn with(binary: &str, settings: &[&str]) -> Self {
         let mut cluster = Self::without_processes(binary);
@@ -71,7 +70,7 @@ impl Cluster {
         cluster
     }
 
-    /// A cluster whose coordinator is not started yet.
+    /// Creates a cluster without starting its coordinator.
     #[must_use]
     pub fn without_processes(binary: &str) -> Self {
         Self {
@@ -85,8 +84,8 @@ impl Cluster {
         }
     }
 
-    /// A cluster without processes yet, with a machine of its own for each of these names; the first is
-    /// the coordinator's.
+    /// Creates a cluster with one machine per name, without starting any process. The first machine
+    /// is the coordinator's.
     #[must_use]
     pub fn on_machines(binary: &str, mut network: Network, names: &[&str]) -> Self {
         let by_name: BTreeMap<String, Machine> = names
@@ -100,13 +99,13 @@ impl Cluster {
         cluster
     }
 
-    /// Has the ranks of workers that are started from now on stop at these failpoints.
+    /// Enables these failpoints for the ranks of workers that are started later.
     pub fn use_failpoints(&mut self, failpoints: &Failpoints) {
         let (name, value) = failpoints.variable();
         self.environment.push((name.to_owned(), value));
     }
 
-    /// Waits until so many workers are connected, so that a job's first world can have them all.
+    /// Waits until `num` workers are connected, so that a job's first world can include them all.
     #[track_caller]
     pub fn wait_for_workers(&self, num: usize) {
         eventually(DEADLINE, "the workers", || {
@@ -115,25 +114,25 @@ impl Cluster {
         });
     }
 
-    /// The machine of a process.
+    /// Returns the machine of a process.
     ///
     /// # Panics
-    /// When the process has none of its own.
+    /// Panics if the process has no simulated machine.
     #[must_use]
     pub fn machine(&self, name: &str) -> Machine {
         self.machines.as_ref().unwrap().by_name[name]
     }
 
-    /// The network between the machines.
+    /// Returns the network between the machines.
     ///
     /// # Panics
-    /// When all processes are on this machine.
+    /// Panics if the cluster has no simulated machines.
     #[must_use]
     pub fn network(&self) -> &Network {
         &self.machines.as_ref().unwrap().network
     }
 
-    /// Starts a process whose log is in `<name>.log`.
+    /// Starts a process, and appends its stderr to `<name>.log`.
     pub fn spawn(&mut self, name: &str, command: &mut Command) -> &mut Child {
         let log = OpenOptions::new()
             .create(true)
@@ -145,7 +144,7 @@ impl Cluster {
             Some(machines.network.on(*machine, command))
         });
         let child = match there {
-            // A `Command` does not tell where its output goes, so that this cannot be copied.
+            // `Command` does not expose its stdio settings, so they cannot be copied.
             Some(mut there) if name.starts_with(COORDINATOR) => {
                 there.stdout(Stdio::piped()).stderr(log).spawn()
             }
@@ -156,7 +155,7 @@ impl Cluster {
         self.children.last_mut().unwrap()
     }
 
-    /// The file with what a process prints on standard error.
+    /// Returns the path of the file that holds a process's stderr.
     #[must_use]
     pub fn log_of(&self, name: &str) -> PathBuf {
         self.sandbox.path().join(format!("{name}.log"))
@@ -182,23 +181,23 @@ impl Cluster {
         })
     }
 
-    /// Waits until a process has logged `num` refusals.
+    /// Waits until a process has logged `num` refused connections.
     pub fn wait_for_refusals(&self, name: &str, num: usize) {
-        eventually(DEADLINE, "the refusals", || {
+        eventually(DEADLINE, "the refused connections", || {
             let log = std::fs::read_to_string(self.log_of(name)).unwrap();
             (log.matches("refused").count() == num).then_some(())
         });
     }
 
-    /// Starts the coordinator, each time at the same address; returns its process id.
+    /// Starts or restarts the coordinator, always at the same address, and returns its process id.
     pub fn start_coordinator(&mut self) -> u32 {
         self.start_coordinator_with(&[])
     }
 
-    /// The same, with further arguments for this start.
+    /// Like [`start_coordinator`](Self::start_coordinator), with extra arguments for this start.
     ///
     /// # Panics
-    /// When the coordinator does not serve.
+    /// Panics if the coordinator does not become ready.
     pub fn start_coordinator_with(&mut self, arguments: &[&str]) -> u32 {
         let data = self.data();
         self.coordinator = self.children.len();
@@ -219,11 +218,11 @@ impl Cluster {
         pid
     }
 
-    /// Starts a coordinator by a command with `--ready-json`, and waits until it serves; returns its
-    /// process id and address.
+    /// Starts a coordinator from a command with `--ready-json`, and waits until it is ready.
+    /// Returns its process id and address.
     ///
     /// # Panics
-    /// When the coordinator does not serve.
+    /// Panics if the coordinator does not become ready.
     #[track_caller]
     pub(crate) fn serve(&mut self, name: &str, command: &mut Command) -> (u32, String) {
         let child = self.spawn(name, command.stdout(Stdio::piped()));
@@ -234,46 +233,47 @@ impl Cluster {
             .unwrap();
         let ready: Value = serde_json::from_str(&line).unwrap_or_else(|error| {
             let log = std::fs::read_to_string(self.log_of(name)).unwrap_or_default();
-            panic!("{name} does not serve: {line:?} ({error})\n{log}")
+            panic!("{name} did not become ready: {line:?} ({error})\n{log}")
         });
         (pid, ready["addr"].as_str().unwrap().to_owned())
     }
 
-    /// The coordinator's folder.
+    /// Returns the coordinator's data directory.
     #[must_use]
     pub fn data(&self) -> PathBuf {
         self.sandbox.path().join("data")
     }
 
-    /// The process id of the coordinator.
+    /// Returns the coordinator's process id.
     #[must_use]
     pub fn coordinator(&self) -> u32 {
         self.children[self.coordinator].id()
     }
 
-    /// Kills the coordinator, and waits for its end.
+    /// Kills the coordinator, and waits for it to exit.
     ///
     /// # Panics
-    /// When no coordinator runs.
+    /// Panics if no coordinator is running.
     pub fn kill_coordinator(&mut self) {
         self.sandbox.kill(self.coordinator(), Signal::KILL);
         self.children[self.coordinator].wait().unwrap();
     }
 
-    /// Starts a worker; returns its process id.
+    /// Starts a worker, and returns its process id.
     pub fn start_worker(&mut self, name: &str, devices: u32) -> u32 {
         self.start_worker_as(name, name, &["--devices", &devices.to_string()])
     }
 
-    /// The same, with these arguments in the place of `--devices`, and a state folder of this name.
+    /// Starts a worker with these arguments and the state directory `folder`. Returns its process
+    /// id.
     pub fn start_worker_as(&mut self, name: &str, folder: &str, arguments: &[&str]) -> u32 {
         let mut command = self.sandbox.muster();
         command.args(["worker", "--join", &self.address, "--name", name]);
         if self.machines.is_some() {
             command.args(["--host", &self.machine(name).ip()]);
         }
-        // By default a machine's worker takes one common folder; here several workers are on one
-        // machine.
+        // Several workers share this machine, so give each its own state directory instead of the
+        // default.
         command
             .arg("--state")
             .arg(self.sandbox.state_dir().join(folder))
@@ -283,7 +283,7 @@ impl Cluster {
         self.spawn(name, &mut command).id()
     }
 
-    /// The value of `--coordinator` and `--join`.
+    /// Returns the value for `--coordinator` and `--join`.
     #[must_use]
     pub fn address(&self) -> &str {
         &self.address
@@ -300,7 +300,7 @@ impl Cluster {
             .unwrap()
     }
 
-    /// Runs a command that has to succeed, and returns its standard output.
+    /// Runs a command that must succeed, and returns its stdout.
     #[must_use]
     #[track_caller]
     pub fn text(&self, arguments: &[&str]) -> String {
@@ -313,7 +313,7 @@ impl Cluster {
         String::from_utf8(output.stdout).unwrap()
     }
 
-    /// Prints what the processes logged, beside the message of a test that fails.
+    /// Prints the logs of all processes, to accompany a test failure.
     fn print_logs(&self) {
         let Ok(files) = std::fs::read_dir(self.sandbox.path()) else {
             return;
@@ -330,7 +330,7 @@ impl Cluster {
     /// Submits a job with these settings.
     ///
     /// # Panics
-    /// When the coordinator does not queue it as a new job.
+    /// Panics if the coordinator does not queue it as a new job.
     #[track_caller]
     pub fn submit(&self, job: &str, settings: &[&str]) {
         let settings = settings.iter().flat_map(|setting| ["--set", setting]);
@@ -341,7 +341,7 @@ impl Cluster {
         assert_eq!(self.json(&arguments)["status"], "queued");
     }
 
-    /// The events of a job so far.
+    /// Returns a job's events so far.
     #[must_use]
     #[track_caller]
     pub fn events(&self, job: &str) -> Vec<Value> {
@@ -352,7 +352,7 @@ impl Cluster {
             .collect()
     }
 
-    /// The events of one kind of a job so far.
+    /// Returns a job's events of one kind so far.
     #[must_use]
     #[track_caller]
     pub fn events_of(&self, job: &str, kind: &str) -> Vec<Value> {
@@ -361,16 +361,16 @@ impl Cluster {
         events
     }
 
-    /// Waits for the end of a job, which has to complete; returns the bits in which it ended.
+    /// Waits for a job, checks that it completed, and returns its final hashes.
     #[must_use]
     #[track_caller]
-    pub fn bits(&self, job: &str) -> [String; 3] {
+    pub fn hashes(&self, job: &str) -> [String; 3] {
         let end = self.text(&["wait", job]);
         assert!(end.contains("completed"), "{end}");
-        bits_of(&self.events_of(job, "finished").pop().unwrap())
+        hashes_of(&self.events_of(job, "finished").pop().unwrap())
     }
 
-    /// Runs a command that has to succeed, and returns the one JSON value that it prints.
+    /// Runs a command that must succeed, and parses its stdout as one JSON value.
     #[must_use]
     #[track_caller]
     pub fn json(&self, arguments: &[&str]) -> Value {
@@ -384,7 +384,7 @@ impl Drop for Cluster {
             self.print_logs();
         }
         for child in &mut self.children {
-            // The process may have ended already.
+            // The process may have exited already.
             let _ = child.kill();
             let _ = child.wait();
         }

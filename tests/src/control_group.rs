@@ -1,4 +1,4 @@
-//! Control groups that limit memory, each for one test alone.
+//! Per-test control groups (cgroups) that limit memory.
 
 use std::fs;
 use std::path::PathBuf;
@@ -7,14 +7,15 @@ use std::time::Duration;
 
 use crate::eventually;
 
-/// A control group. It is removed when this is dropped, behind its last process.
+/// A control group. Dropping it waits for its last process to exit, and removes it.
 #[derive(Debug)]
 pub struct ControlGroup {
     folder: PathBuf,
 }
 
 impl ControlGroup {
-    /// `None`, which is said, where the system does not let this process make one.
+    /// Creates a control group, or prints a skip notice and returns `None` if that is not
+    /// permitted.
     #[must_use]
     pub fn new(limit_bytes: u64) -> Option<Self> {
         static NEXT: AtomicU32 = AtomicU32::new(0);
@@ -23,7 +24,8 @@ impl ControlGroup {
             std::process::id(),
             NEXT.fetch_add(1, Ordering::Relaxed)
         );
-        // Below this process's own group, whose limit holds for it too; version 2 allows none below one with processes.
+        // With cgroup v1, nest under this process's group, so that its limit also applies. Version
+        // 2 does not allow that under a group that has processes.
         let groups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
         let own = groups
             .lines()
@@ -42,19 +44,17 @@ impl ControlGroup {
                 folder: folder.into(),
             };
             let file = group.folder.join(limit);
-            // Where the limit cannot be set, `drop` removes the folder again.
+            // If the limit cannot be set, `drop` removes the directory.
             let is_bounded = file.exists() && fs::write(file, limit_bytes.to_string()).is_ok();
             is_bounded.then_some(group)
         });
         if group.is_none() {
-            eprintln!(
-                "SKIPPED: this system lets nobody here make a control group that bounds memory"
-            );
+            eprintln!("SKIPPED: cannot create a memory control group on this system");
         }
         group
     }
 
-    /// The file into which the id of a process is written that is to enter.
+    /// Returns the path of `cgroup.procs`. Write a process id to it to add that process.
     #[must_use]
     pub fn members(&self) -> PathBuf {
         self.folder.join("cgroup.procs")
@@ -63,11 +63,10 @@ impl ControlGroup {
 
 impl Drop for ControlGroup {
     fn drop(&mut self) {
-        // The kernel lets the folder be removed some time after the last process of the group has
-        // ended.
+        // The directory becomes removable shortly after the group's last process exits.
         eventually(
             Duration::from_secs(60),
-            "the end of the control group",
+            "the control group to be removed",
             || fs::remove_dir(&self.folder).ok(),
         );
     }

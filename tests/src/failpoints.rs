@@ -1,5 +1,6 @@
-//! Holds ranks up at known moments: the other side of `worker/rank/src/failpoints.rs`. A rank that is
-//! started with [`Failpoints::variable`] asks at each point whether it may go on.
+//! Pauses ranks at known points. This is the test side of `worker/rank/src/failpoints.rs`: a rank
+//! started with [`Failpoints::variable`] reports each failpoint and waits for permission to
+//! continue.
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -11,20 +12,20 @@ use rustix::net::sockopt::set_socket_linger;
 
 use crate::wait::eventually;
 
-/// A point that a rank came to.
+/// A failpoint that a rank has reached.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Point {
-    /// The number that the process has for life, from 1.
+    /// The process number, which starts at 1 and never changes.
     pub process: u64,
-    /// Its rank in its world.
+    /// The process's rank in its world.
     pub rank: u64,
-    /// The generation of its world; 0 while it is in none.
+    /// The world's generation, or 0 if the process is not in a world.
     pub generation: u64,
-    /// How many steps it has applied.
+    /// The number of steps that the process has applied.
     pub step: u64,
-    /// Its process id.
+    /// The operating system's process id.
     pub pid: u32,
-    /// The name that the rank's code gives the point, such as `reduce`.
+    /// The failpoint's name in the rank's code, such as `reduce`.
     pub place: String,
 }
 
@@ -32,7 +33,7 @@ type Condition = Box<dyn Fn(&Point) -> bool + Send>;
 
 #[derive(Default)]
 struct Inner {
-    /// The failpoints that have not held a rank yet, each with its number.
+    /// The failpoints that have not triggered yet, with their ids.
     armed: Vec<(u64, Condition)>,
     num_failpoints: u64,
     held: Vec<(u64, HeldRank)>,
@@ -45,32 +46,32 @@ struct Shared {
     changed: Condvar,
 }
 
-/// A listener at which ranks ask whether they may go on.
+/// A TCP server that ranks ask for permission to continue.
 pub struct Failpoints {
     address: SocketAddr,
     shared: Arc<Shared>,
 }
 
-/// A thread of a rank that is held. It goes on when this is dropped, if its process still lives.
+/// A paused thread of a rank. Dropping this resumes the thread, if its process is still alive.
 #[derive(Debug)]
 pub struct HeldRank {
-    /// Where it is held.
+    /// The point at which the thread is paused.
     pub point: Point,
     _release: Release,
 }
 
-/// Lets the thread at the other end go on when it is dropped.
+/// Resumes the thread at the other end of the connection when dropped.
 #[derive(Debug)]
 struct Release(Arc<TcpStream>);
 
 impl Drop for Release {
     fn drop(&mut self) {
-        // The process may have been killed meanwhile.
+        // The process may have been killed already.
         let _ = (&*self.0).write_all(b"\n");
     }
 }
 
-/// Holds the first rank that comes to a point, unless this is dropped before.
+/// An armed failpoint, which holds the first matching rank. Dropping it disarms it.
 pub struct Failpoint<'a> {
     failpoints: &'a Failpoints,
     number: u64,
@@ -93,11 +94,15 @@ impl Shared {
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Keeps a rank that has come to a point where it is to be held, and lets it go on elsewhere.
-    fn come(&self, point: Point, release: Release) {
+    /// Records a point, and holds the rank if an armed failpoint matches. Otherwise releases it.
+    fn arrive(&self, point: Point, release: Release) {
         let mut inner = self.lock();
         inner.passed.push(point.clone());
-        if let Some(at) = inner.armed.iter().position(|(_, is_it)| is_it(&point)) {
+        if let Some(at) = inner
+            .armed
+            .iter()
+            .position(|(_, predicate)| predicate(&point))
+        {
             let (number, _) = inner.armed.remove(at);
             let held = HeldRank {
                 point,
@@ -109,24 +114,26 @@ impl Shared {
         self.changed.notify_all();
     }
 
-    /// Waits until `look` finds something.
+    /// Waits until `poll` returns `Some`.
     #[track_caller]
     fn wait<T>(
         &self,
         what: &str,
         deadline: Duration,
-        mut look: impl FnMut(&mut Inner) -> Option<T>,
+        mut poll: impl FnMut(&mut Inner) -> Option<T>,
     ) -> T {
         let start = Instant::now();
         let mut inner = self.lock();
         loop {
-            if let Some(found) = look(&mut inner) {
+            if let Some(found) = poll(&mut inner) {
                 return found;
             }
             let left = deadline.saturating_sub(start.elapsed());
             if left.is_zero() {
                 let last = inner.passed.iter().rev().take(24).collect::<Vec<_>>();
-                panic!("{what}: not so after {deadline:?}; the last points: {last:#?}");
+                panic!(
+                    "timed out after {deadline:?} waiting for {what}; the last points: {last:#?}"
+                );
             }
             let waited = self.changed.wait_timeout(inner, left);
             inner = waited.unwrap_or_else(PoisonError::into_inner).0;
@@ -134,10 +141,9 @@ impl Shared {
     }
 }
 
-/// Hears of the points that a thread of a rank comes to, until it ends or is killed.
+/// Receives the points that one thread of a rank reaches, until the thread exits or is killed.
 fn listen(shared: &Weak<Shared>, stream: TcpStream) {
-    // Without this the system remembers each closed connection for a minute, and there are
-    // thousands.
+    // Otherwise each of the thousands of closed connections stays in TIME_WAIT for a minute.
     let _ = set_socket_linger(&stream, Some(Duration::ZERO));
     let stream = Arc::new(stream);
     for line in BufReader::new(&*stream).lines() {
@@ -145,7 +151,7 @@ fn listen(shared: &Weak<Shared>, stream: TcpStream) {
         let (Some(point), Some(shared)) = (point, shared.upgrade()) else {
             return;
         };
-        shared.come(point, Release(Arc::clone(&stream)));
+        shared.arrive(point, Release(Arc::clone(&stream)));
     }
 }
 
@@ -163,82 +169,82 @@ fn parse(line: &str) -> Option<Point> {
 }
 
 impl Failpoints {
-    /// Listens on a loopback port; ranks pass all points until [`hold`](Self::hold) is called.
+    /// Listens on a loopback port. Ranks pass all points until [`hold`](Self::hold) is called.
     ///
     /// # Panics
-    /// When there is no free port on this machine.
+    /// Panics if no port is free.
     #[must_use]
     pub fn new() -> Self {
         Self::at("127.0.0.1")
     }
 
-    /// The same, at an address by which other machines reach this one.
+    /// Like [`new`](Self::new), but listens on an address that other machines can reach.
     ///
     /// # Panics
-    /// When this machine does not have the address.
+    /// Panics if the address does not belong to this machine.
     #[must_use]
     pub fn at(ip: &str) -> Self {
         let listener = TcpListener::bind((ip, 0)).expect("bind a port");
-        let address = listener.local_addr().expect("it is bound");
+        let address = listener.local_addr().expect("the listener is bound");
         let shared = Arc::new(Shared::default());
-        let of_thread = Arc::downgrade(&shared);
-        // The thread ends with the first connection after `Failpoints` is dropped, or with the
-        // test's process.
+        let weak = Arc::downgrade(&shared);
+        // The thread exits on the first connection after `Failpoints` is dropped, or with the test
+        // process.
         thread::spawn(move || {
             while let Ok((stream, _)) = listener.accept()
-                && of_thread.strong_count() > 0
+                && weak.strong_count() > 0
             {
-                let shared = Weak::clone(&of_thread);
+                let shared = Weak::clone(&weak);
                 thread::spawn(move || listen(&shared, stream));
             }
         });
         Self { address, shared }
     }
 
-    /// The environment variable that leads ranks here.
+    /// Returns the environment variable that points ranks to this server.
     #[must_use]
     pub fn variable(&self) -> (&'static str, String) {
         ("MUSTER_RANK_HALT", self.address.to_string())
     }
 
-    /// Holds the first thread that comes, from now on, to a point that `is_it` accepts.
+    /// Arms a failpoint that holds the next thread to reach a point that `predicate` accepts.
     #[must_use]
-    pub fn hold(&self, is_it: impl Fn(&Point) -> bool + Send + 'static) -> Failpoint<'_> {
+    pub fn hold(&self, predicate: impl Fn(&Point) -> bool + Send + 'static) -> Failpoint<'_> {
         let mut inner = self.shared.lock();
         inner.num_failpoints += 1;
         let number = inner.num_failpoints;
-        inner.armed.push((number, Box::new(is_it)));
+        inner.armed.push((number, Box::new(predicate)));
         let failpoints = self;
         Failpoint { failpoints, number }
     }
 
-    /// Holds the first process that has this rank, where it has applied `step` steps and computed its
-    /// contributions to the next one: its world comes no further meanwhile.
+    /// Holds the first process with this rank once it has applied `step` steps and computed its
+    /// contributions to the next. Its world cannot advance while it is held.
     #[must_use]
     pub fn hold_at(&self, rank: u64, step: u64) -> Failpoint<'_> {
         self.hold(move |point| (point.rank, point.step) == (rank, step) && point.place == "reduce")
     }
 
-    /// Calls `look` until it finds something. Between two calls the job makes one step, however
-    /// long the calls take, so that it does not end before what is awaited.
+    /// Calls `poll` until it returns `Some`. The job advances one step between calls, however long
+    /// they take, so it cannot finish before the awaited condition holds.
     ///
     /// # Panics
-    /// When nothing was found before the deadline; the text names `what` was awaited.
+    /// Panics if the deadline passes. The message includes `what`.
     #[track_caller]
     pub fn step_until<T>(
         &self,
         what: &str,
         deadline: Duration,
-        mut look: impl FnMut() -> Option<T>,
+        mut poll: impl FnMut() -> Option<T>,
     ) -> T {
         let next = || self.hold(|point| point.rank == 0 && point.place == "reduce");
         let (mut hold, mut held) = (next(), None);
         eventually(deadline, what, || {
-            // While a new world is made, no rank comes to a step.
+            // No rank reaches a step while a new world is forming.
             if let Some(rank) = hold.held() {
                 held = Some(rank);
             }
-            let found = look();
+            let found = poll();
             if found.is_none() && held.is_some() {
                 hold = next();
                 held = None;
@@ -247,18 +253,18 @@ impl Failpoints {
         })
     }
 
-    /// Waits until a rank has come, at any time, to a point that `is_it` accepts.
+    /// Waits until a rank has reached a point that `predicate` accepts, including before this call.
     ///
     /// # Panics
-    /// When no rank has before the deadline; the text names `what` was awaited.
+    /// Panics if the deadline passes. The message includes `what`.
     #[track_caller]
-    pub fn wait_for(&self, what: &str, deadline: Duration, is_it: impl Fn(&Point) -> bool) {
+    pub fn wait_for(&self, what: &str, deadline: Duration, predicate: impl Fn(&Point) -> bool) {
         self.shared.wait(what, deadline, |inner| {
-            inner.passed.iter().any(&is_it).then_some(())
+            inner.passed.iter().any(&predicate).then_some(())
         });
     }
 
-    /// The points that ranks came to, in the order in which this process heard of them.
+    /// Returns the points that ranks have reached, in the order received.
     #[must_use]
     pub fn passed(&self) -> Vec<Point> {
         self.shared.lock().passed.clone()
@@ -280,7 +286,7 @@ impl Drop for Failpoint<'_> {
 }
 
 impl Failpoint<'_> {
-    /// The rank that is held, if one has come by now.
+    /// Returns the held rank, if one has arrived.
     fn held(&self) -> Option<HeldRank> {
         let mut inner = self.failpoints.shared.lock();
         let at = inner.held.iter().position(|(of, _)| *of == self.number)?;
@@ -290,7 +296,7 @@ impl Failpoint<'_> {
     /// Waits until a rank is held.
     ///
     /// # Panics
-    /// When no rank has come before the deadline; the text names `what` was awaited.
+    /// Panics if no rank arrives before the deadline. The message includes `what`.
     #[must_use]
     #[track_caller]
     pub fn wait(self, what: &str, deadline: Duration) -> HeldRank {

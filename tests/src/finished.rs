@@ -1,4 +1,4 @@
-//! The output of a `muster train --json` that has ended: its events, and what follows from them.
+//! The output of a finished `muster train --json`, with helpers to query its events.
 
 use std::process::ExitStatus;
 
@@ -9,31 +9,31 @@ use crate::sandbox::{Sandbox, processes_of};
 /// The exit status of a `muster train --json`, and everything that it printed.
 #[derive(Debug)]
 pub struct Finished {
-    /// How the process that was started ended.
+    /// The exit status of the root process.
     pub status: ExitStatus,
-    /// Every line of its standard output.
+    /// The lines of stdout, parsed as JSON.
     pub events: Vec<Value>,
-    /// Its standard error.
+    /// The contents of stderr.
     pub stderr: String,
 }
 
 impl Finished {
-    /// Checks that the run ended with exit code 0, and left no process of its sandbox behind.
+    /// Checks that the run exited with code 0, and that no process of its sandbox is still running.
     ///
     /// # Panics
-    /// Where it did not, with everything that it printed.
+    /// Panics if either check fails, with the run's output or the remaining processes.
     pub fn check_completed(&self, sandbox: &Sandbox, what: &str) {
         let Self { events, stderr, .. } = self;
         let code = self.status.code();
         assert_eq!(code, Some(0), "{what}\n{events:#?}\n{stderr}");
         let left = processes_of(sandbox);
-        assert!(left.is_empty(), "{what}: {left:?} is left behind");
+        assert!(left.is_empty(), "{what}: processes still running: {left:?}");
     }
 
-    /// The `finished` event.
+    /// Returns the `finished` event.
     ///
     /// # Panics
-    /// When there is none, with everything that the run printed.
+    /// Panics with the run's output if there is no such event.
     #[must_use]
     pub fn end(&self) -> &Value {
         let end = self
@@ -44,7 +44,7 @@ impl Finished {
         end.unwrap_or_else(|| panic!("no `finished` event: {:#?}\n{}", self.events, self.stderr))
     }
 
-    /// How the job ended, in one word.
+    /// Returns the job's final state, such as `completed`.
     ///
     /// # Panics
     /// As for [`end`](Self::end).
@@ -53,25 +53,25 @@ impl Finished {
         self.end()["state"].as_str().unwrap_or_default()
     }
 
-    /// The hashes that must be the same in two runs of one job: of the parameters, of the optimizer's
-    /// state and of the samples that were read.
+    /// Returns the hashes of the parameters, the optimizer state and the samples read. They must be
+    /// equal for any two runs of a job.
     ///
     /// # Panics
     /// As for [`end`](Self::end).
     #[must_use]
     #[track_caller]
-    pub fn bits(&self) -> [String; 3] {
-        bits_of(self.end())
+    pub fn hashes(&self) -> [String; 3] {
+        hashes_of(self.end())
     }
 
-    /// The steps of the `step` events, in that order.
+    /// Returns the step numbers of the `step` events, in order.
     #[must_use]
     pub fn steps(&self) -> Vec<u64> {
         let steps = self.of_kind("step");
         steps.filter_map(|event| event["step"].as_u64()).collect()
     }
 
-    /// The histories of the worlds that were made, each once, in that order.
+    /// Returns the distinct histories of the run's worlds, in order.
     #[must_use]
     pub fn histories(&self) -> Vec<u64> {
         let worlds = self.of_kind("generation");
@@ -82,7 +82,7 @@ impl Finished {
         histories
     }
 
-    /// The events of one kind.
+    /// Returns the events of one kind.
     pub fn of_kind<'a>(&'a self, kind: &'a str) -> impl Iterator<Item = &'a Value> {
         self.events
             .iter()
@@ -90,13 +90,13 @@ impl Finished {
     }
 }
 
-/// The hashes in a `finished` event that must be the same in two runs of one job.
+/// Returns the hashes from a `finished` event that must be equal for any two runs of a job.
 ///
 /// # Panics
-/// When one is missing.
+/// Panics if a hash is missing.
 #[must_use]
 #[track_caller]
-pub fn bits_of(end: &Value) -> [String; 3] {
+pub fn hashes_of(end: &Value) -> [String; 3] {
     ["arena_hash", "optimizer_hash", "trace"].map(|name| {
         let hash = end[name].as_str().unwrap_or_default();
         assert_eq!(hash.len(), 64, "{name}: {end:#}");

@@ -1,11 +1,10 @@
-//! A group of coordinators, started by hand: killed, stopped, started again, and asked who leads. The
-//! tests say what they expect of it.
+//! A group of coordinator processes that a test can kill, pause, restart and query for the leader.
 
 #![allow(
     clippy::missing_panics_doc,
-    reason = "a helper that fails panics, as an assertion does"
+    reason = "test helpers panic on failure, like assertions"
 )]
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -20,24 +19,24 @@ use crate::cluster::Cluster;
 use crate::network::{Machine, Network};
 use crate::wait::eventually;
 
-/// Members are elected, catch up and end within this.
+/// The timeout for members to elect a leader, catch up or exit.
 const DEADLINE: Duration = Duration::from_secs(60);
 
-/// The first port of a group; below those that the system gives to processes that ask for any port.
+/// The first port of a group, below the ephemeral port range.
 const FIRST_PORT: u16 = 4600;
 
-/// How often an operation is tried that an election can disturb.
+/// Maximum number of attempts for an operation that an election can disrupt.
 const ATTEMPTS: usize = 8;
 
-/// How many groups this process has made.
+/// The number of groups that this process has created.
 static NUM_GROUPS: AtomicU16 = AtomicU16::new(0);
 
-/// A group in a sandbox, with workers and clients that know all its members.
+/// A coordinator group in a sandbox, with workers and clients that know all its members.
 #[derive(Debug)]
 pub struct Group {
-    /// The group's sandbox, workers and commands; its `address` lists all members that are known.
+    /// The group's sandbox, workers and commands. Its `address` lists all known members.
     pub cluster: Cluster,
-    /// Further arguments of every member.
+    /// Extra arguments for every member.
     pub settings: Vec<String>,
     members: BTreeMap<u64, Member>,
 }
@@ -45,14 +44,14 @@ pub struct Group {
 #[derive(Debug)]
 struct Member {
     address: String,
-    /// The arguments that name its group: `--peers`, or `--join`.
+    /// The arguments that identify the group: `--peers` or `--join`.
     group_arguments: Vec<String>,
-    /// Its place among the cluster's children, while it runs.
+    /// The member's index in the cluster's `children`, while it runs.
     child: Option<usize>,
 }
 
-/// Where the members of a group listen: at a loopback address that only this process uses, so that a
-/// member that comes back finds its port free.
+/// Returns listen addresses for a group. The loopback IP is unique to this process, so a restarted
+/// member finds its port free.
 fn own_addresses(number: u64) -> Vec<String> {
     let [_, a, b, c] = std::process::id().to_be_bytes();
     let group = NUM_GROUPS.fetch_add(1, Ordering::Relaxed);
@@ -64,7 +63,7 @@ fn own_addresses(number: u64) -> Vec<String> {
 }
 
 impl Group {
-    /// A group of `number` members, all of which serve.
+    /// Starts a group of `number` members, and waits until all are ready.
     #[must_use]
     pub fn new(binary: &str, number: u64) -> Self {
         let mut group = Self::addressed(binary, number);
@@ -72,14 +71,14 @@ impl Group {
         group
     }
 
-    /// A group whose members are not started yet.
+    /// Creates a group without starting its members.
     #[must_use]
     pub fn addressed(binary: &str, number: u64) -> Self {
         Self::at(Cluster::without_processes(binary), own_addresses(number))
     }
 
-    /// A group whose members are not started yet, with a machine of its own for each member
-    /// (`coordinator-1` and so on) and for each of these workers.
+    /// Creates a group without starting its members. Each member (`coordinator-1` and so on) and
+    /// each of these workers gets its own machine.
     #[must_use]
     pub fn on_machines(binary: &str, network: Network, number: u64, workers: &[&str]) -> Self {
         let members: Vec<String> = (1..=number).map(name_of).collect();
@@ -114,38 +113,38 @@ impl Group {
         group
     }
 
-    /// Gives workers and commands that start from now on the addresses of all members.
+    /// Updates the member addresses that later workers and commands receive.
     fn update_addresses(&mut self) {
         let members = self.members.values();
         let all: Vec<&str> = members.map(|member| member.address.as_str()).collect();
         self.cluster.address = all.join(",");
     }
 
-    /// The numbers of all members, those that are dead included.
+    /// Returns the ids of all members, including those that are not running.
     #[must_use]
     pub fn ids(&self) -> Vec<u64> {
         self.members.keys().copied().collect()
     }
 
-    /// Where a member listens.
+    /// Returns a member's listen address.
     #[must_use]
     pub fn address(&self, id: u64) -> &str {
         &self.members[&id].address
     }
 
-    /// The data folder of a member.
+    /// Returns a member's data directory.
     #[must_use]
     pub fn data(&self, id: u64) -> PathBuf {
         self.cluster.sandbox.path().join(name_of(id))
     }
 
-    /// The machine of a member.
+    /// Returns a member's machine.
     #[must_use]
     pub fn machine(&self, id: u64) -> Machine {
         self.cluster.machine(&name_of(id))
     }
 
-    /// The command that starts a member.
+    /// Returns the command that starts a member.
     #[must_use]
     pub fn command(&self, id: u64) -> Command {
         let member = &self.members[&id];
@@ -159,7 +158,7 @@ impl Group {
         command
     }
 
-    /// Makes the folder of a member from a backup; returns the command's standard output.
+    /// Restores a member's data directory from a backup, and returns the command's stdout.
     #[track_caller]
     pub fn restore(&self, id: u64, backup: &str) -> String {
         let mut command = self.cluster.sandbox.muster();
@@ -181,7 +180,7 @@ impl Group {
         }
     }
 
-    /// Starts a member, for the first time or again, and waits until it serves.
+    /// Starts or restarts a member, and waits until it is ready.
     #[track_caller]
     pub fn start(&mut self, id: u64) {
         let mut command = self.command(id);
@@ -190,8 +189,8 @@ impl Group {
         self.members.get_mut(&id).unwrap().child = Some(child);
     }
 
-    /// Adds a member that the group has taken in under this number, and that is to join; it is not
-    /// started.
+    /// Registers a member that was added to the group under this id and will use `--join`. Does not
+    /// start it.
     pub fn expect(&mut self, id: u64, address: &str) {
         let join = vec!["--join".to_owned(), self.cluster.address.clone()];
         let member = Member {
@@ -203,17 +202,17 @@ impl Group {
         self.update_addresses();
     }
 
-    /// An address that no member has yet.
+    /// Returns an address that no member uses.
     #[must_use]
     pub fn free_address(&self) -> String {
         own_addresses(1).remove(0)
     }
 
-    /// The process id of a member that was started.
+    /// Returns the process id of a started member.
     #[must_use]
     #[track_caller]
     pub fn pid(&self, id: u64) -> u32 {
-        let child = self.members[&id].child.expect("it was started");
+        let child = self.members[&id].child.expect("the member was started");
         self.cluster.children[child].id()
     }
 
@@ -223,31 +222,29 @@ impl Group {
         self.cluster.sandbox.kill(self.pid(id), signal);
     }
 
-    /// Kills a member, and waits for its end.
+    /// Kills a member, and waits for it to exit.
     #[track_caller]
     pub fn kill(&mut self, id: u64) {
         self.signal(id, Signal::KILL);
-        self.end_of(id);
+        self.wait_for_exit(id);
     }
 
-    /// Waits until a member has ended.
+    /// Waits for a member to exit.
     #[track_caller]
-    pub fn end_of(&mut self, id: u64) -> ExitStatus {
+    pub fn wait_for_exit(&mut self, id: u64) -> ExitStatus {
         let child = self.members.get_mut(&id).unwrap().child.take();
-        let child = &mut self.cluster.children[child.expect("it was started")];
-        eventually(DEADLINE, "the end of a member", || {
-            child.try_wait().unwrap()
-        })
+        let child = &mut self.cluster.children[child.expect("the member was started")];
+        eventually(DEADLINE, "a member to exit", || child.try_wait().unwrap())
     }
 
-    /// Runs a command that is given the address of one member only, on the machine of that member.
+    /// Runs a command on a member's machine, with only that member's address.
     #[must_use]
     pub fn at_member(&self, id: u64, arguments: &[&str]) -> Output {
         self.at_member_within(id, 30, arguments)
     }
 
-    /// Runs such a command, which the member has to refuse, with this `--timeout`. Where the
-    /// command heard nothing in that time, it was not refused, and runs again.
+    /// Like [`at_member`](Self::at_member), for a command that the member must reject. Retries if
+    /// the command gets no response within `timeout_s`, because that is not a rejection.
     #[must_use]
     pub fn refused_at(&self, id: u64, timeout_s: u32, arguments: &[&str]) -> Output {
         for _ in 1..ATTEMPTS {
@@ -271,36 +268,36 @@ impl Group {
         command.output().unwrap()
     }
 
-    /// The output of `muster coordinator status --json`; `None` where no member answers.
+    /// Returns the output of `muster coordinator status --json`, or `None` if no member responds.
     #[must_use]
     pub fn status(&self) -> Option<Value> {
         let mut command = self.cluster.sandbox.muster();
         status_of(&mut command, &self.cluster.address)
     }
 
-    /// Waits until a member leads, and says so itself; returns its number.
+    /// Waits until a member reports itself as the leader, and returns its id.
     #[must_use]
     #[track_caller]
     pub fn leader(&self) -> u64 {
-        self.leader_but(0)
+        self.leader_other_than(0)
     }
 
-    /// The same, but waits until another member than `other` leads.
+    /// Waits until a member other than `other` is the leader, and returns its id.
     #[must_use]
     #[track_caller]
-    pub fn leader_but(&self, other: u64) -> u64 {
+    pub fn leader_other_than(&self, other: u64) -> u64 {
         eventually(DEADLINE, "a leader", || {
             let leader = leader_of(&self.status()?)?["id"].as_u64()?;
             (leader != other).then_some(leader)
         })
     }
 
-    /// Calls `act`, which by itself causes no election, with the leader's number; returns that
-    /// number and the result. A leader that stands still for half a second, as happens on a busy
-    /// machine, loses its lead: then the result proves nothing, and `act` is called again.
+    /// Calls `act` with the leader's id, and returns that id and the result. `act` must not cause
+    /// an election. On a busy machine, a leader that stalls for half a second loses leadership. The
+    /// result is then inconclusive, so `act` is retried.
     ///
     /// # Panics
-    /// When there was an election each time.
+    /// Panics if an election happens during every attempt.
     #[track_caller]
     pub fn under_one_leader<T>(&self, mut act: impl FnMut(u64) -> T) -> (u64, T) {
         let mut elections = Vec::new();
@@ -313,10 +310,10 @@ impl Group {
             }
             elections.push((before, after));
         }
-        panic!("another one was elected each time (leaders and terms): {elections:?}");
+        panic!("an election happened during every attempt (leaders and terms): {elections:?}");
     }
 
-    /// The leader's number, and its term.
+    /// Returns the leader's id and term.
     #[track_caller]
     fn leader_and_term(&self) -> (u64, u64) {
         eventually(DEADLINE, "a leader and its term", || {
@@ -329,37 +326,41 @@ impl Group {
     /// Waits until these members have applied all committed entries.
     #[track_caller]
     pub fn wait_until_applied(&self, ids: &[u64]) {
-        eventually(DEADLINE, "that all agree", || {
-            let status = self.status()?;
-            let members = status["members"].as_array()?.iter();
-            let asked =
-                members.filter(|one| one["id"].as_u64().is_some_and(|id| ids.contains(&id)));
-            let applied: Vec<Option<u64>> = asked.map(|one| one["applied"].as_u64()).collect();
-            let committed = status["committed"].as_u64();
-            let is_all = |applied: &Option<u64>| applied.is_some() && *applied == committed;
-            (applied.len() == ids.len() && applied.iter().all(is_all)).then_some(())
-        });
+        eventually(
+            DEADLINE,
+            "the members to apply all committed entries",
+            || {
+                let status = self.status()?;
+                let members = status["members"].as_array()?.iter();
+                let asked =
+                    members.filter(|one| one["id"].as_u64().is_some_and(|id| ids.contains(&id)));
+                let applied: Vec<Option<u64>> = asked.map(|one| one["applied"].as_u64()).collect();
+                let committed = status["committed"].as_u64();
+                let is_all = |applied: &Option<u64>| applied.is_some() && *applied == committed;
+                (applied.len() == ids.len() && applied.iter().all(is_all)).then_some(())
+            },
+        );
     }
 }
 
-/// The name of a member's process, log and folder.
+/// Returns the name of a member's process, log and directory.
 fn name_of(id: u64) -> String {
     format!("coordinator-{id}")
 }
 
-/// The output of `muster coordinator status --json` for the group at these addresses; `None` where no
-/// member answers.
+/// Returns the output of `muster coordinator status --json` for the group at these addresses, or
+/// `None` if no member responds.
 #[must_use]
 pub fn status_of(muster: &mut Command, addresses: &str) -> Option<Value> {
     let arguments = ["coordinator", "status", "--json", "--timeout", "6"];
     let output = muster.args(arguments).args(["--coordinator", addresses]);
     let output = output.output().unwrap();
-    // Exit code 3: some member does not answer.
+    // Exit code 3 means that some member did not respond.
     let is_there = matches!(output.status.code(), Some(0 | 3));
     is_there.then(|| serde_json::from_slice(&output.stdout).unwrap())
 }
 
-/// The leader in a status: the member that says so itself, and that the others follow.
+/// Returns the leader in a status: the member that the group follows, if it also reports that role.
 #[must_use]
 pub fn leader_of(status: &Value) -> Option<&Value> {
     let leader = status["leader"].as_u64()?;

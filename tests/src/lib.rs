@@ -1,16 +1,17 @@
-//! The harness of the end-to-end tests of the `muster` binary. It knows the binary's command line and
-//! output and no crate of Muster's: a test sees what a user sees.
+//! The harness for end-to-end tests of the `muster` binary. It uses only the binary's command line
+//! and output, and depends on no Muster crate, so tests see what a user sees.
 //!
-//! 1. [`Sandbox`]: a folder with a state folder and a job, and the processes that belong to it.
-//! 2. [`Train`]: one running `muster train --json`, and what it has said so far.
-//! 3. [`Cluster`]: a coordinator and workers that are started by hand.
+//! 1. [`Sandbox`]: a temporary directory with job files and state, and the processes that use it.
+//! 2. [`Train`]: a running `muster train --json` and its output so far.
+//! 3. [`Cluster`]: a coordinator and workers that are started as separate commands.
 //! 4. [`Group`]: several coordinators that form one group.
-//! 5. [`Failpoints`]: holds ranks up at known moments.
-//! 6. [`Network`]: machines in namespaces, with links that can be cut.
-//! 7. [`linearizable`]: decides whether what clients saw can be the truth.
-//! 8. [`undisturbed`]: the bits to compare with; [`eventually`]: waits for a state, never for a time.
+//! 5. [`Failpoints`]: pauses ranks at known points.
+//! 6. [`Network`]: simulated machines in network namespaces, with links that can be cut.
+//! 7. [`linearizable`]: checks a history of client operations for linearizability.
+//! 8. [`undisturbed`]: the hashes of a fault-free run, to compare against.
+//! 9. [`eventually`]: waits for a condition instead of a fixed time.
 //!
-//! A helper that fails panics, as an assertion does, and prints what the program said.
+//! Helpers panic on failure, like assertions, and print the program's output.
 
 mod baseline;
 mod cluster;
@@ -28,7 +29,7 @@ pub use baseline::undisturbed;
 pub use cluster::{Cluster, Machines};
 pub use control_group::ControlGroup;
 pub use failpoints::{Failpoint, Failpoints, HeldRank, Point};
-pub use finished::{Finished, bits_of};
+pub use finished::{Finished, hashes_of};
 pub use group::{Group, leader_of, status_of};
 pub use linear::{Model, Operation, linearizable};
 pub use network::{Machine, Network};

@@ -1,81 +1,84 @@
-//! Decides whether the answers that clients got are linearizable: whether each operation can have
-//! happened at one moment between its call and its return (Herlihy and Wing, "Linearizability",
-//! 1990), by the search of Wing and Gong with Lowe's memory of what was tried ("Testing for
-//! linearizability", 2017). A [`Model`] says what a correct object answers.
+//! A linearizability checker: decides whether each operation can have taken effect at one instant
+//! between its call and its return (Herlihy and Wing, "Linearizability", 1990). It uses the search
+//! of Wing and Gong with Lowe's memoization ("Testing for linearizability", 2017). A [`Model`]
+//! defines the correct responses.
 
 use std::collections::HashSet;
 use std::fmt::Debug;
 use std::hash::Hash;
 
-/// An object that does one operation after the other.
+/// The sequential specification of an object.
 pub trait Model {
-    /// Its state between two operations.
+    /// The object's state between operations.
     type State: Clone + Debug + Eq + Hash;
     /// An operation, with its arguments.
-    type Ask: Debug;
+    type Op: Debug;
     /// An operation's result.
     type Answer: Debug + PartialEq;
 
-    /// The state before the first operation.
+    /// Returns the initial state.
     fn first() -> Self::State;
 
-    /// The state after an operation, and the operation's result.
-    fn apply(state: &Self::State, ask: &Self::Ask) -> (Self::State, Self::Answer);
+    /// Returns the state after an operation, and the operation's result.
+    fn apply(state: &Self::State, op: &Self::Op) -> (Self::State, Self::Answer);
 
     /// Whether this operation never changes the state.
-    fn is_read_only(ask: &Self::Ask) -> bool;
+    fn is_read_only(op: &Self::Op) -> bool;
 }
 
-/// An operation of one client, and its result. All clients take their times from one clock.
+/// One client operation and its result. All clients use the same clock.
 #[derive(Clone, Debug)]
-pub struct Operation<Ask, Answer> {
+pub struct Operation<Op, Answer> {
     /// The operation.
-    pub ask: Ask,
-    /// When the client called it.
+    pub op: Op,
+    /// The time of the call.
     pub called: u64,
-    /// When the client got the answer, and the answer. `None` where it got none: then the operation may
-    /// have happened at any time after the call, or never.
+    /// The time and value of the response. If `None`, the operation may have taken effect at any
+    /// time after the call, or never.
     pub answer: Option<(u64, Answer)>,
 }
 
-/// Whether there is an order of these operations in which each happens between its call and its
-/// return.
+/// Checks that these operations have a valid order in which each takes effect between its call and
+/// its return.
 ///
 /// # Errors
-/// With the longest order that was found, where some answered operation has no place in any.
-pub fn linearizable<M: Model>(operations: &[Operation<M::Ask, M::Answer>]) -> Result<(), String> {
+/// Returns an error with the longest valid order found if no order includes all answered
+/// operations.
+pub fn linearizable<M: Model>(operations: &[Operation<M::Op, M::Answer>]) -> Result<(), String> {
     Search::<M>::new(operations).run()
 }
 
-/// An operation that has its place in the order.
+/// An operation that has been placed in the order.
 struct Placed<M: Model> {
-    /// The event of its call.
+    /// The index of its call event.
     event: usize,
     before: M::State,
-    /// Whether this is a read, which saw the present state: placing it later would allow nothing more.
+    /// Whether this is a read of the current state. Placing it later would allow no further orders.
     is_certain: bool,
 }
 
 struct Search<'a, M: Model> {
-    operations: &'a [Operation<M::Ask, M::Answer>],
-    /// Calls and returns in their order: the operation's number, and whether this is its return.
+    operations: &'a [Operation<M::Op, M::Answer>],
+    /// Calls and returns in time order, as the operation's index and whether the event is its
+    /// return.
     events: Vec<(usize, bool)>,
-    /// By operation: whether it has its place in the order.
+    /// For each operation, whether it has been placed.
     done: Vec<bool>,
-    /// How many answered operations have no place in the order yet.
+    /// The number of answered operations that have not been placed.
     num_open: usize,
     state: M::State,
     order: Vec<Placed<M>>,
-    /// What was tried before: which operations were placed, and the state after them.
+    /// The visited search states: the set of placed operations and the resulting model state.
     tried: HashSet<(Vec<bool>, M::State)>,
     longest: Vec<usize>,
 }
 
 impl<'a, M: Model> Search<'a, M> {
-    fn new(operations: &'a [Operation<M::Ask, M::Answer>]) -> Self {
+    fn new(operations: &'a [Operation<M::Op, M::Answer>]) -> Self {
         let mut events = Vec::new();
         for (number, operation) in operations.iter().enumerate() {
-            // Of events at one time calls come first, so that neither operation is before the other.
+            // Calls sort before returns with the same timestamp, so such operations count as
+            // concurrent.
             events.push((operation.called, false, number));
             if let Some((returned, _)) = &operation.answer {
                 events.push((*returned, true, number));
@@ -102,13 +105,15 @@ impl<'a, M: Model> Search<'a, M> {
         let mut at = 0;
         while self.num_open > 0 {
             let Some((number, returns)) = self.events.get(at).copied() else {
-                // An answered operation has its return among the events, and is placed before that.
-                unreachable!("an answered operation that has not happened returns later");
+                // The search reaches an answered operation's return event before it runs out of
+                // events.
+                unreachable!("an unplaced answered operation has a later return event");
             };
             if self.done[number] {
                 at += 1;
             } else if returns {
-                // This operation must come before its return, so that some earlier choice was wrong.
+                // This operation had to be placed before its return, so an earlier choice was
+                // wrong.
                 let Some(event) = self.undo() else {
                     return Err(self.explain());
                 };
@@ -122,21 +127,21 @@ impl<'a, M: Model> Search<'a, M> {
         Ok(())
     }
 
-    /// Places an operation next in the order, by the event of its call, unless its answer
-    /// contradicts the model or this was tried before.
+    /// Appends the operation with this call event to the order, unless its response contradicts the
+    /// model or the resulting search state was already visited.
     fn place(&mut self, event: usize) -> bool {
         let (number, _) = self.events[event];
         let operation = &self.operations[number];
-        let (after, answer) = M::apply(&self.state, &operation.ask);
+        let (after, answer) = M::apply(&self.state, &operation.op);
         let seen = operation.answer.as_ref().map(|(_, seen)| seen);
         if seen.is_some_and(|seen| *seen != answer) {
             return false;
         }
-        // An operation that was not answered and changes nothing need not happen now.
+        // An unanswered operation that changes nothing does not need to be placed here.
         if seen.is_none() && after == self.state {
             return false;
         }
-        let is_certain = M::is_read_only(&operation.ask);
+        let is_certain = M::is_read_only(&operation.op);
         self.done[number] = true;
         if !is_certain && !self.tried.insert((self.done.clone(), after.clone())) {
             self.done[number] = false;
@@ -155,8 +160,8 @@ impl<'a, M: Model> Search<'a, M> {
         true
     }
 
-    /// Takes back the last choice, and returns the event of its call, after which other operations are
-    /// tried. `None` where there was no choice.
+    /// Backtracks over the last choice, and returns its call event so that the search can resume
+    /// after it. Returns `None` if no choice is left.
     fn undo(&mut self) -> Option<usize> {
         loop {
             let last = self.order.pop()?;
@@ -172,13 +177,13 @@ impl<'a, M: Model> Search<'a, M> {
 
     fn explain(&self) -> String {
         let mut state = M::first();
-        let mut lines = vec!["the longest order that was found:".to_owned()];
+        let mut lines = vec!["longest valid order:".to_owned()];
         for number in &self.longest {
             let one = &self.operations[*number];
-            state = M::apply(&state, &one.ask).0;
+            state = M::apply(&state, &one.op).0;
             lines.push(format!("  {one:?}\n    -> {state:?}"));
         }
-        lines.push("without a place behind it:".to_owned());
+        lines.push("could not be placed after it:".to_owned());
         let others = self.operations.iter().enumerate();
         let others = others.filter(|(number, _)| !self.longest.contains(number));
         lines.extend(others.map(|(_, one)| format!("  {one:?}")));
@@ -194,7 +199,7 @@ mod tests {
     struct Counter;
 
     #[derive(Clone, Copy, Debug)]
-    enum Ask {
+    enum Op {
         Add(u64),
         Set(u64),
         Read,
@@ -202,115 +207,112 @@ mod tests {
 
     impl Model for Counter {
         type State = u64;
-        type Ask = Ask;
+        type Op = Op;
         type Answer = u64;
 
         fn first() -> u64 {
             0
         }
 
-        fn apply(state: &u64, ask: &Ask) -> (u64, u64) {
-            match ask {
-                Ask::Add(num) => (state + num, 0),
-                Ask::Set(num) => (*num, 0),
-                Ask::Read => (*state, *state),
+        fn apply(state: &u64, op: &Op) -> (u64, u64) {
+            match op {
+                Op::Add(num) => (state + num, 0),
+                Op::Set(num) => (*num, 0),
+                Op::Read => (*state, *state),
             }
         }
 
-        fn is_read_only(ask: &Ask) -> bool {
-            matches!(ask, Ask::Read)
+        fn is_read_only(op: &Op) -> bool {
+            matches!(op, Op::Read)
         }
     }
 
-    fn answered(ask: Ask, called: u64, returned: u64, answer: u64) -> Operation<Ask, u64> {
+    fn answered(op: Op, called: u64, returned: u64, answer: u64) -> Operation<Op, u64> {
         Operation {
-            ask,
+            op,
             called,
             answer: Some((returned, answer)),
         }
     }
 
-    fn unanswered(ask: Ask, called: u64) -> Operation<Ask, u64> {
+    fn unanswered(op: Op, called: u64) -> Operation<Op, u64> {
         Operation {
-            ask,
+            op,
             called,
             answer: None,
         }
     }
 
-    fn is_linearizable(operations: &[Operation<Ask, u64>]) -> bool {
+    fn is_linearizable(operations: &[Operation<Op, u64>]) -> bool {
         linearizable::<Counter>(operations).is_ok()
     }
 
     #[test]
-    fn what_happens_one_behind_the_other_is_linearizable() {
+    fn sequential_operations_are_linearizable() {
         let operations = [
-            answered(Ask::Read, 0, 1, 0),
-            answered(Ask::Add(5), 2, 3, 0),
-            answered(Ask::Read, 4, 5, 5),
+            answered(Op::Read, 0, 1, 0),
+            answered(Op::Add(5), 2, 3, 0),
+            answered(Op::Read, 4, 5, 5),
         ];
         assert!(is_linearizable(&operations));
         assert!(is_linearizable(&[]));
     }
 
     #[test]
-    fn a_stale_read_is_not() {
-        let operations = [answered(Ask::Add(5), 0, 1, 0), answered(Ask::Read, 2, 3, 0)];
-        let told = linearizable::<Counter>(&operations).unwrap_err();
-        let (found, left) = told.split_once("without a place").unwrap();
-        assert!(found.contains("Add(5)") && left.contains("Read"), "{told}");
+    fn stale_read_is_rejected() {
+        let operations = [answered(Op::Add(5), 0, 1, 0), answered(Op::Read, 2, 3, 0)];
+        let error = linearizable::<Counter>(&operations).unwrap_err();
+        let (found, left) = error.split_once("could not be placed").unwrap();
+        assert!(found.contains("Add(5)") && left.contains("Read"), "{error}");
     }
 
     #[test]
-    fn a_read_that_goes_back_is_not_though_each_alone_would_be() {
-        let add = answered(Ask::Add(5), 0, 9, 0);
-        let new = answered(Ask::Read, 1, 2, 5);
-        let old = answered(Ask::Read, 3, 4, 0);
+    fn non_monotonic_reads_are_rejected_though_each_alone_is_valid() {
+        let add = answered(Op::Add(5), 0, 9, 0);
+        let new = answered(Op::Read, 1, 2, 5);
+        let old = answered(Op::Read, 3, 4, 0);
         assert!(is_linearizable(&[add.clone(), new.clone()]));
         assert!(is_linearizable(&[add.clone(), old.clone()]));
         assert!(!is_linearizable(&[add, new, old]));
     }
 
     #[test]
-    fn a_lost_write_is_not() {
+    fn lost_write_is_rejected() {
         let operations = [
-            answered(Ask::Add(5), 0, 1, 0),
-            answered(Ask::Add(2), 2, 3, 0),
-            answered(Ask::Read, 4, 5, 2),
+            answered(Op::Add(5), 0, 1, 0),
+            answered(Op::Add(2), 2, 3, 0),
+            answered(Op::Read, 4, 5, 2),
         ];
         assert!(!is_linearizable(&operations));
     }
 
     #[test]
-    fn a_double_application_is_not() {
-        let operations = [
-            answered(Ask::Add(5), 0, 1, 0),
-            answered(Ask::Read, 2, 3, 10),
-        ];
+    fn write_applied_twice_is_rejected() {
+        let operations = [answered(Op::Add(5), 0, 1, 0), answered(Op::Read, 2, 3, 10)];
         assert!(!is_linearizable(&operations));
-        let unsure = [unanswered(Ask::Add(5), 0), answered(Ask::Read, 2, 3, 10)];
+        let unsure = [unanswered(Op::Add(5), 0), answered(Op::Read, 2, 3, 10)];
         assert!(!is_linearizable(&unsure));
     }
 
     #[test]
-    fn what_overlaps_may_have_happened_in_any_order() {
-        let first = answered(Ask::Add(1), 0, 9, 0);
-        let second = answered(Ask::Add(2), 1, 8, 0);
+    fn concurrent_operations_may_apply_in_any_order() {
+        let first = answered(Op::Add(1), 0, 9, 0);
+        let second = answered(Op::Add(2), 1, 8, 0);
         for seen in [0, 1, 2, 3] {
-            let read = answered(Ask::Read, 2, 7, seen);
+            let read = answered(Op::Read, 2, 7, seen);
             assert!(is_linearizable(&[first.clone(), second.clone(), read]));
         }
-        let read = answered(Ask::Read, 2, 7, 4);
+        let read = answered(Op::Read, 2, 7, 4);
         assert!(!is_linearizable(&[first, second, read]));
     }
 
     #[test]
-    fn what_changes_nothing_now_may_have_happened_when_it_did() {
+    fn redundant_write_may_take_effect_later() {
         let operations = [
-            answered(Ask::Set(5), 0, 1, 0),
-            answered(Ask::Set(5), 2, 9, 0),
-            answered(Ask::Set(7), 3, 4, 0),
-            answered(Ask::Read, 5, 6, 5),
+            answered(Op::Set(5), 0, 1, 0),
+            answered(Op::Set(5), 2, 9, 0),
+            answered(Op::Set(7), 3, 4, 0),
+            answered(Op::Read, 5, 6, 5),
         ];
         assert!(is_linearizable(&operations));
         let [first, _, third, last] = operations;
@@ -318,39 +320,33 @@ mod tests {
     }
 
     #[test]
-    fn what_was_not_answered_may_happen_late_or_never_but_not_before_its_call() {
-        let lost = unanswered(Ask::Add(5), 2);
-        let before = answered(Ask::Read, 0, 1, 0);
-        let much_later = [
-            answered(Ask::Read, 10, 11, 0),
-            answered(Ask::Read, 12, 13, 5),
-        ];
+    fn unanswered_operation_may_apply_late_or_never_but_not_before_its_call() {
+        let lost = unanswered(Op::Add(5), 2);
+        let before = answered(Op::Read, 0, 1, 0);
+        let much_later = [answered(Op::Read, 10, 11, 0), answered(Op::Read, 12, 13, 5)];
         assert!(is_linearizable(
             &[&[lost.clone(), before], &much_later[..]].concat()
         ));
         assert!(is_linearizable(&[
             lost.clone(),
-            answered(Ask::Read, 10, 11, 0)
+            answered(Op::Read, 10, 11, 0)
         ]));
         assert!(!is_linearizable(&[
             lost.clone(),
-            answered(Ask::Read, 0, 1, 5)
+            answered(Op::Read, 0, 1, 5)
         ]));
-        let taken_back = [
-            answered(Ask::Read, 10, 11, 5),
-            answered(Ask::Read, 12, 13, 0),
-        ];
+        let taken_back = [answered(Op::Read, 10, 11, 5), answered(Op::Read, 12, 13, 0)];
         assert!(!is_linearizable(&[&[lost], &taken_back[..]].concat()));
     }
 
-    /// Among many that overlap and were not answered there are more orders than can be tried one by one.
+    /// Many concurrent unanswered operations have too many orders for an exhaustive search.
     #[test]
-    fn many_that_overlap_are_decided_soon() {
-        let lost = (0..12).map(|at| unanswered(Ask::Add(1), at));
-        let reads = (0..40).map(|at| answered(Ask::Read, 100 + at, 200 + at, 12));
+    fn many_concurrent_operations_are_checked_quickly() {
+        let lost = (0..12).map(|at| unanswered(Op::Add(1), at));
+        let reads = (0..40).map(|at| answered(Op::Read, 100 + at, 200 + at, 12));
         let mut operations: Vec<_> = lost.chain(reads).collect();
         assert!(is_linearizable(&operations));
-        operations.push(answered(Ask::Read, 300, 301, 13));
+        operations.push(answered(Op::Read, 300, 301, 13));
         assert!(!is_linearizable(&operations));
     }
 }

@@ -1,20 +1,20 @@
-//! Machines with a network between them that can be cut: network namespaces of this test's own,
-//! joined by a bridge. It needs `unshare`, `nsenter` and `ip`, and a system that lets a user make
-//! namespaces; where there are none, a test says so and is skipped.
+//! Simulated machines on a network that can be partitioned: per-test network namespaces joined by a
+//! bridge. Requires `unshare`, `nsenter`, `ip` and permission to create user namespaces. Without
+//! them, a test prints a notice and is skipped.
 
 use std::io::{BufRead as _, BufReader};
 use std::process::{Child, Command, Stdio};
 
-/// The environment variable that marks the process of a test in namespaces of its own.
+/// The environment variable that marks a test process as running inside its namespaces.
 const INSIDE: &str = "MUSTER_TESTS_INSIDE";
 
-/// A bridge in this process's own namespace, with the machines that are connected to it.
+/// A bridge in this process's namespace, and the machines connected to it.
 #[derive(Debug)]
 pub struct Network {
     machines: Vec<Child>,
 }
 
-/// A machine of the network.
+/// A machine on the network.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Machine(usize);
 
@@ -22,35 +22,38 @@ impl Network {
     /// The address of the host, on which the test itself runs.
     pub const HOST: &str = "10.77.0.254";
 
-    /// Runs a test in namespaces of its own, in a second process. That process gets the network;
-    /// the first one gets `None` when the second has ended, and has nothing more to do.
+    /// Reruns the named test in a child process with its own namespaces. Returns the network in the
+    /// child. In the parent, returns `None` after the child exits, and the test should return.
     ///
     /// # Panics
-    /// When the test fails in its namespaces.
+    /// Panics if the test fails in the child process.
     #[must_use]
     pub fn enter(test: &str) -> Option<Self> {
         if std::env::var_os(INSIDE).is_some() {
             return Some(Self::inside());
         }
         if let Err(why) = can_enter() {
-            // The test runner shows this where it is told not to capture output, as for every test.
-            eprintln!("{test}: SKIPPED, there are no network namespaces here: {why}");
+            // The test runner shows this only if output capture is disabled.
+            eprintln!("{test}: SKIPPED, network namespaces are unavailable: {why}");
             return None;
         }
-        let program = std::env::current_exe().expect("this program has a path");
+        let program = std::env::current_exe().expect("find the test executable");
         let mut command = unshare();
         command
             .arg(program)
-            // Its name without its module, which is in no other one.
+            // Filter by the test's name without its module path. The name must be unique.
             .args([test, "--nocapture"])
             .env(INSIDE, "1");
-        let output = command.output().expect("unshare was there just now");
-        let told = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-        let (stdout, stderr) = (told(&output.stdout), told(&output.stderr));
+        let output = command.output().expect("run unshare");
+        let decode = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+        let (stdout, stderr) = (decode(&output.stdout), decode(&output.stderr));
         println!("{stdout}");
         eprintln!("{stderr}");
         assert!(output.status.success(), "{test} failed in its namespaces");
-        assert!(stdout.contains("1 passed"), "{test} is no test");
+        assert!(
+            stdout.contains("1 passed"),
+            "{test} does not match exactly one test"
+        );
         None
     }
 
@@ -58,9 +61,9 @@ impl Network {
         ip("link set lo up");
         ip("link add br0 type bridge");
         ip(&format!("addr add {}/24 dev br0", Self::HOST));
-        // By default the bridge takes the hardware address of one of its ports, and another one
-        // when that port is cut: machines would send to the old address for as long as they
-        // remember it.
+        // Fix the bridge's MAC address. By default it takes one port's address and changes when
+        // that port is cut, so machines would send to the old address until their ARP entries
+        // expire.
         ip("link set br0 address 02:00:00:00:00:fe");
         ip("link set br0 up");
         Self {
@@ -68,12 +71,12 @@ impl Network {
         }
     }
 
-    /// Connects one more machine.
+    /// Adds a machine to the network.
     ///
     /// # Panics
-    /// When the system refuses.
+    /// Panics if the namespace or its link cannot be created.
     pub fn join(&mut self) -> Machine {
-        // `cat` ends with its input, and so the machine does not outlive this process.
+        // `cat` exits when its stdin closes, so the machine does not outlive this process.
         let mut child = Command::new("unshare")
             .args(["--net", "sh", "-c", "echo ready; exec cat"])
             .stdin(Stdio::piped())
@@ -81,9 +84,9 @@ impl Network {
             .spawn()
             .expect("start unshare");
         let mut line = String::new();
-        BufReader::new(child.stdout.take().expect("it is piped"))
+        BufReader::new(child.stdout.take().expect("stdout is piped"))
             .read_line(&mut line)
-            .expect("read its output");
+            .expect("read the output of unshare");
         assert_eq!(line, "ready\n");
         let pid = child.id();
         self.machines.push(child);
@@ -100,7 +103,7 @@ impl Network {
         machine
     }
 
-    /// The command that runs `command` on a machine.
+    /// Wraps `command` so that it runs on a machine.
     #[must_use]
     pub fn on(&self, machine: Machine, command: &Command) -> Command {
         let mut there = Command::new("nsenter");
@@ -120,24 +123,24 @@ impl Network {
         there
     }
 
-    /// Drops all packets from and to a machine from now on.
+    /// Starts dropping all packets to and from a machine.
     pub fn cut(&self, machine: Machine) {
         ip(&format!("link set {} nomaster", machine.port()));
     }
 
-    /// Ends a [`cut`](Self::cut).
-    pub fn mend(&self, machine: Machine) {
+    /// Reverts a [`cut`](Self::cut).
+    pub fn reconnect(&self, machine: Machine) {
         ip(&format!("link set {} master br0", machine.port()));
     }
 
-    /// Drops all packets between two machines from now on.
+    /// Starts dropping all packets between two machines.
     pub fn cut_between(&self, one: Machine, other: Machine) {
         self.ip_at(one, &format!("route add blackhole {}/32", other.ip()));
         self.ip_at(other, &format!("route add blackhole {}/32", one.ip()));
     }
 
-    /// Ends a [`cut_between`](Self::cut_between).
-    pub fn mend_between(&self, one: Machine, other: Machine) {
+    /// Reverts a [`cut_between`](Self::cut_between).
+    pub fn reconnect_between(&self, one: Machine, other: Machine) {
         self.ip_at(one, &format!("route del blackhole {}/32", other.ip()));
         self.ip_at(other, &format!("route del blackhole {}/32", one.ip()));
     }
@@ -156,7 +159,7 @@ impl Network {
 impl Drop for Network {
     fn drop(&mut self) {
         for machine in &mut self.machines {
-            // The process may have ended already.
+            // The process may have exited already.
             let _ = machine.kill();
             let _ = machine.wait();
         }
@@ -164,13 +167,13 @@ impl Drop for Network {
 }
 
 impl Machine {
-    /// Its IP address.
+    /// Returns the machine's IP address.
     #[must_use]
     pub fn ip(self) -> String {
         format!("10.77.0.{}", self.0)
     }
 
-    /// The name of its port at the bridge.
+    /// Returns the name of the machine's bridge port.
     fn port(self) -> String {
         format!("port{}", self.0)
     }
@@ -182,7 +185,7 @@ fn unshare() -> Command {
     command
 }
 
-/// Whether this system lets the user make namespaces, bridges and their ports.
+/// Checks that the user can create namespaces, bridges and veth pairs.
 fn can_enter() -> Result<(), String> {
     let script = "ip link add br0 type bridge && ip link add probe0 type veth peer name probe1 && \
                   unshare --net nsenter --net=/proc/self/ns/net true";
@@ -203,6 +206,6 @@ fn ip(arguments: &str) {
 
 #[track_caller]
 fn succeed(command: &mut Command) {
-    let output = command.output().expect("it was found before");
+    let output = command.output().expect("run a network command");
     assert!(output.status.success(), "{command:?}: {output:?}");
 }

@@ -1,5 +1,5 @@
-//! A folder for one test, and the processes that belong to it. Processes are found by their
-//! environment, not by their parents: a daemon or a rank that lost its parent still counts.
+//! A temporary directory for one test, and the processes that belong to it. Processes are
+//! identified by their environment, not their parent, so orphaned daemons and ranks are included.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -12,10 +12,11 @@ use crate::failpoints::{HeldRank, Point};
 use crate::train::TrainCommand;
 use crate::wait::eventually;
 
-/// The variable that names the state folder, and marks the processes of a sandbox.
+/// The environment variable that sets the state directory and marks a sandbox's processes.
 const STATE: &str = "MUSTER_STATE";
 
-/// A folder with a state folder and copies of `examples/digits` and `tests/jobs`. Dropping it kills its processes.
+/// A temporary directory with a state directory and copies of `examples/digits` and `tests/jobs`.
+/// Dropping it kills its processes.
 #[derive(Debug)]
 pub struct Sandbox {
     dir: TempDir,
@@ -23,41 +24,41 @@ pub struct Sandbox {
 }
 
 impl Sandbox {
-    /// A new folder for the binary at this path: `Sandbox::new(env!("CARGO_BIN_EXE_muster"))`.
+    /// Creates a sandbox for this binary: `Sandbox::new(env!("CARGO_BIN_EXE_muster"))`.
     ///
     /// # Panics
-    /// When the folder cannot be made or the example cannot be copied.
+    /// Panics if the directory cannot be created or the example cannot be copied.
     #[must_use]
     pub fn new(binary: impl Into<PathBuf>) -> Self {
         let dir = tempfile::Builder::new()
             .prefix("muster-test-")
             .tempdir()
-            .expect("make a temporary folder");
+            .expect("create a temporary directory");
         let sandbox = Self {
             dir,
             binary: binary.into(),
         };
-        std::fs::create_dir(sandbox.state_dir()).expect("make the state folder");
+        std::fs::create_dir(sandbox.state_dir()).expect("create the state directory");
         for file in job_files() {
-            let name = file.file_name().expect("it is a file");
+            let name = file.file_name().expect("the path has a file name");
             std::fs::copy(&file, sandbox.path().join(name)).expect("copy a job or its data");
         }
         sandbox
     }
 
-    /// The folder with the job files and their data, to which a test may add files.
+    /// Returns the directory with the job files and their data. Tests may add files to it.
     #[must_use]
     pub fn path(&self) -> &Path {
         self.dir.path()
     }
 
-    /// The state folder; empty at first.
+    /// Returns the state directory, which is initially empty.
     #[must_use]
     pub fn state_dir(&self) -> PathBuf {
         self.path().join("state")
     }
 
-    /// The binary, in this folder and with this state folder; the caller adds arguments.
+    /// Returns a command that runs the binary in this sandbox. The caller adds the arguments.
     #[must_use]
     pub fn muster(&self) -> Command {
         let mut command = Command::new(&self.binary);
@@ -72,7 +73,7 @@ impl Sandbox {
         command
     }
 
-    /// `muster train <job> --json`; the job's path is relative to the folder.
+    /// Returns a builder for `muster train <job> --json`. `job` is relative to the sandbox.
     #[must_use]
     pub fn train(&self, job: &str) -> TrainCommand<'_> {
         TrainCommand::new(self, job)
@@ -81,22 +82,23 @@ impl Sandbox {
     /// Sends a signal to a process of this sandbox.
     ///
     /// # Panics
-    /// When the process is none of this sandbox's, so that a wrong number never hits a stranger.
+    /// Panics if the process is not in this sandbox, so that a wrong pid never hits another
+    /// process.
     #[track_caller]
     pub fn kill(&self, pid: u32, signal: Signal) {
         let known = processes_of(self);
         assert!(
             known.iter().any(|(known, _)| *known == pid),
-            "process {pid} is none of the sandbox's: {known:?}"
+            "process {pid} does not belong to the sandbox: {known:?}"
         );
-        // The process may have ended since; then there is nothing left to signal.
+        // The process may have exited since the check.
         let _ = send(pid, signal);
     }
 
-    /// Kills a rank that is held, and only then lets go of it; returns where it was.
+    /// Kills a held rank before releasing it, and returns the point at which it was held.
     ///
     /// # Panics
-    /// When its process is none of this sandbox's.
+    /// Panics if the process is not in this sandbox.
     #[track_caller]
     pub fn kill_held(&self, held: HeldRank) -> Point {
         self.kill(held.point.pid, Signal::KILL);
@@ -105,8 +107,9 @@ impl Sandbox {
         at
     }
 
-    /// Sends a signal to a process, unless it has ended: then its number may be a stranger's by now.
-    pub fn kill_if_there(&self, pid: u32, signal: Signal) {
+    /// Sends a signal to a process unless it has exited, in which case its pid may have been
+    /// reused.
+    pub fn kill_if_alive(&self, pid: u32, signal: Signal) {
         if processes_of(self).iter().any(|(known, _)| *known == pid) {
             let _ = send(pid, signal);
         }
@@ -122,12 +125,12 @@ impl Sandbox {
     /// Kills every process of this sandbox, and waits until none is left.
     ///
     /// # Panics
-    /// When one survives SIGKILL for ten seconds.
+    /// Panics if a process survives SIGKILL for ten seconds.
     pub fn kill_all(&self) {
-        // A process that is about to start another one may do so between the look and the kill.
+        // Repeat, because a process may spawn a child between the scan and the kill.
         eventually(
             Duration::from_secs(10),
-            "the end of every process of the sandbox",
+            "all processes of the sandbox to exit",
             || {
                 let left = processes_of(self);
                 for (pid, _) in &left {
@@ -145,7 +148,7 @@ impl Drop for Sandbox {
     }
 }
 
-/// The jobs that tests run, and their data: the files that each sandbox begins with.
+/// Returns the job files and data that are copied into every sandbox.
 pub(crate) fn job_files() -> Vec<PathBuf> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let folders = ["../examples/digits", "jobs"].map(|folder| root.join(folder));
@@ -163,11 +166,11 @@ fn send(pid: u32, signal: Signal) -> Option<()> {
     kill_process(pid, signal).ok()
 }
 
-/// The living processes that were started with this sandbox's state folder, by process id, with
-/// their command lines. Zombies are not among them.
+/// Returns the id and command line of each live process that was started with this sandbox's state
+/// directory, sorted by id. Zombies are excluded.
 ///
 /// # Panics
-/// When `/proc` cannot be read.
+/// Panics if `/proc` cannot be read.
 #[must_use]
 pub fn processes_of(sandbox: &Sandbox) -> Vec<(u32, String)> {
     use std::os::unix::ffi::OsStrExt;
@@ -175,7 +178,7 @@ pub fn processes_of(sandbox: &Sandbox) -> Vec<(u32, String)> {
     mark.extend_from_slice(sandbox.state_dir().as_os_str().as_bytes());
     let mut found = Vec::new();
     for entry in std::fs::read_dir("/proc").expect("list /proc") {
-        // A process may end while this reads about it; then it is left out.
+        // Skip processes that exit during the scan.
         let Ok(entry) = entry else { continue };
         let Some(pid) = entry
             .file_name()

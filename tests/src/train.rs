@@ -1,5 +1,5 @@
-//! One `muster train --json`: started, listened to, signalled and ended. The tests say what they
-//! expect of its events.
+//! Runs `muster train --json`: starts it, collects its events, sends it signals and waits for it to
+//! exit.
 
 use std::io::{BufRead, BufReader, Read};
 use std::process::{Child, Command, Stdio};
@@ -15,20 +15,20 @@ use crate::finished::Finished;
 use crate::sandbox::{Sandbox, processes_of};
 use crate::wait::eventually;
 
-/// How long [`Train::finish`] waits.
+/// The timeout of [`Train::finish`].
 const FINISH: Duration = Duration::from_secs(120);
 
-/// How long a rank may take to reach the point at which a test holds it.
+/// The timeout for a rank to reach the point at which a test holds it.
 const HOLD_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How long a rank may be silent, unless a test says otherwise: a machine that is busy with other
-/// tests does not let a process run for a second at times, and that is no death.
+/// The default failure detection timeout. A machine that is busy with other tests can stall a
+/// process for a second, which must not count as a failure.
 const DETECT: Duration = Duration::from_secs(10);
 
-/// How long output may stay open behind the end of the process that was started.
+/// The time that the output pipes may stay open after the root process exits.
 const OUTPUT: Duration = Duration::from_secs(20);
 
-/// `muster train <job> --json` before it is started.
+/// A builder for `muster train <job> --json`.
 #[derive(Debug)]
 pub struct TrainCommand<'a> {
     sandbox: &'a Sandbox,
@@ -47,7 +47,7 @@ impl<'a> TrainCommand<'a> {
         }
     }
 
-    /// Sets `--detect-ms`: after how long a silent rank counts as lost.
+    /// Sets `--detect-ms`, the time after which an unresponsive rank is declared lost.
     #[must_use]
     pub fn detect(mut self, detect: Duration) -> Self {
         self.detect = detect;
@@ -99,19 +99,19 @@ impl<'a> TrainCommand<'a> {
         self
     }
 
-    /// Has its ranks stop at these failpoints.
+    /// Enables these failpoints for the run's ranks.
     #[must_use]
     pub fn use_failpoints(self, failpoints: &Failpoints) -> Self {
         let (name, value) = failpoints.variable();
         self.env(name, &value)
     }
 
-    /// Starts the program, and calls `meanwhile` while a rank is held that has applied `step` steps and
-    /// computed its contributions to the next one. Events would not do: they may come many steps after
-    /// the ranks.
+    /// Starts the program, holds `rank` once it has applied `step` steps and computed its
+    /// contributions to the next, and calls `meanwhile`. Waiting for an event would be imprecise,
+    /// because events can lag many steps.
     ///
     /// # Panics
-    /// When the program cannot be started, or the rank does not come there within a minute.
+    /// Panics if the program cannot be started, or the rank does not get there within a minute.
     #[must_use]
     #[track_caller]
     pub fn start_and_hold(
@@ -123,12 +123,12 @@ impl<'a> TrainCommand<'a> {
         let failpoints = Failpoints::new();
         let hold = failpoints.hold_at(rank, step);
         let train = self.use_failpoints(&failpoints).start();
-        let held = hold.wait(&format!("rank {rank} behind step {step}"), HOLD_TIMEOUT);
+        let held = hold.wait(&format!("rank {rank} to finish step {step}"), HOLD_TIMEOUT);
         meanwhile(&train, &held.point);
         train
     }
 
-    /// The same, with SIGKILL for that rank.
+    /// Starts the program, and kills `rank` with SIGKILL after `step` steps.
     ///
     /// # Panics
     /// As for [`start_and_hold`](Self::start_and_hold).
@@ -138,7 +138,8 @@ impl<'a> TrainCommand<'a> {
         self.start_and_hold(rank, step, |train, rank| train.kill(rank.pid, Signal::KILL))
     }
 
-    /// The same, with Ctrl-C: rank 0, which is held, goes on once it has been told to stop.
+    /// Starts the program, and sends Ctrl-C after `step` steps. Rank 0 is held until it receives
+    /// the stop request.
     ///
     /// # Panics
     /// As for [`start_and_hold`](Self::start_and_hold).
@@ -148,21 +149,24 @@ impl<'a> TrainCommand<'a> {
         self.start_and_stop(step, Train::interrupt)
     }
 
-    /// The same, with any other way to ask for the end.
+    /// Like [`start_and_interrupt`](Self::start_and_interrupt), with a custom way to request the
+    /// stop.
     ///
     /// # Panics
     /// As for [`start_and_hold`](Self::start_and_hold).
     #[must_use]
     #[track_caller]
-    pub fn start_and_stop(self, step: u64, ask: impl FnOnce(&Train<'a>)) -> Train<'a> {
+    pub fn start_and_stop(self, step: u64, request_stop: impl FnOnce(&Train<'a>)) -> Train<'a> {
         let failpoints = Failpoints::new();
         let hold = failpoints.hold_at(0, step);
         let train = self.use_failpoints(&failpoints).start();
-        let held = hold.wait(&format!("rank 0 behind step {step}"), HOLD_TIMEOUT);
-        ask(&train);
-        failpoints.wait_for("that rank 0 is told to stop", HOLD_TIMEOUT, |point| {
-            point.rank == 0 && point.place == "told to stop"
-        });
+        let held = hold.wait(&format!("rank 0 to finish step {step}"), HOLD_TIMEOUT);
+        request_stop(&train);
+        failpoints.wait_for(
+            "rank 0 to receive the stop request",
+            HOLD_TIMEOUT,
+            |point| point.rank == 0 && point.place == "told to stop",
+        );
         drop(held);
         train
     }
@@ -170,13 +174,13 @@ impl<'a> TrainCommand<'a> {
     /// Starts the program.
     ///
     /// # Panics
-    /// When it cannot be started.
+    /// Panics if the program cannot be started.
     #[must_use]
     pub fn start(mut self) -> Train<'a> {
         use std::os::unix::process::CommandExt;
         let detect_ms = self.detect.as_millis().to_string();
         self.command.args(["--detect-ms", &detect_ms]);
-        // A process group of its own: signals that the program sends to its group must not reach
+        // Use a separate process group, so that signals the program sends to its group do not reach
         // the test.
         self.command
             .process_group(0)
@@ -189,11 +193,12 @@ impl<'a> TrainCommand<'a> {
             .unwrap_or_else(|error| panic!("start {:?}: {error}", self.command));
         let output = Arc::new(Output::default());
         let (stdout, stderr) = (
-            child.stdout.take().expect("it is piped"),
-            child.stderr.take().expect("it is piped"),
+            child.stdout.take().expect("stdout is piped"),
+            child.stderr.take().expect("stderr is piped"),
         );
         let (to_events, to_stderr) = (Arc::clone(&output), Arc::clone(&output));
-        // The readers end with the pipes; nobody joins them, since a stray process may hold one.
+        // The readers exit when the pipes close. They are not joined, because a stray process may
+        // keep a pipe open.
         thread::spawn(move || to_events.read_events(stdout));
         thread::spawn(move || to_stderr.read_stderr(stderr));
         Train {
@@ -205,7 +210,7 @@ impl<'a> TrainCommand<'a> {
     }
 }
 
-/// What the program has printed so far.
+/// The program's output so far.
 #[derive(Debug, Default)]
 struct Output {
     inner: Mutex<Inner>,
@@ -215,7 +220,7 @@ struct Output {
 #[derive(Debug, Default)]
 struct Inner {
     events: Vec<Value>,
-    /// The first line of standard output that is no JSON, should there be one.
+    /// The first line of stdout that is not valid JSON, if any.
     malformed: Option<String>,
     stderr: String,
     events_ended: bool,
@@ -258,7 +263,7 @@ impl Output {
 }
 
 /// A running `muster train --json`. Dropping it kills every process of its sandbox, unless
-/// [`finish`](Train::finish) saw its end.
+/// [`finish`](Train::finish) saw it exit.
 #[derive(Debug)]
 pub struct Train<'a> {
     sandbox: &'a Sandbox,
@@ -268,25 +273,26 @@ pub struct Train<'a> {
 }
 
 impl Train<'_> {
-    /// The process that was started; the root of its tree.
+    /// Returns the id of the root process.
     #[must_use]
     pub fn pid(&self) -> u32 {
         self.child.id()
     }
 
-    /// The events so far.
+    /// Returns the events so far.
     #[must_use]
     pub fn events(&self) -> Vec<Value> {
         self.output.lock().events.clone()
     }
 
-    /// Waits for the first event, from the start of the run, that `is_it` accepts.
+    /// Waits for the first event since the start of the run that `predicate` accepts.
     ///
     /// # Panics
-    /// When there was none before the deadline or the end of the output, with everything that was printed.
+    /// Panics with the program's output if no event matches before the deadline or the end of the
+    /// output.
     #[track_caller]
-    pub fn wait_for(&self, is_it: impl Fn(&Value) -> bool, deadline: Duration) -> Value {
-        let find = |events: &[Value]| events.iter().find(|event| is_it(event)).cloned();
+    pub fn wait_for(&self, predicate: impl Fn(&Value) -> bool, deadline: Duration) -> Value {
+        let find = |events: &[Value]| events.iter().find(|event| predicate(event)).cloned();
         self.wait(find, deadline)
     }
 
@@ -300,20 +306,20 @@ impl Train<'_> {
             }
             if let Some(line) = &printed.malformed {
                 panic!(
-                    "a line of the output is no JSON: {line:?}\n{}",
-                    tell(&printed)
+                    "an output line is not valid JSON: {line:?}\n{}",
+                    format_output(&printed)
                 );
             }
             assert!(
                 !printed.events_ended,
-                "the output ended before the event came\n{}",
-                tell(&printed)
+                "the output ended before the expected event\n{}",
+                format_output(&printed)
             );
             let left = deadline.saturating_sub(start.elapsed());
             assert!(
                 !left.is_zero(),
-                "the event did not come within {deadline:?}\n{}",
-                tell(&printed)
+                "the expected event did not arrive within {deadline:?}\n{}",
+                format_output(&printed)
             );
             let waited = self.output.changed.wait_timeout(printed, left);
             printed = waited.unwrap_or_else(PoisonError::into_inner).0;
@@ -341,10 +347,10 @@ impl Train<'_> {
         );
     }
 
-    /// The newest process of a rank, by its `rank` event, which comes before its world's first step.
+    /// Returns the pid from a rank's newest `rank` event, which precedes its world's first step.
     ///
     /// # Panics
-    /// When there is no such event yet.
+    /// Panics if there is no such event yet.
     #[must_use]
     #[track_caller]
     pub fn pid_of_rank(&self, rank: u64) -> u32 {
@@ -359,35 +365,35 @@ impl Train<'_> {
     /// Sends a signal to a process of the sandbox.
     ///
     /// # Panics
-    /// When the process is none of the sandbox's.
+    /// Panics if the process is not in the sandbox.
     #[track_caller]
     pub fn kill(&self, pid: u32, signal: Signal) {
         self.sandbox.kill(pid, signal);
     }
 
-    /// Sends the process that was started what Ctrl-C sends it.
+    /// Sends SIGINT to the root process, like Ctrl-C.
     ///
     /// # Panics
-    /// When the process has ended already.
+    /// Panics if the process has already exited.
     #[track_caller]
     pub fn interrupt(&self) {
         self.kill(self.pid(), Signal::INT);
     }
 
-    /// Waits for the end of the program, at most two minutes. Processes that outlive it are left, so
-    /// that [`processes_of`] finds them.
+    /// Waits up to two minutes for the program to exit. Processes that outlive it are not killed,
+    /// so that [`processes_of`] can find them.
     ///
     /// # Panics
-    /// When the program goes on, or its output holds a line that is no JSON.
+    /// Panics on timeout, or if an output line is not valid JSON.
     #[track_caller]
     pub fn finish(self) -> Finished {
         self.finish_within(FINISH)
     }
 
-    /// [`finish`](Train::finish), with a deadline.
+    /// Like [`finish`](Train::finish), with a custom timeout.
     ///
     /// # Panics
-    /// When the program goes on, or its output holds a line that is no JSON.
+    /// Panics on timeout, or if an output line is not valid JSON.
     #[track_caller]
     pub fn finish_within(mut self, deadline: Duration) -> Finished {
         let start = Instant::now();
@@ -396,16 +402,16 @@ impl Train<'_> {
                 Some(status) => break status,
                 None if start.elapsed() < deadline => thread::sleep(Duration::from_millis(10)),
                 None => panic!(
-                    "the program goes on after {deadline:?}\n{}",
-                    tell(&self.output.lock())
+                    "the program is still running after {deadline:?}\n{}",
+                    format_output(&self.output.lock())
                 ),
             }
         };
-        let what = "the end of the program's output behind its own end";
+        let what = "the output pipes to close after the program exited";
         eventually(
             OUTPUT,
             &format!(
-                "{what}; processes that may hold it: {:?}",
+                "{what}; processes that may hold them: {:?}",
                 processes_of(self.sandbox)
             ),
             || {
@@ -417,9 +423,9 @@ impl Train<'_> {
         let printed = self.output.lock();
         assert!(
             printed.malformed.is_none(),
-            "a line of the output is no JSON: {:?}\n{}",
+            "an output line is not valid JSON: {:?}\n{}",
             printed.malformed,
-            tell(&printed)
+            format_output(&printed)
         );
         Finished {
             status,
@@ -433,14 +439,14 @@ impl Drop for Train<'_> {
     fn drop(&mut self) {
         if !self.is_finished {
             self.sandbox.kill_all();
-            // Without this the killed child stays a zombie until the test process ends.
+            // Reap the child, which would otherwise stay a zombie until the test process exits.
             let _ = self.child.wait();
         }
     }
 }
 
-/// All that was printed, for the message of a failure.
-fn tell(printed: &Inner) -> String {
+/// Formats the program's output for a failure message.
+fn format_output(printed: &Inner) -> String {
     let events: String = printed
         .events
         .iter()

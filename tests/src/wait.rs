@@ -1,28 +1,29 @@
-//! Waiting for a state of other processes that no event announces.
+//! Polling for conditions in other processes that no event announces.
 
 use std::time::{Duration, Instant};
 
-/// The shortest wait between two calls of `look`, and the longest. Between them a wait is [`REST`] times as long as the
-/// call: most calls start a process, and those that are watched need the processors themselves.
+/// The minimum and maximum pause between polls. Within these bounds, a pause is [`PAUSE_FACTOR`]
+/// times as long as the poll, because most polls start a process and the processes under test need
+/// the CPU.
 const PAUSES: [Duration; 2] = [Duration::from_millis(10), Duration::from_millis(100)];
-const REST: u32 = 3;
+const PAUSE_FACTOR: u32 = 3;
 
-/// Calls `look` until it finds something.
+/// Calls `poll` until it returns `Some`.
 ///
 /// # Panics
-/// When `look` found nothing before the deadline; the text names `what` was awaited.
+/// Panics if the deadline passes. The message includes `what`.
 #[track_caller]
-pub fn eventually<T>(deadline: Duration, what: &str, mut look: impl FnMut() -> Option<T>) -> T {
+pub fn eventually<T>(deadline: Duration, what: &str, mut poll: impl FnMut() -> Option<T>) -> T {
     let start = Instant::now();
     loop {
         let called = Instant::now();
-        if let Some(found) = look() {
+        if let Some(found) = poll() {
             return found;
         }
-        let pause = (called.elapsed() * REST).clamp(PAUSES[0], PAUSES[1]);
+        let pause = (called.elapsed() * PAUSE_FACTOR).clamp(PAUSES[0], PAUSES[1]);
         assert!(
             start.elapsed() < deadline,
-            "{what}: not so after {deadline:?}"
+            "timed out after {deadline:?} waiting for {what}"
         );
         std::thread::sleep(pause);
     }

@@ -1,10 +1,7 @@
-//! The harness itself, with `/bin/sh` in the place of `muster`: `sh train job.toml --json` runs a
-//! script named `train`, which each test writes.
+//! Tests of the harness itself, with `/bin/sh` in place of `muster`: `sh train job.toml --json`
+//! runs a script named `train`, which each test writes.
 
-#![allow(
-    clippy::unwrap_used,
-    reason = "a test that cannot go on fails, and says where"
-)]
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
@@ -26,7 +23,7 @@ fn panic_of(act: impl FnOnce()) -> String {
 }
 
 #[test]
-fn events_errors_and_the_status_are_handed_over() {
+fn events_stderr_and_exit_status_are_captured() {
     let sandbox = sandbox(
         r#"printf '{"args":"%s"}\n' "$*"
         printf '{"state":"%s","folder":"%s"}\n' "$MUSTER_STATE" "$PWD"
@@ -55,7 +52,7 @@ fn events_errors_and_the_status_are_handed_over() {
 }
 
 #[test]
-fn a_sandbox_holds_the_jobs_of_tests_and_an_empty_state_folder() {
+fn sandbox_has_job_files_and_empty_state_folder() {
     let sandbox = Sandbox::new("/bin/sh");
     for file in ["job.toml", "mlp.toml", "small.toml", "digits.csv.gz"] {
         assert!(sandbox.path().join(file).is_file(), "{file}");
@@ -64,8 +61,8 @@ fn a_sandbox_holds_the_jobs_of_tests_and_an_empty_state_folder() {
 }
 
 #[test]
-fn a_dropped_run_takes_its_orphans_along_and_no_process_of_another_sandbox() {
-    // The middle shell ends, so that the last one has lost its parent.
+fn dropping_a_run_kills_its_orphans_but_not_other_sandboxes() {
+    // The middle shell exits, which orphans the innermost one.
     let script = r#"sh -c 'sh -c "echo {\\\"orphan\\\":\$\$}; exec sleep 1000" & exit'
         exec sleep 1000"#;
     let (mine, other) = (sandbox(script), sandbox(script));
@@ -97,7 +94,7 @@ fn a_dropped_run_takes_its_orphans_along_and_no_process_of_another_sandbox() {
 }
 
 #[test]
-fn an_interrupt_reaches_the_process_that_was_started() {
+fn interrupt_reaches_the_root_process() {
     let sandbox = sandbox(
         r#"trap 'echo "{\"event\":\"interrupted\"}"; kill $!; exit 130' INT
         sleep 1000 & echo '{"event":"ready"}'
@@ -115,23 +112,23 @@ fn an_interrupt_reaches_the_process_that_was_started() {
 }
 
 #[test]
-fn a_failed_wait_tells_all_that_was_said() {
+fn failed_wait_includes_all_output() {
     let sandbox = sandbox(r#"echo '{"event":"only"}'; echo 'why it ended' >&2"#);
     let train = sandbox.train("job.toml").start();
-    // Both pipes are read by threads of their own; the message is complete once both have ended.
-    let text = eventually(LONG, "a message with both", || {
+    // Each pipe has its own reader thread, so the message is complete only once both have finished.
+    let text = eventually(LONG, "a message with both stdout and stderr", || {
         let text = panic_of(|| drop(train.wait_for(|_| false, LONG)));
         text.contains("why it ended").then_some(text)
     });
     assert!(
-        text.starts_with("the output ended before the event came"),
+        text.starts_with("the output ended before the expected event"),
         "{text}"
     );
     assert!(text.contains(r#"{"event":"only"}"#), "{text}");
 }
 
 #[test]
-fn a_line_that_is_no_json_fails_the_run() {
+fn non_json_line_fails_the_run() {
     let sandbox = sandbox("echo 'hello, people'");
     let train = sandbox.train("job.toml").start();
     let text = panic_of(|| drop(train.finish()));
@@ -139,18 +136,18 @@ fn a_line_that_is_no_json_fails_the_run() {
 }
 
 #[test]
-fn a_run_that_goes_on_fails_and_is_killed() {
+fn run_that_times_out_fails_and_is_killed() {
     let sandbox = sandbox("echo '{}'; exec sleep 1000");
     let train = sandbox.train("job.toml").start();
     train.wait_for(Value::is_object, LONG);
     let text = panic_of(|| drop(train.finish_within(Duration::ZERO)));
-    assert!(text.starts_with("the program goes on"), "{text}");
+    assert!(text.starts_with("the program is still running"), "{text}");
     assert_eq!(processes_of(&sandbox), []);
 }
 
 #[test]
-fn a_stranger_is_never_signalled() {
+fn process_outside_the_sandbox_is_never_signalled() {
     let sandbox = Sandbox::new("/bin/sh");
     let text = panic_of(|| sandbox.kill(std::process::id(), Signal::KILL));
-    assert!(text.contains("none of the sandbox's"), "{text}");
+    assert!(text.contains("does not belong to the sandbox"), "{text}");
 }

@@ -1,9 +1,9 @@
-//! The model that answers are checked against: a job of a cluster without workers, at a single
-//! coordinator that never fails and does one operation after the other.
+//! The sequential model that responses are checked against: one job on a cluster without workers,
+//! managed by a single fault-free coordinator.
 
 use muster_tests::{Model, Operation, linearizable};
 
-/// A job of a cluster without workers.
+/// The state of a job on a cluster without workers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Job {
     pub(crate) history: u64,
@@ -13,19 +13,19 @@ pub(crate) struct Job {
 
 /// An operation on the job.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Ask {
+pub(crate) enum Op {
     Submit { max: u32 },
     Cancel,
     Scale { max: u32 },
     Show,
 }
 
-/// The answer to an operation.
+/// The response to an operation.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) enum Answer {
     Queued,
     AlreadyRunning,
-    Rests,
+    Stopped,
     HasEnded,
     Scaled,
     Unknown,
@@ -37,16 +37,16 @@ pub(crate) struct OneJob;
 
 impl Model for OneJob {
     type State = Option<Job>;
-    type Ask = Ask;
+    type Op = Op;
     type Answer = Answer;
 
     fn first() -> Option<Job> {
         None
     }
 
-    fn apply(state: &Option<Job>, ask: &Ask) -> (Option<Job>, Answer) {
-        match (*state, *ask) {
-            (None, Ask::Submit { max }) => {
+    fn apply(state: &Option<Job>, op: &Op) -> (Option<Job>, Answer) {
+        match (*state, *op) {
+            (None, Op::Submit { max }) => {
                 let job = Job {
                     history: 1,
                     is_queued: true,
@@ -55,10 +55,10 @@ impl Model for OneJob {
                 (Some(job), Answer::Queued)
             }
             (None, _) => (None, Answer::Unknown),
-            (Some(job), Ask::Submit { max }) if job.is_queued => {
+            (Some(job), Op::Submit { max }) if job.is_queued => {
                 (Some(Job { max, ..job }), Answer::AlreadyRunning)
             }
-            (Some(job), Ask::Submit { max }) => {
+            (Some(job), Op::Submit { max }) => {
                 let job = Job {
                     history: job.history + 1,
                     is_queued: true,
@@ -66,28 +66,28 @@ impl Model for OneJob {
                 };
                 (Some(job), Answer::Queued)
             }
-            (Some(job), Ask::Cancel) if job.is_queued => {
-                let rests = Job {
+            (Some(job), Op::Cancel) if job.is_queued => {
+                let stopped = Job {
                     is_queued: false,
                     ..job
                 };
-                (Some(rests), Answer::Rests)
+                (Some(stopped), Answer::Stopped)
             }
-            (Some(job), Ask::Cancel) => (Some(job), Answer::HasEnded),
-            (Some(job), Ask::Scale { max }) => (Some(Job { max, ..job }), Answer::Scaled),
-            (Some(job), Ask::Show) => (Some(job), Answer::Is(job)),
+            (Some(job), Op::Cancel) => (Some(job), Answer::HasEnded),
+            (Some(job), Op::Scale { max }) => (Some(Job { max, ..job }), Answer::Scaled),
+            (Some(job), Op::Show) => (Some(job), Answer::Is(job)),
         }
     }
 
-    fn is_read_only(ask: &Ask) -> bool {
-        matches!(ask, Ask::Show)
+    fn is_read_only(op: &Op) -> bool {
+        matches!(op, Op::Show)
     }
 }
 
 #[test]
-fn the_model_tells_a_job_that_was_submitted_twice_from_one_that_was_asked_for_again() {
-    let answered = |ask, called, answer| Operation {
-        ask,
+fn model_detects_lost_and_duplicated_operations() {
+    let answered = |op, called, answer| Operation {
+        op,
         called,
         answer: Some((called + 1, answer)),
     };
@@ -99,15 +99,18 @@ fn the_model_tells_a_job_that_was_submitted_twice_from_one_that_was_asked_for_ag
         })
     };
     let before = [
-        answered(Ask::Submit { max: 2 }, 0, Answer::Queued),
-        answered(Ask::Cancel, 2, Answer::Rests),
+        answered(Op::Submit { max: 2 }, 0, Answer::Queued),
+        answered(Op::Cancel, 2, Answer::Stopped),
     ];
     let judge = |read: Answer| {
-        let read = answered(Ask::Show, 4, read);
+        let read = answered(Op::Show, 4, read);
         linearizable::<OneJob>(&[&before[..], &[read]].concat()).is_ok()
     };
     assert!(judge(is(1, false, 2)));
-    assert!(!judge(is(1, true, 2)), "a cancellation that was lost");
-    assert!(!judge(is(2, true, 2)), "a submission that was done twice");
-    assert!(!judge(Answer::Unknown), "a job that was lost");
+    assert!(!judge(is(1, true, 2)), "a lost cancellation");
+    assert!(
+        !judge(is(2, true, 2)),
+        "a submission that was applied twice"
+    );
+    assert!(!judge(Answer::Unknown), "a lost job");
 }

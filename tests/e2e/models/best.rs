@@ -1,17 +1,17 @@
-//! The best parameters, and the early end of a job.
+//! Best-parameter tracking and early stopping.
 
 use super::{job, json, tensors, train, with_trees};
 
-const HASTY: &str =
+const EARLY_STOPPING: &str =
     "optimizer.learning_rate=0.05 train.patience=3 checkpoint.every_steps=7 checkpoint.keep=1";
-/// The steps of an epoch.
+/// The number of steps per epoch.
 const EPOCH: u64 = 10;
 
 #[test]
-fn the_best_parameters_and_the_early_end_are_the_same_whatever_happens() {
+fn best_parameters_and_early_stop_are_unaffected_by_failures() {
     let sandbox = with_trees();
-    let calm = train(&sandbox, "trees.toml", 1, HASTY);
-    let losses = calm.of_kind("evaluated").map(|event| {
+    let baseline = train(&sandbox, "trees.toml", 1, EARLY_STOPPING);
+    let losses = baseline.of_kind("evaluated").map(|event| {
         (
             event["metrics"]["loss"].as_f64().unwrap(),
             event["step"].as_u64().unwrap(),
@@ -20,13 +20,13 @@ fn the_best_parameters_and_the_early_end_are_the_same_whatever_happens() {
     let (_, step) = losses
         .min_by(|one, other| one.0.total_cmp(&other.0))
         .unwrap();
-    assert_eq!(calm.end()["step"], step + 3 * EPOCH);
+    assert_eq!(baseline.end()["step"], step + 3 * EPOCH);
     let best = tensors(&sandbox, "trees", "");
     train(
         &sandbox,
         "trees.toml",
         1,
-        &format!("{HASTY} name=short train.steps={step}"),
+        &format!("{EARLY_STOPPING} name=short train.steps={step}"),
     );
     assert!(
         best == tensors(&sandbox, "short --newest", "")
@@ -44,10 +44,10 @@ fn the_best_parameters_and_the_early_end_are_the_same_whatever_happens() {
                 &sandbox,
                 "trees.toml",
                 3,
-                &format!("{HASTY} name=t{number} {way}"),
+                &format!("{EARLY_STOPPING} name=t{number} {way}"),
             )
         };
-        // It goes on in another way, from a checkpoint of the best step or of one behind it.
+        // Resume with another layout, from a checkpoint at or after the best step.
         with(way)
             .start_and_interrupt(step - 1 + number as u64)
             .finish();
@@ -56,8 +56,8 @@ fn the_best_parameters_and_the_early_end_are_the_same_whatever_happens() {
             .finish();
         finished.check_completed(&sandbox, way);
         assert_eq!(
-            (finished.bits(), &finished.end()["metrics"]),
-            (calm.bits(), &calm.end()["metrics"]),
+            (finished.hashes(), &finished.end()["metrics"]),
+            (baseline.hashes(), &baseline.end()["metrics"]),
             "{way}"
         );
         assert!(
@@ -68,20 +68,30 @@ fn the_best_parameters_and_the_early_end_are_the_same_whatever_happens() {
 }
 
 #[test]
-fn a_job_that_ended_early_goes_on_with_more_patience_alone() {
+fn early_stopped_job_resumes_only_with_more_patience() {
     let sandbox = with_trees();
-    let with = |settings| train(&sandbox, "trees.toml", 1, &format!("{HASTY} {settings}"));
+    let with = |settings| {
+        train(
+            &sandbox,
+            "trees.toml",
+            1,
+            &format!("{EARLY_STOPPING} {settings}"),
+        )
+    };
     let first = with("");
     for settings in ["", "train.epochs=300"] {
         let again = with(settings);
         assert!(
-            again.steps().is_empty() && again.bits() == first.bits(),
+            again.steps().is_empty() && again.hashes() == first.hashes(),
             "{settings}"
         );
     }
     let longer = with("train.patience=6");
     assert_eq!(first.end()["step"], longer.steps()[0] - 1);
-    assert_eq!(longer.bits(), with("train.patience=6 name=at-once").bits());
+    assert_eq!(
+        longer.hashes(),
+        with("train.patience=6 name=at-once").hashes()
+    );
     assert_eq!(
         json(&sandbox, "evaluate trees"),
         json(&sandbox, "evaluate at-once")

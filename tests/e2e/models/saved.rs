@@ -1,9 +1,9 @@
-//! Jobs that start from a saved model.
+//! Fine-tuning: jobs that start from a saved model.
 
 use super::{json, refused, run, tensors, text, train, with_trees, write, write_trees};
 
 #[test]
-fn a_job_starts_from_a_job_or_a_file_and_frozen_layers_stay() {
+fn job_starts_from_job_or_file_and_frozen_layers_are_unchanged() {
     let sandbox = with_trees();
     train(
         &sandbox,
@@ -24,7 +24,7 @@ fn a_job_starts_from_a_job_or_a_file_and_frozen_layers_stay() {
         3,
         "name=b model.freeze=fc1 model.from=theirs.safetensors workers.partition=stages",
     );
-    assert_eq!(whole.bits(), staged.bits());
+    assert_eq!(whole.hashes(), staged.hashes());
     assert!(json(&sandbox, "evaluate a")[0]["accuracy"].as_f64() > Some(0.75));
     assert!(tensors(&sandbox, "a", "fc2") != tensors(&sandbox, "trees", "fc2"));
     for kind in ["adam", "adamw", "lion", "rmsprop", "sgd"] {

@@ -1,4 +1,4 @@
-//! Several values for one setting.
+//! Hyperparameter sweeps over several values of one setting.
 
 use std::process::Stdio;
 use std::time::Duration;
@@ -10,15 +10,18 @@ use super::{json, refused, run, text, with_trees};
 const DEADLINE: Duration = Duration::from_secs(60);
 
 #[test]
-fn twenty_values_that_are_killed_and_interrupted_go_on_to_the_same_table() {
+fn killed_and_interrupted_sweep_resumes_to_the_same_results() {
     let rates: Vec<String> = (1..=20).map(|rate| format!("{rate}e-3")).collect();
     let line = format!(
         "train trees.toml --detect-ms 10000 --set train.epochs=4 --set checkpoint.every_steps=5 --set \
              optimizer.learning_rate={}",
         rates.join(",")
     );
-    let calm = json(&with_trees(), &line);
-    assert!(calm.len() == 20 && calm.is_sorted_by_key(|run| run["metrics"]["best_loss"].as_f64()));
+    let baseline = json(&with_trees(), &line);
+    assert!(
+        baseline.len() == 20
+            && baseline.is_sorted_by_key(|run| run["metrics"]["best_loss"].as_f64())
+    );
 
     let sandbox = with_trees();
     for (signal, num_before) in [(Signal::KILL, 8), (Signal::INT, 0)] {
@@ -35,12 +38,12 @@ fn twenty_values_that_are_killed_and_interrupted_go_on_to_the_same_table() {
         let mut held = None;
         for hold in holds {
             drop(held.take());
-            held = Some(hold.wait("a run in its middle", DEADLINE));
+            held = Some(hold.wait("a run in progress", DEADLINE));
         }
         sandbox.kill(sweep.id(), signal);
         if signal == Signal::INT {
             let pid = held.as_ref().unwrap().point.pid;
-            failpoints.wait_for("that it is told to stop", DEADLINE, |point| {
+            failpoints.wait_for("the rank to receive the stop request", DEADLINE, |point| {
                 point.pid == pid && point.place == "told to stop"
             });
             drop(held.take());
@@ -49,18 +52,18 @@ fn twenty_values_that_are_killed_and_interrupted_go_on_to_the_same_table() {
             sweep.wait().unwrap().code(),
             (signal == Signal::INT).then_some(130)
         );
-        eventually(DEADLINE, "the runs end with their sweep", || {
+        eventually(DEADLINE, "the runs to exit with their sweep", || {
             processes_of(&sandbox).is_empty().then_some(())
         });
     }
-    assert_eq!(json(&sandbox, &line), calm);
+    assert_eq!(json(&sandbox, &line), baseline);
 
     let names = |runs: &[serde_json::Value]| {
         runs.iter()
             .map(|run| run["job"].to_string())
             .collect::<Vec<_>>()
     };
-    assert_eq!(names(&json(&sandbox, "runs --sort loss")), names(&calm));
+    assert_eq!(names(&json(&sandbox, "runs --sort loss")), names(&baseline));
     let two = "trees-learning_rate-1e-3 trees-learning_rate-2e-3";
     assert!(text(&sandbox, &format!("compare {two}")).contains("optimizer.learning_rate"));
     assert_eq!(
@@ -72,7 +75,7 @@ fn twenty_values_that_are_killed_and_interrupted_go_on_to_the_same_table() {
 }
 
 #[test]
-fn values_that_are_wrong_start_nothing_and_runs_that_fail_are_named() {
+fn invalid_values_start_no_run_and_failed_runs_are_reported() {
     let sandbox = with_trees();
     let line = "train trees.toml --set train.steps=40 --set optimizer.learning_rate=";
     refused(&sandbox, &format!("{line}0.1,fast"), "\"fast\"");

@@ -2,21 +2,21 @@
 
 use std::fs;
 
-use muster_tests::{Cluster, Finished, Group, Sandbox, TrainCommand, bits_of};
+use muster_tests::{Cluster, Finished, Group, Sandbox, TrainCommand, hashes_of};
 use serde_json::Value;
 
 use super::{ADDRESS, BINARY, FOLDER, Unpacked, check_fields, recorded_json};
 
 const RELEASE: &str = "1d10ca6";
 
-/// The last event of a recorded run.
+/// Returns the last event of a recorded run.
 fn last_event(job: &str) -> Value {
     let path = format!("{FOLDER}/state/train/{job}/coordinator/events/{job}.jsonl");
     let events = fs::read_to_string(path).unwrap();
     serde_json::from_str(events.lines().last().unwrap()).unwrap()
 }
 
-/// The command of a recorded run.
+/// Returns the command that started a recorded run.
 fn train<'a>(sandbox: &'a Sandbox, file: &str) -> TrainCommand<'a> {
     let train = sandbox.train(&format!("{FOLDER}/job/{file}"));
     let train = train.arg("--state").arg(&format!("{FOLDER}/state"));
@@ -35,20 +35,20 @@ fn stored_runs_and_jobs_open_and_resume() {
     restore_backup();
 }
 
-/// A run that was interrupted goes on to its end, and has learnt what its file promises.
+/// Checks that an interrupted run resumes, finishes and reaches the expected accuracy.
 fn resume_interrupted_run() -> Finished {
     let sandbox = &Sandbox::new(BINARY);
-    let rests_at = last_event("half")["step"].as_u64().unwrap();
+    let stopped_at = last_event("half")["step"].as_u64().unwrap();
     let finished = train(sandbox, "job.toml").start().finish();
     finished.check_completed(sandbox, "an interrupted run");
-    let steps: Vec<u64> = (rests_at + 1..=675).collect();
+    let steps: Vec<u64> = (stopped_at + 1..=675).collect();
     assert_eq!(finished.steps(), steps, "no step is run again");
     let accuracy = &finished.end()["metrics"]["accuracy"];
     assert!(accuracy.as_f64() >= Some(0.97), "{accuracy}");
     finished
 }
 
-/// A run that has finished is known as such, and its hashes are what they were.
+/// Checks that a finished run is recognized as finished, and that its hashes are unchanged.
 fn repeat_finished_run() {
     let sandbox = &Sandbox::new(BINARY);
     let recorded = last_event("done");
@@ -56,10 +56,10 @@ fn repeat_finished_run() {
     let again = again.start().finish();
     again.check_completed(sandbox, "a finished run");
     assert_eq!(again.steps(), [0; 0], "no step was left to run");
-    assert_eq!(again.bits(), bits_of(&recorded));
+    assert_eq!(again.hashes(), hashes_of(&recorded));
 }
 
-/// A coordinator's folder opens with its jobs, and the one that is queued runs.
+/// Checks that a coordinator's data directory opens with its jobs, and that the queued job runs.
 fn open_coordinator() {
     let mut cluster = Cluster::without_processes(BINARY);
     std::os::unix::fs::symlink(format!("{FOLDER}/group"), cluster.data()).unwrap();
@@ -72,7 +72,7 @@ fn open_coordinator() {
     assert_eq!(job["step"], 90, "{job:#}");
 }
 
-/// A backup begins another group, with the same jobs.
+/// Checks that a backup restores into a new group with the same jobs.
 fn restore_backup() {
     let mut group = Group::addressed(BINARY, 1);
     let restored = group.restore(1, &format!("{FOLDER}/backup"));
@@ -83,7 +83,7 @@ fn restore_backup() {
 
 fn check_jobs(cluster: &Cluster) {
     for state in ["cancelled", "queued"] {
-        // Each job is called after the state that it was left in.
+        // Each job is named after the state that it was left in.
         let job = cluster.json(&["show", state, "--json"]);
         assert_eq!(job["state"], state, "{job:#}");
     }

@@ -1,6 +1,7 @@
-//! A cluster as people use it by hand: names, addresses, users, queues and lists.
+//! Day-to-day operation of a manually started cluster: worker names, addresses, access by other
+//! users, file limits, logs and job lists.
 
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 use std::net::TcpStream;
 use std::os::unix::process::CommandExt as _;
@@ -13,52 +14,49 @@ use serde_json::Value;
 const DEADLINE: Duration = Duration::from_secs(60);
 const BINARY: &str = env!("CARGO_BIN_EXE_muster");
 
-/// A cluster that does not take a pause of a process, as on a busy machine, for silence.
-fn patient() -> Cluster {
+/// Returns a cluster whose failure timeout tolerates process stalls on a busy machine.
+fn tolerant_cluster() -> Cluster {
     Cluster::with(BINARY, &["--detect-ms", "5000"])
 }
 
 fn text(output: &Output) -> String {
-    let told = [&output.stdout[..], &output.stderr].concat();
-    String::from_utf8(told).unwrap()
+    let printed = [&output.stdout[..], &output.stderr].concat();
+    String::from_utf8(printed).unwrap()
 }
 
-/// Waits for the end of the process that was started last; returns its exit code and its log.
-fn end_of_last(cluster: &mut Cluster, name: &str) -> (Option<i32>, String) {
+/// Waits for the most recently started process to exit, and returns its exit code and log.
+fn wait_for_last_exit(cluster: &mut Cluster, name: &str) -> (Option<i32>, String) {
     let last = cluster.children.last_mut().unwrap();
-    let status = eventually(DEADLINE, "the end of the process", || {
-        last.try_wait().unwrap()
-    });
+    let status = eventually(DEADLINE, "the process to exit", || last.try_wait().unwrap());
     let log = std::fs::read_to_string(cluster.log_of(name)).unwrap();
     (status.code(), log)
 }
 
 #[test]
-fn a_second_worker_of_a_name_is_refused_while_the_first_lives_and_takes_its_place_when_it_is_dead()
-{
-    let mut cluster = patient();
+fn duplicate_worker_name_is_rejected_until_first_worker_is_gone() {
+    let mut cluster = tolerant_cluster();
     let first = cluster.start_worker_as("a", "one", &[]);
     cluster.wait_for_workers(1);
     let incarnation = |cluster: &Cluster| cluster.json(&["nodes", "--json"])["incarnation"].clone();
-    let of_first = incarnation(&cluster);
+    let first_incarnation = incarnation(&cluster);
     cluster.start_worker_as("a", "two", &[]);
-    let (code, log) = end_of_last(&mut cluster, "a");
+    let (code, log) = wait_for_last_exit(&mut cluster, "a");
     assert_ne!(code, Some(0));
     assert!(log.contains("a worker named a runs already"), "{log}");
-    assert_eq!(incarnation(&cluster), of_first);
+    assert_eq!(incarnation(&cluster), first_incarnation);
 
     cluster.sandbox.kill(first, muster_tests::Signal::KILL);
     cluster.start_worker_as("a", "two", &[]);
     eventually(DEADLINE, "the second worker", || {
         let node = cluster.json(&["nodes", "--json"]);
-        let is_it = node["connected"] == true && node["incarnation"] != of_first;
-        is_it.then_some(())
+        let is_match = node["connected"] == true && node["incarnation"] != first_incarnation;
+        is_match.then_some(())
     });
 }
 
 #[test]
-fn a_worker_that_gives_a_loopback_address_to_another_machine_is_refused() {
-    let name = "a_worker_that_gives_a_loopback_address_to_another_machine_is_refused";
+fn remote_worker_with_loopback_address_is_rejected() {
+    let name = "remote_worker_with_loopback_address_is_rejected";
     let Some(network) = Network::enter(name) else {
         return;
     };
@@ -72,26 +70,27 @@ fn a_worker_that_gives_a_loopback_address_to_another_machine_is_refused() {
         .arg("--state")
         .arg(state);
     cluster.spawn("a", &mut command);
-    let (code, log) = end_of_last(&mut cluster, "a");
+    let (code, log) = wait_for_last_exit(&mut cluster, "a");
     assert_ne!(code, Some(0));
-    let way_out = format!("start it with --host {}", cluster.machine("a").ip());
-    assert!(log.contains(&way_out), "{log}");
+    let hint = format!("start it with --host {}", cluster.machine("a").ip());
+    assert!(log.contains(&hint), "{log}");
 }
 
 #[test]
-fn another_user_of_the_machine_is_not_served() {
+fn other_local_users_are_rejected() {
     if !is_root() {
         eprintln!("SKIPPED: only root may run a process as another user");
         return;
     }
     let as_another = |cluster: &Cluster, arguments: &[&str]| {
         let mut command = cluster.sandbox.muster();
-        // A user id that nobody has, and folders outside the sandbox, which only its owner may enter.
+        // Use an unassigned user id, and directories outside the sandbox, which only its owner can
+        // access.
         command.uid(54_321).gid(54_321).current_dir("/");
         command.args(arguments).env("MUSTER_STATE", "/nowhere");
         command.stdin(Stdio::null()).output()
     };
-    let cluster = patient();
+    let cluster = tolerant_cluster();
     if as_another(&cluster, &["--version"]).is_err() {
         eprintln!("SKIPPED: another user cannot run {BINARY}");
         return;
@@ -100,12 +99,12 @@ fn another_user_of_the_machine_is_not_served() {
         let output = as_another(cluster, &["ps", "--coordinator", &cluster.address]).unwrap();
         (output.status.code(), text(&output))
     };
-    let (code, told) = list(&cluster);
-    assert_eq!(code, Some(2), "{told}");
+    let (code, printed) = list(&cluster);
+    assert_eq!(code, Some(2), "{printed}");
     let why = "of user root, and serves nobody else";
-    assert!(told.contains(why), "{told}");
+    assert!(printed.contains(why), "{printed}");
     assert!(cluster.text(&["ps"]).contains("no jobs"));
-    // A worker of that user is refused as well.
+    // A worker started by that user is also rejected.
     let state = std::env::temp_dir().join(format!("muster-another-{}", std::process::id()));
     std::fs::create_dir(&state).unwrap();
     std::os::unix::fs::chown(&state, Some(54_321), Some(54_321)).unwrap();
@@ -115,8 +114,8 @@ fn another_user_of_the_machine_is_not_served() {
     std::fs::remove_dir_all(&state).unwrap();
     assert!(text(&output).contains(why), "{}", text(&output));
 
-    let (code, told) = list(&Cluster::with(BINARY, &["--open"]));
-    assert_eq!(code, Some(0), "{told}");
+    let (code, printed) = list(&Cluster::with(BINARY, &["--open"]));
+    assert_eq!(code, Some(0), "{printed}");
 }
 
 fn is_root() -> bool {
@@ -125,7 +124,7 @@ fn is_root() -> bool {
 }
 
 #[test]
-fn at_the_limit_of_open_files_a_coordinator_says_so_and_goes_on() {
+fn coordinator_reports_and_survives_open_file_limit() {
     const NUM_FILES: usize = 128;
     let mut cluster = Cluster::without_processes(BINARY);
     let mut command = std::process::Command::new("sh");
@@ -151,34 +150,34 @@ fn at_the_limit_of_open_files_a_coordinator_says_so_and_goes_on() {
 
     let connect = |_| TcpStream::connect(&cluster.address).unwrap();
     let idle: Vec<TcpStream> = (0..NUM_FILES).map(connect).collect();
-    let told = eventually(DEADLINE, "a refusal", || {
-        let told = text(&cluster.run(&["ps", "--timeout", "3"]));
-        told.contains("only 128 files").then_some(told)
+    let printed = eventually(DEADLINE, "a refused connection", || {
+        let printed = text(&cluster.run(&["ps", "--timeout", "3"]));
+        printed.contains("only 128 files").then_some(printed)
     });
-    assert!(told.contains("takes no more"), "{told}");
+    assert!(printed.contains("takes no more"), "{printed}");
     drop(idle);
-    // The worker that was connected before still is, and a job runs on it.
+    // The existing worker is still connected, and can run a job.
     cluster.submit("mlp.toml", &["train.steps=40"]);
     assert!(cluster.text(&["wait", "digits-mlp"]).contains("completed"));
 }
 
 #[test]
-fn the_logs_of_a_job_tell_what_train_tells_and_what_its_ranks_print() {
+fn job_logs_contain_events_and_rank_output() {
     const PRINTED: &str = "a line of its own";
     let failpoints = Failpoints::new();
-    let mut cluster = patient();
+    let mut cluster = tolerant_cluster();
     cluster.use_failpoints(&failpoints);
     cluster.start_worker("a", 1);
     let hold = failpoints.hold_at(0, 20);
     cluster.submit("mlp.toml", &["train.steps=40"]);
-    let held = hold.wait("the rank behind step 20", DEADLINE);
-    // A rank prints little: this line stands in its log as if it had printed it.
+    let held = hold.wait("the rank to finish step 20", DEADLINE);
+    // Ranks print little, so append a line to the rank's log to simulate output.
     let log = cluster.log_of_first_process("a");
     let log = std::fs::OpenOptions::new().append(true).open(log);
     std::io::Write::write_all(&mut log.unwrap(), format!("{PRINTED}\n").as_bytes()).unwrap();
-    eventually(DEADLINE, "what the rank printed", || {
-        let told = text(&cluster.run(&["logs", "digits-mlp", "--rank", "0"]));
-        told.contains(PRINTED).then_some(())
+    eventually(DEADLINE, "the rank's output", || {
+        let printed = text(&cluster.run(&["logs", "digits-mlp", "--rank", "0"]));
+        printed.contains(PRINTED).then_some(())
     });
     drop(held);
     assert!(cluster.text(&["wait", "digits-mlp"]).contains("completed"));
@@ -186,37 +185,41 @@ fn the_logs_of_a_job_tell_what_train_tells_and_what_its_ranks_print() {
     let first = all.find("world 1: 1 rank from step 0 (first world)");
     let last = all.find("digits-mlp completed at step 40");
     assert!(first.is_some() && first < last, "{all}");
-    // With `--rank` there are only the lines of that rank.
-    let of_ranks = cluster.text(&["logs", "digits-mlp", "--rank", "0"]);
-    assert!(of_ranks.contains(PRINTED), "{of_ranks}");
-    assert!(of_ranks.lines().all(|line| line.starts_with("[g1 rank 0]")));
-    for line in of_ranks.lines() {
+    // `--rank` shows only that rank's lines.
+    let rank_lines = cluster.text(&["logs", "digits-mlp", "--rank", "0"]);
+    assert!(rank_lines.contains(PRINTED), "{rank_lines}");
+    assert!(
+        rank_lines
+            .lines()
+            .all(|line| line.starts_with("[g1 rank 0]"))
+    );
+    for line in rank_lines.lines() {
         assert!(all.contains(line), "{line}: {all}");
     }
 }
 
 #[test]
-fn a_list_without_an_address_finds_the_runs_of_this_machine() {
+fn ps_without_address_lists_local_runs() {
     let sandbox = muster_tests::Sandbox::new(BINARY);
     let ps = || text(&sandbox.muster().arg("ps").output().unwrap());
-    let line_of = |told: &str| {
-        let line = told.lines().find(|line| line.starts_with("digits-mlp"));
-        line.unwrap_or_else(|| panic!("no such run: {told}"))
+    let line_of = |printed: &str| {
+        let line = printed.lines().find(|line| line.starts_with("digits-mlp"));
+        line.unwrap_or_else(|| panic!("no such run: {printed}"))
             .to_owned()
     };
     let train = |steps| sandbox.train("mlp.toml").workers(1).set(steps);
     let running = train("train.steps=1000000").start();
     running.wait_for_step(10, DEADLINE);
-    let told = ps();
+    let printed = ps();
     assert!(
-        told.contains("asks `muster train digits-mlp` at 127.0.0.1:"),
-        "{told}"
+        printed.contains("asks `muster train digits-mlp` at 127.0.0.1:"),
+        "{printed}"
     );
-    assert!(line_of(&told).contains("running"), "{told}");
+    assert!(line_of(&printed).contains("running"), "{printed}");
     running.interrupt();
     assert_eq!(running.finish().state(), "interrupted");
 
-    // No coordinator runs any more that could be asked.
+    // Finished runs are listed even though no coordinator is running.
     let finished = train("train.steps=40").arg("--fresh").start().finish();
     assert_eq!(finished.state(), "completed");
     let line = line_of(&ps());

@@ -1,7 +1,8 @@
-//! Processes that wait follow the steps: a spare takes a dead rank's place in one world, and a worker
-//! that joins enters behind a step; neither changes a bit.
+//! Standby processes, which follow a job's steps while they wait. A spare replaces a failed rank in
+//! a single reconfiguration, and a new worker joins at a step boundary. Neither affects the
+//! results.
 
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 use std::time::Duration;
 
@@ -17,12 +18,12 @@ fn show(cluster: &Cluster) -> Value {
     cluster.json(&["show", JOB, "--json"])
 }
 
-/// The job on these workers, all of which are connected before it is submitted.
+/// Starts these workers, waits until all are connected, and submits the job.
 fn running(workers: &[&str], max: u32, spares: u32, failpoints: &Failpoints) -> Cluster {
-    // A process that only stands still for a while, as on a busy machine, does not count as lost:
-    // that would make one more world.
-    let patient = ["--detect-ms", "10000"];
-    let mut cluster = Cluster::with(BINARY, &patient);
+    // A long timeout, so that a process that stalls on a busy machine is not declared lost, which
+    // would create an extra world.
+    let long_timeout = ["--detect-ms", "10000"];
+    let mut cluster = Cluster::with(BINARY, &long_timeout);
     cluster.use_failpoints(failpoints);
     for worker in workers {
         cluster.start_worker(worker, 1);
@@ -36,16 +37,16 @@ fn running(workers: &[&str], max: u32, spares: u32, failpoints: &Failpoints) -> 
     cluster
 }
 
-/// Lets the job go on to its end, which has to be that of an undisturbed run.
+/// Lets the job finish, and checks that its results match an undisturbed run.
 fn finish(cluster: &Cluster, failpoints: Failpoints) {
-    // From here on ranks do not ask at failpoints any more.
+    // Ranks stop checking failpoints from here on.
     drop(failpoints);
     let expected = undisturbed(BINARY, "small.toml", &[STEPS]);
-    assert_eq!(cluster.bits(JOB), expected);
+    assert_eq!(cluster.hashes(JOB), expected);
     assert_eq!(show(cluster)["history"], 1);
 }
 
-/// The job's view, once one of its waiting processes follows and reaches every rank.
+/// Returns the job's status if one of its standbys is following and can reach every rank.
 fn with_a_follower(cluster: &Cluster) -> Option<Value> {
     let job = show(cluster);
     let mut standbys = job["standbys"].as_array().unwrap().iter();
@@ -59,13 +60,13 @@ fn workers_of(job: &Value) -> Vec<&str> {
 }
 
 #[test]
-fn a_death_and_its_replacement_by_a_spare_are_one_world() {
+fn spare_replaces_failed_rank_in_one_new_world() {
     let failpoints = Failpoints::new();
     let cluster = running(&["a", "b", "c"], 2, 1, &failpoints);
-    let job = failpoints.step_until("a process to follow", DEADLINE, || {
+    let job = failpoints.step_until("a standby that follows", DEADLINE, || {
         let job = with_a_follower(&cluster)?;
         assert!(cluster.text(&["show", JOB]).contains("follows"));
-        // The failpoint holds the job at a step meanwhile.
+        // The failpoint holds the job at a step during the kill.
         let pid = job["ranks"][0]["pid"].as_u64().unwrap();
         let pid = u32::try_from(pid).unwrap();
         cluster.sandbox.kill(pid, Signal::KILL);
@@ -75,7 +76,7 @@ fn a_death_and_its_replacement_by_a_spare_are_one_world() {
     let spare = &job["standbys"][0];
     let (ranks, waits) = (workers_of(&job), spare["worker"].as_str().unwrap());
     assert_eq!(ranks.len(), 2, "{job:#}");
-    assert_eq!(spare["reason"], "", "it reaches every rank");
+    assert_eq!(spare["reason"], "", "the spare reaches every rank");
     let job = eventually(DEADLINE, "another world", || {
         let job = show(&cluster);
         (job["generation"] != 1).then_some(job)
@@ -87,7 +88,7 @@ fn a_death_and_its_replacement_by_a_spare_are_one_world() {
         reason.contains("signal 9") && reason.contains(&format!("{waits} enters")),
         "{reason}"
     );
-    // The dead rank's worker starts the next spare, which must not lead to a further world.
+    // The failed rank's worker starts the next spare, which must not create another world.
     failpoints.step_until("the next spare", DEADLINE, || with_a_follower(&cluster));
     finish(&cluster, failpoints);
     let job = show(&cluster);
@@ -95,7 +96,7 @@ fn a_death_and_its_replacement_by_a_spare_are_one_world() {
 }
 
 #[test]
-fn a_worker_that_joins_in_the_middle_of_an_epoch_enters_behind_a_step() {
+fn worker_joins_mid_epoch_at_a_step_boundary() {
     let failpoints = Failpoints::new();
     let hold = failpoints.hold_at(0, 30);
     let mut cluster = running(&["a"], 3, 0, &failpoints);

@@ -1,5 +1,6 @@
-//! Deaths where each rank keeps the parameters of its segments alone, and a second rank shadows each segment. Until all
-//! have said that their sums are whole, a death begins the step anew; behind that, no rank needs another one to make it.
+//! Rank failures with a partitioned model, where each rank holds only its segments' parameters and
+//! a second rank shadows each segment. Until all ranks have reported complete sums, a failure
+//! restarts the step. After that, each rank can finish the step independently.
 
 use muster_tests::{Finished, Point};
 
@@ -8,10 +9,10 @@ use super::{
 };
 
 const SEGMENTS: &str = "workers.partition=segments";
-/// Two pipelines, of which rank 0 is a first stage and rank 2 a last one.
+/// Two pipelines, in which rank 0 is a first stage and rank 2 is a last stage.
 const STAGES: &str = "workers.partition=stages";
 
-/// Kills a rank of four at a place, and then, where `other` is given, a rank of the next world.
+/// Kills one of four ranks at a failpoint and then, if `other` is set, a rank of the next world.
 fn killed_at(
     partition: &str,
     rank: u64,
@@ -29,7 +30,7 @@ fn killed_at(
     let train = train.use_failpoints(&failpoints).start();
     sandbox.kill_held(hold.wait(place, DEADLINE));
     if let Some(next) = next {
-        sandbox.kill_held(next.wait("the second", DEADLINE));
+        sandbox.kill_held(next.wait("the second victim", DEADLINE));
     }
     let finished = train.finish();
     check(&sandbox, &finished, place);
@@ -38,8 +39,8 @@ fn killed_at(
 }
 
 #[test]
-fn a_rank_that_is_killed_at_any_point_of_a_divided_step_loses_nothing() {
-    // Before it borrows, between frames of what is lent and summed, and around the update.
+fn rank_killed_at_any_point_of_a_sharded_step_loses_nothing() {
+    // Before it gathers parameters, between parameter and gradient frames, and around the update.
     for place in [
         "gather", "compute", "sent 4 ", "reduce", "reduced", "update", "updated",
     ] {
@@ -48,7 +49,7 @@ fn a_rank_that_is_killed_at_any_point_of_a_divided_step_loses_nothing() {
 }
 
 #[test]
-fn a_stage_that_is_killed_at_any_point_of_its_step_loses_nothing() {
+fn pipeline_stage_killed_at_any_point_of_a_step_loses_nothing() {
     for (rank, place) in [
         (2, "gather"),
         (2, "compute 2"),
@@ -61,10 +62,10 @@ fn a_stage_that_is_killed_at_any_point_of_its_step_loses_nothing() {
     }
 }
 
-/// Rank 2 has said that its sums are whole, and some of the others have made the step: those that have not make it
-/// without the dead one. While segments move, a second rank is killed that is not the last holder of any.
+/// Rank 2 has reported complete sums, and some ranks have applied the step. The rest apply it
+/// without rank 2. While segments move, the test kills a second rank that holds no last copy.
 #[test]
-fn a_second_death_while_a_divided_world_heals_loses_nothing() {
+fn second_failure_during_partitioned_recovery_loses_nothing() {
     let place = "reduced";
     check_no_step_is_lost(&killed_at(SEGMENTS, 2, place, Some((0, "move"))), 2, place);
 }

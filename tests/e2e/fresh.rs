@@ -1,6 +1,6 @@
-//! `--fresh` starts over, whatever state the last run left behind.
+//! `--fresh` starts a job over, regardless of the state that the previous run left.
 
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 use std::time::Duration;
 
@@ -17,8 +17,8 @@ fn job(sandbox: &Sandbox) -> TrainCommand<'_> {
         .set("checkpoint.every_steps=10")
 }
 
-/// Starts a run over, and ends it as a power cut does, at a step behind its first checkpoint.
-fn cut_off(sandbox: &Sandbox) {
+/// Starts a fresh run, and kills all its processes after the first checkpoint, like a power cut.
+fn crash(sandbox: &Sandbox) {
     drop(
         job(sandbox)
             .arg("--fresh")
@@ -30,16 +30,16 @@ fn cut_off(sandbox: &Sandbox) {
 }
 
 #[test]
-fn a_run_that_was_cut_off_is_started_over_with_or_without_other_settings() {
+fn crashed_run_starts_over_with_same_or_different_settings() {
     let sandbox = Sandbox::new(env!("CARGO_BIN_EXE_muster"));
     for settings in [&["train.steps=60"][..], &["train.seed=9"]] {
-        cut_off(&sandbox);
+        crash(&sandbox);
         let again = job(&sandbox).arg("--fresh");
         let again = settings.iter().fold(again, |job, setting| job.set(setting));
         let finished = again.start().finish();
         finished.check_completed(&sandbox, &format!("{settings:?}"));
         assert_eq!(finished.steps(), (1..=STEPS).collect::<Vec<_>>());
-        // The replaced run is gone, and so are its checkpoints.
+        // The replaced run and its checkpoints are deleted.
         let folder = sandbox.state_dir().join("train/digits");
         assert!(!folder.join("replaced").exists());
         let checkpoints = std::fs::read_dir(folder.join("checkpoints")).unwrap();
@@ -48,9 +48,9 @@ fn a_run_that_was_cut_off_is_started_over_with_or_without_other_settings() {
 }
 
 #[test]
-fn a_log_that_cannot_be_read_is_no_reason_not_to_start_over() {
+fn fresh_start_ignores_unreadable_log() {
     let sandbox = Sandbox::new(env!("CARGO_BIN_EXE_muster"));
-    cut_off(&sandbox);
+    crash(&sandbox);
     let log = sandbox.state_dir().join("train/digits/coordinator/log");
     std::fs::write(log.join("watermark"), "no watermark").unwrap();
     let refused = job(&sandbox).start().finish();
@@ -61,7 +61,7 @@ fn a_log_that_cannot_be_read_is_no_reason_not_to_start_over() {
 }
 
 #[test]
-fn a_finished_job_that_is_run_again_says_that_nothing_is_left_to_do() {
+fn rerunning_finished_job_reports_nothing_to_do() {
     let sandbox = Sandbox::new(env!("CARGO_BIN_EXE_muster"));
     job(&sandbox)
         .start()

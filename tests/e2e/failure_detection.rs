@@ -1,6 +1,7 @@
-//! SIGSTOP: a machine that falls silent and wakes up again, and a leader that was stopped.
+//! Failure detection under SIGSTOP: a machine that freezes and resumes, a hung rank, and a paused
+//! leader.
 
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 use std::time::{Duration, Instant, SystemTime};
 
@@ -12,15 +13,15 @@ const STEPS: u64 = 400;
 const JOB: &str = "digits";
 const DEADLINE: Duration = Duration::from_secs(90);
 
-/// `detect_ms` of the coordinators. On a busy machine a process may stand still for a second or
-/// two, and a process that runs sends a sign of life every quarter of this.
+/// The coordinator's `detect_ms`. On a busy machine a process may stall for a second or two. A
+/// healthy process sends four heartbeats per timeout.
 const DETECT: Duration = Duration::from_secs(4);
 
-/// How long a leader is stopped: longer than it waits for an answer, which is twice `DETECT`.
-const ASLEEP: Duration = Duration::from_secs(9);
+/// The length of the leader's pause. Exceeds its response timeout, which is twice `DETECT`.
+const PAUSE: Duration = Duration::from_secs(9);
 
-/// The step behind which each job is held until a process is stopped, and one behind which it can wait until the
-/// test has seen enough.
+/// The step after which each job is held until a process is stopped. `LAST` can hold the job until
+/// the test is done.
 const AT: u64 = 30;
 const LAST: u64 = 350;
 
@@ -28,24 +29,24 @@ fn steps() -> String {
     format!("train.steps={STEPS}")
 }
 
-/// A job on workers with a device each.
-struct Site<const N: usize> {
+/// A running job on workers with one device each.
+struct Fixture<const N: usize> {
     cluster: Cluster,
-    /// The process ids of the workers' daemons.
+    /// The process ids of the worker daemons.
     daemons: [u32; N],
-    /// Once this is dropped, ranks do not ask at failpoints any more, and are as fast as ever.
+    /// Once this is dropped, ranks stop checking failpoints and run at full speed.
     failpoints: Failpoints,
-    /// Rank 0, which is held behind step [`AT`].
+    /// Rank 0, held after step [`AT`].
     held: HeldRank,
 }
 
-/// A job on workers of these names.
-fn running<const N: usize>(names: [&str; N]) -> Site<N> {
+/// Starts a job on workers with these names.
+fn running<const N: usize>(names: [&str; N]) -> Fixture<N> {
     running_at_least("workers.min=1", names)
 }
 
-/// The same, with a setting of `workers.min`.
-fn running_at_least<const N: usize>(min: &str, names: [&str; N]) -> Site<N> {
+/// Like [`running`], with a `workers.min` setting.
+fn running_at_least<const N: usize>(min: &str, names: [&str; N]) -> Fixture<N> {
     let detect_ms = DETECT.as_millis().to_string();
     let settings = ["--detect-ms", &detect_ms];
     let mut cluster = Cluster::with(BINARY, &settings);
@@ -57,11 +58,11 @@ fn running_at_least<const N: usize>(min: &str, names: [&str; N]) -> Site<N> {
     let max = format!("workers.max={N}");
     cluster.submit("small.toml", &[&steps(), &max, min]);
     let held = hold.wait("some steps", DEADLINE);
-    eventually(DEADLINE, "some steps of all", || {
+    eventually(DEADLINE, "some steps on all workers", || {
         let job = show(&cluster);
         (job["step"] == AT && job["world_size"] == N).then_some(())
     });
-    Site {
+    Fixture {
         cluster,
         daemons,
         failpoints,
@@ -77,8 +78,8 @@ fn of_kind(cluster: &Cluster, kind: &str) -> Vec<Value> {
     cluster.events_of(JOB, kind)
 }
 
-/// The worlds of the job, without those that only move shards away from a rank that is slow for
-/// long, as one may be on a busy machine.
+/// Returns the job's worlds, except those that only move shards away from a straggler, which can
+/// happen on a busy machine.
 fn worlds(cluster: &Cluster) -> Vec<Value> {
     let mut worlds = of_kind(cluster, "generation");
     worlds.retain(|world| {
@@ -88,10 +89,11 @@ fn worlds(cluster: &Cluster) -> Vec<Value> {
     worlds
 }
 
-/// Waits for the job's end, and checks its bits and that each step was told once, in one history.
+/// Waits for the job to finish. Checks its hashes, and that each step was reported once, without a
+/// rollback.
 fn finish(cluster: &Cluster) {
     let expected = undisturbed(BINARY, "small.toml", &[&steps()]);
-    assert_eq!(cluster.bits(JOB), expected);
+    assert_eq!(cluster.hashes(JOB), expected);
     let steps: Vec<_> = of_kind(cluster, "step")
         .iter()
         .filter_map(|event| event["step"].as_u64())
@@ -100,22 +102,22 @@ fn finish(cluster: &Cluster) {
     assert_eq!(show(cluster)["history"], 1);
 }
 
-/// The pid of the newest rank on a worker.
+/// Returns the pid of the newest rank on a worker.
 fn rank_on(cluster: &Cluster, worker: &str) -> u32 {
     let ranks = of_kind(cluster, "rank").into_iter().rev();
     let mut pids = ranks.filter(|event| event["worker"] == worker);
     u32::try_from(pids.next().unwrap()["pid"].as_u64().unwrap()).unwrap()
 }
 
-/// The time as events have it, in seconds since the epoch.
+/// Returns the current time in the format of events: seconds since the epoch.
 fn now_s() -> f64 {
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
     now.unwrap().as_secs_f64()
 }
 
-/// When the leader last heard from a worker, in seconds since the epoch. The true time is later by
-/// at most as long as this call takes.
-fn last_heard_s(cluster: &Cluster, worker: &str) -> f64 {
+/// Returns the time of the leader's last message from a worker, in seconds since the epoch. The
+/// result is early by at most the duration of this call.
+fn last_heartbeat_s(cluster: &Cluster, worker: &str) -> f64 {
     let now_s = now_s();
     let nodes = cluster.text(&["nodes", "--json"]);
     let mut nodes = nodes
@@ -126,35 +128,38 @@ fn last_heard_s(cluster: &Cluster, worker: &str) -> f64 {
 }
 
 #[test]
-fn a_machine_that_stops_is_left_out_and_heals_back_in_when_it_wakes() {
-    let site = running(["a", "b", "c"]);
-    let (cluster, failpoints, [_, b, _]) = (site.cluster, site.failpoints, site.daemons);
-    let asleep = [b, rank_on(&cluster, "b")];
+fn frozen_machine_is_excluded_and_rejoins_when_resumed() {
+    let fixture = running(["a", "b", "c"]);
+    let (cluster, failpoints, [_, b, _]) = (fixture.cluster, fixture.failpoints, fixture.daemons);
+    let paused = [b, rank_on(&cluster, "b")];
     let stopped = Instant::now();
-    for pid in asleep {
+    for pid in paused {
         cluster.sandbox.kill(pid, Signal::STOP);
     }
-    let heard_s = last_heard_s(&cluster, "b");
-    let without_it = failpoints.hold(|point| {
+    let heartbeat_s = last_heartbeat_s(&cluster, "b");
+    let without_b = failpoints.hold(|point| {
         (point.generation, point.rank) == (2, 0) && point.step > AT && point.place == "reduce"
     });
-    drop(site.held);
-    let mut held = Some(without_it.wait("a step without it", DEADLINE));
-    eventually(DEADLINE, "steps without it", || {
+    drop(fixture.held);
+    let mut held = Some(without_b.wait("a step without worker b", DEADLINE));
+    eventually(DEADLINE, "steps without worker b", || {
         let job = show(&cluster);
         (job["world_size"] == 2 && job["step"].as_u64() > Some(AT)).then_some(())
     });
-    println!("{:?} from the stop to a step without it", stopped.elapsed());
-    for pid in asleep {
-        // The daemon may end its rank as soon as it hears of the world without that.
-        cluster.sandbox.kill_if_there(pid, Signal::CONT);
+    println!(
+        "{:?} from the stop to a step without worker b",
+        stopped.elapsed()
+    );
+    for pid in paused {
+        // The daemon may kill its rank as soon as it learns of the new world.
+        cluster.sandbox.kill_if_alive(pid, Signal::CONT);
     }
     let is_over = |job: &Value| job["state"] == "completed";
-    failpoints.step_until("its return", DEADLINE, || {
+    failpoints.step_until("worker b to rejoin", DEADLINE, || {
         // From here on `step_until` holds the job at each step.
         drop(held.take());
         let job = show(&cluster);
-        assert!(!is_over(&job), "it came too late: {job:#}");
+        assert!(!is_over(&job), "worker b rejoined too late: {job:#}");
         (job["world_size"] == 3).then_some(())
     });
     drop(failpoints);
@@ -166,12 +171,12 @@ fn a_machine_that_stops_is_left_out_and_heals_back_in_when_it_wakes() {
         (&lost[0]["worker"], &lost[0]["reason"]),
         (&"b".into(), &reason.into())
     );
-    let silent_s = lost[0]["time"].as_f64().unwrap() - heard_s;
-    println!("{silent_s:.3} s from its last sign to its loss");
-    // The time is in whole milliseconds, and was taken from two clocks.
+    let silent_s = lost[0]["time"].as_f64().unwrap() - heartbeat_s;
+    println!("{silent_s:.3} s from the last heartbeat to the loss");
+    // Allow for millisecond rounding, and for timestamps from two clocks.
     let least = DETECT.as_secs_f64() - 0.01;
     assert!(silent_s > least, "lost after {silent_s} s");
-    eventually(DEADLINE, "the end of all ranks", || {
+    eventually(DEADLINE, "all ranks to exit", || {
         let processes = processes_of(&cluster.sandbox);
         processes
             .iter()
@@ -183,23 +188,23 @@ fn a_machine_that_stops_is_left_out_and_heals_back_in_when_it_wakes() {
 }
 
 #[test]
-fn a_leader_that_was_stopped_for_long_takes_nobody_for_lost() {
-    let site = running(["a", "b"]);
-    let (cluster, failpoints) = (site.cluster, site.failpoints);
+fn long_paused_leader_declares_no_rank_lost() {
+    let fixture = running(["a", "b"]);
+    let (cluster, failpoints) = (fixture.cluster, fixture.failpoints);
     let coordinator = cluster.coordinator();
     let began = now_s();
     cluster.sandbox.kill(coordinator, Signal::STOP);
-    // The job does not end before the leader wakes.
+    // Hold the job so that it cannot finish before the leader resumes.
     let last = failpoints.hold_at(0, LAST);
-    drop(site.held);
-    // This sleep waits for no state: it is how long the leader is stopped.
-    std::thread::sleep(ASLEEP);
+    drop(fixture.held);
+    // This sleep is the leader's pause, not a wait for a condition.
+    std::thread::sleep(PAUSE);
     cluster.sandbox.kill(coordinator, Signal::CONT);
     let ended = now_s();
     drop(last);
     drop(failpoints);
     finish(&cluster);
-    assert_eq!(of_kind(&cluster, "lost").len(), 0, "nobody is lost");
+    assert_eq!(of_kind(&cluster, "lost").len(), 0, "no rank is lost");
     let worlds = worlds(&cluster);
     assert_eq!(worlds.len(), 1, "{worlds:#?}");
     let meanwhile = of_kind(&cluster, "step").into_iter().filter(|event| {
@@ -208,17 +213,17 @@ fn a_leader_that_was_stopped_for_long_takes_nobody_for_lost() {
     });
     let num = meanwhile.count();
     println!("{num} steps while the leader was stopped");
-    assert!(num > 20, "{num} steps went on meanwhile");
+    assert!(num > 20, "only {num} steps ran during the pause");
 }
 
-/// A rank hangs, its daemon lives, and the job cannot go on with fewer ranks.
+/// A rank hangs while its daemon is healthy, and the job cannot continue with fewer ranks.
 #[test]
-fn a_rank_that_hangs_is_killed_and_replaced() {
-    let site = running_at_least("workers.min=2", ["a", "b"]);
-    let cluster = site.cluster;
+fn hung_rank_is_killed_and_replaced() {
+    let fixture = running_at_least("workers.min=2", ["a", "b"]);
+    let cluster = fixture.cluster;
     let frozen = rank_on(&cluster, "b");
     cluster.sandbox.kill(frozen, Signal::STOP);
-    drop((site.held, site.failpoints));
+    drop((fixture.held, fixture.failpoints));
     let lost = eventually(DEADLINE, "the loss", || {
         of_kind(&cluster, "lost").first().cloned()
     });
@@ -233,18 +238,18 @@ fn a_rank_that_hangs_is_killed_and_replaced() {
     finish(&cluster);
 }
 
-/// The peers of a stopped rank have closed their world, and the leader waits to hear what that rank
-/// holds, when the leader and the rank's daemon are stopped as well. All wake together. The leader
-/// must not conclude anything from its own silence, and has to give the rank time to answer.
+/// The peers of a stopped rank have closed their world, and the leader is waiting for that rank's
+/// state report. Then the leader and the rank's daemon are also stopped, and all resume together.
+/// The leader must not count its own pause against the rank, and must give it time to respond.
 #[test]
-fn a_leader_that_was_stopped_while_a_rank_was_waited_for_takes_it_back() {
+fn leader_paused_while_waiting_for_a_rank_readmits_it() {
     for machine_first in [true, false] {
-        let site = running(["a", "b", "c"]);
-        let (cluster, [_, b, _]) = (site.cluster, site.daemons);
+        let fixture = running(["a", "b", "c"]);
+        let (cluster, [_, b, _]) = (fixture.cluster, fixture.daemons);
         let (coordinator, rank) = (cluster.coordinator(), rank_on(&cluster, "b"));
         cluster.sandbox.kill(rank, Signal::STOP);
-        drop((site.held, site.failpoints));
-        eventually(DEADLINE, "a world that is closed", || {
+        drop((fixture.held, fixture.failpoints));
+        eventually(DEADLINE, "a closed world", || {
             let job = show(&cluster);
             assert_eq!(job["generation"], 1, "{job:#}");
             let reason = job["reason"].as_str().unwrap();
@@ -253,16 +258,16 @@ fn a_leader_that_was_stopped_while_a_rank_was_waited_for_takes_it_back() {
         for pid in [coordinator, b] {
             cluster.sandbox.kill(pid, Signal::STOP);
         }
-        std::thread::sleep(ASLEEP);
-        let mut asleep = [rank, b, coordinator];
+        std::thread::sleep(PAUSE);
+        let mut paused = [rank, b, coordinator];
         if !machine_first {
-            asleep.reverse();
+            paused.reverse();
         }
-        for pid in asleep {
+        for pid in paused {
             cluster.sandbox.kill(pid, Signal::CONT);
         }
         finish(&cluster);
-        assert_eq!(of_kind(&cluster, "lost").len(), 0, "nobody is lost");
+        assert_eq!(of_kind(&cluster, "lost").len(), 0, "no rank is lost");
         let worlds = worlds(&cluster);
         let sizes: Vec<_> = worlds.iter().map(|world| &world["world_size"]).collect();
         assert_eq!(sizes, [3, 3], "{worlds:#?}");

@@ -1,28 +1,25 @@
-//! Checks of every source and page of the repository: no notes to oneself, no paths of one machine, no
-//! source that does not say what it is, and none that is too long to proofread.
+//! Repository-wide lint checks of source and documentation files: no leftover work markers, no
+//! machine-specific paths, and no Rust file that is too long or has no module header.
 
-#![allow(
-    clippy::unwrap_used,
-    reason = "a test that cannot go on fails, and says where"
-)]
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 use std::path::{Path, PathBuf};
 
-/// More lines than these are two files.
+/// Longer files must be split.
 const MAX_LINES: usize = 520;
 
-/// Cut in two here, so that this file does not hold them.
-const WORDS: [&str; 4] = [
+/// Forbidden strings, split in two so that this file does not contain them.
+const MARKERS: [&str; 4] = [
     concat!("TO", "DO"),
     concat!("FIX", "ME"),
     concat!("unimpl", "emented!"),
     concat!("/tmp/", "brief"),
 ];
 
-/// Where a path of one machine begins; in the middle of a longer path it is none.
+/// Prefixes of machine-specific paths. They are allowed in the middle of a longer path.
 const FOLDERS: [&str; 2] = [concat!("/wo", "rk/"), concat!("/ro", "ot/")];
 
-const ENDINGS: [&str; 14] = [
+const EXTENSIONS: [&str; 14] = [
     "rs", "md", "toml", "proto", "sh", "txt", "html", "css", "js", "py", "yml", "yaml", "json",
     "service",
 ];
@@ -34,8 +31,8 @@ fn root() -> PathBuf {
         .unwrap()
 }
 
-/// Every text of the repository but what `.gitignore` names in the root folder.
-fn texts() -> Vec<(PathBuf, String)> {
+/// Returns every text file in the repository, except in root directories listed in `.gitignore`.
+fn text_files() -> Vec<(PathBuf, String)> {
     let ignored = std::fs::read_to_string(root().join(".gitignore")).unwrap();
     let ignored: Vec<PathBuf> = ignored
         .lines()
@@ -43,7 +40,7 @@ fn texts() -> Vec<(PathBuf, String)> {
         .map(|name| root().join(name.trim_end_matches('/')))
         .collect();
     let mut folders = vec![root()];
-    let mut texts = Vec::new();
+    let mut text_files = Vec::new();
     while let Some(folder) = folders.pop() {
         for entry in std::fs::read_dir(folder).unwrap() {
             let entry = entry.unwrap();
@@ -54,28 +51,28 @@ fn texts() -> Vec<(PathBuf, String)> {
                 }
                 continue;
             }
-            let ending = path
+            let extension = path
                 .extension()
-                .and_then(|ending| ending.to_str())
+                .and_then(|extension| extension.to_str())
                 .unwrap_or_default();
-            if ENDINGS.contains(&ending) || path.ends_with(".ci/run") {
+            if EXTENSIONS.contains(&extension) || path.ends_with(".ci/run") {
                 let text = std::fs::read_to_string(&path).unwrap();
-                texts.push((path.strip_prefix(root()).unwrap().to_owned(), text));
+                text_files.push((path.strip_prefix(root()).unwrap().to_owned(), text));
             }
         }
     }
-    texts.sort();
+    text_files.sort();
     assert!(
-        texts
+        text_files
             .iter()
-            .any(|(path, _)| path.ends_with("tests/words.rs")),
+            .any(|(path, _)| path.ends_with("tests/source_hygiene.rs")),
         "the walk finds this file"
     );
-    texts
+    text_files
 }
 
-/// Whether the text holds a path that begins with `folder`.
-fn names(line: &str, folder: &str) -> bool {
+/// Whether `line` contains a path that starts with `folder`.
+fn has_path(line: &str, folder: &str) -> bool {
     line.match_indices(folder).any(|(at, _)| {
         let before = line[..at].chars().next_back();
         !before.is_some_and(|before| before.is_alphanumeric() || "./-_~$}>".contains(before))
@@ -83,12 +80,12 @@ fn names(line: &str, folder: &str) -> bool {
 }
 
 #[test]
-fn no_text_holds_notes_to_oneself_or_the_paths_of_one_machine() {
+fn no_file_contains_work_markers_or_machine_paths() {
     let mut found = Vec::new();
-    for (path, text) in texts() {
+    for (path, text) in text_files() {
         for (line, number) in text.lines().zip(1..) {
-            let words = WORDS.iter().filter(|word| line.contains(**word));
-            let folders = FOLDERS.iter().filter(|folder| names(line, folder));
+            let words = MARKERS.iter().filter(|word| line.contains(**word));
+            let folders = FOLDERS.iter().filter(|folder| has_path(line, folder));
             found.extend(
                 words
                     .chain(folders)
@@ -100,14 +97,14 @@ fn no_text_holds_notes_to_oneself_or_the_paths_of_one_machine() {
 }
 
 #[test]
-fn every_source_says_what_it_is_and_can_be_read_in_one_go() {
+fn every_rust_file_has_a_header_and_fits_the_line_limit() {
     let mut found = Vec::new();
-    for (path, text) in texts() {
+    for (path, text) in text_files() {
         let is_generated = text
             .lines()
             .nth(1)
             .is_some_and(|line| line.contains("@generated"));
-        if path.extension().is_none_or(|ending| ending != "rs") || is_generated {
+        if path.extension().is_none_or(|extension| extension != "rs") || is_generated {
             continue;
         }
         if !text.starts_with("//!") {
@@ -116,7 +113,7 @@ fn every_source_says_what_it_is_and_can_be_read_in_one_go() {
         let num_lines = text.lines().count();
         if num_lines > MAX_LINES {
             found.push(format!(
-                "{} has {num_lines} lines; split it where it has two reasons to be read",
+                "{} has {num_lines} lines; split it by responsibility",
                 path.display()
             ));
         }
@@ -125,20 +122,20 @@ fn every_source_says_what_it_is_and_can_be_read_in_one_go() {
 }
 
 #[test]
-fn a_path_of_this_machine_is_told_from_the_middle_of_another() {
+fn machine_path_is_distinguished_from_part_of_a_longer_path() {
     let folder = FOLDERS[0];
     for text in [
         format!("{folder}x"),
         format!("in `{folder}`"),
         format!("\"{folder}\""),
     ] {
-        assert!(names(&text, folder), "{text}");
+        assert!(has_path(&text, folder), "{text}");
     }
     for text in [
         format!("a/net{folder}x"),
         format!("..{folder}x"),
         format!("$HOME{folder}"),
     ] {
-        assert!(!names(&text, folder), "{text}");
+        assert!(!has_path(&text, folder), "{text}");
     }
 }

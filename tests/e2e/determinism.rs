@@ -1,12 +1,12 @@
-//! The same job gives the same bits, however many workers run it and however many threads they
-//! have; another seed gives others. What the examples learn is tried where their models are
-//! (`ml/models/tests/digits.rs`), and by a whole run in `released.rs`.
+//! Determinism: a job gives bitwise-identical results for any number of workers and threads, and a
+//! different seed gives different results. The examples' accuracy is tested with their models
+//! (`ml/models/tests/digits.rs`), and by a full run in `released.rs`.
 
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 use muster_tests::{Finished, Sandbox};
 
-/// Runs a job with these settings to its end, on workers with so many threads each.
+/// Runs a job to completion with these settings, and `threads` threads per worker.
 fn run(job: &str, workers: u32, threads: u32, settings: &[&str]) -> Finished {
     let sandbox = Sandbox::new(env!("CARGO_BIN_EXE_muster"));
     run_in(&sandbox, job, workers, threads, settings)
@@ -22,14 +22,14 @@ fn run_in(sandbox: &Sandbox, job: &str, workers: u32, threads: u32, sets: &[&str
 }
 
 #[test]
-fn a_cnn_is_learnt_to_the_same_bits_by_any_number_of_workers_and_threads() {
+fn cnn_results_are_identical_for_any_workers_and_threads() {
     let settings = ["train.epochs=4", "train.evaluate_every_steps=40"];
     let one = run("job.toml", 1, 1, &settings);
     assert_eq!(one.of_kind("step").count(), 90);
     for (workers, threads) in [(2, 4), (3, 1)] {
         let what = format!("{workers} workers of {threads} threads");
         let other = run("job.toml", workers, threads, &settings);
-        assert_eq!(other.bits(), one.bits(), "{what}");
+        assert_eq!(other.hashes(), one.hashes(), "{what}");
         let losses = |run: &Finished| {
             run.of_kind("step")
                 .map(|step| step["loss"].clone())
@@ -41,21 +41,21 @@ fn a_cnn_is_learnt_to_the_same_bits_by_any_number_of_workers_and_threads() {
 }
 
 #[test]
-fn an_mlp_is_learnt_to_the_same_bits_and_another_seed_gives_others() {
+fn mlp_results_are_identical_across_workers_and_differ_by_seed() {
     let one = run("mlp.toml", 1, 1, &["train.epochs=2"]);
     let four = run("mlp.toml", 4, 1, &["train.epochs=2"]);
-    assert_eq!(four.bits(), one.bits());
+    assert_eq!(four.hashes(), one.hashes());
     let other = run("mlp.toml", 2, 1, &["train.epochs=2", "train.seed=1"]);
-    let (bits, others) = (one.bits(), other.bits());
+    let (hashes, others) = (one.hashes(), other.hashes());
     assert!(
-        bits.iter().zip(&others).all(|(one, other)| one != other),
-        "{bits:?} {others:?}"
+        hashes.iter().zip(&others).all(|(one, other)| one != other),
+        "{hashes:?} {others:?}"
     );
 }
 
-/// A text, and a model that writes out its own gradients; dropout and an evaluation on the way.
+/// Covers text data, a model with an explicit backward pass, dropout and mid-run evaluation.
 #[test]
-fn a_gpt_is_learnt_to_the_same_bits_by_one_and_two_workers() {
+fn gpt_results_are_identical_for_one_and_two_workers() {
     let example = concat!(env!("CARGO_MANIFEST_DIR"), "/../examples/gpt2");
     let run = |workers: u32| {
         let sandbox = Sandbox::new(env!("CARGO_BIN_EXE_muster"));
@@ -76,6 +76,6 @@ fn a_gpt_is_learnt_to_the_same_bits_by_one_and_two_workers() {
     };
     let (one, two) = (run(1), run(2));
     assert_eq!(one.of_kind("step").count(), 4);
-    assert_eq!(two.bits(), one.bits());
+    assert_eq!(two.hashes(), one.hashes());
     assert_eq!(two.end()["metrics"], one.end()["metrics"]);
 }
