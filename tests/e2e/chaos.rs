@@ -4,8 +4,7 @@
 //! would, which picks its own times.
 //!
 //! ```text
-//! CHAOS_SEED=7 cargo test --workspace --test e2e chaos::one_seed -- --nocapture      one seed,
-//! verbose
+//! CHAOS_SEED=7 cargo test --workspace --test e2e chaos::one_seed -- --nocapture
 //! CHAOS_SEEDS=0..200 cargo test --workspace --test e2e chaos::many_seeds -- --ignored --nocapture
 //! ```
 

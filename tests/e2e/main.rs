@@ -2,7 +2,6 @@
 //! form one test executable, because forty separate ones would take a minute longer to build.
 
 mod abandon;
-
 mod audit;
 mod bad_groups;
 mod bad_input;
