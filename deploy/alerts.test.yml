@@ -17,16 +17,16 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, worker: gpu-1 }
             exp_annotations:
-              summary: Worker gpu-1 is not heard
-              description: Its jobs go on elsewhere. `muster nodes` says since when.
+              summary: Worker gpu-1 is offline
+              description: Its jobs continue on other workers. `muster nodes` shows when it was last seen.
       - { eval_time: 1m, alertname: MusterNoSpareCoordinator, exp_alerts: [] }
       - eval_time: 5m
         alertname: MusterNoSpareCoordinator
         exp_alerts:
           - exp_labels: { severity: warning }
             exp_annotations:
-              summary: The group of coordinators cannot lose another member
-              description: 2 answer. With one less, nobody leads.
+              summary: The coordinator group cannot tolerate another failure
+              description: 2 coordinators are up. If one more fails, no leader can be elected.
       - { eval_time: 5m, alertname: MusterNobodyLeads, exp_alerts: [] }
   - interval: 1m
     input_series:
@@ -41,5 +41,5 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, job: digits }
             exp_annotations:
-              summary: digits has made no step for half an hour
-              description: "`muster ps` names the rank that holds it up, and `muster stacks digits` has what its processes are doing."
+              summary: digits has not completed a step in 30 minutes
+              description: "`muster ps` shows the rank that is blocking it, and `muster stacks digits` prints the stack traces of its processes."

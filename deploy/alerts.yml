@@ -1,4 +1,4 @@
-# Alerts for Prometheus: `rule_files: [alerts.yml]`. Each says what to look at first.
+# Prometheus alert rules. Load them with `rule_files: [alerts.yml]`. Each description suggests what to check first.
 groups:
   - name: muster
     rules:
@@ -7,52 +7,52 @@ groups:
         for: 30s
         labels: { severity: critical }
         annotations:
-          summary: No coordinator leads
-          description: Jobs go on, and nothing new begins. `muster coordinator status` says which members answer.
+          summary: The coordinator group has no leader
+          description: Running jobs continue, but nothing new can start. `muster coordinator status` shows which members respond.
       - alert: MusterNoSpareCoordinator
         expr: sum(max by (coordinator) (muster_coordinator_up)) <= floor(count(max by (coordinator) (muster_coordinator_up)) / 2) + 1 and count(max by (coordinator) (muster_coordinator_up)) > 1
         for: 2m
         labels: { severity: warning }
         annotations:
-          summary: The group of coordinators cannot lose another member
-          description: "{{ $value }} answer. With one less, nobody leads."
+          summary: The coordinator group cannot tolerate another failure
+          description: "{{ $value }} coordinators are up. If one more fails, no leader can be elected."
       - alert: MusterCoordinatorDisk
         expr: muster_coordinator_disk_free_bytes < 5e9
         for: 5m
         labels: { severity: critical }
         annotations:
-          summary: "Coordinator {{ $labels.coordinator }} has {{ $value | humanize1024 }}B of disk left"
-          description: A coordinator whose disk is full ends.
+          summary: "Coordinator {{ $labels.coordinator }} has {{ $value | humanize1024 }}B of disk space left"
+          description: A coordinator exits when its disk is full.
       - alert: MusterWorkerGone
         expr: muster_worker_connected == 0 and muster_worker_draining == 0
         for: 2m
         labels: { severity: warning }
         annotations:
-          summary: "Worker {{ $labels.worker }} is not heard"
-          description: Its jobs go on elsewhere. `muster nodes` says since when.
+          summary: "Worker {{ $labels.worker }} is offline"
+          description: Its jobs continue on other workers. `muster nodes` shows when it was last seen.
       - alert: MusterWorkerDisk
         expr: muster_worker_disk_free_bytes / muster_worker_disk_bytes < 0.05
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "The disk of {{ $labels.worker }} is {{ $value | humanizePercentage }} free"
-          description: Ranks there cannot write their logs and checkpoints when it is full.
+          summary: "Worker {{ $labels.worker }} has {{ $value | humanizePercentage }} of its disk space left"
+          description: When the disk is full, the worker's ranks cannot write logs or checkpoints.
       - alert: MusterJobFailed
         expr: delta(muster_jobs{state="failed"}[10m]) > 0
         labels: { severity: warning }
         annotations:
           summary: A job failed
-          description: "`muster ps` lists it with its reason."
+          description: "`muster ps` shows the job and the reason."
       - alert: MusterJobMakesNoSteps
         expr: min_over_time(muster_job_ranks[30m]) > 0 and muster_job_total_steps > 0 and changes(muster_job_steps[30m]) == 0 and time() - muster_job_submitted_timestamp_seconds > 1800
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.job }} has made no step for half an hour"
-          description: "`muster ps` names the rank that holds it up, and `muster stacks {{ $labels.job }}` has what its processes are doing."
+          summary: "{{ $labels.job }} has not completed a step in 30 minutes"
+          description: "`muster ps` shows the rank that is blocking it, and `muster stacks {{ $labels.job }}` prints the stack traces of its processes."
       - alert: MusterJobWastesTime
         expr: muster_job_useful_ratio < 0.5 and muster_job_ranks > 0 and time() - muster_job_submitted_timestamp_seconds > 1800
         for: 15m
         labels: { severity: info }
         annotations:
-          summary: "{{ $labels.job }} uses {{ $value | humanizePercentage }} of its time for steps"
-          description: "`muster show {{ $labels.job }}` has where the rest goes."
+          summary: "{{ $labels.job }} spends only {{ $value | humanizePercentage }} of its time on useful steps"
+          description: "`muster show {{ $labels.job }}` breaks down the remaining time."

@@ -1,4 +1,5 @@
-# Prometheus for one cluster. Each coordinator knows all workers and jobs; with all of them here, one may die.
+# Prometheus configuration for one cluster. Each coordinator reports all workers and jobs.
+# List every coordinator as a target, so that metrics survive the failure of one.
 global:
   scrape_interval: 15s
 rule_files: [alerts.yml]

@@ -1,6 +1,6 @@
-//! The calls of a client. Each that changes jobs or workers has one request id, so that nothing is done
-//! twice. Which coordinator is called, and for how long, is decided in
-//! [`coordinators`](crate::coordinators).
+//! The [`Client`] and its RPCs. Every call that modifies jobs or workers carries a request id, so
+//! that retries are idempotent. [`coordinators`](crate::coordinators) chooses which coordinator to
+//! call and how long to retry.
 
 use std::collections::BTreeMap;
 use std::io::Read as _;
@@ -16,18 +16,18 @@ use crate::error::Error;
 use crate::json;
 use crate::streams::{Events, Logs};
 
-/// How many jobs one request lists.
-const JOBS_AT_ONCE: u32 = 2_000;
+/// The page size for listing jobs.
+const JOBS_PER_PAGE: u32 = 2_000;
 
-/// How a client calls.
+/// Options for a [`Client`].
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// How long a call is tried while no coordinator answers.
+    /// The time limit for retrying a call while no coordinator responds.
     pub timeout: Duration,
-    /// Whether jobs, workers and ledgers may come from a coordinator that does not lead, in an older state. Events
-    /// and the output of ranks come from the leader all the same.
+    /// Whether a follower may serve possibly stale jobs, workers and ledgers. Events and rank
+    /// output always come from the leader.
     pub allows_stale: bool,
-    /// What to do where no coordinator answers; it ends that message, and may be empty.
+    /// A hint appended to the error message if no coordinator responds. May be empty.
     pub advice: String,
 }
 
@@ -41,9 +41,10 @@ impl Default for Options {
     }
 }
 
-/// A client of a cluster's coordinators; its clones call the same one. A call that no coordinator answers is
-/// repeated, at others too, and done once at most, but for [`Client::change_group`] and [`Client::transfer`]. All
-/// calls fail as [`Error`] says.
+/// A client for a cluster's coordinators. Clones share the connection. A call that gets no response
+/// is retried, also on other coordinators, and takes effect at most once, except for
+/// [`Client::change_group`] and [`Client::transfer`]. See [`Error`] for the ways in which calls can
+/// fail.
 #[derive(Clone, Debug)]
 pub struct Client {
     coordinators: Coordinators,
@@ -51,11 +52,11 @@ pub struct Client {
 }
 
 impl Client {
-    /// The client of the coordinators at these addresses, such as `10.0.0.1:4600`. One of a group is enough
-    /// while it lives: the client finds the one that leads. Nothing is connected yet.
+    /// Creates a client for the coordinators at these addresses, such as `10.0.0.1:4600`. One live
+    /// member of a group is enough to find the leader. Connections are opened lazily.
     ///
     /// # Errors
-    /// When there is no address, or one is none.
+    /// Returns an error if the list is empty or an address is invalid.
     pub fn new(coordinators: Vec<String>, options: Options) -> Result<Self, Error> {
         let Options {
             timeout,
@@ -68,12 +69,12 @@ impl Client {
         })
     }
 
-    /// Whether the coordinator that answered last is on this machine.
+    /// Whether the coordinator that last responded runs on this machine.
     pub async fn is_on_this_machine(&self) -> bool {
         self.coordinators.is_on_this_machine().await
     }
 
-    /// A request that changes nothing.
+    /// Builds a read-only request, which a follower may serve if stale reads are allowed.
     fn read_request<T>(&self, message: T) -> Request<T> {
         let mut request = Request::new(message);
         if self.allows_stale {
@@ -90,14 +91,14 @@ impl Client {
             submit: Some(submit),
         };
         self.coordinators
-            .ask(|mut inner| {
+            .call(|mut inner| {
                 let request = request.clone();
                 async move { Ok(inner.submit_job(request).await?.into_inner()) }
             })
             .await
     }
 
-    /// Ends a job at the next step boundary, behind a checkpoint.
+    /// Stops a job at the next step boundary, after saving a checkpoint.
     pub async fn stop(&self, job: &str, why: v1::StopWhy) -> Result<v1::StopReply, Error> {
         let stop = v1::Stop {
             job: job.to_owned(),
@@ -108,14 +109,14 @@ impl Client {
             stop: Some(stop),
         };
         self.coordinators
-            .ask(|mut inner| {
+            .call(|mut inner| {
                 let request = request.clone();
                 async move { Ok(inner.stop_job(request).await?.into_inner()) }
             })
             .await
     }
 
-    /// Changes how many ranks a job may have.
+    /// Sets a job's maximum number of ranks.
     pub async fn scale(&self, job: &str, max: u32) -> Result<v1::ScaleReply, Error> {
         let scale = v1::Scale {
             job: job.to_owned(),
@@ -126,14 +127,14 @@ impl Client {
             scale: Some(scale),
         };
         self.coordinators
-            .ask(|mut inner| {
+            .call(|mut inner| {
                 let request = request.clone();
                 async move { Ok(inner.scale_job(request).await?.into_inner()) }
             })
             .await
     }
 
-    /// Frees a worker of ranks, or gives it back where `drains` is false.
+    /// Drains a worker of ranks, or returns it to service if `drains` is false.
     pub async fn drain(&self, worker: &str, drains: bool) -> Result<v1::DrainReply, Error> {
         let drain = v1::Drain {
             worker: worker.to_owned(),
@@ -144,15 +145,15 @@ impl Client {
             drain: Some(drain),
         };
         self.coordinators
-            .ask(|mut inner| {
+            .call(|mut inner| {
                 let request = request.clone();
                 async move { Ok(inner.drain_node(request).await?.into_inner()) }
             })
             .await
     }
 
-    /// Has a job fall back to its last checkpoint, since the machines that hold its newest state will not come
-    /// back.
+    /// Rolls a job back to its last checkpoint. Use this if the machines that hold its latest state
+    /// will not return.
     pub async fn abandon_state(&self, job: &str) -> Result<v1::AbandonStateReply, Error> {
         let abandon = v1::AbandonState {
             job: job.to_owned(),
@@ -162,85 +163,91 @@ impl Client {
             abandon: Some(abandon),
         };
         self.coordinators
-            .ask(|mut inner| {
+            .call(|mut inner| {
                 let request = request.clone();
                 async move { Ok(inner.abandon_state(request).await?.into_inner()) }
             })
             .await
     }
 
-    /// Which worlds ran which steps of a job, with its checkpoints.
+    /// Returns a job's ledger (which worlds ran which steps) and its checkpoints.
     pub async fn ledger(&self, job: &str) -> Result<v1::LedgerReply, Error> {
         let request = || {
             let job = job.to_owned();
             self.read_request(v1::ShowLedgerRequest { job })
         };
         self.coordinators
-            .ask(|mut inner| {
+            .call(|mut inner| {
                 let request = request();
                 async move { Ok(inner.show_ledger(request).await?.into_inner()) }
             })
             .await
     }
 
-    /// All jobs, with what a list says of each.
+    /// Returns a summary of every job.
     pub async fn jobs(&self) -> Result<Vec<v1::JobView>, Error> {
         self.list_jobs(false).await
     }
 
-    /// All jobs, with their ranks, worlds and checkpoints.
-    pub async fn whole_jobs(&self) -> Result<Vec<v1::JobView>, Error> {
+    /// Returns every job with its ranks, worlds and checkpoints.
+    pub async fn jobs_with_details(&self) -> Result<Vec<v1::JobView>, Error> {
         self.list_jobs(true).await
+    }
+
+    /// An alias of [`Client::jobs_with_details`].
+    #[deprecated(note = "use `jobs_with_details`")]
+    pub async fn whole_jobs(&self) -> Result<Vec<v1::JobView>, Error> {
+        self.jobs_with_details().await
     }
 
     async fn list_jobs(&self, whole: bool) -> Result<Vec<v1::JobView>, Error> {
         let mut jobs: Vec<v1::JobView> = Vec::new();
         loop {
             let request = v1::ListJobsRequest {
-                limit: JOBS_AT_ONCE,
+                limit: JOBS_PER_PAGE,
                 behind: jobs.last().map(|job| job.job.clone()).unwrap_or_default(),
                 whole,
             };
-            let reply = self.coordinators.ask(|mut inner| {
+            let reply = self.coordinators.call(|mut inner| {
                 let request = self.read_request(request.clone());
                 async move { Ok(inner.list_jobs(request).await?.into_inner()) }
             });
             let reply = reply.await?;
             let has_jobs = !reply.jobs.is_empty();
             jobs.extend(reply.jobs);
-            // A coordinator of an older build sends all jobs at once.
+            // An older coordinator returns all jobs in one response.
             if !(reply.more && has_jobs) {
                 return Ok(jobs);
             }
         }
     }
 
-    /// A job with its ranks, worlds and checkpoints.
+    /// Returns a job with its ranks, worlds and checkpoints.
     pub async fn job(&self, job: &str) -> Result<v1::JobView, Error> {
         let request = || {
             let job = job.to_owned();
             self.read_request(v1::ShowJobRequest { job })
         };
         self.coordinators
-            .ask(|mut inner| {
+            .call(|mut inner| {
                 let request = request();
                 async move { Ok(inner.show_job(request).await?.into_inner()) }
             })
             .await
     }
 
-    /// The group as the coordinator that answers first sees it.
+    /// Returns the group's status as seen by the first coordinator that responds.
     pub async fn group(&self) -> Result<v1::GroupReply, Error> {
         self.coordinators
-            .ask_operators(|mut inner| async move {
+            .call_operators(|mut inner| async move {
                 Ok(inner.group(v1::GroupRequest {}).await?.into_inner())
             })
             .await
     }
 
-    /// Adds or removes a member of the group; returns what came of it, in a sentence. Such a call has no request
-    /// id: where an answer is lost, the repeated call may be refused because the first one was carried out.
-    /// [`Client::group`] says who belongs to the group.
+    /// Adds or removes a group member, and returns a message that describes the result. This call
+    /// has no request id: if a response is lost, the retry may be rejected because the first
+    /// attempt succeeded. Use [`Client::group`] to check the membership.
     pub async fn change_group(
         &self,
         change: v1::change_group_request::Change,
@@ -248,18 +255,18 @@ impl Client {
         let request = v1::ChangeGroupRequest {
             change: Some(change),
         };
-        let reply = self.coordinators.ask_operators(|mut inner| {
+        let reply = self.coordinators.call_operators(|mut inner| {
             let request = request.clone();
             async move { Ok(inner.change_group(request).await?.into_inner()) }
         });
         Ok(reply.await?.message)
     }
 
-    /// Has another coordinator lead, 0 for the one with the longest log; returns what came of it. Such a call has
-    /// no request id: where an answer is lost, the repeated call may be refused, or with 0 have yet another one
-    /// lead.
+    /// Transfers leadership to coordinator `to` (0 selects the one with the longest log), and
+    /// returns a message that describes the result. This call has no request id: if a response is
+    /// lost, the retry may be rejected or, with 0, transfer leadership again.
     pub async fn transfer(&self, to: u64) -> Result<String, Error> {
-        let reply = self.coordinators.ask_operators(|mut inner| async move {
+        let reply = self.coordinators.call_operators(|mut inner| async move {
             Ok(inner
                 .transfer(v1::TransferRequest { to })
                 .await?
@@ -268,9 +275,10 @@ impl Client {
         Ok(reply.await?.message)
     }
 
-    /// Has every hook told that it is tried; returns, by hook, why it failed, which is empty where it did not.
+    /// Sends a test event to every hook. Returns each hook's error message, which is empty on
+    /// success.
     pub async fn test_hooks(&self) -> Result<BTreeMap<String, String>, Error> {
-        let reply = self.coordinators.ask_operators(|mut inner| async move {
+        let reply = self.coordinators.call_operators(|mut inner| async move {
             Ok(inner
                 .test_hooks(v1::TestHooksRequest {})
                 .await?
@@ -279,32 +287,32 @@ impl Client {
         Ok(reply.await?.failures)
     }
 
-    /// A snapshot of all that the group knows, in pieces.
+    /// Streams a snapshot of the group's entire state, in chunks.
     pub async fn backup(&self) -> Result<Streaming<v1::SnapshotPiece>, Error> {
-        let reply = self.coordinators.ask_operators(|mut inner| async move {
+        let reply = self.coordinators.call_operators(|mut inner| async move {
             Ok(inner.backup(v1::BackupRequest {}).await?.into_inner())
         });
         reply.await
     }
 
-    /// All workers, with the time of the coordinator that answers.
+    /// Returns all workers, and the current time on the responding coordinator.
     pub async fn nodes(&self) -> Result<v1::ListNodesReply, Error> {
         self.coordinators
-            .ask(|mut inner| {
+            .call(|mut inner| {
                 let request = self.read_request(v1::ListNodesRequest {});
                 async move { Ok(inner.list_nodes(request).await?.into_inner()) }
             })
             .await
     }
 
-    /// The output of a job's ranks. With `follow`, a stream that breaks is opened again at the
-    /// coordinator that leads then.
+    /// Streams the output of a job's ranks. With `follow`, a broken stream is reopened on the
+    /// current leader.
     #[must_use]
     pub fn logs(&self, request: v1::LogsRequest) -> Logs {
         Logs::new(self.coordinators.clone(), request)
     }
 
-    /// Waits until the newest submission of a job ends.
+    /// Waits until the latest submission of a job finishes.
     pub async fn wait_for_end(&self, job: &str) -> Result<JobEnd, Error> {
         let mut last = None;
         let mut known = self.events(job, 0, false);
@@ -330,11 +338,11 @@ impl Client {
         }
     }
 
-    /// Has what a job's processes are doing written into its log: lines that begin with `stack: `, the last one of each rank
-    /// `stack: end`.
-    pub async fn tell_stacks(&self, job: &str) -> Result<v1::TellStacksReply, Error> {
+    /// Writes stack traces of a job's processes to its log. Each line starts with `stack: `, and
+    /// each rank's last line is `stack: end`.
+    pub async fn dump_stacks(&self, job: &str) -> Result<v1::TellStacksReply, Error> {
         self.coordinators
-            .ask(|mut inner| {
+            .call(|mut inner| {
                 let job = job.to_owned();
                 let request = v1::TellStacksRequest { job };
                 async move { Ok(inner.tell_stacks(request).await?.into_inner()) }
@@ -342,18 +350,25 @@ impl Client {
             .await
     }
 
-    /// The numbers of a job or a machine, as [`Curves`](crate::curves::Curves) asks for them.
+    /// An alias of [`Client::dump_stacks`].
+    #[deprecated(note = "use `dump_stacks`")]
+    pub async fn tell_stacks(&self, job: &str) -> Result<v1::TellStacksReply, Error> {
+        self.dump_stacks(job).await
+    }
+
+    /// Fetches the metric curves of a job or a machine. [`Curves`](crate::curves::Curves) uses this
+    /// for incremental updates.
     pub async fn curves(&self, request: v1::CurvesRequest) -> Result<v1::CurvesReply, Error> {
         self.coordinators
-            .ask(|mut inner| {
+            .call(|mut inner| {
                 let request = self.read_request(request.clone());
                 async move { Ok(inner.curves(request).await?.into_inner()) }
             })
             .await
     }
 
-    /// A job's events from a sequence number on. With `follow`, a stream that breaks is opened
-    /// again at the coordinator that leads then.
+    /// Streams a job's events, starting at sequence number `from`. With `follow`, a broken stream
+    /// is reopened on the current leader.
     #[must_use]
     pub fn events(&self, job: &str, from: u64, follow: bool) -> Events {
         let job = job.to_owned();
@@ -364,21 +379,21 @@ impl Client {
     }
 }
 
-/// How a job's newest submission ended.
+/// The outcome of a job's latest submission.
 #[derive(Debug)]
 pub struct JobEnd {
     /// `completed`, `interrupted`, `cancelled` or `failed`.
     pub state: String,
-    /// Why, in one sentence; empty where there is nothing to say.
+    /// The reason, in one sentence. May be empty.
     pub reason: String,
     /// The `finished` event, as JSON.
     pub json: String,
 }
 
-/// 16 bytes that nobody can guess: coordinators know a repeated request by such an id.
+/// Returns 16 random bytes for use as a request id, which coordinators use to detect retries.
 ///
 /// # Errors
-/// When the system has no random numbers.
+/// Returns an error if `/dev/urandom` cannot be read.
 pub fn random_id() -> Result<Vec<u8>, Error> {
     let mut bytes = vec![0; 16];
     let random = std::fs::File::open("/dev/urandom");

@@ -1,5 +1,5 @@
-//! The coordinators that a client knows of: each call goes to the one that is taken for the leader,
-//! and is repeated at others while none answers, for a stated time. [`Route`] decides at which.
+//! Retries and failover. Each call goes to the presumed leader, and is retried on other
+//! coordinators until one responds or the timeout expires. [`Route`] chooses the next address.
 
 use std::net::{IpAddr, UdpSocket};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -13,18 +13,18 @@ use tonic::{Code, Status};
 
 use crate::error::Error;
 
-/// Between two attempts.
+/// The delay between attempts.
 pub(crate) const RETRY_WAIT: Duration = Duration::from_millis(100);
 
 const MAX_MESSAGE_BYTES: usize = 64 << 20;
 
-/// Connections that are opened when they are needed; clones share what they know.
+/// Lazily opened connections to the coordinators. Clones share the connection and route.
 #[derive(Clone, Debug)]
 pub(crate) struct Coordinators {
-    /// The connection over which a coordinator answered last.
+    /// The connection to the coordinator that last responded.
     connection: Arc<Mutex<Connection>>,
     timeout: Duration,
-    /// Ends the message that no coordinator answers.
+    /// A hint appended to the error message if no coordinator responds.
     advice: String,
 }
 
@@ -32,12 +32,12 @@ pub(crate) struct Coordinators {
 #[derive(Clone, Debug)]
 struct Connection {
     route: Route,
-    /// The last channel, and its address.
+    /// The most recent channel and its address.
     open: Option<(String, Channel)>,
 }
 
 impl Connection {
-    /// A channel to the coordinator that the route names now.
+    /// Returns a channel to the route's current address.
     fn channel(&mut self) -> Result<Channel, Status> {
         let address = self.route.current();
         if let Some((_, channel)) = self.open.as_ref().filter(|(to, _)| to == address) {
@@ -50,7 +50,7 @@ impl Connection {
     }
 }
 
-/// A client of the service for users.
+/// Returns a client for the `Clients` service.
 fn clients(channel: Channel) -> ClientsClient<Channel> {
     ClientsClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES)
 }
@@ -75,33 +75,34 @@ impl Coordinators {
             .unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whether the coordinator that answered last is on this machine.
+    /// Whether the coordinator that last responded runs on this machine.
     pub(crate) async fn is_on_this_machine(&self) -> bool {
         let address = self.connection().route.current().to_owned();
         let found = tokio::net::lookup_host(address).await;
         found.is_ok_and(|mut found| found.all(|address| is_local(address.ip())))
     }
 
-    /// Calls the service for users until there is an answer, or the time is over.
-    pub(crate) async fn ask<T, F: Future<Output = Result<T, Status>>>(
+    /// Calls the `Clients` service, retrying until it responds or the timeout expires.
+    pub(crate) async fn call<T, F: Future<Output = Result<T, Status>>>(
         &self,
-        ask: impl Fn(ClientsClient<Channel>) -> F,
+        call: impl Fn(ClientsClient<Channel>) -> F,
     ) -> Result<T, Error> {
-        self.ask_over(|channel| ask(clients(channel))).await
-    }
-
-    /// The same for the service for operators.
-    pub(crate) async fn ask_operators<T, F: Future<Output = Result<T, Status>>>(
-        &self,
-        ask: impl Fn(OperatorsClient<Channel>) -> F,
-    ) -> Result<T, Error> {
-        self.ask_over(|channel| ask(OperatorsClient::new(channel)))
+        self.call_with_retries(|channel| call(clients(channel)))
             .await
     }
 
-    async fn ask_over<T, F: Future<Output = Result<T, Status>>>(
+    /// Calls the `Operators` service, with the same retries.
+    pub(crate) async fn call_operators<T, F: Future<Output = Result<T, Status>>>(
         &self,
-        ask: impl Fn(Channel) -> F,
+        call: impl Fn(OperatorsClient<Channel>) -> F,
+    ) -> Result<T, Error> {
+        self.call_with_retries(|channel| call(OperatorsClient::new(channel)))
+            .await
+    }
+
+    async fn call_with_retries<T, F: Future<Output = Result<T, Status>>>(
+        &self,
+        call: impl Fn(Channel) -> F,
     ) -> Result<T, Error> {
         let start = Instant::now();
         let mut connection = self.connection().clone();
@@ -115,7 +116,7 @@ impl Coordinators {
                 left
             };
             let address = connection.route.current().to_owned();
-            let answer = async { ask(connection.channel()?).await };
+            let answer = async { call(connection.channel()?).await };
             let mut was_cut_short = false;
             let status = match tokio::time::timeout(attempt_timeout, answer).await {
                 Ok(Ok(answer)) => {
@@ -125,10 +126,10 @@ impl Coordinators {
                 }
                 Ok(Err(status)) => status,
                 Err(_) => {
-                    // This coordinator may only need longer than others.
+                    // The coordinator may just be slow.
                     longest_attempt *= 2;
                     was_cut_short = attempt_timeout < leader::PATIENCE;
-                    Status::unavailable("it is silent")
+                    Status::unavailable("request timed out")
                 }
             };
             if !is_retryable(&status) {
@@ -137,7 +138,7 @@ impl Coordinators {
                     reason: refusal(&address, &status),
                 });
             }
-            // An earlier reason tells more than that the end of the time cut this attempt short.
+            // An earlier failure is more informative than an attempt that the deadline cut short.
             let has_reason = reasons.iter().any(|(other, _)| *other == address);
             if !(was_cut_short && has_reason) {
                 reasons.retain(|(other, _)| *other != address);
@@ -158,20 +159,20 @@ impl Coordinators {
         }
     }
 
-    /// The refusal of the coordinator that answered last, in words.
+    /// Returns the error message for a rejection by the coordinator that last responded.
     pub(crate) fn refusal(&self, status: &Status) -> String {
         refusal(self.connection().route.current(), status)
     }
 
-    /// Notes that a stream of the coordinator that answered last broke with this status, by which
-    /// the route decides where the next call goes.
+    /// Records that a stream from the current coordinator broke with this status, so that the route
+    /// can choose where the next call goes.
     pub(crate) fn stream_broke(&self, status: &Status) {
-        // The caller waits, so that it does not matter when the next call is due.
+        // The caller always waits, so the suggested delay is ignored.
         let _ = self.connection().route.heard(status);
     }
 }
 
-/// Whether a later attempt may succeed. A connection that breaks shows as `Unknown` or `Cancelled`.
+/// Whether a retry may succeed. A broken connection appears as `Unknown` or `Cancelled`.
 pub(crate) fn is_retryable(status: &Status) -> bool {
     matches!(
         status.code(),
@@ -183,24 +184,26 @@ pub(crate) fn is_retryable(status: &Status) -> bool {
     )
 }
 
-/// The refusal of a coordinator, which a repeated call would not change. For errors of another
-/// build, the text follows from the code alone.
+/// Returns the message for a non-retryable error. For errors caused by a version mismatch, the
+/// message depends only on the status code.
 fn refusal(address: &str, status: &Status) -> String {
     match status.code() {
         Code::Unimplemented => format!(
-            "the coordinator at {address} is an older build, which does not know what it was asked: use the build \
-             of muster that it runs, or start it with this one"
+            "the coordinator at {address} is an older build that does not support this \
+             request: use the same build of muster as the coordinator, or restart it with \
+             this one"
         ),
-        // The answer is longer than a message may be.
+        // The response exceeds the message size limit.
         Code::OutOfRange => format!(
-            "the answer of the coordinator at {address} is too long for one message: if it is an older build, start \
-             it with this one, which sends lists in pieces"
+            "the response from the coordinator at {address} exceeds the message size limit: \
+             if it is an older build, restart it with this one, which paginates lists"
         ),
         _ => status.message().to_owned(),
     }
 }
 
-/// A status in words. Why a connection failed is only in the innermost of its causes.
+/// Returns the message of a status. For connection failures, only the innermost cause has the
+/// reason.
 fn reason_of(status: &Status) -> String {
     let causes = std::iter::successors(std::error::Error::source(status), |error| error.source());
     causes
@@ -208,7 +211,7 @@ fn reason_of(status: &Status) -> String {
         .map_or_else(|| status.message().to_owned(), ToString::to_string)
 }
 
-/// Whether an address is one of this machine's: only those can be bound.
+/// Whether an address belongs to this machine. Only local addresses can be bound.
 fn is_local(address: IpAddr) -> bool {
     UdpSocket::bind((address, 0)).is_ok()
 }
@@ -220,7 +223,7 @@ mod tests {
     #[test]
     fn only_addresses_of_this_machine_are_local() {
         assert!(is_local("127.0.0.1".parse().unwrap()));
-        // TEST-NET-1 (RFC 5737) is nobody's.
+        // TEST-NET-1 (RFC 5737) is not assigned to any host.
         assert!(!is_local("192.0.2.1".parse().unwrap()));
     }
 }

@@ -1,4 +1,4 @@
-//! Curves that grow: each question to the cluster brings what is new.
+//! A local copy of the metric curves of a job or machine, updated incrementally.
 
 use std::collections::BTreeMap;
 
@@ -8,22 +8,22 @@ use serde_json::{Value, json};
 use crate::client::Client;
 use crate::error::Error;
 
-/// The kind of a mark of which the newest in a row tells all.
+/// The kind of checkpoint marks. Only the last of consecutive checkpoint marks is kept.
 const CHECKPOINT: &str = "checkpoint";
 
-/// The most marks that are kept; the oldest go.
+/// The maximum number of marks to keep. The oldest are dropped first.
 const MAX_MARKS: usize = 500;
 
-/// Whose curves.
+/// The source of a set of curves.
 #[derive(Clone, Debug)]
 pub enum Of {
-    /// A job's, over its steps.
+    /// A job. Its curves are indexed by step.
     Job(String),
-    /// A worker's machine's, over seconds since the epoch.
+    /// A worker's machine. Its curves are indexed by seconds since the Unix epoch.
     Worker(String),
 }
 
-/// The curves of a job or a machine, and what happened meanwhile.
+/// The curves of a job or machine, and the events (marks) that occurred along them.
 #[derive(Clone, Debug, Default)]
 pub struct Curves {
     curves: BTreeMap<String, Vec<(u64, f32)>>,
@@ -31,17 +31,17 @@ pub struct Curves {
     known: Option<CurvesKnown>,
 }
 
-/// What a question brought.
+/// The changes from one update.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct News {
-    /// The curves that changed, each with the number of its points that stay.
+    /// The curves that changed, each with the number of leading points that are unchanged.
     pub curves: Vec<(String, usize)>,
-    /// What happened since the last question.
+    /// The events since the previous update.
     pub marks: Vec<Mark>,
 }
 
 impl News {
-    /// Whether nothing is new.
+    /// Whether nothing changed.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.curves.is_empty() && self.marks.is_empty()
@@ -49,10 +49,10 @@ impl News {
 }
 
 impl Curves {
-    /// Asks for what is new.
+    /// Fetches and applies the changes since the previous update.
     ///
     /// # Errors
-    /// When no coordinator answers, or one refuses.
+    /// Returns an error if no coordinator responds or the request is rejected.
     pub async fn update(&mut self, client: &Client, of: &Of) -> Result<News, Error> {
         let (job, worker) = match of {
             Of::Job(job) => (job.clone(), String::new()),
@@ -70,7 +70,7 @@ impl Curves {
             let points = self.curves.entry(curve.name.clone()).or_default();
             let stay = match (reply.adds, curve.at.first()) {
                 (true, Some(first)) => points.partition_point(|(at, _)| at < first),
-                // Another coordinator answers, which is not as far.
+                // The response came from another coordinator that is lagging.
                 (true, None) => points.len(),
                 (false, _) => 0,
             };
@@ -80,7 +80,7 @@ impl Curves {
         }
         news.marks = reply.marks;
         for mark in &news.marks {
-            // Of checkpoints in a row the newest tells all.
+            // Keep only the last of consecutive checkpoints.
             let last = self.marks.last();
             if mark.kind == CHECKPOINT && last.is_some_and(|last| last.kind == CHECKPOINT) {
                 self.marks.pop();
@@ -93,24 +93,25 @@ impl Curves {
         Ok(news)
     }
 
-    /// The places and values of one curve; none where there is none of that name.
+    /// Returns a curve's positions and values, or an empty slice if there is no such curve.
     #[must_use]
     pub fn points(&self, name: &str) -> &[(u64, f32)] {
         self.curves.get(name).map(Vec::as_slice).unwrap_or_default()
     }
 
-    /// The names of all curves.
+    /// Returns the names of all curves.
     pub fn names(&self) -> impl Iterator<Item = &str> {
         self.curves.keys().map(String::as_str)
     }
 
-    /// What happened, the newest last.
+    /// Returns the events, oldest first.
     #[must_use]
     pub fn marks(&self) -> &[Mark] {
         &self.marks
     }
 
-    /// News as JSON: for each curve the number of points that stay and those behind them, and the new marks.
+    /// Converts an update to JSON: for each curve, the number of unchanged points and the points
+    /// after them, plus the new marks.
     #[must_use]
     pub fn news(&self, news: &News) -> Value {
         let curve = |(name, stay): &(String, usize)| {

@@ -1,39 +1,39 @@
-//! Why a call to the coordinators failed.
+//! The error type for calls to the coordinators.
 
 use std::io;
 use std::time::Duration;
 
 use tonic::Code;
 
-/// Why a call failed.
+/// The reason that a call failed.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The client was given no address, or a text that is none.
+    /// The address list is empty or contains an invalid address.
     #[error("{0}")]
     BadAddress(String),
-    /// No coordinator answered in the client's time. One may have carried the call out all the same, where only
-    /// the answer was lost.
+    /// No coordinator responded before the timeout. The call may still have taken effect if only
+    /// the response was lost.
     #[error("{}", no_answer(*.timeout, .attempts, .advice))]
     NoAnswer {
-        /// The time.
+        /// The timeout that expired.
         timeout: Duration,
-        /// The addresses that were called, each with the last reason why no answer came.
+        /// The addresses that were tried, each with its last failure.
         attempts: Vec<(String, String)>,
-        /// The advice that the client was made with.
+        /// The hint from the client's options.
         advice: String,
     },
-    /// A coordinator refused the call. It changed nothing, and would refuse a repeated call.
+    /// A coordinator rejected the call. Nothing changed, and a retry would also be rejected.
     #[error("{reason}")]
     Refused {
-        /// The kind of refusal, such as [`Code::NotFound`].
+        /// The status code, such as [`Code::NotFound`].
         code: Code,
-        /// The reason, for people.
+        /// A human-readable reason.
         reason: String,
     },
-    /// A coordinator refused to go on with a stream that it had begun.
+    /// A coordinator ended an open stream with a non-retryable error.
     #[error("{0}")]
     StreamRefused(String),
-    /// The system has no random numbers, by which coordinators know a repeated request.
+    /// The system's random source could not be read to create a request id.
     #[error("cannot read random numbers")]
     Random(#[source] io::Error),
 }
@@ -42,7 +42,7 @@ fn no_answer(timeout: Duration, attempts: &[(String, String)], advice: &str) -> 
     let seconds = timeout.as_secs();
     let mut text = match attempts {
         [(address, reason)] => {
-            format!("the coordinator at {address} did not answer for {seconds} s ({reason})")
+            format!("the coordinator at {address} did not respond within {seconds} s ({reason})")
         }
         attempts => {
             let each = attempts.iter();
@@ -50,7 +50,7 @@ fn no_answer(timeout: Duration, attempts: &[(String, String)], advice: &str) -> 
                 .map(|(address, reason)| format!("{address}: {reason}"))
                 .collect();
             let each = each.join("; ");
-            format!("no coordinator answered for {seconds} s ({each})")
+            format!("no coordinator responded within {seconds} s ({each})")
         }
     };
     if !advice.is_empty() {

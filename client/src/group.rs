@@ -1,4 +1,4 @@
-//! What the members of a group of coordinators say of it, each for itself.
+//! The status of a coordinator group, collected from each member.
 
 use std::time::Duration;
 
@@ -7,26 +7,26 @@ use muster_proto::v1;
 use crate::client::{Client, Options};
 use crate::error::Error;
 
-/// How long one member may take to answer.
+/// The timeout for each member's response.
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A group, with the answers of its members.
+/// A coordinator group and the responses of its members.
 #[derive(Clone, Debug)]
 pub struct GroupStatus {
-    /// All members, each with what it says of itself; `None` where it does not answer.
+    /// All members, each with its own status, or `None` if it did not respond.
     pub members: Vec<(v1::MemberView, Option<v1::GroupReply>)>,
-    /// The answer of the member that leads, if it came.
+    /// The leader's response, if there was one.
     pub leader: Option<v1::GroupReply>,
-    /// The answer of the member that was called first.
+    /// The response of the member that was called first.
     first_answer: v1::GroupReply,
 }
 
 impl GroupStatus {
-    /// Asks a coordinator for its group, and then all members at once, so that dead ones cost one timeout
-    /// together.
+    /// Fetches the member list from one coordinator, then queries all members concurrently, so that
+    /// dead members cost only one timeout in total.
     ///
     /// # Errors
-    /// When no coordinator answers.
+    /// Returns an error if no coordinator responds.
     pub async fn ask(client: &Client) -> Result<Self, Error> {
         let first_answer = client.group().await?;
         let calls = first_answer.members.iter().map(|member| {
@@ -40,7 +40,7 @@ impl GroupStatus {
             let answer = own_answer(member.id, &first_answer, answer);
             members.push((member, answer));
         }
-        // A member that was cut off may still take itself for the leader: the newest term decides.
+        // A partitioned member may still believe that it is the leader, so the highest term wins.
         let answers = members.iter().filter_map(|(_, answer)| answer.as_ref());
         let leads = answers.filter(|answer| answer.role == "leader");
         let leader = leads.max_by_key(|answer| answer.term).cloned();
@@ -51,38 +51,38 @@ impl GroupStatus {
         })
     }
 
-    /// Whether a member leads and all answer.
+    /// Whether there is a leader and all members respond.
     #[must_use]
     pub fn is_healthy(&self) -> bool {
         self.leader.is_some() && self.members.iter().all(|(_, answer)| answer.is_some())
     }
 
-    /// The id of the group, in hex.
+    /// Returns the cluster id, in hex.
     #[must_use]
     pub fn cluster_id(&self) -> String {
         hex::encode(&self.first_answer.cluster_id)
     }
 
-    /// The leader's answer, or else the first one.
+    /// Returns the leader's response if there is one, and otherwise the first response.
     #[must_use]
     pub fn best_answer(&self) -> &v1::GroupReply {
         self.leader.as_ref().unwrap_or(&self.first_answer)
     }
 
-    /// The member that is said to lead, whether it answers or not.
+    /// Returns the id of the reported leader, whether or not it responded.
     #[must_use]
     pub fn leader_id(&self) -> Option<u64> {
         Some(self.best_answer().leader).filter(|leader| *leader != 0)
     }
 
-    /// A member as the leader sees it, who knows of others what they cannot say themselves.
+    /// Returns the leader's view of a member, which includes state that only the leader tracks.
     #[must_use]
     pub fn seen_by_leader(&self, id: u64) -> Option<&v1::MemberView> {
         let members = &self.leader.as_ref()?.members;
         members.iter().find(|member| member.id == id)
     }
 
-    /// How many entries a member with this answer is behind the leader's commit.
+    /// Returns the number of committed entries by which a member lags the leader.
     #[must_use]
     pub fn lag(&self, id: u64, answer: Option<&v1::GroupReply>) -> Option<u64> {
         let matched = self.seen_by_leader(id).and_then(|member| member.matched);
@@ -91,7 +91,7 @@ impl GroupStatus {
     }
 }
 
-/// The answer of the member at this address, if it comes soon.
+/// Queries the member at this address. Returns `None` if it does not respond promptly.
 pub async fn ask_member(address: String) -> Option<v1::GroupReply> {
     let options = Options {
         timeout: MEMBER_TIMEOUT,
@@ -100,9 +100,9 @@ pub async fn ask_member(address: String) -> Option<v1::GroupReply> {
     Client::new(vec![address], options).ok()?.group().await.ok()
 }
 
-/// A member's answer about itself: `answer` came from the address that the group has for it,
-/// `first_answer` from the member that was called first. That one's own answer counts whatever its
-/// address in the group, which may be 0.0.0.0, where each machine finds itself.
+/// Returns a member's own status. `answer` came from the member's registered address, and
+/// `first_answer` from the member that was called first. That member's response is used regardless
+/// of its registered address, which may be 0.0.0.0 and would then reach the caller's own machine.
 fn own_answer(
     id: u64,
     first_answer: &v1::GroupReply,
@@ -119,22 +119,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_was_asked_answers_and_nobody_answers_for_another() {
+    fn member_status_comes_only_from_that_member() {
         let reply = |cluster: u8, id| v1::GroupReply {
             cluster_id: vec![cluster],
             id,
             ..v1::GroupReply::default()
         };
         let asked = reply(1, 1);
-        // The first member listens at 0.0.0.0, where a caller finds nobody, or a coordinator of its
-        // own machine.
+        // The first member listens on 0.0.0.0, where the caller reaches either nothing or a
+        // coordinator on its own machine.
         for answer in [None, Some(reply(2, 1))] {
             assert_eq!(own_answer(1, &asked, answer), Some(asked.clone()));
         }
         let second = Some(reply(1, 2));
         assert_eq!(own_answer(2, &asked, second.clone()), second);
-        for stranger in [reply(2, 2), reply(1, 1)] {
-            assert_eq!(own_answer(2, &asked, Some(stranger)), None);
+        for other in [reply(2, 2), reply(1, 1)] {
+            assert_eq!(own_answer(2, &asked, Some(other)), None);
         }
     }
 }

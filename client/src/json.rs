@@ -1,5 +1,5 @@
-//! Events and views as JSON, as `muster` prints them for scripts: the facts of its texts for people, with
-//! nothing shortened. Fields are only ever added.
+//! JSON representations of events and views, as `muster` prints them for scripts. They contain the
+//! same information as the human-readable output, without truncation. Fields are only ever added.
 
 use muster_proto::event::{Event, RankTime};
 use muster_proto::v1;
@@ -8,13 +8,13 @@ use serde_json::{Value, json};
 use crate::group::GroupStatus;
 use crate::ledger::{Span, spans};
 
-/// An event of a job, whose JSON coordinators write; `None` for one that only a later build knows.
+/// Parses the JSON of a job event. Returns `None` for an event from a newer build.
 #[must_use]
 pub fn event(record: &v1::EventRecord) -> Option<Event> {
     serde_json::from_str(&record.json).ok()
 }
 
-/// What became of a submission, in a word.
+/// Returns the JSON name of a submission status.
 #[must_use]
 pub fn submitted(status: v1::SubmitStatus) -> &'static str {
     match status {
@@ -25,13 +25,13 @@ pub fn submitted(status: v1::SubmitStatus) -> &'static str {
     }
 }
 
-/// One line of a rank's output.
+/// Converts one line of rank output to JSON.
 #[must_use]
 pub fn log(line: &v1::LogRecord) -> Value {
     json!({ "time": line.time, "generation": line.generation, "rank": line.rank, "text": line.text })
 }
 
-/// A GPU of a worker.
+/// Converts a worker's GPU to JSON.
 fn gpu(view: &v1::GpuView) -> Value {
     let gpu = view.gpu.clone().unwrap_or_default();
     json!({
@@ -44,7 +44,7 @@ fn gpu(view: &v1::GpuView) -> Value {
     })
 }
 
-/// A worker.
+/// Converts a worker to JSON.
 #[must_use]
 pub fn node(node: &v1::NodeView) -> Value {
     let class = node.class.clone().unwrap_or_default();
@@ -65,7 +65,7 @@ pub fn node(node: &v1::NodeView) -> Value {
     })
 }
 
-/// How much of a worker's machine is in use.
+/// Converts a machine's resource usage to JSON.
 fn machine(machine: &v1::MachineUse) -> Value {
     let gpu = |gpu: &v1::GpuUse| {
         json!({
@@ -85,7 +85,7 @@ fn machine(machine: &v1::MachineUse) -> Value {
     })
 }
 
-/// A job, with its ranks, standbys, checkpoints and worlds.
+/// Converts a job to JSON, with its ranks, standbys, checkpoints and worlds.
 #[must_use]
 pub fn job(job: &v1::JobView) -> Value {
     let rank = |rank: &v1::RankView| {
@@ -153,7 +153,7 @@ pub fn job(job: &v1::JobView) -> Value {
     })
 }
 
-/// Which rank computes what of a divided model.
+/// Converts a partitioned model's assignment of work to ranks to JSON.
 fn arrangement(arrangement: &v1::Arrangement) -> Value {
     let field = |field: &v1::Field| {
         json!({
@@ -168,7 +168,7 @@ fn arrangement(arrangement: &v1::Arrangement) -> Value {
     })
 }
 
-/// The worlds of a job in their order, each with its ranks and with the steps of it that count.
+/// Converts a job's worlds to JSON, in order, each with its ranks and effective steps.
 #[must_use]
 pub fn worlds(ledger: &v1::LedgerReply) -> Vec<Value> {
     let worlds = ledger.worlds.iter().zip(spans(ledger));
@@ -196,7 +196,7 @@ fn world(world: &v1::WorldRecord, span: Span) -> Value {
     })
 }
 
-/// The members of a group of coordinators.
+/// Converts the status of a coordinator group to JSON.
 #[must_use]
 pub fn group(status: &GroupStatus) -> Value {
     let best = status.best_answer();

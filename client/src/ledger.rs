@@ -1,33 +1,34 @@
-//! Derives from the list of a job's worlds alone which steps of each count, which were void or
-//! applied again, and whether the worlds and the checkpoints can have followed each other.
+//! Analysis of a job's ledger, the record of which worlds (sets of ranks) ran which steps. Computes
+//! which steps took effect, were rolled back (void) or were repeated, and checks the worlds and
+//! checkpoints for consistency.
 
 use std::collections::BTreeMap;
 
 use muster_cluster::state::{LedgerEntry, Manifest};
 use muster_proto::v1;
 
-/// The steps of one world, each by the number of updates before it.
+/// The steps that one world ran. A step is identified by the number of updates before it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Span {
     /// The first step that the world ran.
     pub first: u64,
-    /// Steps below this one count.
+    /// The exclusive end of the steps that took effect.
     pub counts_to: u64,
-    /// Steps below this one were applied, as far as is known.
+    /// The exclusive end of the steps that are known to have been applied.
     pub last: u64,
-    /// Whether the steps from `counts_to` on are void; else a later world of the same history
-    /// applied them again, with the same bits.
+    /// Whether the steps from `counts_to` onward were rolled back. If not, a later world of the
+    /// same history repeated them with bitwise-identical results.
     pub is_void: bool,
 }
 
-/// The steps of each world, in the order of the ledger.
+/// Returns the steps of each world, in ledger order.
 #[must_use]
 pub fn spans(ledger: &v1::LedgerReply) -> Vec<Span> {
     let worlds = &ledger.worlds;
     let span = |(index, world): (usize, &v1::WorldRecord)| {
         let first = world.first_step;
-        // A world ended where the next one goes on. A new history without a world goes on at the
-        // last checkpoint.
+        // A world ends where the next one starts. A new history that has no world yet resumes from
+        // the last checkpoint.
         let next = worlds.get(index + 1);
         let end = match next {
             Some(next) if is_foreign(ledger, next.first_step, next.history) => first,
@@ -38,13 +39,13 @@ pub fn spans(ledger: &v1::LedgerReply) -> Vec<Span> {
         let last = first.max(end).max(world.last_step.unwrap_or_default());
         let later = worlds[index + 1..].iter();
         let later = later.map(|later| {
-            // No earlier step of this job leads to a checkpoint that another log has committed.
+            // A checkpoint committed by another log does not build on any earlier step of this job.
             let is_foreign = is_foreign(ledger, later.first_step, later.history);
             (if is_foreign { 0 } else { later.first_step }, later.history)
         });
-        let unborn = (ledger.history > worlds.last().map_or(0, |world| world.history))
+        let pending = (ledger.history > worlds.last().map_or(0, |world| world.history))
             .then(|| (last_checkpoint(ledger), ledger.history));
-        let later: Vec<(u64, u64)> = later.chain(unborn).collect();
+        let later: Vec<(u64, u64)> = later.chain(pending).collect();
         let counts_to = later.iter().map(|(step, _)| *step).min();
         Span {
             first,
@@ -58,24 +59,25 @@ pub fn spans(ledger: &v1::LedgerReply) -> Vec<Span> {
     worlds.iter().enumerate().map(span).collect()
 }
 
-/// Whether a history begins at a checkpoint that another log has committed.
+/// Whether a history starts from a checkpoint that another replicated log committed.
 fn is_foreign(ledger: &v1::LedgerReply, step: u64, history: u64) -> bool {
     let at_step = ledger.committed.iter().filter(|known| known.step == step);
     let before = at_step.filter(|known| known.history < history);
     before.map(|known| known.history).max() == Some(0)
 }
 
-/// The step of the newest checkpoint.
+/// Returns the step of the latest checkpoint.
 fn last_checkpoint(ledger: &v1::LedgerReply) -> u64 {
     ledger.manifests.last().map_or(0, |manifest| manifest.step)
 }
 
-/// The contradictions within the ledger, whatever the data; empty where all of it can be true.
+/// Returns the ledger's internal inconsistencies, without reading any training data. The list is
+/// empty if the ledger is consistent.
 #[must_use]
 pub fn faults(ledger: &v1::LedgerReply) -> Vec<String> {
     let mut faults = Vec::new();
-    faults.extend(ledger.worlds.iter().filter_map(shard_fault));
-    faults.extend(hash_faults(&ledger.worlds));
+    faults.extend(ledger.worlds.iter().filter_map(shard_error));
+    faults.extend(hash_errors(&ledger.worlds));
     let hashes: BTreeMap<(u64, u64), &str> = ledger
         .committed
         .iter()
@@ -88,7 +90,7 @@ pub fn faults(ledger: &v1::LedgerReply) -> Vec<String> {
         let expected = last.map_or(1, |last| last.generation + 1);
         if generation != expected {
             faults.push(format!(
-                "generation {generation} is where generation {expected} must be"
+                "found generation {generation}, expected generation {expected}"
             ));
         }
         if last.is_some_and(|last| last.history > world.history) {
@@ -106,35 +108,36 @@ pub fn faults(ledger: &v1::LedgerReply) -> Vec<String> {
             .any(|(history, step)| *step == start && *history < world.history);
         if is_new && start > 0 && !has_source {
             faults.push(format!(
-                "history {} begins at step {start}, of which no checkpoint was committed before",
+                "history {} starts at step {start}, but no checkpoint of that step was \
+                 committed earlier",
                 world.history
             ));
         }
         if world.first_step < start {
             faults.push(format!(
-                "generation {generation} begins at step {}, below step {start} where its history \
-                 begins",
+                "generation {generation} starts at step {}, before the start of its history \
+                 at step {start}",
                 world.first_step
             ));
         }
         last = Some(world);
     }
     for manifest in &ledger.manifests {
-        faults.extend(manifest_fault(manifest, ledger, &hashes));
+        faults.extend(manifest_error(manifest, ledger, &hashes));
     }
     let pairs = ledger.manifests.windows(2);
     let disordered = pairs.filter(|pair| pair[0].step >= pair[1].step);
     faults.extend(disordered.map(|pair| {
         format!(
-            "the manifest of step {} stands behind that of step {}",
+            "the manifest of step {} is listed after that of step {}",
             pair[1].step, pair[0].step
         )
     }));
     faults
 }
 
-/// The faults of worlds that differ from the hashes in their events, written when the worlds began.
-fn hash_faults(worlds: &[v1::WorldRecord]) -> Vec<String> {
+/// Checks each world against the hash in the event that was written when it started.
+fn hash_errors(worlds: &[v1::WorldRecord]) -> Vec<String> {
     let mut before = String::new();
     let mut faults = Vec::new();
     for world in worlds {
@@ -148,11 +151,11 @@ fn hash_faults(worlds: &[v1::WorldRecord]) -> Vec<String> {
             }
         };
         if entry.hash.is_empty() {
-            faults.push(format!("generation {generation}: no event tells of it"));
+            faults.push(format!("generation {generation}: no event records it"));
         } else if entry.hash != entry.hash_behind(&previous_hash) {
             faults.push(format!(
-                "generation {generation}, or what was before it, is not what its event told when it \
-                 began: the ledger has the hash {}, and the event told {}",
+                "generation {generation} or an earlier one does not match the event written \
+                 when it started: the ledger has hash {}, but the event has {}",
                 entry.hash_behind(&previous_hash),
                 entry.hash
             ));
@@ -161,13 +164,13 @@ fn hash_faults(worlds: &[v1::WorldRecord]) -> Vec<String> {
     faults
 }
 
-/// The fault of a world whose ranks do not have every shard exactly once.
-fn shard_fault(world: &v1::WorldRecord) -> Option<String> {
+/// Checks that a world's ranks cover every shard exactly once.
+fn shard_error(world: &v1::WorldRecord) -> Option<String> {
     let mut next = 0;
     for rank in &world.ranks {
         if rank.shards_start != next || rank.shards_end <= next {
             return Some(format!(
-                "generation {}: rank {} has the shards {}..{} where {next} is next",
+                "generation {}: rank {} has shards {}..{}, but the next shard is {next}",
                 world.generation, rank.rank, rank.shards_start, rank.shards_end
             ));
         }
@@ -176,8 +179,8 @@ fn shard_fault(world: &v1::WorldRecord) -> Option<String> {
     None
 }
 
-/// The fault of a manifest that contradicts its event or the worlds.
-fn manifest_fault(
+/// Checks a manifest against its event and the worlds.
+fn manifest_error(
     manifest: &v1::Manifest,
     ledger: &v1::LedgerReply,
     hashes: &BTreeMap<(u64, u64), &str>,
@@ -186,16 +189,16 @@ fn manifest_fault(
     let written = Manifest::from(manifest.clone()).hash();
     let Some(committed) = hashes.get(&(history, step)) else {
         return Some(format!(
-            "step {step}: the manifest is of history {history}, and no event tells of it"
+            "step {step}: the manifest belongs to history {history}, but no event records it"
         ));
     };
     if *committed != written {
         return Some(format!(
-            "step {step}: the manifest has the hash {written}, and was committed with {committed}"
+            "step {step}: the manifest has hash {written}, but was committed with {committed}"
         ));
     }
     if (history, manifest.generation) == (0, 0) {
-        // Another log committed this checkpoint, and had its worlds: the job went on from its
+        // Another log committed this checkpoint and recorded its worlds. The job resumed from the
         // files.
         return None;
     }
@@ -205,8 +208,8 @@ fn manifest_fault(
     };
     if !worlds.iter().any(has_world) {
         return Some(format!(
-            "step {step}: the manifest is of generation {} in history {history}, which had no such \
-             world",
+            "step {step}: the manifest belongs to generation {} in history {history}, but \
+             there was no such world",
             manifest.generation
         ));
     }
@@ -215,7 +218,8 @@ fn manifest_fault(
         .find(|world| world.history > history && world.first_step < step);
     later.map(|world| {
         format!(
-            "step {step}: the manifest is of history {history}, and history {} went on at step {}",
+            "step {step}: the manifest belongs to history {history}, but history {} resumed \
+             at step {}",
             world.history, world.first_step
         )
     })
@@ -252,7 +256,7 @@ mod tests {
         }
     }
 
-    /// A ledger with the events of its worlds and manifests.
+    /// Builds a ledger with matching events for its worlds and manifests.
     fn ledger(
         mut worlds: Vec<v1::WorldRecord>,
         manifests: Vec<v1::Manifest>,
@@ -292,7 +296,7 @@ mod tests {
     }
 
     #[test]
-    fn a_world_that_heals_another_goes_on_where_it_was() {
+    fn recovered_world_continues_where_its_predecessor_stopped() {
         let worlds = vec![world(1, 1, 0, Some(40)), world(1, 2, 41, Some(60))];
         let ledger = ledger(worlds, vec![], 60);
         assert_eq!(
@@ -303,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn a_world_may_begin_below_the_one_it_heals() {
+    fn recovered_world_may_start_at_an_earlier_step() {
         let worlds = vec![
             world(1, 1, 0, Some(40)),
             world(1, 2, 40, Some(41)),
@@ -322,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn a_fallback_leaves_void_steps_behind() {
+    fn rollback_voids_later_steps() {
         let worlds = vec![
             world(1, 1, 0, Some(30)),
             world(1, 2, 30, Some(37)),
@@ -341,16 +345,16 @@ mod tests {
     }
 
     #[test]
-    fn a_job_that_rests_behind_a_checkpoint_and_goes_on_loses_nothing() {
+    fn job_resumed_from_its_final_checkpoint_loses_no_steps() {
         let mut ledger = ledger(vec![world(1, 1, 0, Some(40))], vec![manifest(1, 1, 40)], 40);
-        // The job was submitted again, and has no world yet.
+        // The job was resubmitted and has no world yet.
         ledger.history = 2;
         assert_eq!(spans(&ledger), [span(0, 40, 40, false)]);
         assert_eq!(faults(&ledger), [""; 0]);
     }
 
     #[test]
-    fn a_job_goes_on_from_a_checkpoint_that_another_log_committed() {
+    fn job_resumes_from_checkpoint_committed_by_another_log() {
         let worlds = vec![world(1, 1, 0, Some(4)), world(2, 2, 40, Some(60))];
         let ledger = ledger(worlds, vec![manifest(0, 0, 40), manifest(2, 2, 60)], 60);
         assert_eq!(
@@ -361,7 +365,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_before_a_fresh_start_is_void() {
+    fn fresh_start_voids_earlier_steps() {
         let worlds = vec![world(1, 1, 0, Some(40)), world(2, 2, 0, Some(5))];
         let ledger = ledger(worlds, vec![], 5);
         assert_eq!(spans(&ledger), [span(0, 0, 40, true), span(0, 5, 5, false)]);
@@ -369,24 +373,24 @@ mod tests {
     }
 
     #[test]
-    fn a_ledger_that_cannot_be_so_is_told_by_its_place() {
-        let sound = || {
+    fn inconsistent_ledger_is_reported_with_its_location() {
+        let valid = || {
             ledger(
                 vec![world(1, 1, 0, Some(30)), world(2, 2, 25, Some(60))],
                 vec![manifest(1, 1, 25), manifest(2, 2, 50)],
                 60,
             )
         };
-        assert_eq!(faults(&sound()), [""; 0]);
+        assert_eq!(faults(&valid()), [""; 0]);
         type Tamper = fn(&mut v1::LedgerReply);
         let cases: [(Tamper, &str); 13] = [
             (
                 |ledger| drop(ledger.worlds.remove(0)),
-                "generation 2 is where generation 1 must be",
+                "found generation 2, expected generation 1",
             ),
             (
                 |ledger| ledger.worlds[1].first_step = 24,
-                "history 2 begins at step 24, of which no checkpoint",
+                "history 2 starts at step 24, but no checkpoint",
             ),
             (
                 |ledger| ledger.worlds[1].history = 0,
@@ -394,47 +398,48 @@ mod tests {
             ),
             (
                 |ledger| ledger.worlds[1].first_step = 26,
-                "generation 2, or what was before it, is not what its event told",
+                "generation 2 or an earlier one does not match the event",
             ),
             (
                 |ledger| ledger.worlds[0].ranks[1].worker = "b".to_owned(),
-                "generation 1, or what was before it, is not what its event told",
+                "generation 1 or an earlier one does not match the event",
             ),
             (
                 |ledger| ledger.worlds[0].reason = "another".to_owned(),
-                "generation 1, or what was before it, is not what its event told",
+                "generation 1 or an earlier one does not match the event",
             ),
             (
                 |ledger| ledger.worlds[1].told_hash.clear(),
-                "generation 2: no event tells of it",
+                "generation 2: no event records it",
             ),
             (
                 |ledger| ledger.worlds[1].told_hash.replace_range(..4, "0000"),
-                "generation 2, or what was before it, is not what its event told",
+                "generation 2 or an earlier one does not match the event",
             ),
             (
                 |ledger| ledger.worlds[0].ranks[1].shards_start = 5,
-                "rank 1 has the shards 5..8 where 4 is next",
+                "rank 1 has shards 5..8, but the next shard is 4",
             ),
             (
                 |ledger| ledger.manifests[1].trace = "other".to_owned(),
-                "step 50: the manifest has the hash",
+                "step 50: the manifest has hash",
             ),
             (
                 |ledger| ledger.manifests[1].step = 51,
-                "step 51: the manifest is of history 2, and no event tells of it",
+                "step 51: the manifest belongs to history 2, but no event records it",
             ),
             (
                 |ledger| ledger.manifests[0].generation = 7,
-                "step 25: the manifest is of generation 7 in history 1, which had no such world",
+                "step 25: the manifest belongs to generation 7 in history 1, but there was \
+                 no such world",
             ),
             (
                 |ledger| ledger.manifests.reverse(),
-                "the manifest of step 25 stands behind that of step 50",
+                "the manifest of step 25 is listed after that of step 50",
             ),
         ];
         for (tamper, expected) in cases {
-            let mut ledger = sound();
+            let mut ledger = valid();
             tamper(&mut ledger);
             let found = faults(&ledger).join("\n");
             assert!(found.contains(expected), "{expected:?} in {found:?}");

@@ -1,22 +1,23 @@
-//! A client of Muster's coordinators, for the command line, dashboards and other people's tools. It
-//! submits jobs, follows them, and shows what a cluster does; it knows no terminal and no exit code.
+//! A client library for Muster's coordinators, used by the CLI, the dashboard and third-party
+//! tools. It submits and follows jobs and queries cluster state, and has no terminal or exit code
+//! handling.
 //!
-//! 1. [`Client`]: calls, which go to the coordinator that leads and are repeated until one answers; [`Events`]
-//!    and [`Logs`]: streams that go on where they were when a coordinator dies.
-//! 2. [`json`]: events and views as `muster show --json` and its like print them.
-//! 3. [`local_clusters`]: the clusters that run on this machine; [`user_name`] and [`state_folder`]: what
-//!    belongs to the user who runs this program.
-//! 4. [`ledger`]: which steps of which world count; [`group`]: the members of a group of coordinators; [`curves`]:
-//!    numbers of jobs and machines over steps and time.
+//! 1. [`Client`]: RPCs, which go to the leader and are retried until a coordinator responds.
+//!    [`Events`] and [`Logs`]: streams that resume after a coordinator failure.
+//! 2. [`json`]: events and views, as printed by `muster show --json` and similar commands.
+//! 3. [`local_clusters`]: discovery of clusters on this machine. [`user_name`] and
+//!    [`state_folder`]: the current user's name and state directory.
+//! 4. [`ledger`]: which steps of each world took effect. [`group`]: the status of a coordinator
+//!    group. [`curves`]: job and machine metrics over steps and time.
 //!
-//! The messages are those of [`v1`], and [`event`] has the events by type.
+//! [`v1`] contains the protobuf messages, and [`event`] the typed events.
 //!
 //! ```no_run
 //! # async fn run() -> Result<(), muster_client::Error> {
 //! use muster_client::{Client, Options, json};
 //!
 //! let client = Client::new(vec!["127.0.0.1:4600".to_owned()], Options::default())?;
-//! for job in client.whole_jobs().await? {
+//! for job in client.jobs_with_details().await? {
 //!     println!("{}", json::job(&job));
 //! }
 //! # Ok(())

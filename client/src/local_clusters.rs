@@ -1,6 +1,6 @@
-//! The clusters of this user that run on this machine: each writes a small file while it serves, so
-//! that a command which names no coordinator finds them. The file is locked for as long as its
-//! process lives, so that the file of a killed process is known for what it is.
+//! Discovery of the current user's clusters on this machine. Each cluster writes a small file while
+//! it runs, so that commands can find it without a coordinator address. The process holds a lock on
+//! the file, so an unlocked file is known to be stale.
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};
@@ -12,28 +12,28 @@ use serde::{Deserialize, Serialize};
 
 use crate::user::state_folder;
 
-/// The folder of the files, in the state folder.
+/// The subdirectory of the state directory that holds the files.
 const FOLDER: &str = "running";
 
-/// The beginning of the name of a file that is not complete.
+/// The name prefix of a file that is still being written.
 const UNFINISHED: &str = ".";
 
-/// The beginning of `what` for a run of one job, before the job's name.
+/// The prefix of `what` for a single-job run. The job's name follows it.
 const TRAIN: &str = "train ";
 
 /// A cluster on this machine.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LocalCluster {
-    /// The command that it was started with, such as `up`, or `train` and the job.
+    /// The command that started the cluster, such as `up`, or `train` and the job's name.
     pub what: String,
     /// The addresses of its coordinators.
     pub coordinators: Vec<String>,
-    /// When the cluster was announced, in milliseconds since the epoch.
+    /// The time of the announcement, in milliseconds since the Unix epoch.
     since_ms: u128,
 }
 
 impl LocalCluster {
-    /// Whether the cluster goes on when a job has ended.
+    /// Whether the cluster keeps running after a job finishes.
     fn is_lasting(&self) -> bool {
         !self.what.starts_with(TRAIN)
     }
@@ -52,18 +52,18 @@ impl std::fmt::Display for LocalCluster {
     }
 }
 
-/// Why somebody who names no coordinator looks for a cluster.
+/// The reason that a command without a coordinator address needs a cluster.
 #[derive(Clone, Copy, Debug)]
 pub enum Purpose<'a> {
-    /// Any cluster will do.
+    /// Any cluster is suitable.
     Any,
-    /// A command is about this job.
+    /// The command refers to this job.
     Job(&'a str),
-    /// The effect of a command is to last, so the cluster has to as well.
+    /// The command has a lasting effect, so it needs a long-running cluster.
     Lasting,
 }
 
-/// Other commands find a cluster until this is dropped.
+/// A guard that keeps a cluster discoverable until it is dropped.
 #[derive(Debug)]
 pub struct Announcement {
     path: PathBuf,
@@ -72,14 +72,14 @@ pub struct Announcement {
 
 impl Drop for Announcement {
     fn drop(&mut self) {
-        // A command that finds the file unlocked removes it, too.
+        // If this fails, the next command that finds the file unlocked removes it.
         let _ = fs::remove_file(&self.path);
     }
 }
 
-/// Announces to other commands where the coordinators of a cluster serve that `muster <what>`
-/// started, until the returned value is dropped. Where the file cannot be written, the cluster is
-/// found by its address alone.
+/// Publishes the coordinator addresses of the cluster that `muster <what>` started, until the
+/// returned value is dropped. If the file cannot be written, the cluster is reachable only by its
+/// address.
 #[must_use]
 pub fn announce(what: &str, coordinators: &[String]) -> Option<Announcement> {
     let folder = state_folder().ok()??.join(FOLDER);
@@ -88,7 +88,7 @@ pub fn announce(what: &str, coordinators: &[String]) -> Option<Announcement> {
         .inspect_err(|error| {
             let folder = folder.display();
             tracing::debug!(
-                "{folder}: {error}; other commands do not find this cluster by themselves"
+                "{folder}: {error}; other commands will not discover this cluster automatically"
             );
         })
         .ok()
@@ -108,7 +108,7 @@ fn write(folder: &Path, what: &str, coordinators: &[String]) -> io::Result<Annou
     let mut file = File::create(&unfinished)?;
     file.lock()?;
     file.write_all(&serde_json::to_vec(&cluster)?)?;
-    // Renamed only now, so that no command sees the file unlocked.
+    // Rename last, so that no command sees the file unlocked.
     fs::rename(&unfinished, &path)?;
     Ok(Announcement {
         path,
@@ -116,18 +116,18 @@ fn write(folder: &Path, what: &str, coordinators: &[String]) -> io::Result<Annou
     })
 }
 
-/// The beginning of the names of this machine's files: home folders may be shared among machines.
+/// Returns the file name prefix for this machine. Machines may share a home directory.
 fn prefix() -> String {
     let machine = rustix::system::uname();
     prefix_of(&machine.nodename().to_string_lossy())
 }
 
-/// No name of a machine has the last character, so that no machine's prefix begins another's.
+/// Appends `@`, which no host name contains, so that one machine's prefix never starts another's.
 fn prefix_of(machine: &str) -> String {
     format!("{machine}@")
 }
 
-/// The clusters of this user that run on this machine, those first that suit the purpose best.
+/// Returns the current user's clusters on this machine, best match for the purpose first.
 #[must_use]
 pub fn find(purpose: Purpose<'_>) -> Vec<LocalCluster> {
     match state_folder() {
@@ -149,7 +149,7 @@ fn find_in(folder: &Path, purpose: Purpose<'_>) -> Vec<LocalCluster> {
     found.sort_by_key(|cluster| {
         let place = match purpose {
             Purpose::Job(job) if cluster.runs(job) => 0,
-            // A run of one job knows no other one.
+            // A single-job run has no other jobs.
             Purpose::Job(_) if !cluster.is_lasting() => 2,
             _ => 1,
         };
@@ -158,14 +158,14 @@ fn find_in(folder: &Path, purpose: Purpose<'_>) -> Vec<LocalCluster> {
     found
 }
 
-/// The cluster of a file, if the process that wrote it lives.
+/// Reads a cluster's file, if the process that wrote it is still running.
 fn read(path: &Path) -> Option<LocalCluster> {
     let file = File::open(path).ok()?;
     if file.metadata().ok()?.uid() != rustix::process::geteuid().as_raw() {
         return None;
     }
     if file.try_lock_shared().is_ok() {
-        // Its process was killed.
+        // The process was killed.
         let _ = fs::remove_file(path);
         return None;
     }
@@ -182,16 +182,16 @@ mod tests {
     }
 
     #[test]
-    fn a_cluster_is_found_while_its_process_lives() {
+    fn cluster_is_found_while_its_process_runs() {
         let folder = tempfile::tempdir().unwrap();
         let at = ["127.0.0.1:4600".to_owned()];
         assert!(found(folder.path(), Purpose::Any).is_empty());
         let announcement = write(folder.path(), "up", &at).unwrap();
         let [cluster] = &find_in(folder.path(), Purpose::Any)[..] else {
-            panic!("one");
+            panic!("expected exactly one cluster");
         };
         assert_eq!(cluster.to_string(), "`muster up` at 127.0.0.1:4600");
-        // A hard end unlocks the file, and leaves it.
+        // A crash unlocks the file but does not remove it.
         let path = announcement.path.clone();
         let text = fs::read(&path).unwrap();
         drop(announcement);
@@ -202,13 +202,13 @@ mod tests {
     }
 
     #[test]
-    fn machines_whose_names_begin_alike_have_files_of_their_own() {
+    fn hosts_with_a_common_name_prefix_have_separate_files() {
         let other = prefix_of("node.cluster");
         assert!(!other.starts_with(&prefix_of("node")));
     }
 
     #[test]
-    fn a_run_is_asked_about_its_job_and_given_no_other() {
+    fn single_job_run_is_preferred_only_for_its_own_job() {
         let folder = tempfile::tempdir().unwrap();
         let keep = |what: &str, since_ms: u128| {
             let cluster = LocalCluster {

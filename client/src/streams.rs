@@ -1,5 +1,5 @@
-//! Streams of records from a coordinator: a job's events, and the output of its ranks. A stream
-//! that breaks is opened again after its last record, at the coordinator that leads then.
+//! Streams of job events and rank output. A broken stream is reopened on the current leader,
+//! starting after the last record received.
 
 use std::future::Future;
 
@@ -11,7 +11,7 @@ use tonic::{Status, Streaming};
 use crate::coordinators::{Coordinators, RETRY_WAIT, is_retryable};
 use crate::error::Error;
 
-/// A request for a stream of records, from a sequence number on.
+/// A request for a stream of records, starting at a sequence number.
 trait StreamRequest: Clone {
     type Record;
 
@@ -21,10 +21,10 @@ trait StreamRequest: Clone {
         inner: ClientsClient<Channel>,
     ) -> impl Future<Output = Result<Streaming<Self::Record>, Status>>;
 
-    /// Moves the request to the records after this one.
+    /// Advances the request past this record.
     fn continue_after(&mut self, record: &Self::Record);
 
-    /// Whether the stream goes on with records that are still to come.
+    /// Whether the stream waits for future records.
     fn follows(&self) -> bool;
 }
 
@@ -66,11 +66,11 @@ impl StreamRequest for v1::LogsRequest {
     }
 }
 
-/// A job's events, one by one.
+/// A stream of a job's events.
 #[derive(Debug)]
 pub struct Events(Records<v1::EventsRequest>);
 
-/// The output of a job's ranks, line by line.
+/// A stream of output lines from a job's ranks.
 #[derive(Debug)]
 pub struct Logs(Records<v1::LogsRequest>);
 
@@ -79,11 +79,11 @@ impl Events {
         Self(Records::new(coordinators, request))
     }
 
-    /// The next event; `None` after the last known one, unless the request follows. A cancelled call
-    /// loses no event, and costs a new stream.
+    /// Returns the next event, or `None` after the last one unless the request sets `follow`.
+    /// Cancel safe: no event is lost, but the stream must be reopened.
     ///
     /// # Errors
-    /// When no coordinator answers, or one refuses.
+    /// Returns an error if no coordinator responds or the request is rejected.
     pub async fn next(&mut self) -> Result<Option<v1::EventRecord>, Error> {
         self.0.next().await
     }
@@ -94,21 +94,21 @@ impl Logs {
         Self(Records::new(coordinators, request))
     }
 
-    /// The next line; `None` after the last known one, unless the request follows. A cancelled call
-    /// loses no line, and costs a new stream.
+    /// Returns the next line, or `None` after the last one unless the request sets `follow`. Cancel
+    /// safe: no line is lost, but the stream must be reopened.
     ///
     /// # Errors
-    /// When no coordinator answers, or one refuses.
+    /// Returns an error if no coordinator responds or the request is rejected.
     pub async fn next(&mut self) -> Result<Option<v1::LogRecord>, Error> {
         self.0.next().await
     }
 }
 
-/// The records of a stream, one by one, across reconnections.
+/// A record stream that reconnects automatically.
 #[derive(Debug)]
 struct Records<R: StreamRequest> {
     coordinators: Coordinators,
-    /// Asks for the next record and all after it.
+    /// The request for all records that have not been received yet.
     request: R,
     stream: Option<Streaming<R::Record>>,
 }
@@ -122,14 +122,14 @@ impl<R: StreamRequest> Records<R> {
         }
     }
 
-    /// The next record; `None` after the last known one, unless the request follows.
+    /// Returns the next record, or `None` after the last one unless the request sets `follow`.
     async fn next(&mut self) -> Result<Option<R::Record>, Error> {
         loop {
             let mut stream = match self.stream.take() {
                 Some(stream) => stream,
                 None => {
                     let open = |inner| self.request.clone().open(inner);
-                    self.coordinators.ask(open).await?
+                    self.coordinators.call(open).await?
                 }
             };
             match stream.message().await {
@@ -146,7 +146,7 @@ impl<R: StreamRequest> Records<R> {
                     return Err(Error::StreamRefused(reason));
                 }
             }
-            // The coordinator went away in the middle: call again, but not in a tight loop.
+            // The coordinator went away mid-stream. Reconnect, but not in a tight loop.
             tokio::time::sleep(RETRY_WAIT).await;
         }
     }

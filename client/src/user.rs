@@ -1,10 +1,9 @@
-//! What belongs to the user who runs this program: a name, and the folder of all state that outlives
-//! commands.
+//! The current user's name, and the directory for state that persists between commands.
 
 use std::path::PathBuf;
 use std::{env, fs, io};
 
-/// The user's name in this machine's list of users, else in `USER`; empty where neither has one.
+/// Returns the user's name from `/etc/passwd`, falling back to `USER` and then to an empty string.
 #[must_use]
 pub fn user_name() -> String {
     let id = rustix::process::geteuid().as_raw();
@@ -14,7 +13,8 @@ pub fn user_name() -> String {
     name.unwrap_or_default()
 }
 
-/// The name of the user with this id; a line is `NAME:PASSWORD:ID:...`, passwd(5).
+/// Returns the name of the user with this id. Lines have the form `NAME:PASSWORD:ID:...`; see
+/// passwd(5).
 fn name_of(id: u32, users: &str) -> Option<String> {
     let id = id.to_string();
     let mut lines = users.lines();
@@ -23,11 +23,12 @@ fn name_of(id: u32, users: &str) -> Option<String> {
     (!name.is_empty()).then(|| name.to_owned())
 }
 
-/// The folder of the user's state: `MUSTER_STATE`, else `muster` in the XDG state folder. `None` where neither
-/// XDG_STATE_HOME nor HOME says where that is.
+/// Returns the user's state directory: `MUSTER_STATE` if set, otherwise `muster` in the XDG state
+/// directory. Returns `None` if neither XDG_STATE_HOME nor HOME is an absolute path.
 ///
 /// # Errors
-/// When `MUSTER_STATE` is empty, or a relative path while there is no current folder.
+/// Returns an error if `MUSTER_STATE` is empty, or if it is relative and there is no current
+/// directory.
 pub fn state_folder() -> io::Result<Option<PathBuf>> {
     if let Some(state) = env::var_os("MUSTER_STATE") {
         return std::path::absolute(state).map(Some);
@@ -46,7 +47,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_user_is_known_by_the_id_alone() {
+    fn user_is_looked_up_by_uid_only() {
         let users = "root:x:0:0:root:/root:/bin/sh\nno line\n:x:7:7::/:\nada:x:1000:0:0:/home/ada:/bin/sh\n";
         assert_eq!(name_of(1000, users).as_deref(), Some("ada"));
         assert_eq!(name_of(0, users).as_deref(), Some("root"));

@@ -1,35 +1,36 @@
-//! Where a coordinator is, as people write it.
+//! Parses `host:port` coordinator addresses into gRPC endpoints.
 
 use std::time::Duration;
 
 use tonic::transport::Endpoint;
 
-/// How long a connection may take to open.
+/// The timeout for opening a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How often the other end is asked whether it is there, and how long it may take to say so: a
-/// machine that vanished closes no connection.
+/// The keepalive ping interval and timeout. Pings are needed because a machine that disappears does
+/// not close its connections.
 const PING_INTERVAL: Duration = Duration::from_secs(5);
 const PING_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The same where a caller can go elsewhere: another may lead already, and one that was only slow
-/// costs a connection.
-const CONNECT_TIMEOUT_OF_SEVERAL: Duration = Duration::from_secs(1);
-const PING_INTERVAL_OF_SEVERAL: Duration = Duration::from_secs(1);
-const PING_TIMEOUT_OF_SEVERAL: Duration = Duration::from_secs(3);
+/// Shorter limits for callers that can fail over. Another coordinator may already be the leader,
+/// and abandoning a slow one costs only a connection.
+const FAILOVER_CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+const FAILOVER_PING_INTERVAL: Duration = Duration::from_secs(1);
+const FAILOVER_PING_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The endpoint for connections to `host:port`.
+/// Returns the endpoint for connecting to `host:port`.
 ///
 /// # Errors
-/// When it is no such address; the text says what is wrong and gives an example.
+/// Returns an error if the address is invalid. The message describes the problem and gives an
+/// example.
 pub fn endpoint(address: &str) -> Result<Endpoint, String> {
     let bad =
         |reason: String| format!("{address}: {reason}; expected host:port, such as 10.0.0.1:4600");
     let (_, port) = address
         .rsplit_once(':')
-        .ok_or_else(|| bad("there is no port".to_owned()))?;
+        .ok_or_else(|| bad("missing port".to_owned()))?;
     port.parse::<u16>()
-        .map_err(|_| bad(format!("{port:?} is no port")))?;
+        .map_err(|_| bad(format!("invalid port {port:?}")))?;
     let endpoint = Endpoint::from_shared(format!("http://{address}"))
         .map_err(|error| bad(error.to_string()))?;
     Ok(endpoint
@@ -40,15 +41,15 @@ pub fn endpoint(address: &str) -> Result<Endpoint, String> {
         .keep_alive_while_idle(true))
 }
 
-/// The same for one of several coordinators: a machine that vanished is given up sooner.
+/// Like [`endpoint`], but with shorter timeouts, for one of several coordinators.
 ///
 /// # Errors
-/// As [`endpoint`].
+/// Returns an error if the address is invalid.
 pub fn endpoint_of_several(address: &str) -> Result<Endpoint, String> {
     Ok(endpoint(address)?
-        .connect_timeout(CONNECT_TIMEOUT_OF_SEVERAL)
-        .http2_keep_alive_interval(PING_INTERVAL_OF_SEVERAL)
-        .keep_alive_timeout(PING_TIMEOUT_OF_SEVERAL))
+        .connect_timeout(FAILOVER_CONNECT_TIMEOUT)
+        .http2_keep_alive_interval(FAILOVER_PING_INTERVAL)
+        .keep_alive_timeout(FAILOVER_PING_TIMEOUT))
 }
 
 #[cfg(test)]
@@ -56,7 +57,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_no_address_is_refused_by_its_fault() {
+    fn invalid_address_error_names_the_problem() {
         assert!(
             endpoint("10.0.0.1:4600").is_ok()
                 && endpoint("[::1]:4600").is_ok()
@@ -65,9 +66,13 @@ mod tests {
         assert!(
             endpoint("head")
                 .unwrap_err()
-                .starts_with("head: there is no port; expected host:port")
+                .starts_with("head: missing port; expected host:port")
         );
-        assert!(endpoint("head:x").unwrap_err().contains("\"x\" is no port"));
+        assert!(
+            endpoint("head:x")
+                .unwrap_err()
+                .contains("invalid port \"x\"")
+        );
         assert!(endpoint("a b:1").is_err());
     }
 }

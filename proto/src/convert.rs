@@ -1,5 +1,5 @@
-//! Converts the replicated types of `muster-cluster` to messages and back. Bytes that make no sense
-//! are an error with a name, never a panic.
+//! Conversions between the replicated types of `muster-cluster` and protobuf messages. Invalid
+//! input produces an error that names the field, never a panic.
 
 mod error;
 mod layout;
@@ -36,16 +36,16 @@ pub use world::{placements, runs, shards};
 /// An entry of the replicated log.
 #[derive(Clone, Debug, PartialEq)]
 pub enum LogEntry {
-    /// A change of the replicated state.
+    /// A change to the replicated state.
     Command(Stamped),
-    /// Observations of the leader.
+    /// Observations made by the leader.
     Records(v1::Records),
-    /// A member of the group showed itself to the leader.
+    /// A group member that identified itself to the leader.
     Seen(v1::Member),
 }
 
 impl LogEntry {
-    /// The entry as bytes.
+    /// Encodes the entry.
     #[must_use]
     pub fn encode(self) -> Vec<u8> {
         use v1::log_entry::Entry as Wire;
@@ -59,10 +59,10 @@ impl LogEntry {
         v1::LogEntry { entry: Some(entry) }.encode_to_vec()
     }
 
-    /// An entry from bytes.
+    /// Decodes an entry.
     ///
     /// # Errors
-    /// [`BadMessage`], which names what is wrong.
+    /// Returns an error if the bytes cannot be decoded, or a field is missing or invalid.
     pub fn decode(bytes: &[u8]) -> Result<Self, BadMessage> {
         use v1::log_entry::Entry as Wire;
         let message = v1::LogEntry::decode(bytes)
@@ -185,7 +185,7 @@ fn stamped(message: v1::StampedCommand) -> Result<Stamped, BadMessage> {
     let command = match message.command.ok_or(BadMessage::Missing("command"))? {
         Wire::Submit(submit) => {
             let submission = Submission::from(submit);
-            // Older builds stored the text alone, as far as this one reads it.
+            // Entries from older builds have no `job_spec`; only their text is used.
             let spec = message.job_spec.map(job_from).transpose()?.map(Box::new);
             Command::Submit { submission, spec }
         }
@@ -276,7 +276,8 @@ impl From<&Submission> for v1::Submit {
     }
 }
 
-/// A submission beside the job that it was understood as, which has all that its text said.
+/// Converts a submission that is stored with its resolved job, omitting the fields that the job
+/// already covers.
 fn without_text(submission: &Submission) -> v1::Submit {
     v1::Submit {
         fresh: submission.fresh,

@@ -1,5 +1,5 @@
-//! A job's events as scripts read them: one JSON object a line, documented in `docs/events.md` and
-//! kept stable. Fields are only ever added.
+//! Job events for scripts: one JSON object per line, documented in `docs/events.md`. The format is
+//! stable: fields are only ever added.
 
 use std::collections::BTreeMap;
 
@@ -7,16 +7,16 @@ use serde::{Deserialize, Serialize};
 
 use crate::v1;
 
-/// An event with its time.
+/// A job event and its timestamp.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Event {
-    /// Seconds since the epoch.
+    /// Seconds since the Unix epoch.
     pub time: f64,
     /// The name of the job.
     pub job: String,
-    /// The number of the job's line of committed steps.
+    /// The job's history number, which identifies its sequence of committed steps.
     pub history: u64,
-    /// The event itself.
+    /// The kind of event and its fields.
     #[serde(flatten)]
     pub what: What,
 }
@@ -25,56 +25,56 @@ pub struct Event {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "event", rename_all = "snake_case")]
 pub enum What {
-    /// A job was submitted, or submitted again.
+    /// A job was submitted or resubmitted.
     Submitted {
-        /// The step it goes on from.
+        /// The step from which the job starts or resumes.
         from_step: u64,
-        /// The most ranks it may have.
+        /// The maximum number of ranks.
         #[serde(skip_serializing_if = "Option::is_none", default)]
         workers: Option<u32>,
     },
-    /// A job has a new world.
+    /// A job has a new world (set of ranks).
     Generation {
-        /// The number of the world.
+        /// The generation number of the world.
         generation: u64,
-        /// How many ranks it has.
+        /// The number of ranks.
         world_size: u32,
-        /// The step it starts from.
+        /// The step that the world starts from.
         from_step: u64,
-        /// Why it was made.
+        /// The reason that the world was created.
         reason: String,
-        /// BLAKE3 of the job's ledger up to this world, in hex.
+        /// The BLAKE3 hash of the job's ledger up to this world, in hex.
         #[serde(default)]
         ledger_hash: String,
     },
-    /// A rank's process runs.
+    /// A rank's process is running.
     Rank {
-        /// The number of the rank in its world.
+        /// The rank's index in its world.
         rank: u32,
         /// The worker that runs the process.
         worker: String,
-        /// The id of the process on the worker's machine.
+        /// The process id on the worker's machine.
         pid: u32,
         /// The generation of the world.
         generation: u64,
     },
-    /// The ranks of a divided model have agreed on who computes what.
+    /// The ranks of a partitioned model agreed on how to split the work.
     Partition {
         /// The generation of the world.
         generation: u64,
-        /// Such as `2 pipelines of 4 stages`.
+        /// For example, `2 pipelines of 4 stages`.
         name: String,
-        /// Why it is this one.
+        /// The reason for choosing this partition.
         reason: String,
-        /// How long a step is expected to take.
+        /// The estimated step time.
         #[serde(deserialize_with = "number::one")]
         step_ms: f64,
-        /// By rank: the memory that it is expected to need at its peak.
+        /// The estimated peak memory of each rank, indexed by rank.
         need_bytes: Vec<u64>,
     },
     /// A step was applied.
     Step {
-        /// How many steps are applied now.
+        /// The number of steps applied so far.
         step: u64,
         /// The mean loss over the global batch, before the update.
         #[serde(deserialize_with = "number::one")]
@@ -82,81 +82,80 @@ pub enum What {
         /// The other metrics of the batch.
         #[serde(deserialize_with = "number::many")]
         metrics: BTreeMap<String, f64>,
-        /// Samples of the whole world in a second.
+        /// The throughput of all ranks together.
         #[serde(deserialize_with = "number::one")]
         samples_per_s: f64,
         /// The learning rate of this step.
         #[serde(deserialize_with = "number::one")]
         learning_rate: f64,
-        /// The gradient's norm before clipping.
+        /// The gradient norm before clipping.
         #[serde(deserialize_with = "number::one")]
         grad_norm: f64,
-        /// The generation of the world that applied it.
+        /// The generation of the world that applied the step.
         generation: u64,
-        /// How many steps the job has.
+        /// The total number of steps in the job.
         total_steps: u64,
-        /// Milliseconds since the step before it, on rank 0.
+        /// Milliseconds since the previous step, measured on rank 0.
         #[serde(deserialize_with = "number::one")]
         wall_ms: f64,
-        /// Milliseconds of it that were spent computing contributions.
+        /// The part of `wall_ms` spent computing gradients.
         #[serde(deserialize_with = "number::one")]
         contribute_ms: f64,
-        /// Milliseconds of it that were spent reducing.
+        /// The part of `wall_ms` spent in the all-reduce.
         #[serde(deserialize_with = "number::one")]
         reduce_ms: f64,
-        /// Milliseconds of it that were spent updating.
+        /// The part of `wall_ms` spent in the optimizer update.
         #[serde(deserialize_with = "number::one")]
         update_ms: f64,
-        /// Milliseconds of `contribute_ms` that were spent reading samples, in the mean over the
-        /// ranks.
+        /// The part of `contribute_ms` spent loading samples, averaged over the ranks.
         #[serde(deserialize_with = "number::one", default)]
         data_ms: f64,
-        /// Milliseconds before the step in which a snapshot could not be taken yet, on the rank
+        /// Milliseconds spent before the step waiting to take a checkpoint snapshot, on the rank
         /// that waited longest.
         #[serde(deserialize_with = "number::one", default)]
         checkpoint_ms: f64,
-        /// Milliseconds before the step that were spent evaluating.
+        /// Milliseconds spent on evaluation before the step.
         #[serde(deserialize_with = "number::one", default)]
         evaluate_ms: f64,
-        /// Why it made no update, in one sentence, where the job skips such steps.
+        /// The reason that the update was skipped, in one sentence, if it was.
         #[serde(skip_serializing_if = "Option::is_none", default)]
         skipped: Option<String>,
     },
-    /// The held-out samples were evaluated.
+    /// The model was evaluated on the validation set.
     Evaluated {
-        /// After so many steps.
+        /// The number of steps applied before the evaluation.
         step: u64,
-        /// The means over the held-out samples.
+        /// The metrics, averaged over the validation set.
         #[serde(deserialize_with = "number::many")]
         metrics: BTreeMap<String, f64>,
     },
     /// A checkpoint was committed.
     Checkpoint {
-        /// After so many steps.
+        /// The step of the checkpoint.
         step: u64,
         /// The checkpoint's folder.
         path: String,
-        /// The sizes of its files together.
+        /// The total size of its files.
         bytes: u64,
-        /// BLAKE3 of its manifest, in hex.
+        /// The BLAKE3 hash of its manifest, in hex.
         manifest_hash: String,
     },
-    /// A committed checkpoint was found damaged and counts no more.
+    /// A committed checkpoint was found to be damaged and will not be used.
     Damaged {
-        /// After so many steps.
+        /// The step of the checkpoint.
         step: u64,
-        /// Which file, and what is wrong with it.
+        /// The damaged file and the problem with it.
         reason: String,
     },
-    /// A rank could not write its files of a checkpoint, and the job went on without it.
+    /// A rank failed to write its checkpoint files, and the job continued without that checkpoint.
     Unwritten {
-        /// After so many steps.
+        /// The step of the checkpoint.
         step: u64,
-        /// The rank's number.
+        /// The rank's index in its world.
         rank: u32,
         /// The worker that the rank runs on.
         worker: String,
-        /// Which file, and what the system said.
+        /// The file and the OS error.
         reason: String,
         /// Whether the disk was full or a quota was exceeded.
         #[serde(skip_serializing_if = "std::ops::Not::not", default)]
@@ -164,55 +163,55 @@ pub enum What {
     },
     /// A rank was lost.
     Lost {
-        /// The number of the rank in its world.
+        /// The rank's index in its world.
         rank: u32,
         /// The worker that ran it.
         worker: String,
-        /// How the leader knows that it is lost.
+        /// The evidence from which the leader concluded that the rank is lost.
         reason: String,
     },
-    /// A worker was found to compute wrongly, and the job uses it no more.
+    /// A worker produced incorrect results and was excluded from the job.
     Distrusted {
         /// The name of the worker.
         worker: String,
-        /// How the job's ranks know that it computes wrongly.
+        /// The evidence that its results are incorrect.
         reason: String,
     },
-    /// The job is over, or rests. The last event of a submission.
+    /// The job finished or was stopped. This is the last event of a submission.
     Finished {
         /// `completed`, `interrupted`, `cancelled` or `failed`.
         state: String,
-        /// How many steps the state has seen.
+        /// The number of steps applied to the final state.
         step: u64,
-        /// How many steps were run since the submission, those that were run again included.
+        /// The number of steps run since the submission, including repeated ones.
         steps_run: u64,
-        /// How many steps of its state made no update.
+        /// The number of steps in the final state whose update was skipped.
         #[serde(default)]
         steps_skipped: u64,
-        /// BLAKE3 of the parameters, in hex.
+        /// The BLAKE3 hash of the parameters, in hex.
         arena_hash: String,
-        /// BLAKE3 of the optimizer's state, in hex.
+        /// The BLAKE3 hash of the optimizer state, in hex.
         optimizer_hash: String,
         /// The running hash of the samples that were read, in hex.
         trace: String,
-        /// The last evaluation.
+        /// The metrics of the last evaluation.
         #[serde(deserialize_with = "number::many")]
         metrics: BTreeMap<String, f64>,
-        /// The most resident memory of each rank that was there at the end, by rank; 0 where not known.
+        /// The peak resident memory of each rank in the final world, indexed by rank; 0 if unknown.
         #[serde(default)]
         peak_memory_bytes: Vec<u64>,
-        /// The share of `rank_time` that was useful.
+        /// The fraction of `rank_time` that was useful.
         #[serde(deserialize_with = "number::one")]
         goodput: f64,
-        /// Where the time of its ranks went since the submission.
+        /// The breakdown of the ranks' time since the submission.
         #[serde(default)]
         rank_time: RankTime,
         /// Seconds since the submission.
         #[serde(deserialize_with = "number::one")]
         wall_s: f64,
-        /// One sentence; may be empty.
+        /// The reason, in one sentence. May be empty.
         reason: String,
-        /// Where its last checkpoint is; empty where there is none.
+        /// The path of the last checkpoint; empty if there is none.
         path: String,
         /// The rank whose program failed first, if that failure ended the job.
         #[serde(skip_serializing_if = "Option::is_none", default)]
@@ -223,31 +222,31 @@ pub enum What {
     },
 }
 
-/// Where the time of a job's ranks went, in rank-seconds: one rank that is there for two seconds is
-/// as much as two that are there for one. Every moment of a rank is in one of these.
+/// A breakdown of a job's rank time, in rank-seconds: one rank for two seconds equals two ranks
+/// for one second. The categories cover all of the time and do not overlap.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct RankTime {
-    /// Steps that count, and evaluations.
+    /// Steps that were not rolled back, and evaluations.
     pub useful_s: f64,
-    /// The cost of losses, but for the wait for the next world.
+    /// Recovery from failures, excluding the wait for the next world.
     pub healing_s: f64,
-    /// No world could make steps.
+    /// Time in which no world could run steps.
     pub waiting_for_world_s: f64,
-    /// A snapshot could not be taken yet, or the last checkpoint did not count yet.
+    /// Waiting to take a checkpoint snapshot, or for the final checkpoint to be committed.
     pub waiting_for_checkpoint_s: f64,
-    /// Reading samples.
+    /// Loading samples.
     pub data_s: f64,
-    /// Before the first world was made.
+    /// Time before the first world was created.
     pub queued_s: f64,
 }
 
 impl RankTime {
-    /// All of it, each part with its name for people.
+    /// Returns each category with its display name.
     #[must_use]
     pub fn parts(&self) -> [(&'static str, f64); 6] {
         [
             ("useful", self.useful_s),
-            ("healing", self.healing_s),
+            ("recovery", self.healing_s),
             ("waiting for a world", self.waiting_for_world_s),
             ("waiting for a checkpoint", self.waiting_for_checkpoint_s),
             ("data", self.data_s),
@@ -255,13 +254,13 @@ impl RankTime {
         ]
     }
 
-    /// All of it together.
+    /// Returns the sum of all categories.
     #[must_use]
     pub fn total_s(&self) -> f64 {
         self.parts().iter().map(|(_, seconds)| seconds).sum()
     }
 
-    /// The share of it that was useful; 0 where there is none.
+    /// Returns the fraction of the time that was useful, or 0 if the total is 0.
     #[must_use]
     pub fn goodput(&self) -> f64 {
         let total_s = self.total_s();
@@ -300,14 +299,15 @@ impl From<RankTime> for v1::RankTime {
 }
 
 impl What {
-    /// Whether it closes a submission.
+    /// Whether this is the last event of a submission.
     #[must_use]
     pub fn is_last(&self) -> bool {
         matches!(self, What::Finished { .. })
     }
 }
 
-/// JSON has no NaN and no infinities: they are written as `null`, and read as NaN.
+/// Deserializers for floats. JSON has no NaN or infinity, so these are written as `null` and read
+/// as NaN.
 mod number {
     use std::collections::BTreeMap;
 
@@ -333,7 +333,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_json_has_no_number_for_comes_back() {
+    fn nan_round_trips_as_null() {
         let what = What::Evaluated {
             step: 3,
             metrics: BTreeMap::from([("loss".to_owned(), f64::NAN)]),

@@ -1,24 +1,24 @@
-//! How messages between a worker and its ranks lie on their loopback socket: each behind its length,
-//! a little-endian `u32`. Blocking reading is here; a shell that reads otherwise uses
-//! [`check_len`] and prost.
+//! Framing for the loopback socket between a worker and its ranks: each message is prefixed with
+//! its length as a little-endian `u32`. This module provides a blocking reader; other IO layers use
+//! [`check_len`] and prost directly.
 
 use std::io::{self, Read};
 
 use prost::Message;
 
-/// The longest message, in bytes. A longer one is no message of ours.
+/// The maximum message length in bytes. A longer message is a protocol error.
 pub const MAX_BYTES: usize = 16 << 20;
 
-/// A message with its length before it.
+/// Encodes a message with its length prefix.
 ///
 /// # Panics
-/// When the message is longer than [`MAX_BYTES`], which nothing that we build is.
+/// Panics if the message is longer than [`MAX_BYTES`]. Muster never builds such a message.
 #[must_use]
 pub fn encode(message: &impl Message) -> Vec<u8> {
     let len = message.encoded_len();
     assert!(
         len <= MAX_BYTES,
-        "a message of {len} bytes is longer than a frame may be"
+        "a message of {len} bytes exceeds the maximum frame size"
     );
     let mut bytes = Vec::with_capacity(4 + len);
     bytes.extend(u32::try_from(len).unwrap_or(u32::MAX).to_le_bytes());
@@ -26,26 +26,29 @@ pub fn encode(message: &impl Message) -> Vec<u8> {
     bytes
 }
 
-/// The length of the message that follows.
+/// Decodes and validates a length prefix.
 ///
 /// # Errors
-/// When no message is so long: what sent it speaks something else.
+/// Returns an error if the length exceeds [`MAX_BYTES`], which means that the peer uses another
+/// protocol.
 pub fn check_len(prefix: [u8; 4]) -> io::Result<usize> {
     let len = u32::from_le_bytes(prefix);
     let is_possible = usize::try_from(len).is_ok_and(|len| len <= MAX_BYTES);
     if !is_possible {
         let text = format!(
-            "a length of {len} bytes, at most {MAX_BYTES} are possible: this is not our protocol"
+            "frame length {len} exceeds the limit of {MAX_BYTES} bytes: the peer is not \
+             using the Muster protocol"
         );
         return Err(io::Error::new(io::ErrorKind::InvalidData, text));
     }
     Ok(len as usize)
 }
 
-/// The next message, or `None` at the end of the stream.
+/// Reads the next message, or returns `None` at the end of the stream.
 ///
 /// # Errors
-/// When the stream fails, ends inside a message, or holds something else than our messages.
+/// Returns an error if reading fails, the stream ends mid-message, or the data is not a valid
+/// message.
 pub fn read<M: Message + Default>(stream: &mut impl Read) -> io::Result<Option<M>> {
     let mut prefix = [0; 4];
     if stream.read(&mut prefix[..1])? == 0 {
@@ -65,7 +68,7 @@ mod tests {
     use crate::v1;
 
     #[test]
-    fn messages_come_back_one_by_one() {
+    fn messages_round_trip_in_order() {
         let key = v1::RankKey {
             job: "job".to_owned(),
             history: 1,
@@ -85,21 +88,21 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_message_is_refused() {
+    fn malformed_frames_are_rejected() {
         let absurd = u32::MAX.to_le_bytes();
         assert!(
             read::<v1::RankStarted>(&mut &absurd[..])
                 .unwrap_err()
                 .to_string()
-                .contains("not our protocol")
+                .contains("not using the Muster protocol")
         );
         assert!(
             read::<v1::RankStarted>(&mut &[1, 0][..]).is_err(),
-            "torn length"
+            "truncated length"
         );
         assert!(
             read::<v1::RankStarted>(&mut &[9, 0, 0, 0, 1][..]).is_err(),
-            "torn message"
+            "truncated message"
         );
         assert!(
             read::<v1::RankStarted>(&mut &[2, 0, 0, 0, 0xff, 0xff][..]).is_err(),

@@ -1,6 +1,6 @@
-//! How clients and workers find the coordinator that leads: a coordinator that does not lead refuses
-//! a call and names the leader where it knows one; a caller goes there, or tries the next address.
-//! A [`Route`] decides where; the sockets and the waits are the caller's.
+//! Leader discovery for clients and workers. A follower rejects a call and includes the leader's
+//! address if it knows it; the caller then follows that redirect or tries the next address. A
+//! [`Route`] chooses the address, and the caller handles sockets and delays.
 
 use std::time::Duration;
 
@@ -9,20 +9,24 @@ use tonic::{Code, Status};
 
 use crate::address;
 
-/// The key of a refusal's metadata that names the leader's address; empty where none is known.
+/// The metadata key for the leader's address in a rejection. Its value is empty if the leader is
+/// unknown.
 const LEADER: &str = "muster-leader";
 
-/// The key of a request's metadata that says that an older state is good enough.
+/// The request metadata key that allows a stale read.
 pub const STALE: &str = "muster-stale";
 
-/// The refusal of a coordinator that does not lead. It names the leader's address, if it is known.
+/// Returns the status with which a follower rejects a call, including the leader's address if
+/// known.
 #[must_use]
 pub fn not_leading(leader: Option<&str>) -> Status {
     let text = match leader {
-        Some(leader) => format!("this coordinator does not lead; {leader} does"),
-        None => "no coordinator leads at the moment, as far as this one knows; a majority of them \
-                 must reach each other"
-            .to_owned(),
+        Some(leader) => format!("this coordinator is not the leader; the leader is {leader}"),
+        None => {
+            "there is no leader at the moment, as far as this coordinator knows; a majority of \
+             coordinators must be able to reach each other"
+                .to_owned()
+        }
     };
     let mut status = Status::new(Code::Unavailable, text);
     if let Ok(leader) = leader.unwrap_or_default().parse() {
@@ -31,56 +35,56 @@ pub fn not_leading(leader: Option<&str>) -> Status {
     status
 }
 
-/// Whether a status is the refusal of a coordinator that does not lead.
+/// Whether a status is a rejection by a coordinator that is not the leader.
 #[must_use]
 pub fn is_not_leading(status: &Status) -> bool {
     status.metadata().contains_key(LEADER)
 }
 
-/// The address of the leader, as a coordinator says that does not lead.
+/// Returns the leader's address from a follower's rejection, if it has one.
 #[must_use]
 pub fn named_by(status: &Status) -> Option<String> {
     let leader = status.metadata().get(LEADER)?.to_str().ok()?;
     (!leader.is_empty()).then(|| leader.to_owned())
 }
 
-/// How long one of several coordinators may take to answer: one that takes the connection and says
-/// nothing must not use up the time of the others.
+/// The initial timeout for an attempt on one of several coordinators. A coordinator that accepts
+/// the connection but never responds must not use up the time for the others.
 pub const PATIENCE: Duration = Duration::from_secs(2);
 
-/// When a caller asks the coordinator that its route names now.
+/// The timing of the next attempt, which goes to the route's current address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[must_use]
 pub enum Next {
-    /// Without a wait: it was named as the leader.
+    /// Immediately, because that address was reported as the leader.
     AtOnce,
-    /// After a wait: no coordinator has named a leader yet.
+    /// After a delay, because no leader is known yet.
     AfterAWait,
 }
 
-/// The choice of one of several coordinators to ask, by their answers so far. A caller also asks an
-/// address that one of them named and that was not given, but only the given ones are kept: where
-/// the named one fails, they are asked again.
+/// Chooses which coordinator to call, based on the responses so far. A redirect may lead to an
+/// address that was not configured, but only configured addresses are kept: if the redirect fails,
+/// they are tried again.
 #[derive(Clone, Debug)]
 pub struct Route {
     given: Vec<String>,
-    /// The index of the given address that is asked where no other is named.
+    /// The index of the configured address to call if there is no redirect.
     at: usize,
-    /// The address that was named as the leader's since.
+    /// The leader's address from the latest redirect.
     hint: Option<String>,
-    /// The addresses that have refused since the last wait. None of them is asked again at once:
-    /// two that name each other would be asked without end.
+    /// The addresses that rejected a call since the last delay. They are not retried immediately,
+    /// or two coordinators that redirect to each other would cause a busy loop.
     refused: Vec<String>,
 }
 
 impl Route {
-    /// Begins at the first of these addresses.
+    /// Creates a route that starts at the first address.
     ///
     /// # Errors
-    /// When there is none, or when one is no address; the text says what is wrong.
+    /// Returns an error message if the list is empty or an address is invalid.
     pub fn new(given: Vec<String>) -> Result<Self, String> {
         if given.is_empty() {
-            return Err("no address of a coordinator is given".to_owned());
+            return Err("no coordinator address was specified".to_owned());
         }
         for address in &given {
             address::endpoint(address)?;
@@ -93,22 +97,22 @@ impl Route {
         })
     }
 
-    /// The address to ask now.
+    /// Returns the address to call next.
     #[must_use]
     pub fn current(&self) -> &str {
         self.hint.as_ref().unwrap_or(&self.given[self.at])
     }
 
-    /// Whether another coordinator can be asked where the present one is silent.
+    /// Whether another coordinator is available if the current one does not respond.
     #[must_use]
     pub fn has_others(&self) -> bool {
         self.given.len() > 1 || self.hint.is_some()
     }
 
-    /// The endpoint for connections to the present address.
+    /// Returns the endpoint for the current address.
     ///
     /// # Errors
-    /// When a coordinator has named a leader by a text that is no address.
+    /// Returns an error if a coordinator redirected to an invalid address.
     pub fn endpoint(&self) -> Result<Endpoint, String> {
         if self.has_others() {
             address::endpoint_of_several(self.current())
@@ -117,7 +121,7 @@ impl Route {
         }
     }
 
-    /// Notes that the present coordinator failed the call with this status.
+    /// Records that the call to the current coordinator failed with this status.
     pub fn heard(&mut self, status: &Status) -> Next {
         if is_not_leading(status) {
             self.refused(named_by(status).as_deref())
@@ -126,7 +130,7 @@ impl Route {
         }
     }
 
-    /// Notes that the present coordinator does not lead, and names the leader where it knows one.
+    /// Records that the current coordinator is not the leader, with its redirect if there is one.
     pub fn refused(&mut self, leader: Option<&str>) -> Next {
         self.refused.push(self.current().to_owned());
         let unasked = leader.filter(|leader| !self.refused.iter().any(|asked| asked == leader));
@@ -137,11 +141,11 @@ impl Route {
         Next::AtOnce
     }
 
-    /// Notes that the present coordinator cannot be reached, or is silent.
+    /// Records that the current coordinator is unreachable or unresponsive.
     pub fn failed(&mut self) -> Next {
         let next = |at: usize| (at + 1) % self.given.len();
         let mut at = next(self.at);
-        // This address was asked just now, since a coordinator had named it.
+        // Skip this address: a redirect has just tried it.
         if self.given[at] == self.current() {
             at = next(at);
         }
@@ -150,7 +154,7 @@ impl Route {
         Next::AfterAWait
     }
 
-    /// Notes that the present coordinator leads: earlier refusals count no more.
+    /// Records that the current coordinator is the leader, and forgets earlier rejections.
     pub fn answered(&mut self) {
         self.refused.clear();
     }
@@ -165,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn those_that_fail_are_asked_in_turn() {
+    fn failing_coordinators_are_tried_in_turn() {
         let mut route = route(&["a:1", "b:1", "c:1"]);
         let mut asked = Vec::new();
         for _ in 0..4 {
@@ -178,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_that_is_named_is_asked_at_once_and_stays() {
+    fn redirect_is_followed_immediately_and_kept() {
         let mut route = route(&["a:1", "b:1", "c:1"]);
         assert_eq!(route.refused(Some("c:1")), Next::AtOnce);
         assert_eq!(route.current(), "c:1");
@@ -189,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_that_was_not_given_is_asked_and_displaces_nobody() {
+    fn redirect_to_unlisted_address_keeps_configured_ones() {
         let mut route = route(&["a:1", "b:1"]);
         assert_eq!(route.refused(Some("x:1")), Next::AtOnce);
         assert_eq!(route.current(), "x:1");
@@ -203,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_that_is_gone_keeps_nobody_from_being_asked() {
+    fn redirect_to_dead_leader_does_not_starve_other_addresses() {
         let mut route = route(&["a:1", "b:1", "c:1"]);
         let mut asked = Vec::new();
         for _ in 0..4 {
@@ -215,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn two_that_name_each_other_are_left_for_the_third() {
+    fn redirect_loop_moves_on_to_third_coordinator() {
         let mut route = route(&["a:1", "b:1", "c:1"]);
         assert_eq!(route.refused(Some("b:1")), Next::AtOnce);
         assert_eq!(route.refused(Some("a:1")), Next::AfterAWait);
@@ -223,14 +227,14 @@ mod tests {
     }
 
     #[test]
-    fn one_that_names_itself_is_asked_again_behind_a_wait() {
+    fn self_redirect_is_retried_after_a_delay() {
         let mut route = route(&["a:1"]);
         assert_eq!(route.refused(Some("a:1")), Next::AfterAWait);
         assert_eq!(route.current(), "a:1");
     }
 
     #[test]
-    fn who_was_elected_behind_a_wait_is_gone_back_to_at_once() {
+    fn redirect_to_earlier_address_is_followed_after_a_delay_has_passed() {
         let mut route = route(&["a:1", "b:1"]);
         assert_eq!(route.refused(None), Next::AfterAWait);
         assert_eq!(route.current(), "b:1");
@@ -240,19 +244,19 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_is_told_from_a_failure_by_its_status() {
+    fn status_distinguishes_redirect_from_failure() {
         let mut route = route(&["a:1", "b:1", "c:1"]);
         assert_eq!(route.heard(&not_leading(Some("c:1"))), Next::AtOnce);
         assert_eq!(route.current(), "c:1");
         assert_eq!(
-            route.heard(&Status::unavailable("it ends")),
+            route.heard(&Status::unavailable("shutting down")),
             Next::AfterAWait
         );
         assert_eq!(route.current(), "b:1");
     }
 
     #[test]
-    fn others_are_known_where_several_are_given_or_one_is_named() {
+    fn has_others_with_several_addresses_or_a_redirect() {
         assert!(route(&["a:1", "b:1"]).has_others());
         let mut route = route(&["a:1"]);
         assert!(!route.has_others());
@@ -261,20 +265,20 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_address_begins_no_route() {
+    fn route_rejects_empty_list_and_invalid_address() {
         assert!(Route::new(Vec::new()).is_err());
         let reason = Route::new(vec!["a:1".to_owned(), "b".to_owned()]).unwrap_err();
-        assert!(reason.starts_with("b: there is no port"), "{reason}");
+        assert!(reason.starts_with("b: missing port"), "{reason}");
     }
 
     #[test]
-    fn a_refusal_names_the_leader() {
+    fn rejection_carries_the_leader_address() {
         let known = not_leading(Some("10.0.0.2:4600"));
         assert!(is_not_leading(&known) && known.code() == Code::Unavailable);
         assert_eq!(named_by(&known).as_deref(), Some("10.0.0.2:4600"));
         let unknown = not_leading(None);
         assert!(is_not_leading(&unknown));
         assert_eq!(named_by(&unknown), None);
-        assert!(!is_not_leading(&Status::unavailable("it ends")));
+        assert!(!is_not_leading(&Status::unavailable("shutting down")));
     }
 }

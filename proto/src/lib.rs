@@ -1,13 +1,13 @@
-//! The contract: everything that crosses a socket between daemons, or reaches Raft's log.
+//! Wire and storage formats: every message that is sent between daemons or written to the Raft log.
 //!
-//! The messages are generated from `proto/muster/*.proto` by `proto/generate`; [`convert`] turns those that Raft
-//! replicates into the vocabulary of `muster-cluster` and back. Frames between ranks live in
-//! `muster-collective`, checkpoint files in `muster-trainer`.
+//! `proto/generate` generates the messages from `proto/muster/*.proto`. [`convert`] converts the
+//! replicated ones to and from the types of `muster-cluster`. Frames between ranks are defined in
+//! `muster-collective`, and checkpoint files in `muster-trainer`.
 //!
-//! Promises:
+//! Guarantees:
 //!
-//! - Field numbers are never used twice.
-//! - Bytes that make no sense are an error with the field's name, never a panic.
+//! - Field numbers are never reused.
+//! - Invalid input produces an error that names the field, never a panic.
 
 pub mod address;
 pub mod convert;
@@ -15,10 +15,10 @@ pub mod event;
 pub mod frame;
 pub mod leader;
 
-/// The .proto files as a set of descriptors, for clients that ask a server what it offers.
+/// The descriptor set of the .proto files, for gRPC server reflection.
 pub const DESCRIPTORS: &[u8] = include_bytes!("generated/muster.v1.bin");
 
-/// The messages and services, generated.
+/// The generated messages and services.
 #[allow(
     missing_debug_implementations,
     clippy::all,

@@ -1,15 +1,16 @@
-//! The generated code belongs to the .proto files: its first line has the digests of both.
+//! Checks that the generated code is up to date. Its first line has the digests of the .proto files
+//! and the code.
 
 #![allow(
     clippy::unwrap_used,
-    reason = "a test that cannot go on fails, and says where"
+    reason = "a panic fails the test and reports the location"
 )]
 
 use std::fs;
 use std::path::Path;
 
 #[test]
-fn the_code_is_that_of_the_messages() {
+fn generated_code_matches_proto_files() {
     let crate_folder = Path::new(env!("CARGO_MANIFEST_DIR"));
     let files = fs::read_dir(crate_folder.join("proto/muster")).unwrap();
     let mut files: Vec<_> = files.map(|file| file.unwrap().path()).collect();

@@ -1,4 +1,5 @@
-//! Where the collector is, and how it is spoken to: over gRPC, or over HTTP with messages of protobuf.
+//! OTLP exporter configuration: the collector's endpoints and the protocol (gRPC, or protobuf over
+//! HTTP).
 
 use std::env;
 use std::time::Duration;
@@ -11,43 +12,43 @@ use opentelemetry_otlp::{
 };
 use tokio::runtime::Handle;
 
-/// How long a collector may take to answer.
+/// The timeout for a request to the collector.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The port of collectors that speak gRPC.
+/// The default port for OTLP over gRPC.
 const GRPC_PORT: &str = ":4317";
 
-/// A collector, by what the environment says.
+/// The collector settings from the environment.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Collector {
-    speaks_grpc: bool,
-    /// Which of spans, logs and metrics it is told.
-    told: [bool; 3],
+    uses_grpc: bool,
+    /// Whether spans, logs and metrics are exported, in that order.
+    enabled: [bool; 3],
 }
 
-/// What speaks to it.
+/// The exporters of the enabled signals.
 pub(crate) struct Exporters {
     pub(crate) spans: Option<SpanExporter>,
     pub(crate) logs: Option<LogExporter>,
-    pub(crate) numbers: Option<MetricExporter>,
+    pub(crate) metrics: Option<MetricExporter>,
 }
 
-pub(crate) fn of_environment() -> Result<Option<Collector>, String> {
-    of(|name| env::var(name).ok().filter(|value| !value.is_empty()))
+pub(crate) fn from_env() -> Result<Option<Collector>, String> {
+    from_variables(|name| env::var(name).ok().filter(|value| !value.is_empty()))
 }
 
-/// The collector by these variables; `None` where they name none.
-fn of(variable: impl Fn(&str) -> Option<String>) -> Result<Option<Collector>, String> {
+/// Reads the settings from these variables. Returns `None` if no signal is enabled.
+fn from_variables(variable: impl Fn(&str) -> Option<String>) -> Result<Option<Collector>, String> {
     let signals = ["TRACES", "LOGS", "METRICS"];
     let endpoint = |signal: &str| variable(&format!("OTEL_EXPORTER_OTLP_{signal}ENDPOINT"));
     let endpoints = signals.map(|signal| endpoint(&format!("{signal}_")).or_else(|| endpoint("")));
     let is_off =
         variable("OTEL_SDK_DISABLED").is_some_and(|value| value.eq_ignore_ascii_case("true"));
-    let told = [0, 1, 2].map(|signal: usize| {
+    let enabled = [0, 1, 2].map(|signal: usize| {
         let exporter = variable(&format!("OTEL_{}_EXPORTER", signals[signal]));
         !is_off && endpoints[signal].is_some() && exporter.is_none_or(|exporter| exporter == "otlp")
     });
-    if told == [false; 3] {
+    if enabled == [false; 3] {
         return Ok(None);
     }
     let mut known = endpoints.iter().flatten();
@@ -56,36 +57,37 @@ fn of(variable: impl Fn(&str) -> Option<String>) -> Result<Option<Collector>, St
         .find(|endpoint| !endpoint.starts_with("http://"))
     {
         return Err(format!(
-            "nothing is told to the collector at {endpoint}: only http:// is spoken here; a collector on this machine can \
-             pass it on"
+            "OpenTelemetry export is disabled: {endpoint} is not an http:// endpoint; use a \
+             collector on this machine to forward the data"
         ));
     }
-    let speaks_grpc = match variable("OTEL_EXPORTER_OTLP_PROTOCOL").as_deref() {
+    let uses_grpc = match variable("OTEL_EXPORTER_OTLP_PROTOCOL").as_deref() {
         Some("grpc") => true,
         Some("http/protobuf") => false,
         None => known.any(|endpoint| endpoint.trim_end_matches('/').ends_with(GRPC_PORT)),
         Some(other) => {
             return Err(format!(
-                "nothing is told to the collector: OTEL_EXPORTER_OTLP_PROTOCOL is {other}; expected grpc or http/protobuf"
+                "OpenTelemetry export is disabled: OTEL_EXPORTER_OTLP_PROTOCOL is {other}; \
+                 expected grpc or http/protobuf"
             ));
         }
     };
-    Ok(Some(Collector { speaks_grpc, told }))
+    Ok(Some(Collector { uses_grpc, enabled }))
 }
 
 impl Collector {
-    /// What speaks to it; connections are made on this runtime.
+    /// Builds the exporters, whose connections run on `runtime`.
     pub(crate) fn exporters(&self, runtime: &Handle) -> Result<Exporters, String> {
-        let built = if self.speaks_grpc {
+        let built = if self.uses_grpc {
             self.over_grpc()
         } else {
             self.over_http(runtime)
         };
-        built.map_err(|error| format!("nothing is told to the collector: {error}"))
+        built.map_err(|error| format!("OpenTelemetry export is disabled: {error}"))
     }
 
     fn over_grpc(&self) -> Result<Exporters, ExporterBuildError> {
-        let [spans, logs, numbers] = self.told;
+        let [spans, logs, metrics] = self.enabled;
         Ok(Exporters {
             spans: spans
                 .then(|| SpanExporter::builder().with_tonic().build())
@@ -93,7 +95,7 @@ impl Collector {
             logs: logs
                 .then(|| LogExporter::builder().with_tonic().build())
                 .transpose()?,
-            numbers: numbers
+            metrics: metrics
                 .then(|| MetricExporter::builder().with_tonic().build())
                 .transpose()?,
         })
@@ -104,7 +106,7 @@ impl Collector {
             client: HyperClient::with_default_connector(TIMEOUT, None),
             runtime: runtime.clone(),
         };
-        let [spans, logs, numbers] = self.told;
+        let [spans, logs, metrics] = self.enabled;
         let protocol = Protocol::HttpBinary;
         let spans = spans.then(|| {
             let builder = SpanExporter::builder().with_http().with_protocol(protocol);
@@ -114,7 +116,7 @@ impl Collector {
             let builder = LogExporter::builder().with_http().with_protocol(protocol);
             builder.with_http_client(client()).build()
         });
-        let numbers = numbers.then(|| {
+        let metrics = metrics.then(|| {
             let builder = MetricExporter::builder()
                 .with_http()
                 .with_protocol(protocol);
@@ -123,12 +125,13 @@ impl Collector {
         Ok(Exporters {
             spans: spans.transpose()?,
             logs: logs.transpose()?,
-            numbers: numbers.transpose()?,
+            metrics: metrics.transpose()?,
         })
     }
 }
 
-/// A client for exporters, which wait on threads of their own without a runtime.
+/// An HTTP client that forwards requests to the runtime, because exporters block on separate
+/// threads that have none.
 #[derive(Debug)]
 struct Http {
     client: HyperClient,
@@ -149,42 +152,42 @@ impl HttpClient for Http {
 mod tests {
     use super::*;
 
-    fn by(variables: &[(&str, &str)]) -> Result<Option<Collector>, String> {
-        of(|name| {
+    fn parse(variables: &[(&str, &str)]) -> Result<Option<Collector>, String> {
+        from_variables(|name| {
             let found = variables.iter().find(|(known, _)| *known == name);
             found.map(|(_, value)| (*value).to_owned())
         })
     }
 
     #[test]
-    fn the_environment_says_what_is_told_and_how() {
+    fn environment_selects_signals_and_protocol() {
         let endpoint = ("OTEL_EXPORTER_OTLP_ENDPOINT", "http://127.0.0.1:4317");
         let all = Collector {
-            speaks_grpc: true,
-            told: [true; 3],
+            uses_grpc: true,
+            enabled: [true; 3],
         };
-        assert_eq!(by(&[]), Ok(None));
-        assert_eq!(by(&[endpoint]), Ok(Some(all)));
-        assert_eq!(by(&[endpoint, ("OTEL_SDK_DISABLED", "true")]), Ok(None));
+        assert_eq!(parse(&[]), Ok(None));
+        assert_eq!(parse(&[endpoint]), Ok(Some(all)));
+        assert_eq!(parse(&[endpoint, ("OTEL_SDK_DISABLED", "true")]), Ok(None));
         let http = [
             endpoint,
             ("OTEL_EXPORTER_OTLP_PROTOCOL", "http/protobuf"),
             ("OTEL_LOGS_EXPORTER", "none"),
         ];
         let some = Collector {
-            speaks_grpc: false,
-            told: [true, false, true],
+            uses_grpc: false,
+            enabled: [true, false, true],
         };
-        assert_eq!(by(&http), Ok(Some(some)));
+        assert_eq!(parse(&http), Ok(Some(some)));
         let traces = [(
             "OTEL_EXPORTER_OTLP_TRACES_ENDPOINT",
             "http://127.0.0.1:4318/v1/traces",
         )];
         let some = Collector {
-            speaks_grpc: false,
-            told: [true, false, false],
+            uses_grpc: false,
+            enabled: [true, false, false],
         };
-        assert_eq!(by(&traces), Ok(Some(some)));
+        assert_eq!(parse(&traces), Ok(Some(some)));
         for (name, value) in [
             ("OTEL_EXPORTER_OTLP_PROTOCOL", "http/json"),
             (
@@ -192,7 +195,7 @@ mod tests {
                 "https://collector.example",
             ),
         ] {
-            let error = by(&[endpoint, (name, value)]).unwrap_err();
+            let error = parse(&[endpoint, (name, value)]).unwrap_err();
             assert!(error.contains(value), "{error}");
         }
     }

@@ -1,11 +1,12 @@
-//! What processes tell a collector of OpenTelemetry: spans, logs and numbers. All of it is off unless the usual `OTEL_`
-//! variables name a collector, and a collector that is slow or gone costs what it would have been told.
+//! OpenTelemetry export of spans, logs and metrics. Export is off unless the standard `OTEL_`
+//! variables specify a collector. If the collector is slow or unreachable, only telemetry data is
+//! lost.
 //!
-//! 1. [`start`] and [`Telling`]: a process that may tell.
-//! 2. [`Trace`]: one submission of a job. Its processes agree on the ids of spans without a word, since each follows from
-//!    what it stands for.
-//! 3. [`measure`]: numbers of jobs.
-//! 4. `collector`: where it is, and how it is spoken to.
+//! 1. [`start`] and [`ExportGuard`]: set up and shut down export for a process.
+//! 2. [`Trace`]: one submission of a job. Span ids are derived from what each span represents, so
+//!    the job's processes agree on them without communicating.
+//! 3. [`measure`]: job metrics.
+//! 4. `collector`: endpoints and protocols.
 
 mod collector;
 mod span;
@@ -27,38 +28,39 @@ use tracing_subscriber::{Layer, Registry};
 
 pub use span::{Attribute, Part, Span, Trace};
 
-/// How long the end of a process waits for a collector.
-const LAST_WORDS: Duration = Duration::from_millis(500);
+/// The time limit for flushing telemetry at exit.
+const FLUSH_TIMEOUT: Duration = Duration::from_millis(500);
 
 static PROCESS: OnceLock<Process> = OnceLock::new();
 
-/// What this process tells through.
+/// The export pipelines of this process.
 #[derive(Debug)]
 struct Process {
     spans: Option<BatchSpanProcessor>,
     logs: Option<SdkLoggerProvider>,
-    numbers: Option<Numbers>,
-    /// Carries the connections to the collector.
+    metrics: Option<Metrics>,
+    /// Drives the connections to the collector.
     _runtime: tokio::runtime::Runtime,
 }
 
 #[derive(Debug)]
-struct Numbers {
+struct Metrics {
     provider: SdkMeterProvider,
     meter: Meter,
-    known: Mutex<BTreeMap<&'static str, Histogram<f64>>>,
+    histograms: Mutex<BTreeMap<&'static str, Histogram<f64>>>,
 }
 
-/// Has the last of it told when it is dropped.
+/// A guard that flushes pending telemetry when it is dropped.
 #[derive(Debug)]
-pub struct Telling(());
+pub struct ExportGuard(());
 
-/// Tells from now on as `service`, if the environment names a collector; only the first call counts.
+/// Starts exporting as `service`, if the environment specifies a collector. Only the first call has
+/// an effect.
 ///
 /// # Errors
-/// When the environment asks for something that this build does not do; the text says what.
-pub fn start(service: &'static str) -> Result<Option<Telling>, String> {
-    let Some(collector) = collector::of_environment()? else {
+/// Returns an error message if the environment requests something that this build does not support.
+pub fn start(service: &'static str) -> Result<Option<ExportGuard>, String> {
+    let Some(collector) = collector::from_env()? else {
         return Ok(None);
     };
     let runtime = tokio::runtime::Builder::new_multi_thread()
@@ -66,8 +68,8 @@ pub fn start(service: &'static str) -> Result<Option<Telling>, String> {
         .thread_name("telemetry")
         .enable_all()
         .build()
-        .map_err(|error| format!("nothing is told to the collector: {error}"))?;
-    // What `OTEL_SERVICE_NAME` and `OTEL_RESOURCE_ATTRIBUTES` say comes first.
+        .map_err(|error| format!("OpenTelemetry export is disabled: {error}"))?;
+    // `OTEL_SERVICE_NAME` and `OTEL_RESOURCE_ATTRIBUTES` take precedence.
     let mut resource = Resource::builder();
     if std::env::var_os("OTEL_SERVICE_NAME").is_none() {
         resource = resource.with_service_name(service);
@@ -76,7 +78,7 @@ pub fn start(service: &'static str) -> Result<Option<Telling>, String> {
         .with_attribute(KeyValue::new("process.pid", i64::from(std::process::id())))
         .build();
     let exporters = {
-        // Their connections belong to it.
+        // The exporters' connections must belong to this runtime.
         let _inside = runtime.enter();
         collector.exporters(runtime.handle())?
     };
@@ -89,81 +91,84 @@ pub fn start(service: &'static str) -> Result<Option<Telling>, String> {
         let provider = SdkLoggerProvider::builder().with_resource(resource.clone());
         provider.with_batch_exporter(exporter).build()
     });
-    let numbers = exporters.numbers.map(|exporter| {
+    let metrics = exporters.metrics.map(|exporter| {
         let provider = SdkMeterProvider::builder().with_resource(resource);
         let provider = provider.with_periodic_exporter(exporter).build();
-        Numbers {
+        Metrics {
             meter: provider.meter("muster"),
             provider,
-            known: Mutex::default(),
+            histograms: Mutex::default(),
         }
     });
     let process = Process {
         spans,
         logs,
-        numbers,
+        metrics,
         _runtime: runtime,
     };
-    Ok(PROCESS.set(process).is_ok().then_some(Telling(())))
+    Ok(PROCESS.set(process).is_ok().then_some(ExportGuard(())))
 }
 
-impl Drop for Telling {
+impl Drop for ExportGuard {
     fn drop(&mut self) {
         let Some(process) = PROCESS.get() else { return };
-        let (sender, told) = channel();
-        let (spans, logs, numbers) = (&process.spans, &process.logs, &process.numbers);
-        let last_words: [Option<Box<dyn FnOnce() + Send>>; 3] = [
+        let (sender, done) = channel();
+        let (spans, logs, metrics) = (&process.spans, &process.logs, &process.metrics);
+        let flushes: [Option<Box<dyn FnOnce() + Send>>; 3] = [
             spans
                 .as_ref()
-                .map(|spans| Box::new(|| drop(spans.shutdown_with_timeout(LAST_WORDS))) as _),
+                .map(|spans| Box::new(|| drop(spans.shutdown_with_timeout(FLUSH_TIMEOUT))) as _),
             logs.as_ref()
-                .map(|logs| Box::new(|| drop(logs.shutdown_with_timeout(LAST_WORDS))) as _),
-            numbers
+                .map(|logs| Box::new(|| drop(logs.shutdown_with_timeout(FLUSH_TIMEOUT))) as _),
+            metrics
                 .as_ref()
-                .map(|numbers| Box::new(|| drop(numbers.provider.shutdown())) as _),
+                .map(|metrics| Box::new(|| drop(metrics.provider.shutdown())) as _),
         ];
-        let words = last_words.into_iter().flatten().map(|tell| {
+        let threads = flushes.into_iter().flatten().map(|flush| {
             let sender = sender.clone();
             std::thread::spawn(move || {
-                tell();
+                flush();
                 let _ = sender.send(());
             })
         });
-        let num_told = words.count();
-        // The libraries may wait longer. A collector that is gone has been told what it has been told.
-        let end = Instant::now() + LAST_WORDS;
-        for _ in 0..num_told {
-            let _ = told.recv_timeout(end.saturating_duration_since(Instant::now()));
+        let num_threads = threads.count();
+        // The SDK may block for longer. Data that is not delivered by the deadline is dropped.
+        let end = Instant::now() + FLUSH_TIMEOUT;
+        for _ in 0..num_threads {
+            let _ = done.recv_timeout(end.saturating_duration_since(Instant::now()));
         }
     }
 }
 
-/// Whether spans are told: who makes them need not otherwise.
+/// Whether spans are exported. If not, callers can skip building them.
 #[must_use]
 pub fn is_on() -> bool {
     PROCESS.get().is_some_and(|process| process.spans.is_some())
 }
 
-/// The layer that tells what this process logs of itself; `None` where nothing is told.
+/// Returns the layer that exports this process's logs, or `None` if log export is off.
 #[must_use]
 pub fn logs() -> Option<Box<dyn Layer<Registry> + Send + Sync>> {
     let provider = PROCESS.get()?.logs.as_ref()?;
     let layer = OpenTelemetryTracingBridge::new(provider);
-    // The libraries that speak to the collector log, too.
+    // Exclude logs from other crates, including the exporters themselves.
     let own = filter_fn(|metadata| {
         metadata.target().starts_with("muster") && *metadata.level() <= tracing::Level::INFO
     });
     Some(Box::new(layer.with_filter(own)))
 }
 
-/// Takes a number of a job into account. `unit` is one of UCUM's, such as `s` or `By`.
+/// Records a value of a job metric. `unit` is a UCUM unit, such as `s` or `By`.
 pub fn measure(name: &'static str, unit: &'static str, job: &str, value: f64) {
-    let Some(numbers) = PROCESS.get().and_then(|process| process.numbers.as_ref()) else {
+    let Some(metrics) = PROCESS.get().and_then(|process| process.metrics.as_ref()) else {
         return;
     };
-    let mut known = numbers.known.lock().unwrap_or_else(PoisonError::into_inner);
-    let histogram = known
+    let mut histograms = metrics
+        .histograms
+        .lock()
+        .unwrap_or_else(PoisonError::into_inner);
+    let histogram = histograms
         .entry(name)
-        .or_insert_with(|| numbers.meter.f64_histogram(name).with_unit(unit).build());
+        .or_insert_with(|| metrics.meter.f64_histogram(name).with_unit(unit).build());
     histogram.record(value, &[KeyValue::new("job", job.to_owned())]);
 }

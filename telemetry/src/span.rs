@@ -1,4 +1,5 @@
-//! One submission of a job as a trace: every process that has a part in it tells its own spans.
+//! Traces and spans. Each submission of a job is one trace, to which every participating process
+//! exports spans.
 
 use std::time::SystemTime;
 
@@ -10,33 +11,34 @@ use opentelemetry_sdk::trace::{SpanData, SpanEvents, SpanLinks, SpanProcessor as
 
 use crate::PROCESS;
 
-/// One submission of a job.
+/// The trace of one job submission.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Trace([u8; 16]);
 
-/// What a span stands for. Those with a name are known to all processes.
+/// The entity that a span represents. Every process derives the same span id from it, except for
+/// `Leaf`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Part {
     /// The whole submission.
     Job,
-    /// One of its worlds, by generation.
+    /// A world of the job, identified by its generation.
     World(u64),
-    /// One of its processes, by number.
+    /// A process of the job, identified by its number.
     Process(u64),
-    /// A step of one process: the process's number, and the step.
+    /// One step of one process: the process number and the step.
     Step(u64, u64),
-    /// Anything that has no parts.
+    /// A span without children, which gets a random id.
     Leaf,
 }
 
-/// What else is known of a span.
+/// The value of a span attribute.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Attribute {
-    /// A text.
+    /// A string.
     Text(String),
-    /// A number.
+    /// A floating-point number.
     Number(f64),
-    /// A whole number.
+    /// An unsigned integer.
     Whole(u64),
 }
 
@@ -50,27 +52,28 @@ impl From<Attribute> for Value {
     }
 }
 
-/// Something that took time.
+/// A completed operation.
 #[derive(Clone, Debug)]
 pub struct Span<'a> {
-    /// What it is.
+    /// The entity that the span represents.
     pub part: Part,
-    /// What it is a part of; of a job itself, nothing.
+    /// The parent span. Ignored for [`Part::Job`], which is the root.
     pub within: Part,
-    /// Its name for people.
+    /// The display name.
     pub name: String,
-    /// When it began.
+    /// The start time.
     pub begin: SystemTime,
-    /// When it ended.
+    /// The end time.
     pub end: SystemTime,
-    /// What else is known of it.
+    /// Additional key-value pairs.
     pub attributes: Vec<(&'static str, Attribute)>,
-    /// Why it failed, where it did.
+    /// The error message, if the operation failed.
     pub failed: Option<&'a str>,
 }
 
 impl Trace {
-    /// The trace with this id; `None` where it is none, as in what an older build says.
+    /// Returns the trace with this id, or `None` if the id is not 16 bytes long, as in messages
+    /// from older builds.
     #[must_use]
     pub fn of(id: &[u8]) -> Option<Self> {
         id.try_into().ok().map(Self)
@@ -94,7 +97,7 @@ impl Trace {
         SpanId::from_bytes(id)
     }
 
-    /// Tells the collector of a span, if there is one; waits for nothing.
+    /// Queues a span for export, if export is on. Does not block.
     pub fn tell(&self, span: Span<'_>) {
         let Some(spans) = PROCESS.get().and_then(|process| process.spans.as_ref()) else {
             return;
@@ -137,7 +140,7 @@ impl Trace {
     }
 }
 
-/// An id that no other span has, by far enough.
+/// Returns a random id. Collisions are negligible.
 fn random_id() -> SpanId {
     use opentelemetry_sdk::trace::{IdGenerator as _, RandomIdGenerator};
     RandomIdGenerator::default().new_span_id()
@@ -148,7 +151,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn processes_that_never_spoke_agree_on_what_is_a_part_of_what() {
+    fn independent_processes_agree_on_span_parents() {
         let span = |part, within| Span {
             part,
             within,

@@ -18,7 +18,7 @@ async function start(args, state) {
     child.stdout.resume();
     return [child, line];
   }
-  throw new Error(`muster ${args.join(" ")} ended before it was ready`);
+  throw new Error(`muster ${args.join(" ")} exited before it was ready`);
 }
 
 export async function cluster() {

@@ -33,14 +33,14 @@ async function seen(text, begin) {
 /** The last number in the caption of the chart of losses. */
 const loss = () => page.locator("figcaption span", { hasText: /^loss/ }).first().textContent();
 
-test("a job is written, corrected, submitted and followed, and its losses are seen", { timeout: 4 * MS }, async (t) => {
+test("a user edits, submits and follows a job, and sees rank and leader failures", { timeout: 4 * MS }, async (t) => {
   await page.getByRole("link", { name: "New job" }).click();
   const file = page.getByRole("textbox", { name: "Job file" });
   await file.fill(JOB);
   await page.locator(".fault", { hasText: "<b>digits</b>" }).waitFor();
-  assert.ok(await page.getByRole("button", { name: "Submit" }).isDisabled(), "markup is no name");
+  assert.ok(await page.getByRole("button", { name: "Submit" }).isDisabled(), "markup is not a valid job name");
   await file.fill(JOB.replace("<b>digits</b>", "digits"));
-  await page.getByText("digits can be submitted").waitFor();
+  await page.getByText("digits is ready to submit").waitFor();
   await page.getByRole("button", { name: "Submit" }).click();
 
   await page.getByRole("heading", { name: "digits" }).waitFor();
@@ -52,7 +52,7 @@ test("a job is written, corrected, submitted and followed, and its losses are se
   const { pid, worker, rank } = job.ranks.at(-1);
   let begin = performance.now();
   process.kill(pid, "SIGKILL");
-  t.diagnostic(`the death of a rank is seen after ${await seen(`rank ${rank} on ${worker} is lost`, begin)}`);
+  t.diagnostic(`the rank failure appears after ${await seen(`rank ${rank} on ${worker} was lost`, begin)}`);
 
   const group = JSON.parse(it.muster("coordinator", "status", "--json"));
   const leader = group.members.find((member) => member.id === group.leader);
@@ -64,14 +64,14 @@ test("a job is written, corrected, submitted and followed, and its losses are se
     const rows = [...document.querySelectorAll("[aria-label=Coordinators] tr")].map((row) => row.textContent);
     return rows.some((row) => row.includes("leader") && !row.startsWith(old));
   }, String(leader.id));
-  t.diagnostic(`another leader is seen after ${((performance.now() - begin) / 1000).toFixed(1)} s`);
+  t.diagnostic(`the new leader appears after ${((performance.now() - begin) / 1000).toFixed(1)} s`);
 
   await page.getByRole("link", { name: "digits" }).first().click();
   await page.getByRole("button", { name: "Cancel" }).click();
   await page.locator("dd.cancelled").waitFor();
 });
 
-test("what people typed stays text, and a page without a key has no buttons", { timeout: MS }, async () => {
+test("user input is rendered as text, and a dashboard without a key has no buttons", { timeout: MS }, async () => {
   const other = await it.browser.newPage();
   await other.goto(`${it.shown}/#${encodeURIComponent("job")}/${encodeURIComponent("<img src=x onerror=alert(1)>")}`);
   await other.getByRole("heading", { name: "<img src=x onerror=alert(1)>" }).waitFor();

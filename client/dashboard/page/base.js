@@ -66,7 +66,7 @@ function bar(parts) {
 // What happened, the newest first; `what` makes the text of a mark.
 function told(marks, what) {
   const lines = marks.map((mark) => el("li", {}, el("time", {}, moment(mark.time)), el("span", { class: mark.kind }, ...what(mark))));
-  return el("ul", { class: "scroll marks", tabindex: "0", "aria-label": "What happened" }, ...lines);
+  return el("ul", { class: "scroll marks", tabindex: "0", "aria-label": "Events" }, ...lines);
 }
 
 // Makes the children of one element like those of another, and keeps all that can stay: what is scrolled, marked, pressed

@@ -52,7 +52,7 @@ class Chart {
   draw(curves) {
     this.curves = curves;
     const latest = curves.map(([name, points]) => `${name} ${number(points.at(-1)?.[1], 4)}`);
-    this.figure.setAttribute("aria-label", `${this.name} over ${this.isTime ? "time" : "the steps"}: ${latest.join(", ")}`);
+    this.figure.setAttribute("aria-label", `${this.name} over ${this.isTime ? "time" : "steps"}: ${latest.join(", ")}`);
     this.caption.replaceChildren(...(this.isTime ? [el("b", {}, this.name)] : []), ...latest.map((text, at) => el("span", { style: `--color: var(${COLORS[at % COLORS.length]})` }, text)));
     if (this.isZoomed) return;
     const names = curves.map(([name]) => name).join("\n");

@@ -8,9 +8,12 @@ const MAX_LINES = 2000;
 
 // Which curves share a chart, and its name.
 function chartOf(curve) {
-  if (["contribute ms", "reduce ms", "update ms"].includes(curve)) return "a step, in ms";
+  if (["contribute ms", "reduce ms", "update ms"].includes(curve)) return "step time (ms)";
   return curve.replace(/^held-out /, "");
 }
+
+// The name of a curve as it is displayed.
+const labelOf = (curve) => curve.replace(/^held-out /, "validation ");
 
 class Job {
   constructor(name) {
@@ -35,18 +38,18 @@ class Job {
     this.compared = el("span", { class: "actions" });
     this.timer = setInterval(() => document.hidden || this.refresh(), OTHERS_MS);
     this.lines = [];
-    this.search = el("input", { type: "search", placeholder: "find in what its ranks print", "aria-label": "Find lines" });
+    this.search = el("input", { type: "search", placeholder: "search rank output", "aria-label": "Search output" });
     this.search.addEventListener("input", () => this.print([]));
     const ranks = () => {
-      const max = Number(prompt("The most ranks from now on:", this.max));
+      const max = Number(prompt("Maximum number of ranks:", this.max));
       return max > 0 ? { max } : undefined;
     };
     this.actions = el("p", { class: "actions", hidden: !key },
-      action("Scale", ({ max }) => `Let ${name} have up to ${max} ranks?`, `api/${path("jobs", name, "scale")}`, ranks),
-      action("Cancel", `End ${name} behind its last checkpoint?`, `api/${path("jobs", name, "cancel")}`, {}));
+      action("Scale", ({ max }) => `Scale ${name} to at most ${max} ranks?`, `api/${path("jobs", name, "scale")}`, ranks),
+      action("Cancel", `Save a checkpoint and cancel ${name}?`, `api/${path("jobs", name, "cancel")}`, {}));
     this.output = el("pre", { class: "scroll output", tabindex: "0", "aria-label": "Output" });
     main.replaceChildren(el("h1", {}, name), this.top, this.actions,
-      el("p", { class: "option" }, el("label", { for: "smooth" }, this.smooth, " smooth the curves"), this.compare, this.names, this.compared),
+      el("p", { class: "option" }, el("label", { for: "smooth" }, this.smooth, " smooth curves"), this.compare, this.names, this.compared),
       this.charts.place, this.events, this.rest, el("h2", {}, "Output"), this.search, this.output);
   }
 
@@ -74,7 +77,7 @@ class Job {
       alert(error.message);
     });
     const without = (other) => {
-      const button = el("button", { type: "button", value: other }, `without ${other}`);
+      const button = el("button", { type: "button", value: other }, `remove ${other}`);
       button.addEventListener("click", () => {
         this.others.delete(other);
         button.remove();
@@ -100,7 +103,7 @@ class Job {
     const wanted = this.search.value.toLowerCase();
     const found = this.lines.filter((line) => line.text.toLowerCase().includes(wanted));
     const isAtEnd = this.output.scrollTop + this.output.clientHeight >= this.output.scrollHeight - 30;
-    this.output.textContent = found.map((line) => `${clock(line.time)}  [${line.rank}] ${line.text}`).join("\n") || "nothing";
+    this.output.textContent = found.map((line) => `${clock(line.time)}  [${line.rank}] ${line.text}`).join("\n") || "no output";
     if (isAtEnd) this.output.scrollTop = this.output.scrollHeight;
   }
 
@@ -114,7 +117,7 @@ class Job {
     const time = job.rank_time;
     const total = Object.values(time).reduce((all, part) => all + part, 0);
     const parts = Object.entries(time).filter(([, part]) => total && part / total >= 0.005)
-      .map(([name, part]) => `${name.replace(/_s$/, "").replaceAll("_", " ")} ${percent(part / total)}`);
+      .map(([name, part]) => `${name.replace(/_s$/, "").replace("healing", "recovery").replaceAll("_", " ")} ${percent(part / total)}`);
     replace(this.top, [
       job.total_steps ? el("progress", { max: job.total_steps, value: job.step, "aria-label": `step ${job.step} of ${job.total_steps}` }) : undefined,
       facts([
@@ -122,28 +125,28 @@ class Job {
         ["Step", job.total_steps ? `${number(job.step)} of ${number(job.total_steps)}` : ""],
         ["Ranks", `${job.world_size} of ${job.workers.max}`],
         ["Worlds", number(job.generation)],
-        ["Useful time", total ? percent(job.goodput) : ""],
+        ["Goodput", total ? percent(job.goodput) : ""],
         ["Checkpoint", job.checkpoints.length ? `step ${number(job.checkpoints.at(-1).step)}` : "none yet"],
       ]),
       job.reason ? el("p", { class: "why" }, job.reason) : undefined,
       job.partition ? el("p", { class: "why" }, `Partition: ${job.partition.name} (${job.partition.reason})`) : undefined,
-      parts.length ? el("p", { class: "why" }, `Time of its ranks: ${parts.join(", ")}`) : undefined,
+      parts.length ? el("p", { class: "why" }, `Rank time: ${parts.join(", ")}`) : undefined,
     ]);
     const ranks = job.ranks.map((rank) => {
       const share = (us, times = 1) => Math.min(1, ((us ?? 0) * times) / (job.step_us ?? Infinity));
-      const spent = [["computes", share(rank.shard_us, rank.shards[1] - rank.shards[0]), "computes"], ["updates", share(rank.update_us), "updates"],
-        ["others wait for it", share(rank.awaited_us), "awaited"]];
+      const spent = [["compute", share(rank.shard_us, rank.shards[1] - rank.shards[0]), "computes"], ["update", share(rank.update_us), "updates"],
+        ["blocking other ranks", share(rank.awaited_us), "awaited"]];
       return [String(rank.rank), el("a", { href: `#${path("worker", rank.worker)}` }, rank.worker), rank.device, rank.state,
         `${rank.shards[0]} to ${rank.shards[1] - 1}`, job.step_us && rank.shard_us ? bar(spent) : "",
-        el("td", { class: "why" }, rank.busy ?? (rank.slow ? `${rank.slow.percent} % slower in ${rank.slow.in}` : ""))];
+        el("td", { class: "why" }, rank.busy ?? (rank.slow ? `straggler (${rank.slow.in}): ${rank.slow.percent} % of the other ranks' time` : ""))];
     });
     const worlds = [...job.worlds].reverse().slice(0, 50).map((world) => [String(world.generation), String(world.first_step),
       String(world.world_size), el("td", { class: "why" }, world.reason)]);
     replace(this.rest, [
-      el("h2", {}, "Ranks"), table("Ranks", ["Rank", "Worker", "Device", "State", "Shards", "A step", "Remark"], ranks, "No rank now"),
-      ranks.length ? el("p", { class: "legend" }, "A step:", ...[["computes", "--a"], ["updates", "--c"], ["others wait for it", "--bad"]]
+      el("h2", {}, "Ranks"), table("Ranks", ["Rank", "Worker", "Device", "State", "Shards", "Step time", "Notes"], ranks, "No ranks are running"),
+      ranks.length ? el("p", { class: "legend" }, "Step time:", ...[["compute", "--a"], ["update", "--c"], ["blocking other ranks", "--bad"]]
         .map(([name, color]) => el("span", { style: `--color: var(${color})` }, name))) : undefined,
-      el("h2", {}, "Worlds"), table("Worlds", ["#World", "#From step", "#Ranks", "Why"], worlds, "No world yet"),
+      el("h2", {}, "Worlds"), table("Worlds", ["#World", "#From step", "#Ranks", "Reason"], worlds, "No worlds yet"),
     ]);
   }
 
@@ -157,7 +160,7 @@ class Job {
     this.marks = this.marks.slice(-MAX_MARKS);
     this.draw();
     if (marks.length) {
-      replace(this.events, [el("h2", {}, "What happened"), told([...this.marks].reverse(), (mark) => [`step ${mark.step}: ${mark.text}`])]);
+      replace(this.events, [el("h2", {}, "Events"), told([...this.marks].reverse(), (mark) => [`step ${mark.step}: ${mark.text}`])]);
     }
   }
 
@@ -168,9 +171,9 @@ class Job {
       groups.set(group, [...(groups.get(group) ?? []), [label, this.smooth.checked ? smoothed(points) : points]]);
     };
     const names = [...this.curves.keys()].sort((a, b) => a.startsWith("held-out ") - b.startsWith("held-out "));
-    for (const name of names) add(name, name, this.curves.get(name));
+    for (const name of names) add(name, labelOf(name), this.curves.get(name));
     for (const [job, curves] of this.others) {
-      for (const name of names) if (curves.has(name)) add(name, `${job}: ${name}`, curves.get(name));
+      for (const name of names) if (curves.has(name)) add(name, `${job}: ${labelOf(name)}`, curves.get(name));
     }
     this.charts.draw(groups);
   }
@@ -180,7 +183,7 @@ class Job {
     const parts = `from=${from}&to=${to}`;
     const jobs = [["", this.name], ...[...this.others.keys()].map((job) => [`${job}: `, job])];
     const found = await Promise.all(jobs.map(async ([head, job]) => [head, await ask(`api/${path("jobs", job, "curves")}?${parts}`)]));
-    const curves = new Map(found.flatMap(([head, curves]) => Object.entries(curves).map(([name, points]) => [head + name, points])));
+    const curves = new Map(found.flatMap(([head, curves]) => Object.entries(curves).map(([name, points]) => [head + labelOf(name), points])));
     const shown = this.smooth.checked ? smoothed : (points) => points;
     return (name) => shown(curves.get(name) ?? []);
   }

@@ -12,7 +12,7 @@ function listen() {
     status.textContent = "";
     view.begin?.();
   });
-  source.addEventListener("error", () => { status.textContent = "this coordinator does not answer; asking again"; });
+  source.addEventListener("error", () => { status.textContent = "this coordinator is not responding; reconnecting"; });
   const rows = { jobs: new Map(), workers: new Map() };
   const nameOf = { jobs: "job", workers: "worker" };
   const tell = (now) => {
@@ -24,7 +24,7 @@ function listen() {
       for (const name of now.gone?.[kind] ?? []) known.delete(name);
       now[kind] = [...known.values()];
     }
-    status.textContent = now.group?.leader === null ? "no coordinator leads: jobs go on, and nothing new begins" : now.error ?? "";
+    status.textContent = now.group?.leader === null ? "no leader: running jobs continue, but nothing new can start" : now.error ?? "";
     if (now.group) view.cluster?.(now);
   };
   source.addEventListener("cluster", ({ data }) => tell(JSON.parse(data)));

@@ -5,26 +5,26 @@ const TIMELINE_MS = 5000;
 const LINK = (kind, name) => el("a", { href: `#${path(kind, name)}` }, name);
 
 function stateOf(worker) {
-  if (!worker.connected) return ["gone", `silent for ${since(Date.now() - worker.last_seen_ms_ago)}`];
+  if (!worker.connected) return ["gone", `offline for ${since(Date.now() - worker.last_seen_ms_ago)}`];
   return worker.draining ? ["draining", "draining"] : ["connected", "connected"];
 }
 
 function drain({ worker, draining }) {
-  const question = draining ? `Give ${worker} ranks again?` : `Take all ranks off ${worker}? Its jobs go on elsewhere.`;
-  return action(draining ? "Take back" : "Drain", question, `api/${path("workers", worker, "drain")}`, { drains: !draining });
+  const question = draining ? `Return ${worker} to service?` : `Move all ranks off ${worker}? Its jobs continue on other workers.`;
+  return action(draining ? "Undrain" : "Drain", question, `api/${path("workers", worker, "drain")}`, { drains: !draining });
 }
 
 // Tells every hook that it is tried.
 function hooks() {
-  return action("Test hooks", "Tell every hook of the coordinators that it is tried?", "api/hooks/test", {}, ({ failures }) => {
+  return action("Test hooks", "Send a test event to every hook?", "api/hooks/test", {}, ({ failures }) => {
     const told = Object.entries(failures).map(([hook, why]) => `${why ? `FAILED: ${why}` : "ok"}  ${hook}`);
-    return told.join("\n") || "The coordinator that leads has no hooks.";
+    return told.join("\n") || "The leader has no hooks.";
   });
 }
 
 class Cluster {
   constructor() {
-    this.filter = el("input", { type: "search", placeholder: "name, owner, state or address", "aria-label": "Find jobs and workers" });
+    this.filter = el("input", { type: "search", placeholder: "name, owner, state or address", "aria-label": "Filter jobs and workers" });
     this.filter.addEventListener("input", () => this.cluster(this.last));
     this.top = el("div");
     this.jobs = el("div");
@@ -43,8 +43,8 @@ class Cluster {
     if (document.hidden) return;
     const marks = await ask("api/timeline").catch(() => undefined);
     if (!marks) return;
-    replace(this.events, [el("h2", {}, "What happened"),
-      marks.length ? told(marks, (mark) => (mark.job ? [LINK("job", mark.job), ` step ${mark.step}: ${mark.text}`] : [mark.text])) : el("div", { class: "scroll empty" }, "Nothing yet")]);
+    replace(this.events, [el("h2", {}, "Events"),
+      marks.length ? told(marks, (mark) => (mark.job ? [LINK("job", mark.job), ` step ${mark.step}: ${mark.text}`] : [mark.text])) : el("div", { class: "scroll empty" }, "No events yet")]);
   }
 
   cluster(now) {
@@ -60,7 +60,7 @@ class Cluster {
       ["Running", String(count("running"))],
       ["Queued", String(count("queued")), count("queued") ? "queued" : undefined],
       ["Devices in use", `${sum("busy")} of ${sum("devices")}`],
-      ["Workers heard", `${heard} of ${workers.length}`, heard < workers.length ? "gone" : undefined],
+      ["Workers online", `${heard} of ${workers.length}`, heard < workers.length ? "gone" : undefined],
       ["Coordinators", `${answering} of ${group.members.length}`, answering < group.members.length ? "gone" : undefined],
     ])]);
     const words = this.filter.value.toLowerCase().split(/\s+/).filter(Boolean);
@@ -79,9 +79,9 @@ class Cluster {
       since(job.submitted_ms),
       el("td", { class: "why" }, job.reason),
     ]);
-    const more = (all) => (all > MAX_ROWS ? el("p", { class: "empty" }, `${all - MAX_ROWS} more: find them by name`) : undefined);
-    replace(this.jobs, [table("Jobs", ["Job", "State", "#Steps", "#Ranks", "#Loss", "Owner", "#Submitted", "Why"], rows,
-      "No job: muster submit JOB.toml"), more(found.length)]);
+    const more = (all) => (all > MAX_ROWS ? el("p", { class: "empty" }, `${all - MAX_ROWS} more: filter by name to see them`) : undefined);
+    replace(this.jobs, [table("Jobs", ["Job", "State", "#Steps", "#Ranks", "#Loss", "Owner", "#Submitted", "Reason"], rows,
+      "No jobs. Submit one with: muster submit JOB.toml"), more(found.length)]);
     // Those that need somebody first.
     const place = (worker) => (worker.connected ? (worker.draining ? 1 : 2) : 0);
     const wanted = workers.filter((worker) => has(worker.worker, stateOf(worker)[1], worker.host, ...worker.jobs));
@@ -91,19 +91,19 @@ class Cluster {
       const { machine } = worker;
       return [LINK("worker", worker.worker), el("td", { class: kind }, text), `${worker.busy} of ${worker.devices}`,
         machine ? percent(machine.processors) : "", machine?.memory_total_bytes ? percent(machine.memory_bytes / machine.memory_total_bytes) : "",
-        worker.gpus.map((gpu) => gpu.name).join(", ") || "processors", worker.jobs.join(", "), worker.host,
+        worker.gpus.map((gpu) => gpu.name).join(", ") || "CPU", worker.jobs.join(", "), worker.host,
         ...(key ? [drain(worker)] : [])];
     });
     const members = group.members.map((member) => [String(member.id),
-      el("td", { class: member.answers ? "connected" : "gone" }, member.answers ? member.role : "does not answer"),
+      el("td", { class: member.answers ? "connected" : "gone" }, member.answers ? member.role : "not responding"),
       member.address, number(member.lag), member.disk_free_bytes ? gib(member.disk_free_bytes) : ""]);
     replace(this.rest, [
       el("h2", {}, "Workers"),
-      table("Workers", ["Worker", "State", "#In use", "#Processors", "#Memory", "Devices", "Jobs", "Address", ...(key ? [""] : [])], machines,
-        "No worker: muster worker --join HOST:PORT"),
+      table("Workers", ["Worker", "State", "#In use", "#CPU", "#Memory", "Devices", "Jobs", "Address", ...(key ? [""] : [])], machines,
+        "No workers. Add one with: muster worker --join HOST:PORT"),
       more(wanted.length),
       el("h2", {}, "Coordinators"),
-      table("Coordinators", ["Number", "State", "Address", "#Entries behind", "#Disk free"], members, ""),
+      table("Coordinators", ["ID", "State", "Address", "#Lag (entries)", "#Disk free"], members, ""),
       key ? el("p", { class: "actions" }, hooks()) : undefined,
     ]);
   }
@@ -111,8 +111,8 @@ class Cluster {
 
 // The numbers of a machine as people read them: the chart, the label, and how many of the number are one of its unit.
 const OF_MACHINE = {
-  processors: ["processors, in %", "busy", 0.01], memory: ["memory, in GiB", "used", 2 ** 30], "disk free": ["disk, in GiB", "free", 2 ** 30],
-  received: ["network, in MB/s", "received", 1e6], sent: ["network, in MB/s", "sent", 1e6],
+  processors: ["CPU (%)", "busy", 0.01], memory: ["memory (GiB)", "used", 2 ** 30], "disk free": ["disk (GiB)", "free", 2 ** 30],
+  received: ["network (MB/s)", "received", 1e6], sent: ["network (MB/s)", "sent", 1e6],
 };
 
 class Worker {
@@ -121,7 +121,7 @@ class Worker {
     this.query = `worker=${encodeURIComponent(name)}`;
     this.curves = new Map();
     this.top = el("div");
-    this.charts = new Charts(["processors, in %", "memory, in GiB"], (chart) => ({ isTime: true, detail: (from, to) => this.detail(chart, from, to) }));
+    this.charts = new Charts(["CPU (%)", "memory (GiB)"], (chart) => ({ isTime: true, detail: (from, to) => this.detail(chart, from, to) }));
     main.replaceChildren(el("h1", {}, name), this.top, this.charts.place);
   }
 
@@ -134,7 +134,7 @@ class Worker {
     if (!workers) return;
     const worker = workers.find((one) => one.worker === this.name);
     if (!worker) {
-      replace(this.top, [el("p", { class: "fault" }, `No worker is named ${this.name}.`)]);
+      replace(this.top, [el("p", { class: "fault" }, `There is no worker named ${this.name}.`)]);
       return;
     }
     const [kind, text] = stateOf(worker);
@@ -155,7 +155,7 @@ class Worker {
       jobs.length ? el("p", {}, "Jobs: ", ...jobs) : undefined,
       worker.drains ? el("p", { class: "why" }, worker.drains) : undefined,
       el("p", { class: "actions", hidden: !key }, drain(worker)),
-      gpus.length ? table("GPUs", ["GPU", "Name", "Job", "#Busy", "#Memory", "#Power", "#Warmth"], gpus, "") : undefined,
+      gpus.length ? table("GPUs", ["GPU", "Name", "Job", "#Utilization", "#Memory", "#Power", "#Temperature"], gpus, "") : undefined,
     ]);
   }
 
@@ -167,7 +167,7 @@ class Worker {
   // The chart, the label and the unit of a number.
   look(name) {
     if (OF_MACHINE[name]) return OF_MACHINE[name];
-    return name.endsWith(" memory") ? ["memory of GPUs, in GiB", name.replace(" memory", ""), 2 ** 30] : ["GPUs, in %", name, 0.01];
+    return name.endsWith(" memory") ? ["GPU memory (GiB)", name.replace(" memory", ""), 2 ** 30] : ["GPU utilization (%)", name, 0.01];
   }
 
   scaled(name, points) {
@@ -196,7 +196,7 @@ class Worker {
   }
 }
 
-const EXAMPLE = `# Paths begin where muster dashboard was started.
+const EXAMPLE = `# Paths are relative to the directory in which muster dashboard was started.
 model.family = "mlp"
 data.source = "examples/digits/digits.csv.gz"
 train = { global_batch_size = 64, logical_shards = 8, epochs = 30 }
@@ -217,7 +217,7 @@ class Submit {
     this.button.addEventListener("click", () => this.submit());
     main.replaceChildren(el("h1", {}, "New job"), this.text, el("p", { class: "actions" }, this.button), this.answer);
     this.check();
-    if (!key) replace(this.answer, [el("p", { class: "why" }, "This page only shows the cluster: muster dashboard opens one that may submit jobs.")]);
+    if (!key) replace(this.answer, [el("p", { class: "why" }, "This dashboard is read-only. Run muster dashboard to open one that can submit jobs.")]);
   }
 
   end() {
@@ -231,7 +231,7 @@ class Submit {
       const { job, facts } = await ask("api/check", { text: value });
       if (value !== this.text.value) return;
       this.button.disabled = false;
-      replace(this.answer, [el("p", {}, `${job} can be submitted:`), el("ul", { class: "scroll marks" }, ...facts.map((fact) => el("li", {}, fact)))]);
+      replace(this.answer, [el("p", {}, `${job} is ready to submit:`), el("ul", { class: "scroll marks" }, ...facts.map((fact) => el("li", {}, fact)))]);
     } catch (error) {
       if (value !== this.text.value) return;
       this.button.disabled = true;

@@ -1,4 +1,5 @@
-//! What a page may have done to a cluster, where its server has a key and the page brings it.
+//! HTTP routes that modify the cluster. They require the server's access key, and are disabled if
+//! it has none.
 
 use std::sync::Arc;
 
@@ -13,23 +14,23 @@ use muster_client::v1::{self, StopWhy};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use crate::serve::{App, Refusal};
+use crate::serve::{ApiError, App};
 
-/// A job file that was understood.
+/// A job file that has been parsed and validated.
 #[derive(Clone, Debug)]
 pub struct Understood {
     /// The job's name.
     pub job: String,
-    /// What it will do, a line each.
+    /// A summary of the job, one line per item.
     pub facts: Vec<String>,
-    /// What is sent to the cluster.
+    /// The submission to send to the cluster.
     pub submit: v1::Submit,
 }
 
-/// Understands the text of a job file, or says what is wrong with it.
-pub type Understands = Arc<dyn Fn(&str) -> Result<Understood, String> + Send + Sync>;
+/// A function that parses the text of a job file, or returns an error message.
+pub type JobParser = Arc<dyn Fn(&str) -> Result<Understood, String> + Send + Sync>;
 
-/// The paths of all actions.
+/// Returns the routes of all actions.
 pub(crate) fn routes(app: &App) -> Router<App> {
     Router::new()
         .route("/api/check", post(check_job))
@@ -41,26 +42,30 @@ pub(crate) fn routes(app: &App) -> Router<App> {
         .route_layer(middleware::from_fn_with_state(app.clone(), check))
 }
 
-/// Refuses whoever does not bring the server's key.
-async fn check(State(app): State<App>, request: Request, next: Next) -> Result<Response, Refusal> {
-    let brought = request.headers().get(header::AUTHORIZATION);
-    let brought = brought.and_then(|text| text.to_str().ok()?.strip_prefix("Bearer "));
-    // Over their digests it takes as long wherever two keys differ.
+/// Rejects requests that do not carry the server's key.
+async fn check(State(app): State<App>, request: Request, next: Next) -> Result<Response, ApiError> {
+    let presented = request.headers().get(header::AUTHORIZATION);
+    let presented = presented.and_then(|text| text.to_str().ok()?.strip_prefix("Bearer "));
+    // Comparing digests takes the same time wherever the two keys differ.
     let digest = |key: &str| blake3::hash(key.as_bytes());
-    if app.key.is_some() && app.key.as_deref().map(digest) == brought.map(digest) {
+    if app.key.is_some() && app.key.as_deref().map(digest) == presented.map(digest) {
         return Ok(next.run(request).await);
     }
     let what = match app.key {
         Some(_) => {
-            "the key is missing: send the header `Authorization: Bearer KEY`, with the key that `muster dashboard` printed"
+            "missing or wrong key: send the header `Authorization: Bearer KEY` with the key \
+             that `muster dashboard` printed"
         }
-        None => "this page only shows the cluster; `muster dashboard` opens one that may change it",
+        None => {
+            "this dashboard is read-only; run `muster dashboard` to open one that can modify \
+             the cluster"
+        }
     };
-    Err(Refusal(StatusCode::FORBIDDEN, what.to_owned()))
+    Err(ApiError(StatusCode::FORBIDDEN, what.to_owned()))
 }
 
-fn wrong(what: &str) -> Refusal {
-    Refusal(StatusCode::BAD_REQUEST, what.to_owned())
+fn bad_request(what: &str) -> ApiError {
+    ApiError(StatusCode::BAD_REQUEST, what.to_owned())
 }
 
 /// The text of a job file.
@@ -69,46 +74,48 @@ struct JobFile {
     text: String,
 }
 
-async fn understood(app: &App, file: JobFile) -> Result<Understood, Refusal> {
+async fn parse_job_file(app: &App, file: JobFile) -> Result<Understood, ApiError> {
     let understands = app.understands.clone();
-    let understands = understands.ok_or_else(|| wrong("this server understands no job files"))?;
-    // It may read a long data file.
-    let understood = tokio::task::spawn_blocking(move || understands(&file.text)).await;
-    let understood = understood.map_err(|_| wrong("the job file cannot be understood"))?;
-    understood.map_err(|reason| wrong(&reason))
+    let understands =
+        understands.ok_or_else(|| bad_request("this server cannot parse job files"))?;
+    // Parsing may read a large data file.
+    let parsed = tokio::task::spawn_blocking(move || understands(&file.text)).await;
+    let parsed = parsed.map_err(|_| bad_request("failed to parse the job file"))?;
+    parsed.map_err(|reason| bad_request(&reason))
 }
 
 async fn check_job(
     State(app): State<App>,
     Json(file): Json<JobFile>,
-) -> Result<Json<Value>, Refusal> {
-    let understood = understood(&app, file).await?;
-    Ok(Json(
-        json!({ "job": understood.job, "facts": understood.facts }),
-    ))
+) -> Result<Json<Value>, ApiError> {
+    let parsed = parse_job_file(&app, file).await?;
+    Ok(Json(json!({ "job": parsed.job, "facts": parsed.facts })))
 }
 
-async fn submit(State(app): State<App>, Json(file): Json<JobFile>) -> Result<Json<Value>, Refusal> {
+async fn submit(
+    State(app): State<App>,
+    Json(file): Json<JobFile>,
+) -> Result<Json<Value>, ApiError> {
     let reply = app
         .client
-        .submit(understood(&app, file).await?.submit)
+        .submit(parse_job_file(&app, file).await?.submit)
         .await?;
     Ok(Json(
         json!({ "job": reply.job, "status": json::submitted(reply.status()), "step": reply.step }),
     ))
 }
 
-async fn test_hooks(State(app): State<App>) -> Result<Json<Value>, Refusal> {
+async fn test_hooks(State(app): State<App>) -> Result<Json<Value>, ApiError> {
     let failures = app.client.test_hooks().await?;
     if failures.is_empty() {
-        return Err(wrong(
-            "the coordinator that leads has no hooks: its option --hook gives it some",
+        return Err(bad_request(
+            "the leader has no hooks: add one with the coordinator's --hook option",
         ));
     }
     Ok(Json(json!({ "failures": failures })))
 }
 
-async fn cancel(State(app): State<App>, Path(job): Path<String>) -> Result<Json<Value>, Refusal> {
+async fn cancel(State(app): State<App>, Path(job): Path<String>) -> Result<Json<Value>, ApiError> {
     let reply = app.client.stop(&job, StopWhy::Cancelled).await?;
     Ok(Json(json!({ "message": reply.message })))
 }
@@ -117,9 +124,10 @@ async fn scale(
     State(app): State<App>,
     Path(job): Path<String>,
     Json(body): Json<Value>,
-) -> Result<Json<Value>, Refusal> {
+) -> Result<Json<Value>, ApiError> {
     let max = body["max"].as_u64().and_then(|max| u32::try_from(max).ok());
-    let max = max.ok_or_else(|| wrong("max is missing: the most ranks from now on, a number"))?;
+    let max =
+        max.ok_or_else(|| bad_request("max is missing: expected the new maximum number of ranks"))?;
     let reply = app.client.scale(&job, max).await?;
     Ok(Json(
         json!({ "message": reply.message, "workers": { "min": reply.workers_min, "max": reply.workers_max } }),
@@ -130,10 +138,10 @@ async fn drain(
     State(app): State<App>,
     Path(worker): Path<String>,
     Json(body): Json<Value>,
-) -> Result<Json<Value>, Refusal> {
+) -> Result<Json<Value>, ApiError> {
     let drains = body["drains"].as_bool();
     let drains = drains.ok_or_else(|| {
-        wrong("drains is missing: true to drain the worker, false to take it back")
+        bad_request("drains is missing: expected true to drain the worker, or false to return it to service")
     })?;
     app.client.drain(&worker, drains).await?;
     Ok(Json(json!({ "draining": drains })))

@@ -1,12 +1,13 @@
-//! A cluster as a page, and as metrics for Prometheus. It asks the cluster like any client, and changes it for those alone
-//! who have a key.
+//! The web dashboard and the Prometheus endpoint. The server queries the cluster like any other
+//! client, and modifies it only for requests that carry its access key.
 //!
 //! 1. [`serve`]: the HTTP server.
-//! 2. [`overview`]: jobs, workers and coordinators as they are now, asked for once a second while somebody looks.
-//! 3. `updates`: what a page is told as it happens.
-//! 4. [`metrics`]: numbers in Prometheus's text format.
-//! 5. `actions`: what a page may have done.
-//! 6. `page/`: what runs in the browser. It needs nothing from elsewhere.
+//! 2. [`overview`]: the current jobs, workers and coordinators, polled once per second while a
+//!    browser is connected.
+//! 3. `updates`: live updates, as server-sent events.
+//! 4. [`metrics`]: metrics in the Prometheus text format.
+//! 5. `actions`: routes that modify the cluster.
+//! 6. `page/`: the browser code, which loads no external resources.
 
 mod actions;
 pub mod metrics;
@@ -14,5 +15,5 @@ pub mod overview;
 mod serve;
 mod updates;
 
-pub use actions::{Understands, Understood};
+pub use actions::{JobParser, Understood};
 pub use serve::{Admits, Powers, serve, serve_numbers};

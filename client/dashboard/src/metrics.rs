@@ -1,11 +1,12 @@
-//! The cluster in Prometheus's text format. What it counts is bounded: jobs that are over have no numbers of their own.
+//! Cluster metrics in the Prometheus text format. Cardinality is bounded: finished jobs have no
+//! per-job series.
 
 use muster_client::event::RankTime;
 use muster_client::group::GroupStatus;
 use muster_client::v1;
 use prometheus::{Encoder as _, GaugeVec, Opts, Registry, TextEncoder};
 
-/// The states in which a job may be.
+/// The job states that are counted.
 const STATES: [&str; 6] = [
     "queued",
     "running",
@@ -15,13 +16,13 @@ const STATES: [&str; 6] = [
     "interrupted",
 ];
 
-/// The most jobs with numbers of their own.
+/// The maximum number of jobs with per-job series.
 const MAX_JOBS: usize = 1000;
 
-/// A name, what it is, and how it is read.
-type Number<T> = (&'static str, &'static str, fn(&T) -> f64);
+/// A metric's name, its help text, and the function that reads its value.
+type Metric<T> = (&'static str, &'static str, fn(&T) -> f64);
 
-/// Gauges that belong to one answer.
+/// The gauges of one scrape.
 struct Gauges(Registry);
 
 impl Gauges {
@@ -49,28 +50,28 @@ impl Gauges {
         Ok(String::from_utf8_lossy(&text).into_owned())
     }
 
-    /// Adds a gauge for each of these numbers, with a value for each thing by its name.
+    /// Adds a gauge for each metric, with one series per item, labelled with the item's name.
     fn add_all<T>(
         &self,
         label: &str,
-        numbers: &[Number<T>],
-        things: &[(String, &T)],
+        metrics: &[Metric<T>],
+        items: &[(String, &T)],
     ) -> Result<(), prometheus::Error> {
-        numbers.iter().try_for_each(|(name, help, value)| {
-            // What is not known has no value.
-            let values = things
+        metrics.iter().try_for_each(|(name, help, value)| {
+            // NaN means unknown, and produces no series.
+            let values = items
                 .iter()
-                .map(|(thing, of)| (vec![thing.clone()], value(of)))
+                .map(|(item, of)| (vec![item.clone()], value(of)))
                 .filter(|(_, value)| !value.is_nan());
             self.add(name, help, &[label], values)
         })
     }
 }
 
-/// All numbers as text; those of jobs and workers are left out where nobody knows them now.
+/// Renders all metrics. Job and worker metrics are omitted if that data is unavailable.
 ///
 /// # Errors
-/// When the library refuses a name.
+/// Returns an error if the Prometheus library rejects a name.
 pub fn text(
     jobs: Option<&[v1::JobView]>,
     nodes: Option<&[v1::NodeView]>,
@@ -86,7 +87,12 @@ pub fn text(
 fn add_jobs(gauges: &Gauges, jobs: &[v1::JobView]) -> Result<(), prometheus::Error> {
     let count = |state: &str| jobs.iter().filter(|job| job.state == state).count() as f64;
     let states = STATES.map(|state| (vec![state.to_owned()], count(state)));
-    gauges.add("muster_jobs", "Jobs by their state.", &["state"], states)?;
+    gauges.add(
+        "muster_jobs",
+        "Number of jobs in each state.",
+        &["state"],
+        states,
+    )?;
 
     let live: Vec<(String, &v1::JobView)> = jobs
         .iter()
@@ -94,33 +100,35 @@ fn add_jobs(gauges: &Gauges, jobs: &[v1::JobView]) -> Result<(), prometheus::Err
         .take(MAX_JOBS)
         .map(|job| (job.job.clone(), job))
         .collect();
-    let of_jobs: [Number<v1::JobView>; 7] = [
+    let job_metrics: [Metric<v1::JobView>; 7] = [
         (
             "muster_job_steps",
-            "Steps that the job's state has seen.",
+            "Number of steps that the job has completed.",
             |job| job.step as f64,
         ),
         (
             "muster_job_total_steps",
-            "Steps that the job is to make.",
+            "Total number of steps that the job will run.",
             |job| job.total_steps as f64,
         ),
         (
             "muster_job_ranks",
-            "Ranks in the job's present world.",
+            "Number of ranks in the job's current world.",
             |job| f64::from(job.world_size),
         ),
         (
             "muster_job_loss",
-            "The loss of the job's last step.",
+            "Training loss of the job's latest step.",
             |job| if job.step > 0 { job.loss } else { f64::NAN },
         ),
-        ("muster_job_worlds", "Worlds that the job has had.", |job| {
-            job.generation as f64
-        }),
+        (
+            "muster_job_worlds",
+            "Number of worlds (generations) that the job has had.",
+            |job| job.generation as f64,
+        ),
         (
             "muster_job_useful_ratio",
-            "The share of its ranks' time, from the first world on, that went into steps that count.",
+            "Fraction of rank time spent on useful steps since the job's first world.",
             |job| {
                 let time = job.rank_time.map(RankTime::from);
                 time.map_or(f64::NAN, |time| {
@@ -130,33 +138,33 @@ fn add_jobs(gauges: &Gauges, jobs: &[v1::JobView]) -> Result<(), prometheus::Err
         ),
         (
             "muster_job_submitted_timestamp_seconds",
-            "When the job was submitted.",
+            "Unix time at which the job was submitted.",
             |job| job.submitted_ms as f64 / 1000.0,
         ),
     ];
-    gauges.add_all("job", &of_jobs, &live)
+    gauges.add_all("job", &job_metrics, &live)
 }
 
 fn add_workers(gauges: &Gauges, nodes: &[v1::NodeView]) -> Result<(), prometheus::Error> {
-    let of_workers: [Number<v1::NodeView>; 4] = [
+    let worker_metrics: [Metric<v1::NodeView>; 4] = [
         (
             "muster_worker_connected",
-            "Whether the worker is heard.",
+            "Whether the worker is connected.",
             |node| f64::from(u8::from(node.connected)),
         ),
         (
             "muster_worker_draining",
-            "Whether the worker takes no more ranks.",
+            "Whether the worker is draining and accepts no new ranks.",
             |node| f64::from(u8::from(node.draining)),
         ),
         (
             "muster_worker_devices",
-            "Ranks that the worker can hold.",
+            "Number of ranks that the worker can run.",
             |node| f64::from(node.num_devices),
         ),
         (
             "muster_worker_busy_devices",
-            "Ranks that the worker holds.",
+            "Number of ranks that the worker is running.",
             |node| f64::from(node.num_busy),
         ),
     ];
@@ -164,80 +172,78 @@ fn add_workers(gauges: &Gauges, nodes: &[v1::NodeView]) -> Result<(), prometheus
         .iter()
         .map(|node| (node.worker.clone(), node))
         .collect();
-    gauges.add_all("worker", &of_workers, &nodes)?;
-    let heard = nodes.iter().filter(|(_, node)| node.connected);
+    gauges.add_all("worker", &worker_metrics, &nodes)?;
+    let online = nodes.iter().filter(|(_, node)| node.connected);
     let machines =
-        heard.filter_map(|(worker, node)| Some((worker.clone(), node.machine.as_ref()?)));
+        online.filter_map(|(worker, node)| Some((worker.clone(), node.machine.as_ref()?)));
     add_machines(gauges, &machines.collect::<Vec<_>>())
 }
 
-/// What workers say of their machines.
+/// Adds the resource usage that workers report for their machines.
 fn add_machines(
     gauges: &Gauges,
     machines: &[(String, &v1::MachineUse)],
 ) -> Result<(), prometheus::Error> {
-    let of_machines: [Number<v1::MachineUse>; 7] = [
+    let machine_metrics: [Metric<v1::MachineUse>; 7] = [
         (
             "muster_worker_processors_busy_ratio",
-            "The share of the machine's processors that is busy.",
+            "CPU utilization of the machine, from 0 to 1.",
             |machine| machine.processors,
         ),
         (
             "muster_worker_memory_used_bytes",
-            "Memory that is not available to other programs.",
+            "Memory in use, which is unavailable to other programs.",
             |machine| machine.memory_bytes as f64,
         ),
         (
             "muster_worker_memory_bytes",
-            "Memory that the worker and its ranks may have.",
+            "Total memory available to the worker and its ranks.",
             |machine| machine.memory_total_bytes as f64,
         ),
         (
             "muster_worker_disk_free_bytes",
-            "What is free on the disk under the worker's state folder.",
+            "Free space on the disk that holds the worker's state folder.",
             |machine| machine.disk_free_bytes as f64,
         ),
         (
             "muster_worker_disk_bytes",
-            "The size of that disk.",
+            "Size of the disk that holds the worker's state folder.",
             |machine| machine.disk_total_bytes as f64,
         ),
         (
             "muster_worker_received_bytes_per_second",
-            "What comes over the machine's networks.",
+            "Network receive rate of the machine.",
             |machine| machine.received_bytes_per_s,
         ),
         (
             "muster_worker_sent_bytes_per_second",
-            "What goes over the machine's networks.",
+            "Network transmit rate of the machine.",
             |machine| machine.sent_bytes_per_s,
         ),
     ];
-    gauges.add_all("worker", &of_machines, machines)?;
-    let of_gpus: [Number<v1::GpuUse>; 5] = [
+    gauges.add_all("worker", &machine_metrics, machines)?;
+    let gpu_metrics: [Metric<v1::GpuUse>; 5] = [
         (
             "muster_worker_gpu_busy_ratio",
-            "The share of time in which the GPU computes.",
+            "GPU utilization, from 0 to 1.",
             |gpu| gpu.busy,
         ),
         (
             "muster_worker_gpu_memory_used_bytes",
-            "Memory of the GPU that is in use.",
+            "GPU memory in use.",
             |gpu| gpu.memory_bytes as f64,
         ),
         (
             "muster_worker_gpu_memory_bytes",
-            "Memory of the GPU.",
+            "Total GPU memory.",
             |gpu| gpu.memory_total_bytes as f64,
         ),
-        (
-            "muster_worker_gpu_power_watts",
-            "What the GPU draws.",
-            |gpu| gpu.watts,
-        ),
+        ("muster_worker_gpu_power_watts", "GPU power draw.", |gpu| {
+            gpu.watts
+        }),
         (
             "muster_worker_gpu_temperature_celsius",
-            "How warm the GPU is.",
+            "GPU temperature.",
             |gpu| gpu.celsius,
         ),
     ];
@@ -250,16 +256,16 @@ fn add_machines(
     if gpus().next().is_none() {
         return Ok(());
     }
-    of_gpus.iter().try_for_each(|(name, help, value)| {
+    gpu_metrics.iter().try_for_each(|(name, help, value)| {
         let values = gpus().map(|(labels, gpu)| (labels, value(gpu)));
         gauges.add(name, help, &["worker", "gpu"], values)
     })
 }
 
-/// What one worker says of its machine, as text.
+/// Renders the machine metrics of one worker.
 ///
 /// # Errors
-/// When the library refuses a name.
+/// Returns an error if the Prometheus library rejects a name.
 pub fn of_worker(worker: &str, machine: &v1::MachineUse) -> Result<String, prometheus::Error> {
     let gauges = Gauges(Registry::new());
     add_machines(&gauges, &[(worker.to_owned(), machine)])?;
@@ -275,29 +281,29 @@ fn add_coordinators(gauges: &Gauges, group: &GroupStatus) -> Result<(), promethe
     });
     gauges.add(
         "muster_coordinator_up",
-        "Whether the coordinator answers.",
+        "Whether the coordinator responds.",
         &["coordinator"],
         up,
     )?;
-    let of_coordinators: [Number<v1::GroupReply>; 4] = [
+    let coordinator_metrics: [Metric<v1::GroupReply>; 4] = [
         (
             "muster_coordinator_leads",
-            "Whether the coordinator leads.",
+            "Whether the coordinator is the leader.",
             |answer| f64::from(u8::from(answer.role == "leader")),
         ),
         (
             "muster_coordinator_committed_index",
-            "The newest entry of the log that counts.",
+            "Index of the latest committed log entry.",
             |answer| answer.committed as f64,
         ),
         (
             "muster_coordinator_disk_used_bytes",
-            "What the coordinator's data takes.",
+            "Disk space used by the coordinator's data.",
             |answer| answer.disk_used_bytes as f64,
         ),
         (
             "muster_coordinator_disk_free_bytes",
-            "What is free beside the coordinator's data.",
+            "Free space on the disk that holds the coordinator's data.",
             |answer| answer.disk_free_bytes as f64,
         ),
     ];
@@ -306,7 +312,7 @@ fn add_coordinators(gauges: &Gauges, group: &GroupStatus) -> Result<(), promethe
         members.filter_map(|(member, answer)| Some((member.id.to_string(), answer.as_ref()?)));
     gauges.add_all(
         "coordinator",
-        &of_coordinators,
+        &coordinator_metrics,
         &answers.collect::<Vec<_>>(),
     )
 }

@@ -1,4 +1,4 @@
-//! Jobs, workers and coordinators as they are now.
+//! Polls the current jobs, workers and coordinators, and builds the event timeline.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,21 +10,22 @@ use muster_client::{Client, Error, json, v1};
 use serde_json::{Value, json};
 use tokio::sync::{Notify, watch};
 
-/// Between two questions to the cluster.
-const EVERY: Duration = Duration::from_secs(1);
+/// The interval between polls of the cluster.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The cluster at one time, as JSON.
+/// The latest poll result, as JSON.
 #[derive(Clone, Debug, Default)]
 pub struct Newest {
     number: u64,
-    /// All of it.
+    /// The full cluster state.
     pub whole: Arc<str>,
-    /// What is new since the time before: with thousands of jobs most stay as they are.
+    /// The changes since the previous poll. With thousands of jobs, most rows are unchanged.
     changes: Arc<str>,
 }
 
 impl Newest {
-    /// The kind and the text of what to tell somebody who was told the one of this number last.
+    /// Returns the sequence number, event kind and payload for a subscriber that last received
+    /// update `last`.
     pub(crate) fn since(&self, last: Option<u64>) -> (u64, &'static str, &str) {
         match last {
             Some(last) if last + 1 == self.number => (self.number, "changes", &self.changes),
@@ -33,7 +34,7 @@ impl Newest {
     }
 }
 
-/// What all pages show. It is asked for while there are pages.
+/// The cluster state shared by all open dashboards. Polling pauses while there are none.
 #[derive(Clone, Debug)]
 pub struct Overview {
     newest: watch::Sender<Newest>,
@@ -41,7 +42,7 @@ pub struct Overview {
 }
 
 impl Overview {
-    /// Asks a cluster from now on.
+    /// Starts polling a cluster.
     #[must_use]
     pub fn of(client: Client) -> Self {
         let overview = Self {
@@ -52,7 +53,7 @@ impl Overview {
         overview
     }
 
-    /// What there is now, and all that follows.
+    /// Subscribes to the current state and all later updates.
     #[must_use]
     pub fn subscribe(&self) -> watch::Receiver<Newest> {
         let newest = self.newest.subscribe();
@@ -76,16 +77,18 @@ impl Overview {
                 whole: now.to_string().into(),
                 changes: changes(&last, &now).to_string().into(),
             });
-            // While nobody leads, jobs and workers are those of before.
+            // Without a leader there are no jobs or workers, so keep the previous ones as the
+            // baseline.
             if now["jobs"].is_array() {
                 last = now;
             }
-            tokio::time::sleep(EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 }
 
-/// What has jobs and workers as they were, with those alone that changed, and the names of those that are gone.
+/// Returns `now` with only the jobs and workers that changed since `last`, plus the names of those
+/// that were removed.
 fn changes(last: &Value, now: &Value) -> Value {
     let mut changes = now.clone();
     for (rows, name) in [("jobs", "job"), ("workers", "worker")] {
@@ -104,10 +107,11 @@ fn changes(last: &Value, now: &Value) -> Value {
     changes
 }
 
-/// The whole cluster; without jobs and workers, and with the reason, while no coordinator leads.
+/// Returns the full cluster state. If there is no leader, an error message replaces the jobs and
+/// workers.
 ///
 /// # Errors
-/// When no coordinator answers.
+/// Returns an error if no coordinator responds.
 pub async fn current(client: &Client) -> Result<Value, Error> {
     let (jobs, nodes, group) =
         tokio::join!(client.jobs(), client.nodes(), GroupStatus::ask(client));
@@ -126,17 +130,17 @@ pub async fn current(client: &Client) -> Result<Value, Error> {
     Ok(current)
 }
 
-/// A worker in one row.
+/// Returns a worker's table row.
 fn worker(node: &v1::NodeView) -> Value {
     let mut worker = json::node(node);
     if node.connected {
-        // It is heard again and again, which is no news.
+        // Otherwise every heartbeat would count as a change.
         worker["last_seen_ms_ago"] = 0.into();
     }
     worker
 }
 
-/// A job in one row.
+/// Returns a job's table row.
 fn job(job: &v1::JobView) -> Value {
     let time = job.rank_time.map(RankTime::from).unwrap_or_default();
     json!({
@@ -154,34 +158,34 @@ fn job(job: &v1::JobView) -> Value {
     })
 }
 
-/// The jobs of which a timeline tells: those that go on, and the newest others.
-const TOLD_JOBS: usize = 40;
+/// The maximum number of jobs in the timeline: active jobs first, then the most recent others.
+const MAX_TIMELINE_JOBS: usize = 40;
 
-/// The most that it tells.
-const MAX_TOLD: usize = 300;
+/// The maximum number of events in the timeline.
+const MAX_TIMELINE_EVENTS: usize = 300;
 
-/// What happened to jobs and coordinators, the newest first.
+/// Returns recent job and coordinator events, newest first.
 ///
 /// # Errors
-/// When no coordinator answers.
+/// Returns an error if no coordinator responds.
 pub async fn timeline(client: &Client) -> Result<Value, Error> {
     let mut jobs = client.jobs().await?;
     let is_over =
         |job: &v1::JobView| !["queued", "running", "stopping"].contains(&job.state.as_str());
     jobs.sort_by_key(|job| (is_over(job), std::cmp::Reverse(job.submitted_ms)));
-    let mut told = Vec::new();
-    for job in jobs.into_iter().take(TOLD_JOBS) {
+    let mut events = Vec::new();
+    for job in jobs.into_iter().take(MAX_TIMELINE_JOBS) {
         let request = v1::CurvesRequest {
             job: job.job.clone(),
             max_points: 1,
             ..v1::CurvesRequest::default()
         };
-        // One whose events cannot be read must not hide the others.
+        // A job with unreadable events must not hide the others.
         let Ok(curves) = client.curves(request).await else {
             continue;
         };
         let marks = curves.marks.into_iter();
-        told.extend(marks.map(|mark| (mark, job.job.clone())));
+        events.extend(marks.map(|mark| (mark, job.job.clone())));
     }
     let group = GroupStatus::ask(client).await?;
     let answer = group.best_answer();
@@ -191,17 +195,17 @@ pub async fn timeline(client: &Client) -> Result<Value, Error> {
             kind: "leader".to_owned(),
             step: 0,
             text: format!(
-                "coordinator {} leads: {}",
+                "coordinator {} became the leader: {}",
                 answer.leader, answer.elected_why
             ),
         };
-        told.push((mark, String::new()));
+        events.push((mark, String::new()));
     }
-    told.sort_by(|(one, _), (other, _)| other.time.total_cmp(&one.time));
-    let told = told.into_iter().take(MAX_TOLD).map(|(mark, job)| {
+    events.sort_by(|(one, _), (other, _)| other.time.total_cmp(&one.time));
+    let events = events.into_iter().take(MAX_TIMELINE_EVENTS).map(|(mark, job)| {
         json!({ "time": mark.time, "job": job, "kind": mark.kind, "step": mark.step, "text": mark.text })
     });
-    Ok(told.collect())
+    Ok(events.collect())
 }
 
 #[cfg(test)]
@@ -209,7 +213,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_rows_that_changed_are_told_again() {
+    fn only_changed_rows_are_sent_again() {
         let row = |name: &str, step: u64| json!({ "job": name, "step": step });
         let last = json!({ "jobs": [row("a", 1), row("b", 1), row("c", 1)], "workers": [] });
         let now =
@@ -218,8 +222,8 @@ mod tests {
             "time": 2, "jobs": [row("c", 2), row("d", 1)], "workers": [], "gone": { "jobs": ["b"], "workers": [] },
         });
         assert_eq!(changes(&last, &now), expected);
-        let nobody_leads = json!({ "error": "none" });
-        assert_eq!(changes(&last, &nobody_leads), nobody_leads);
+        let no_leader = json!({ "error": "none" });
+        assert_eq!(changes(&last, &no_leader), no_leader);
 
         let newest = Newest {
             number: 7,

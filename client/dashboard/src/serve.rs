@@ -20,16 +20,16 @@ use tokio::io::AsyncWriteExt as _;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Mutex;
 
-use crate::actions::{self, Understands};
+use crate::actions::{self, JobParser};
 use crate::metrics;
 use crate::overview::{self, Overview};
 use crate::updates::updates;
 
-/// Says why a connection is not served, if it is not.
+/// A function that accepts a connection, or returns the reason for rejecting it.
 pub type Admits = Arc<dyn Fn(&TcpStream) -> Result<(), String> + Send + Sync>;
 
-/// The page, as files of this binary.
-const PAGE: [(&str, &str, &str); 10] = [
+/// The static files embedded in the binary: path, content type and contents.
+const ASSETS: [(&str, &str, &str); 10] = [
     (
         "/",
         "text/html; charset=utf-8",
@@ -53,7 +53,8 @@ const PAGE: [(&str, &str, &str); 10] = [
 const CSS: &str = "text/css";
 const SCRIPT: &str = "text/javascript";
 
-/// Everything comes from this server, and no other page may frame it.
+/// Security headers: all resources come from this server, and no other site may frame the
+/// dashboard.
 const HEADERS: [(HeaderName, &str); 3] = [
     (
         header::CONTENT_SECURITY_POLICY,
@@ -63,27 +64,27 @@ const HEADERS: [(HeaderName, &str); 3] = [
     (header::CACHE_CONTROL, "no-cache"),
 ];
 
-/// How long one answer about what happened serves all pages.
-const TIMELINE_LASTS: Duration = Duration::from_secs(2);
+/// The lifetime of the cached timeline.
+const TIMELINE_TTL: Duration = Duration::from_secs(2);
 
-/// The longest reason of a refusal.
+/// The maximum length of the message in an error response.
 const MAX_REASON_BYTES: usize = 4096;
 
-/// Prometheus's text format.
-const NUMBERS: &str = "text/plain; version=0.0.4; charset=utf-8";
+/// The content type of the Prometheus text format.
+const METRICS_CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
 #[derive(Clone)]
 pub(crate) struct App {
     pub(crate) client: Client,
-    /// What a page brings that may change the cluster; without one none may.
+    /// The key required to modify the cluster; `None` makes the dashboard read-only.
     pub(crate) key: Option<Arc<str>>,
-    pub(crate) understands: Option<Understands>,
+    pub(crate) understands: Option<JobParser>,
     pub(crate) overview: Overview,
-    /// The last timeline, and since when it is known.
+    /// The cached timeline and the time at which it was fetched.
     timeline: Arc<Mutex<Option<(Instant, Value)>>>,
 }
 
-/// A listener that serves whom it admits.
+/// A listener that serves only the connections that `admits` accepts.
 struct Guarded {
     listener: TcpListener,
     admits: Admits,
@@ -105,7 +106,7 @@ impl axum::serve::Listener for Guarded {
                     "HTTP/1.1 403 Forbidden\r\nContent-Type: text/plain; charset=utf-8\r\nContent-Length: {length}\r\n\
                      Connection: close\r\n\r\n{why}"
                 );
-                // Who has gone needs no reason.
+                // The peer may already have disconnected.
                 let _ = stream.write_all(answer.as_bytes()).await;
                 let _ = stream.shutdown().await;
             });
@@ -117,26 +118,27 @@ impl axum::serve::Listener for Guarded {
     }
 }
 
-/// What a page may do beside showing.
+/// The settings that let the dashboard modify the cluster.
 #[derive(Clone)]
 pub struct Powers {
-    /// Who opens the page as `#key=KEY` has them.
+    /// The access key, which the browser receives in the URL fragment `#key=KEY`.
     pub key: String,
-    /// Understands job files.
-    pub understands: Understands,
+    /// Parses job files.
+    pub understands: JobParser,
 }
 
 impl fmt::Debug for Powers {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // The key is a secret, and a function has nothing to show.
+        // The key is secret, and a function cannot be printed.
         f.debug_struct("Powers").finish_non_exhaustive()
     }
 }
 
-/// Serves a cluster's page and numbers to all whom `admits` lets in, until it is dropped.
+/// Serves the dashboard and metrics to the connections that `admits` accepts, until the future is
+/// dropped.
 ///
 /// # Errors
-/// When the listener fails for good.
+/// Returns an error if the listener fails permanently.
 pub async fn serve(
     listener: TcpListener,
     client: Client,
@@ -160,7 +162,7 @@ pub async fn serve(
         .route("/api/timeline", get(timeline))
         .route("/metrics", get(prometheus))
         .merge(actions::routes(&app));
-    for (path, kind, text) in PAGE {
+    for (path, kind, text) in ASSETS {
         router = router.route(path, get(([(header::CONTENT_TYPE, kind)], text)));
     }
     let router = router
@@ -171,63 +173,71 @@ pub async fn serve(
     axum::serve(Guarded { listener, admits }, router).await
 }
 
-/// Serves numbers for Prometheus alone, to all whom `admits` lets in, until it is dropped.
+/// Serves only Prometheus metrics to the connections that `admits` accepts, until the future is
+/// dropped.
 ///
 /// # Errors
-/// When the listener fails for good.
+/// Returns an error if the listener fails permanently.
 pub async fn serve_numbers(
     listener: TcpListener,
     admits: Admits,
-    numbers: impl Fn() -> String + Clone + Send + Sync + 'static,
+    render_metrics: impl Fn() -> String + Clone + Send + Sync + 'static,
 ) -> io::Result<()> {
     let is_local = listener.local_addr()?.ip().is_loopback();
-    let numbers = move || async move { ([(header::CONTENT_TYPE, NUMBERS)], numbers()) };
+    let render_metrics = move || async move {
+        (
+            [(header::CONTENT_TYPE, METRICS_CONTENT_TYPE)],
+            render_metrics(),
+        )
+    };
     let router = Router::new()
-        .route("/metrics", get(numbers))
+        .route("/metrics", get(render_metrics))
         .layer(middleware::from_fn(move |request, next| {
             check_host(is_local, request, next)
         }));
     axum::serve(Guarded { listener, admits }, router).await
 }
 
-/// Refuses requests to a loopback address by a name that somebody else gave it: a page of theirs would read this cluster.
+/// Rejects requests that reach a loopback listener under a foreign host name. With DNS rebinding,
+/// another website could otherwise read the cluster's data.
 async fn check_host(is_local: bool, request: Request, next: Next) -> Response {
     let host = request
         .headers()
         .get(header::HOST)
         .and_then(|host| host.to_str().ok());
-    if is_local && !host.is_some_and(is_own_name) {
-        let what = "this page is served at a loopback address: open it as http://127.0.0.1 or http://localhost";
+    if is_local && !host.is_some_and(is_trusted_host) {
+        let what = "this dashboard listens on a loopback address: open it at http://127.0.0.1 or \
+             http://localhost";
         return (StatusCode::MISDIRECTED_REQUEST, what).into_response();
     }
     let is_api = request.uri().path().starts_with("/api/");
     let response = next.run(request).await;
     if is_api && response.status().is_client_error() {
-        return (HEADERS, refused(response).await).into_response();
+        return (HEADERS, to_api_error(response).await).into_response();
     }
     (HEADERS, response).into_response()
 }
 
-/// The refusal of a request that no handler saw, in the form of all others.
-async fn refused(response: Response) -> Response {
+/// Converts an error response from the router or an extractor to the JSON format that handlers use.
+async fn to_api_error(response: Response) -> Response {
     let kind = response.headers().get(header::CONTENT_TYPE);
     if kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/json")) {
         return response;
     }
     let status = match response.status() {
         known @ (StatusCode::NOT_FOUND | StatusCode::METHOD_NOT_ALLOWED) => known,
-        // Of what cannot be read, and what makes no sense, the reason tells all.
+        // Malformed and invalid requests share one status; the message distinguishes them.
         _ => StatusCode::BAD_REQUEST,
     };
     let body = axum::body::to_bytes(response.into_body(), MAX_REASON_BYTES).await;
     let mut reason = String::from_utf8_lossy(&body.unwrap_or_default()).into_owned();
     if reason.is_empty() {
-        reason = "there is nothing here: /api/openapi.json says what there is".to_owned();
+        reason = "no such endpoint: see /api/openapi.json for the available ones".to_owned();
     }
-    Refusal(status, reason).into_response()
+    ApiError(status, reason).into_response()
 }
 
-fn is_own_name(host: &str) -> bool {
+fn is_trusted_host(host: &str) -> bool {
     let name = match host.rsplit_once(':') {
         Some((name, port)) if port.bytes().all(|byte| byte.is_ascii_digit()) => name,
         _ => host,
@@ -235,11 +245,11 @@ fn is_own_name(host: &str) -> bool {
     name == "localhost" || name.trim_matches(['[', ']']).parse::<IpAddr>().is_ok()
 }
 
-/// An answer that is none, with its reason.
+/// An error response: the status code and the message.
 #[derive(Debug)]
-pub(crate) struct Refusal(pub(crate) StatusCode, pub(crate) String);
+pub(crate) struct ApiError(pub(crate) StatusCode, pub(crate) String);
 
-impl From<Error> for Refusal {
+impl From<Error> for ApiError {
     fn from(error: Error) -> Self {
         let status = match error {
             Error::Refused {
@@ -253,25 +263,25 @@ impl From<Error> for Refusal {
     }
 }
 
-impl IntoResponse for Refusal {
+impl IntoResponse for ApiError {
     fn into_response(self) -> Response {
         (self.0, Json(serde_json::json!({ "error": self.1 }))).into_response()
     }
 }
 
-async fn cluster(State(app): State<App>) -> Result<Json<Value>, Refusal> {
+async fn cluster(State(app): State<App>) -> Result<Json<Value>, ApiError> {
     Ok(Json(overview::current(&app.client).await?))
 }
 
-async fn job(State(app): State<App>, Path(job): Path<String>) -> Result<Json<Value>, Refusal> {
+async fn job(State(app): State<App>, Path(job): Path<String>) -> Result<Json<Value>, ApiError> {
     Ok(Json(json::job(&app.client.job(&job).await?)))
 }
 
-async fn timeline(State(app): State<App>) -> Result<Json<Value>, Refusal> {
-    // All pages share an answer, and none asks while another one does.
+async fn timeline(State(app): State<App>) -> Result<Json<Value>, ApiError> {
+    // All browsers share one result. Holding the lock prevents concurrent queries.
     let mut known = app.timeline.lock().await;
     if let Some((at, timeline)) = &*known
-        && at.elapsed() < TIMELINE_LASTS
+        && at.elapsed() < TIMELINE_TTL
     {
         return Ok(Json(timeline.clone()));
     }
@@ -280,15 +290,15 @@ async fn timeline(State(app): State<App>) -> Result<Json<Value>, Refusal> {
     Ok(Json(timeline))
 }
 
-/// Which part of some curves.
+/// The requested range and resolution of curves.
 #[derive(Debug, Default, Deserialize)]
-struct Part {
-    /// Steps, or seconds since the epoch.
+struct CurveRange {
+    /// A step, or seconds since the Unix epoch.
     #[serde(default)]
     from: u64,
     #[serde(default)]
     to: u64,
-    /// About how many points a curve may have.
+    /// The approximate maximum number of points per curve.
     #[serde(default)]
     points: u32,
 }
@@ -296,32 +306,36 @@ struct Part {
 async fn curves_of_job(
     State(app): State<App>,
     Path(job): Path<String>,
-    Query(part): Query<Part>,
-) -> Result<Json<Value>, Refusal> {
+    Query(range): Query<CurveRange>,
+) -> Result<Json<Value>, ApiError> {
     let request = v1::CurvesRequest {
         job,
         ..v1::CurvesRequest::default()
     };
-    curves(&app, request, &part).await
+    curves(&app, request, &range).await
 }
 
 async fn curves_of_worker(
     State(app): State<App>,
     Path(worker): Path<String>,
-    Query(part): Query<Part>,
-) -> Result<Json<Value>, Refusal> {
+    Query(range): Query<CurveRange>,
+) -> Result<Json<Value>, ApiError> {
     let request = v1::CurvesRequest {
         worker,
         ..v1::CurvesRequest::default()
     };
-    curves(&app, request, &part).await
+    curves(&app, request, &range).await
 }
 
-async fn curves(app: &App, of: v1::CurvesRequest, part: &Part) -> Result<Json<Value>, Refusal> {
+async fn curves(
+    app: &App,
+    of: v1::CurvesRequest,
+    range: &CurveRange,
+) -> Result<Json<Value>, ApiError> {
     let request = v1::CurvesRequest {
-        from: part.from,
-        to: part.to,
-        max_points: part.points,
+        from: range.from,
+        to: range.to,
+        max_points: range.points,
         ..of
     };
     let reply = app.client.curves(request).await?;
@@ -332,16 +346,16 @@ async fn curves(app: &App, of: v1::CurvesRequest, part: &Part) -> Result<Json<Va
     Ok(Json(curves.collect::<serde_json::Map<_, _>>().into()))
 }
 
-async fn prometheus(State(app): State<App>) -> Result<Response, Refusal> {
+async fn prometheus(State(app): State<App>) -> Result<Response, ApiError> {
     let client = &app.client;
     let (jobs, nodes, group) =
         tokio::join!(client.jobs(), client.nodes(), GroupStatus::ask(client));
-    // While nobody leads, the numbers of coordinators say so.
+    // If there is no leader, the coordinator metrics still report that.
     let (jobs, nodes) = (jobs.ok(), nodes.ok().map(|reply| reply.nodes));
     let text = metrics::text(jobs.as_deref(), nodes.as_deref(), &group?);
     let text =
-        text.map_err(|error| Refusal(StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))?;
-    Ok(([(header::CONTENT_TYPE, NUMBERS)], text).into_response())
+        text.map_err(|error| ApiError(StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))?;
+    Ok(([(header::CONTENT_TYPE, METRICS_CONTENT_TYPE)], text).into_response())
 }
 
 #[cfg(test)]
@@ -349,7 +363,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_names_that_nobody_else_can_give_are_own() {
+    fn only_localhost_and_ip_addresses_are_trusted_hosts() {
         let own = [
             "127.0.0.1:4700",
             "localhost",
@@ -357,8 +371,8 @@ mod tests {
             "[::1]:4700",
             "[::1]",
         ];
-        assert!(own.into_iter().all(is_own_name));
+        assert!(own.into_iter().all(is_trusted_host));
         let others = ["muster.example:4700", "localhost.example", "", ":4700"];
-        assert!(!others.into_iter().any(is_own_name));
+        assert!(!others.into_iter().any(is_trusted_host));
     }
 }

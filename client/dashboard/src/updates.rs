@@ -1,4 +1,5 @@
-//! What a page is told as it happens: the cluster, and one job or one worker if it names one.
+//! Server-sent events that keep the dashboard current: cluster state, and optionally one job or
+//! worker.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
@@ -16,48 +17,48 @@ use tokio_stream::{Stream, StreamExt as _};
 
 use crate::serve::App;
 
-/// How often a page is told what is new.
-const NEWS_EVERY: Duration = Duration::from_millis(500);
+/// The interval between job and curve updates.
+const UPDATE_INTERVAL: Duration = Duration::from_millis(500);
 
-/// How many lines of a job's output a page begins with.
+/// The maximum number of existing log lines that a new subscriber receives.
 const MAX_LINES: usize = 1000;
 
-/// Between two tries to follow it.
-const AGAIN: Duration = Duration::from_secs(1);
+/// The delay before reopening the log stream.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Whose page it is.
+/// The job or worker that the browser is showing.
 #[derive(Debug, Default, Deserialize)]
-pub(crate) struct Wanted {
+pub(crate) struct Subscription {
     job: Option<String>,
     worker: Option<String>,
 }
 
-/// The page was closed.
+/// The error returned once the browser has disconnected.
 type Closed = mpsc::error::SendError<Event>;
 
 pub(crate) async fn updates(
     State(app): State<App>,
-    Query(wanted): Query<Wanted>,
+    Query(subscription): Query<Subscription>,
 ) -> Sse<impl Stream<Item = Result<Event, Infallible>>> {
     let (sender, receiver) = mpsc::channel(8);
-    let mut of = wanted.worker.map(Of::Worker);
-    // An error is a page that was closed.
-    if let Some(job) = wanted.job {
-        let (client, page) = (app.client.clone(), sender.clone());
+    let mut of = subscription.worker.map(Of::Worker);
+    // These tasks fail only if the browser disconnects, so their results are ignored.
+    if let Some(job) = subscription.job {
+        let (client, browser) = (app.client.clone(), sender.clone());
         let request = v1::LogsRequest {
             job: job.clone(),
             ..v1::LogsRequest::default()
         };
-        tokio::spawn(async move { tell_lines(&client, request, &page).await });
-        let (client, page, job_again) = (app.client.clone(), sender.clone(), job.clone());
-        tokio::spawn(async move { tell_job(&client, &job_again, &page).await });
+        tokio::spawn(async move { send_lines(&client, request, &browser).await });
+        let (client, browser, job_again) = (app.client.clone(), sender.clone(), job.clone());
+        tokio::spawn(async move { send_job(&client, &job_again, &browser).await });
         of = Some(Of::Job(job));
     }
     if let Some(of) = of {
-        let (client, page) = (app.client.clone(), sender.clone());
-        tokio::spawn(async move { tell_curves(&client, &of, &page).await });
+        let (client, browser) = (app.client.clone(), sender.clone());
+        tokio::spawn(async move { send_curves(&client, &of, &browser).await });
     }
-    tokio::spawn(async move { tell_cluster(&app, &sender).await });
+    tokio::spawn(async move { send_cluster(&app, &sender).await });
     Sse::new(ReceiverStream::new(receiver).map(Ok)).keep_alive(KeepAlive::default())
 }
 
@@ -65,13 +66,13 @@ fn event(kind: &str, data: impl AsRef<str>) -> Event {
     Event::default().event(kind).data(data)
 }
 
-async fn tell_cluster(app: &App, page: &mpsc::Sender<Event>) -> Result<(), Closed> {
+async fn send_cluster(app: &App, browser: &mpsc::Sender<Event>) -> Result<(), Closed> {
     let mut cluster = app.overview.subscribe();
     let mut last = None;
     loop {
         tokio::select! {
             changed = cluster.changed() => if changed.is_err() { return Ok(()) },
-            () = page.closed() => return Ok(()),
+            () = browser.closed() => return Ok(()),
         }
         let news = {
             let newest = cluster.borrow_and_update();
@@ -79,46 +80,50 @@ async fn tell_cluster(app: &App, page: &mpsc::Sender<Event>) -> Result<(), Close
             last = Some(number);
             event(kind, text)
         };
-        page.send(news).await?;
+        browser.send(news).await?;
     }
 }
 
-async fn tell_job(client: &Client, job: &str, page: &mpsc::Sender<Event>) -> Result<(), Closed> {
+async fn send_job(client: &Client, job: &str, browser: &mpsc::Sender<Event>) -> Result<(), Closed> {
     let mut last = Value::Null;
-    while !page.is_closed() {
+    while !browser.is_closed() {
         let view = match client.job(job).await {
             Ok(view) => json::job(&view),
             Err(error) => json!({ "error": error.to_string() }),
         };
         if view != last {
-            page.send(event("job", view.to_string())).await?;
+            browser.send(event("job", view.to_string())).await?;
             last = view;
         }
-        tokio::time::sleep(NEWS_EVERY).await;
+        tokio::time::sleep(UPDATE_INTERVAL).await;
     }
     Ok(())
 }
 
-async fn tell_curves(client: &Client, of: &Of, page: &mpsc::Sender<Event>) -> Result<(), Closed> {
+async fn send_curves(
+    client: &Client,
+    of: &Of,
+    browser: &mpsc::Sender<Event>,
+) -> Result<(), Closed> {
     let mut curves = Curves::default();
-    while !page.is_closed() {
-        // Why there are none now, the job says.
+    while !browser.is_closed() {
+        // Errors are ignored here because the job view reports them.
         if let Ok(news) = curves.update(client, of).await
             && !news.is_empty()
         {
             let news = curves.news(&news).to_string();
-            page.send(event("curves", news)).await?;
+            browser.send(event("curves", news)).await?;
         }
-        tokio::time::sleep(NEWS_EVERY).await;
+        tokio::time::sleep(UPDATE_INTERVAL).await;
     }
     Ok(())
 }
 
-/// Tells a page what the ranks of a job print, from the newest lines on.
-async fn tell_lines(
+/// Streams the output of a job's ranks, starting with the most recent lines.
+async fn send_lines(
     client: &Client,
     request: v1::LogsRequest,
-    page: &mpsc::Sender<Event>,
+    browser: &mpsc::Sender<Event>,
 ) -> Result<(), Closed> {
     let lines = |lines: &VecDeque<Value>| event("lines", json!(lines).to_string());
     let (mut newest, mut next) = (VecDeque::new(), 0);
@@ -130,8 +135,8 @@ async fn tell_lines(
         }
         newest.push_back(json::log(&line));
     }
-    page.send(lines(&newest)).await?;
-    // A stream ends where no coordinator leads for long.
+    browser.send(lines(&newest)).await?;
+    // The stream ends if there is no leader for a long time, so reopen it.
     loop {
         let mut more = client.logs(v1::LogsRequest {
             follow: true,
@@ -141,15 +146,16 @@ async fn tell_lines(
         loop {
             let line = tokio::select! {
                 line = more.next() => line,
-                () = page.closed() => return Ok(()),
+                () = browser.closed() => return Ok(()),
             };
             let Ok(Some(line)) = line else { break };
             next = line.seq + 1;
-            page.send(lines(&VecDeque::from([json::log(&line)])))
+            browser
+                .send(lines(&VecDeque::from([json::log(&line)])))
                 .await?;
         }
-        tokio::time::sleep(AGAIN).await;
-        if page.is_closed() {
+        tokio::time::sleep(RETRY_DELAY).await;
+        if browser.is_closed() {
             return Ok(());
         }
     }

@@ -1,5 +1,5 @@
-//! A client finds the coordinator that leads, from whichever coordinators it is given, and follows
-//! the leadership from call to call and from record to record.
+//! Tests that a client finds the leader from any starting coordinator, and follows leader changes
+//! between calls and within streams.
 
 use std::net::Ipv4Addr;
 use std::pin::Pin;
@@ -17,24 +17,24 @@ use tonic::{Response, Status};
 
 use super::*;
 
-/// Far more than any test needs, on a busy machine.
+/// Much longer than any test needs, even on a busy machine.
 const DEADLINE: Duration = Duration::from_secs(20);
 
 type Replies<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
-/// A coordinator that leads where `leader` is its own address, and otherwise refuses and names the
-/// leader. Its answers hold its address.
+/// A fake coordinator. It is the leader if `leader` is its own address, and otherwise redirects to
+/// the leader. Its responses contain its address.
 struct Fake {
     address: String,
     leader: watch::Receiver<String>,
     num_refused: watch::Sender<usize>,
-    /// After so many refusals, requests for the jobs get no answer.
-    falls_silent_at: Option<usize>,
-    /// The request ids of the submissions so far.
+    /// The number of redirects after which `list_jobs` stops responding.
+    hangs_after: Option<usize>,
+    /// The request ids of all submissions received.
     ids: Arc<Mutex<Vec<Vec<u8>>>>,
 }
 
-/// The refusal of a coordinator that does not lead.
+/// Returns the status with which a follower rejects a call.
 fn refusal(leader: &str) -> Status {
     leader::not_leading((!leader.is_empty()).then_some(leader))
 }
@@ -49,17 +49,20 @@ impl Fake {
         Err(refusal(&leader))
     }
 
-    /// A stream of two records, which breaks when another coordinator leads.
+    /// Returns a stream of two records, which breaks when the leader changes.
     fn two<T: Send + 'static>(&self, from: u64, record: impl Fn(u64, String) -> T) -> Replies<T> {
         let (sender, receiver) = mpsc::channel(3);
         for seq in from..from + 2 {
             let record = record(seq, self.address.clone());
-            assert!(sender.try_send(Ok(record)).is_ok(), "there is room");
+            assert!(
+                sender.try_send(Ok(record)).is_ok(),
+                "the channel has capacity"
+            );
         }
         let (mut leader, address) = (self.leader.clone(), self.address.clone());
         tokio::spawn(async move {
             if let Ok(other) = leader.wait_for(|leader| *leader != address).await {
-                // The client may have gone.
+                // The client may have disconnected.
                 let _ = sender.try_send(Err(refusal(&other)));
             }
         });
@@ -68,7 +71,7 @@ impl Fake {
 }
 
 fn unused<T>() -> Result<Response<T>, Status> {
-    Err(Status::unimplemented("no test asks this"))
+    Err(Status::unimplemented("not used by any test"))
 }
 
 #[tonic::async_trait]
@@ -90,7 +93,7 @@ impl Clients for Fake {
         &self,
         request: Request<v1::ListJobsRequest>,
     ) -> Result<Response<v1::ListJobsReply>, Status> {
-        if self.falls_silent_at == Some(*self.num_refused.borrow()) {
+        if self.hangs_after == Some(*self.num_refused.borrow()) {
             std::future::pending::<()>().await;
         }
         self.must_lead(request.metadata())?;
@@ -192,26 +195,26 @@ impl Clients for Fake {
     }
 }
 
-/// A fake coordinator as its test sees it.
+/// A test's handle to a fake coordinator.
 struct Started {
     address: String,
     num_refused: watch::Receiver<usize>,
     ids: Arc<Mutex<Vec<Vec<u8>>>>,
 }
 
-/// Starts a fake coordinator that takes this address for the leader's.
+/// Starts a fake coordinator that reads the leader's address from this channel.
 async fn start(leader: &watch::Sender<String>) -> Started {
     start_one(leader, None).await
 }
 
-/// Starts a fake coordinator with a `falls_silent_at`, too.
-async fn start_one(leader: &watch::Sender<String>, falls_silent_at: Option<usize>) -> Started {
+/// Like `start`, but also sets `hangs_after`.
+async fn start_one(leader: &watch::Sender<String>, hangs_after: Option<usize>) -> Started {
     let (listener, address) = listen().await;
     let fake = Fake {
         address: address.clone(),
         leader: leader.subscribe(),
         num_refused: watch::Sender::new(0),
-        falls_silent_at,
+        hangs_after,
         ids: Arc::default(),
     };
     let started = Started {
@@ -230,8 +233,8 @@ async fn listen() -> (TcpListener, String) {
     (listener, address)
 }
 
-/// A port that was free a moment ago: nobody listens there.
-async fn nowhere() -> String {
+/// Returns an address that nothing listens on: its port was free a moment ago.
+async fn dead_address() -> String {
     listen().await.1
 }
 
@@ -245,14 +248,14 @@ fn client(given: &[&str], timeout: Duration) -> Client {
     Client::new(given, options).unwrap()
 }
 
-/// The address of the coordinator that answers.
+/// Returns the address of the coordinator that responds.
 async fn answers(client: &Client) -> String {
     client.jobs().await.unwrap().remove(0).job
 }
 
-/// Checks what holds while no coordinator stalls, and repeats a failed check that took a second or
-/// more: a client may have left a slow coordinator for another one.
-async fn where_all_keep_up(holds: impl AsyncFn() -> Result<(), String>) {
+/// Runs a check that holds only if no coordinator stalls. A failed check that took a second or more
+/// is retried, because the client may have abandoned a slow coordinator.
+async fn retry_if_slow(holds: impl AsyncFn() -> Result<(), String>) {
     loop {
         let began = Instant::now();
         let Err(failure) = holds().await else { return };
@@ -260,8 +263,11 @@ async fn where_all_keep_up(holds: impl AsyncFn() -> Result<(), String>) {
     }
 }
 
-/// Checks what holds where a client has time for several attempts, with ever more time.
-async fn in_some_time(shortest: Duration, holds: impl AsyncFn(Duration) -> Result<(), String>) {
+/// Runs a check that needs time for several attempts, retrying it with longer timeouts.
+async fn with_growing_timeout(
+    shortest: Duration,
+    holds: impl AsyncFn(Duration) -> Result<(), String>,
+) {
     let mut failures = Vec::new();
     for factor in [1, 4, 16] {
         match holds(shortest * factor).await {
@@ -272,7 +278,7 @@ async fn in_some_time(shortest: Duration, holds: impl AsyncFn(Duration) -> Resul
     panic!("{}", failures.join("\n"));
 }
 
-/// The failure of a client that asks for the jobs.
+/// Lists the jobs, expects a failure, and returns its message.
 async fn failure_text(client: &Client) -> String {
     client.jobs().await.unwrap_err().to_string()
 }
@@ -283,15 +289,15 @@ fn expect(text: &str, words: &[&str]) -> Result<(), String> {
 }
 
 fn same<T: PartialEq + std::fmt::Debug>(one: &T, other: &T) -> Result<(), String> {
-    let is_so = one == other;
-    is_so
+    let is_equal = one == other;
+    is_equal
         .then_some(())
         .ok_or_else(|| format!("{one:?}, not {other:?}"))
 }
 
 #[tokio::test]
-async fn a_client_goes_to_the_leader_that_is_named_and_stays_there() {
-    where_all_keep_up(follows_the_leader).await;
+async fn client_follows_redirect_and_stays_with_leader() {
+    retry_if_slow(follows_the_leader).await;
 }
 
 async fn follows_the_leader() -> Result<(), String> {
@@ -309,13 +315,13 @@ async fn follows_the_leader() -> Result<(), String> {
 }
 
 #[tokio::test]
-async fn coordinators_that_are_dead_or_silent_hold_no_client() {
+async fn client_skips_dead_and_unresponsive_coordinators() {
     let leader = watch::Sender::new(String::new());
     let b = start(&leader).await;
     leader.send_replace(b.address.clone());
-    // The system accepts connections to this listener, and nothing answers.
+    // The OS accepts connections to this listener, but nothing responds.
     let (_silent, silent) = listen().await;
-    let client = client(&[&nowhere().await, &silent, &b.address], DEADLINE);
+    let client = client(&[&dead_address().await, &silent, &b.address], DEADLINE);
     let began = Instant::now();
     assert_eq!(answers(&client).await, b.address);
     assert!(began.elapsed() >= leader::PATIENCE);
@@ -323,15 +329,15 @@ async fn coordinators_that_are_dead_or_silent_hold_no_client() {
 }
 
 #[tokio::test]
-async fn a_leader_that_is_not_there_displaces_no_coordinator() {
-    let wrong = watch::Sender::new(nowhere().await);
+async fn redirect_to_dead_leader_keeps_configured_coordinators() {
+    let wrong = watch::Sender::new(dead_address().await);
     let right = watch::Sender::new(String::new());
     let (a, b) = (start(&wrong).await, start(&right).await);
     right.send_replace(b.address.clone());
     let several = client(&[&a.address, &b.address], DEADLINE);
     assert_eq!(answers(&several).await, b.address);
 
-    // The only one that was given is asked again until it leads.
+    // The only configured coordinator is retried until it becomes the leader.
     let mut again = a.num_refused.clone();
     let address = a.address.clone();
     tokio::spawn(async move {
@@ -343,13 +349,13 @@ async fn a_leader_that_is_not_there_displaces_no_coordinator() {
 }
 
 #[tokio::test]
-async fn what_is_asked_again_keeps_its_request_id() {
-    where_all_keep_up(submits_twice).await;
+async fn retry_keeps_its_request_id() {
+    retry_if_slow(submits_twice).await;
 }
 
 async fn submits_twice() -> Result<(), String> {
-    let (nobody, right) = (watch::Sender::default(), watch::Sender::default());
-    let (a, b) = (start(&nobody).await, start(&right).await);
+    let (no_leader, right) = (watch::Sender::default(), watch::Sender::default());
+    let (a, b) = (start(&no_leader).await, start(&right).await);
     right.send_replace(b.address.clone());
     let client = client(&[&a.address, &b.address], DEADLINE);
     assert!(client.submit(v1::Submit::default()).await.is_ok());
@@ -359,7 +365,7 @@ async fn submits_twice() -> Result<(), String> {
 }
 
 #[tokio::test]
-async fn streams_go_on_at_the_next_leader_behind_what_was_told() {
+async fn streams_resume_on_new_leader_after_last_record() {
     let leader = watch::Sender::new(String::new());
     let (a, b) = (start(&leader).await, start(&leader).await);
     leader.send_replace(a.address.clone());
@@ -382,57 +388,57 @@ async fn streams_go_on_at_the_next_leader_behind_what_was_told() {
 }
 
 #[tokio::test]
-async fn one_that_does_not_lead_answers_who_wants_no_more_than_an_older_state() {
-    let leader = watch::Sender::new(nowhere().await);
+async fn follower_serves_stale_reads() {
+    let leader = watch::Sender::new(dead_address().await);
     let a = start(&leader).await;
     let stale = Client {
         allows_stale: true,
-        ..client(&[&nowhere().await, &a.address], DEADLINE)
+        ..client(&[&dead_address().await, &a.address], DEADLINE)
     };
     assert_eq!(answers(&stale).await, a.address);
     assert_eq!(*a.num_refused.borrow(), 0);
 }
 
 #[tokio::test]
-async fn who_was_asked_is_listed_with_what_each_said_last() {
-    in_some_time(Duration::from_secs(1), async |time| {
+async fn timeout_error_lists_last_failure_of_each_coordinator() {
+    with_growing_timeout(Duration::from_secs(1), async |time| {
         let a = start(&watch::Sender::new(String::new())).await;
-        let nowhere = nowhere().await;
-        let text = failure_text(&client(&[&nowhere, &a.address], time)).await;
-        let for_long = format!("for {} s", time.as_secs());
-        let refused = format!("{}: no coordinator leads", a.address);
-        let dead = format!("{nowhere}: ");
-        expect(&text, &[&dead, &refused, &for_long, "; what to do"])?;
-        assert_eq!(text.matches(&nowhere).count(), 1, "{text}");
+        let dead_address = dead_address().await;
+        let text = failure_text(&client(&[&dead_address, &a.address], time)).await;
+        let duration = format!("within {} s", time.as_secs());
+        let refused = format!("{}: there is no leader", a.address);
+        let dead = format!("{dead_address}: ");
+        expect(&text, &[&dead, &refused, &duration, "; what to do"])?;
+        assert_eq!(text.matches(&dead_address).count(), 1, "{text}");
         Ok(())
     })
     .await;
 
     let (_silent, silent) = listen().await;
     let text = failure_text(&client(&[&silent], Duration::from_secs(1))).await;
-    let silence = format!("the coordinator at {silent} did not answer for 1 s (it is silent)");
+    let silence =
+        format!("the coordinator at {silent} did not respond within 1 s (request timed out)");
     assert!(text.starts_with(&silence), "{text}");
 }
 
 #[tokio::test]
-async fn what_was_said_outlasts_an_attempt_that_the_end_of_the_time_cuts_short() {
-    let nobody = watch::Sender::new(String::new());
-    let falls_silent = async |time| {
-        let a = start_one(&nobody, Some(2)).await;
+async fn attempt_cut_short_by_deadline_keeps_earlier_failure() {
+    let no_leader = watch::Sender::new(String::new());
+    let hangs = async |time| {
+        let a = start_one(&no_leader, Some(2)).await;
         failure_text(&client(&[&a.address], time)).await
     };
-    // A coordinator that had the time of a whole attempt is called silent, whatever its earlier
-    // answers.
-    in_some_time(leader::PATIENCE + Duration::from_secs(2), async |time| {
-        expect(&falls_silent(time).await, &["it is silent"])
+    // A coordinator that had a full attempt is reported as timed out, whatever it returned earlier.
+    with_growing_timeout(leader::PATIENCE + Duration::from_secs(2), async |time| {
+        expect(&hangs(time).await, &["request timed out"])
     })
     .await;
-    // With less time than that, the attempt was only cut short.
+    // With a shorter deadline, the attempt was only cut short.
     let mut texts = Vec::new();
     for time in [1_000, 1_500, 1_900].map(Duration::from_millis) {
         assert!(time < leader::PATIENCE);
-        let text = falls_silent(time).await;
-        if text.contains("no coordinator leads") {
+        let text = hangs(time).await;
+        if text.contains("there is no leader") {
             return;
         }
         texts.push(text);

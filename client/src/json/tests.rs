@@ -1,9 +1,9 @@
-//! What scripts are told of jobs, workers and worlds.
+//! Tests of the JSON for jobs, workers and worlds.
 
 use super::*;
 
 #[test]
-fn a_job_has_all_facts_whole() {
+fn job_json_is_complete_and_untruncated() {
     let view = v1::JobView {
         owner: "ada".to_owned(),
         rank_time: Some(v1::RankTime {
@@ -20,7 +20,7 @@ fn a_job_has_all_facts_whole() {
         }],
         distrusted: vec![v1::DistrustedView {
             worker: "b".to_owned(),
-            reason: "rank 1 computes wrongly".to_owned(),
+            reason: "rank 1 produces incorrect results".to_owned(),
         }],
         manifests: vec![v1::Manifest {
             arena_hash: "0123456789abcdef".to_owned(),
@@ -40,7 +40,7 @@ fn a_job_has_all_facts_whole() {
 }
 
 #[test]
-fn a_worker_has_its_jobs_and_its_gpus_with_theirs() {
+fn worker_json_lists_jobs_and_gpu_assignments() {
     let view = |index, job: &str| v1::GpuView {
         gpu: Some(v1::Gpu {
             index,
@@ -66,7 +66,7 @@ fn a_worker_has_its_jobs_and_its_gpus_with_theirs() {
 }
 
 #[test]
-fn a_world_says_what_of_it_counts() {
+fn world_json_separates_effective_and_void_steps() {
     let record = v1::WorldRecord {
         history: 1,
         generation: 2,

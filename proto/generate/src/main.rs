@@ -1,10 +1,11 @@
-//! Makes the files of `proto/src/generated` from the .proto files, with protox in the place of `protoc`:
+//! Generates `proto/src/generated` from the .proto files, using protox instead of `protoc`:
 //!
 //! ```sh
 //! cargo run --manifest-path proto/generate/Cargo.toml
 //! ```
 //!
-//! Its first line has the digests of the .proto files and of the code, which a test of `muster-proto` compares.
+//! The first line of the output has the digests of the .proto files and the code, which a
+//! `muster-proto` test verifies.
 
 use std::error::Error;
 use std::fs;
@@ -23,10 +24,10 @@ fn main() -> Result<(), Box<dyn Error>> {
     tonic_prost_build::configure()
         .out_dir(&out)
         .btree_map(".")
-        // Shared by the messages to all ranks of a world, and copied by none.
+        // `Bytes` lets the messages to all ranks of a world share this field without copying.
         .bytes(".muster.v1.Peers.addresses")
         .compile_fds(protox::compile(&files, [&root])?)?;
-    // For clients that ask a server what it offers.
+    // Descriptors for gRPC server reflection.
     let mut described = protox::compile(&files, [&root])?;
     for file in &mut described.file {
         file.source_code_info = None;
@@ -36,7 +37,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     let file = out.join("muster.v1.rs");
     let code = fs::read_to_string(&file)?.replace(
         "#[allow(non_camel_case_types)]",
-        r#"#[allow(non_camel_case_types, reason = "tonic names a type after each call")]"#,
+        r#"#[allow(non_camel_case_types, reason = "tonic names a type after each RPC")]"#,
     );
 
     let mut messages = blake3::Hasher::new();

@@ -1,24 +1,24 @@
 //! The error that all conversions from messages return.
 
-/// A message that is not one of ours, or lacks what it must have.
+/// An error for a message that is malformed or incomplete.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BadMessage {
-    /// The bytes are no message.
-    #[error("the bytes are no message of this version: {0}")]
+    /// The bytes are not a valid protobuf message.
+    #[error("cannot decode the message with this version of the protocol: {0}")]
     Undecodable(String),
-    /// A field is missing.
-    #[error("the message has no {0}")]
+    /// A required field is missing.
+    #[error("the message is missing its {0}")]
     Missing(&'static str),
-    /// A field makes no sense.
-    #[error("the message's {what} makes no sense: {why}")]
-    Senseless {
+    /// A field has an invalid value.
+    #[error("invalid {what} in the message: {why}")]
+    Invalid {
         /// The name of the field.
         what: &'static str,
-        /// The reason, with the value that was found.
+        /// The reason, including the value that was found.
         why: String,
     },
 }
 
-pub(super) fn nonsense(what: &'static str, why: String) -> BadMessage {
-    BadMessage::Senseless { what, why }
+pub(super) fn invalid(what: &'static str, why: String) -> BadMessage {
+    BadMessage::Invalid { what, why }
 }

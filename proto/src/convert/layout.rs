@@ -1,25 +1,28 @@
-//! The shards of each rank of a world, as few numbers: every rank is told of all others, so that an
-//! entry for each would come to the square of the world's size.
+//! Run-length encoding of the shards assigned to each rank. Every rank receives the whole layout,
+//! so one entry per rank would make the traffic quadratic in the world size.
 
 use muster_cluster::tree::Run;
 
 use super::error::BadMessage;
 use crate::v1;
 
-/// More ranks than any world has: a few bytes must not become a vector that fills the memory.
+/// A limit above any real world size, so that a short message cannot cause a huge allocation.
 const MAX_RANKS: u64 = 1 << 20;
 
-/// The shards of the ranks, by rank, for the wire. Ranks that follow each other and have equally many
-/// are one entry; the usual division has two, and one that was balanced has as many as lengths change.
+/// Encodes the shards of each rank. Consecutive ranks with the same number of shards share one
+/// entry, so the default split needs two entries, and a rebalanced one needs one per change in
+/// size.
 #[must_use]
 pub fn layout(runs: &[Run]) -> Vec<v1::EqualRanks> {
     let mut layout: Vec<v1::EqualRanks> = Vec::new();
     let mut last_end = None;
     for run in runs {
         let shards_each = run.num_shards();
-        let goes_on = last_end == Some(run.start);
+        let is_contiguous = last_end == Some(run.start);
         match layout.last_mut() {
-            Some(ranks) if goes_on && ranks.shards_each == shards_each => ranks.num_ranks += 1,
+            Some(ranks) if is_contiguous && ranks.shards_each == shards_each => {
+                ranks.num_ranks += 1;
+            }
             _ => layout.push(v1::EqualRanks {
                 num_ranks: 1,
                 start: run.start,
@@ -31,18 +34,19 @@ pub fn layout(runs: &[Run]) -> Vec<v1::EqualRanks> {
     layout
 }
 
-/// The shards of each rank, by rank, from the wire: what [`layout`] was given.
+/// Decodes the shards of each rank. This is the inverse of [`layout`].
 ///
 /// # Errors
-/// Where a rank has no shard, where there are more than 2^20 ranks, and where shards have no number.
+/// Returns an error if a rank has no shards, there are more than 2^20 ranks, or a shard index
+/// overflows.
 pub fn runs_of(layout: &[v1::EqualRanks]) -> Result<Vec<Run>, BadMessage> {
-    let senseless = |why: String| BadMessage::Senseless {
+    let invalid = |why: String| BadMessage::Invalid {
         what: "layout",
         why,
     };
     let num_ranks: u64 = layout.iter().map(|ranks| u64::from(ranks.num_ranks)).sum();
     if num_ranks > MAX_RANKS {
-        return Err(senseless(format!("it has {num_ranks} ranks")));
+        return Err(invalid(format!("too many ranks: {num_ranks}")));
     }
     let mut runs = Vec::new();
     for ranks in layout {
@@ -52,12 +56,16 @@ pub fn runs_of(layout: &[v1::EqualRanks]) -> Result<Vec<Run>, BadMessage> {
             shards_each,
         } = *ranks;
         if shards_each == 0 {
-            return Err(senseless(format!("{num_ranks} ranks have no shards")));
+            return Err(invalid(format!("{num_ranks} ranks have no shards")));
         }
         let mut next = start;
         for _ in 0..num_ranks {
             let end = next.checked_add(shards_each);
-            let end = end.ok_or_else(|| senseless(format!("{shards_each} shards from {next}")))?;
+            let end = end.ok_or_else(|| {
+                invalid(format!(
+                    "{shards_each} shards starting at {next} overflow the shard index"
+                ))
+            })?;
             runs.push(Run { start: next, end });
             next = end;
         }
@@ -71,17 +79,17 @@ mod tests {
     use muster_cluster::tree;
 
     #[test]
-    fn the_usual_division_of_ten_thousand_ranks_is_two_entries() {
+    fn default_split_of_ten_thousand_ranks_needs_two_entries() {
         let runs = tree::runs(16_384, 10_000).unwrap();
-        let told = layout(&runs);
-        assert_eq!(told.len(), 2);
-        assert_eq!(runs_of(&told), Ok(runs));
+        let encoded = layout(&runs);
+        assert_eq!(encoded.len(), 2);
+        assert_eq!(runs_of(&encoded), Ok(runs));
         let equal = tree::runs(10_000, 10_000).unwrap();
         assert_eq!(layout(&equal).len(), 1);
     }
 
     #[test]
-    fn any_layout_comes_back_as_it_was() {
+    fn layouts_round_trip() {
         let runs = |ends: &[(u32, u32)]| -> Vec<Run> {
             ends.iter()
                 .map(|(start, end)| Run::new(*start, *end))
@@ -99,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn a_layout_that_makes_no_sense_is_refused() {
+    fn invalid_layout_is_rejected() {
         let refused = |num_ranks, start, shards_each| {
             let ranks = v1::EqualRanks {
                 num_ranks,
@@ -109,7 +117,7 @@ mod tests {
             runs_of(&[ranks, ranks]).unwrap_err().to_string()
         };
         assert!(refused(3, 0, 0).contains("no shards"));
-        assert!(refused(u32::MAX, 0, 1).contains("8589934590 ranks"));
-        assert!(refused(2, u32::MAX - 1, 1).contains("shards from"));
+        assert!(refused(u32::MAX, 0, 1).contains("too many ranks: 8589934590"));
+        assert!(refused(2, u32::MAX - 1, 1).contains("overflow the shard index"));
     }
 }

@@ -1,6 +1,6 @@
-//! The jobs in snapshots of builds that stored no `Job`. They have the text that was submitted, which is
-//! understood anew, and beside it a job as those builds understood it: of that only what may have changed
-//! since the submission is read.
+//! Reads jobs from the snapshots of builds that predate the `Job` message. These store the
+//! submitted text, which is resolved again, and the job as that build resolved it. Only the
+//! settings that may have changed since submission are read from the latter.
 
 use muster_cluster::command::Submission;
 use muster_cluster::job::spec::StopSpec;
@@ -12,19 +12,19 @@ use super::spec::{check, checkpoint_from, workers_from};
 use super::values::job_name;
 use crate::v1;
 
-/// A job from its text and what changed since. A text that is not understood any more costs neither the job
-/// nor the snapshot: the job keeps its name, its workers, its checkpoints and the text itself.
+/// Rebuilds a job from its text and its later changes. If this build cannot resolve the text, the
+/// job and the snapshot still load: the job keeps its name, worker settings, checkpoints and text.
 pub(super) fn job(
     submission: Option<v1::Submit>,
     stored: Option<v1::StoredJobSpec>,
     ledger: &[LedgerEntry],
-    understand: &dyn Fn(&Submission) -> Result<JobSpec, Error>,
+    resolve_job: &dyn Fn(&Submission) -> Result<JobSpec, Error>,
 ) -> Result<JobSpec, BadMessage> {
     let submission = Submission::from(submission.ok_or(BadMessage::Missing("submission"))?);
     let stored = stored.ok_or(BadMessage::Missing("spec"))?;
     let workers = workers_from(stored.workers)?;
     let checkpoint = checkpoint_from(stored.checkpoint)?;
-    if let Ok(spec) = understand(&submission) {
+    if let Ok(spec) = resolve_job(&submission) {
         let spec = JobSpec {
             workers,
             checkpoint: checkpoint.clone(),
@@ -36,7 +36,7 @@ pub(super) fn job(
     }
     let mut table = Table::default();
     table.set("draft", &submission.draft, Decides::State);
-    // The ranks of every world share all shards, in order.
+    // The ranks of a world cover all shards in order, so the last rank gives the count.
     let last_rank = ledger.last().and_then(|world| world.ranks.last());
     let spec = JobSpec {
         name: job_name(&stored.name)?,
@@ -87,7 +87,7 @@ mod tests {
         }
     }
 
-    /// The same job, scaled to three workers.
+    /// Returns the test job, scaled to three workers.
     fn scaled() -> JobSpec {
         let workers = WorkersSpec {
             max: 3,
@@ -96,7 +96,7 @@ mod tests {
         JobSpec { workers, ..spec() }
     }
 
-    /// A job as an older build stored it, which was scaled since its submission.
+    /// Returns a job as an older build stored it, scaled after its submission.
     fn stored() -> v1::JobState {
         let mut state = ClusterState::default();
         state.apply(submit(submission(), Some(spec()))).unwrap();
@@ -119,18 +119,18 @@ mod tests {
     }
 
     #[test]
-    fn a_stored_text_is_understood_and_what_changed_since_stays() {
-        let understand = |submission: &Submission| {
+    fn stored_text_is_resolved_and_later_changes_are_kept() {
+        let resolve_job = |submission: &Submission| {
             assert_eq!(submission.draft, TEXT);
             Ok(spec())
         };
-        let (_, job) = job_of(stored(), &understand).unwrap();
+        let (_, job) = job_of(stored(), &resolve_job).unwrap();
         assert_eq!(job.spec, scaled());
     }
 
     #[test]
-    fn a_stored_text_that_nobody_understands_costs_no_job() {
-        let refuse = |_: &Submission| Err(Error::new("a", "it has no model"));
+    fn job_with_unresolvable_text_is_kept() {
+        let refuse = |_: &Submission| Err(Error::new("a", "the job has no model"));
         let (name, job) = job_of(stored(), &refuse).unwrap();
         assert_eq!(job.spec.name, name);
         assert_eq!(job.spec.workers, scaled().workers);
@@ -141,13 +141,13 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_of_an_older_build_has_its_text_and_no_spec() {
+    fn entry_from_older_build_has_text_but_no_spec() {
         let command = v1::stamped_command::Command::Submit((&submission()).into());
         let command = v1::StampedCommand {
             command: Some(command),
             ..v1::StampedCommand::default()
         };
-        // Behind it comes field 16, the job as that build understood it.
+        // Append field 16, the job as that build resolved it.
         let mut bytes = command.encode_to_vec();
         bytes.extend([0x82, 1, 3, 0x0a, 1, b'a']);
         let length = u8::try_from(bytes.len()).unwrap();
@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn a_submission_beside_its_spec_carries_no_text() {
+    fn submission_with_spec_omits_its_text() {
         let entry = LogEntry::Command(submit(submission(), Some(spec()))).encode();
         let rest = Submission {
             fresh: true,
@@ -172,11 +172,11 @@ mod tests {
     }
 
     #[test]
-    fn an_older_build_is_given_a_job_without_a_model_to_refuse() {
+    fn entry_has_empty_legacy_spec_so_older_builds_reject_it() {
         let entry = LogEntry::Command(submit(submission(), Some(spec()))).encode();
         let entry = v1::LogEntry::decode(&entry[..]).unwrap().entry;
         let Some(v1::log_entry::Entry::Command(command)) = entry else {
-            panic!("it is a command");
+            panic!("expected a command");
         };
         assert_eq!(command.spec, Some(v1::StoredJobSpec::default()));
     }

@@ -1,6 +1,6 @@
-//! Where the ranks of a world listen, packed once for all of them. Addresses are what every rank has to
-//! be told of every other one, since any two connect: 7 bytes for the first rank of a host and 3 for
-//! each other one, where a text takes 20.
+//! A compact encoding of the addresses of a world's ranks. Any two ranks may connect, so each needs
+//! every address. The first rank on a host takes 7 bytes and each further one 3, compared with
+//! about 20 for a string.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
@@ -14,15 +14,15 @@ const SAME_HOST: u8 = 1;
 const V4: u8 = 4;
 const V6: u8 = 6;
 
-/// The addresses by rank, for the wire. Clones of the message share its bytes. A text beyond 65,535
-/// bytes is no address, and goes as an empty one.
+/// Encodes the addresses in rank order. Clones of the message share its bytes. A string longer than
+/// 65,535 bytes is not a valid address, and is encoded as an empty one.
 #[must_use]
 pub fn peers<'a>(addresses: impl IntoIterator<Item = &'a str>) -> v1::Peers {
     let mut packed = BytesMut::new();
     let mut host = None;
     for address in addresses {
-        let numbers = numbers(address);
-        match numbers.map(|numbers| numbers.ip()) {
+        let socket_addr = socket_addr(address);
+        match socket_addr.map(|socket_addr| socket_addr.ip()) {
             Some(ip) if host == Some(ip) => packed.put_u8(SAME_HOST),
             Some(IpAddr::V4(ip)) => {
                 packed.put_u8(V4);
@@ -39,27 +39,26 @@ pub fn peers<'a>(addresses: impl IntoIterator<Item = &'a str>) -> v1::Peers {
                 packed.put_slice(&address.as_bytes()[..usize::from(length)]);
             }
         }
-        if let Some(numbers) = numbers {
-            packed.put_u16(numbers.port());
-            host = Some(numbers.ip());
+        if let Some(socket_addr) = socket_addr {
+            packed.put_u16(socket_addr.port());
+            host = Some(socket_addr.ip());
         }
     }
     let addresses = packed.freeze();
     v1::Peers { addresses }
 }
 
-/// An address as its host's and its port's numbers, if they are all that it says, in the way that it
-/// would be written again.
-fn numbers(address: &str) -> Option<SocketAddr> {
+/// Parses an address as an IP address and port, but only if formatting them reproduces the string.
+fn socket_addr(address: &str) -> Option<SocketAddr> {
     let parsed: SocketAddr = address.parse().ok()?;
-    let is_all = SocketAddr::new(parsed.ip(), parsed.port()).to_string() == address;
-    is_all.then_some(parsed)
+    let is_exact = SocketAddr::new(parsed.ip(), parsed.port()).to_string() == address;
+    is_exact.then_some(parsed)
 }
 
-/// The addresses by rank, from the wire: what [`peers`] was given.
+/// Decodes the addresses in rank order. This is the inverse of [`peers`].
 ///
 /// # Errors
-/// Where the bytes end too early, or begin an address in no way that is known.
+/// Returns an error if the bytes are truncated or an address has an unknown tag.
 pub fn addresses(peers: &v1::Peers) -> Result<Vec<String>, BadMessage> {
     let mut rest = &peers.addresses[..];
     let mut addresses = Vec::new();
@@ -68,9 +67,9 @@ pub fn addresses(peers: &v1::Peers) -> Result<Vec<String>, BadMessage> {
         match take(&mut rest, &mut host) {
             Some(address) => addresses.push(address),
             None => {
-                return Err(BadMessage::Senseless {
+                return Err(BadMessage::Invalid {
                     what: "peers",
-                    why: format!("behind {} addresses comes none", addresses.len()),
+                    why: format!("malformed data after {} addresses", addresses.len()),
                 });
             }
         }
@@ -82,8 +81,8 @@ fn take(rest: &mut &[u8], host: &mut Option<IpAddr>) -> Option<String> {
     match rest.try_get_u8().ok()? {
         TEXT => {
             let length = usize::from(rest.try_get_u16().ok()?);
-            let (text, behind) = rest.split_at_checked(length)?;
-            *rest = behind;
+            let (text, remaining) = rest.split_at_checked(length)?;
+            *rest = remaining;
             return Some(std::str::from_utf8(text).ok()?.to_owned());
         }
         SAME_HOST => {}
@@ -100,7 +99,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses_come_back_as_they_were() {
+    fn addresses_round_trip() {
         let known = [
             "10.0.0.1:4600",
             "10.0.0.1:4601",
@@ -109,7 +108,7 @@ mod tests {
             "10.0.0.2:0",
             "[2001:db8::7]:4600",
             "[2001:db8::7]:4601",
-            // Numbers that would not say all, or would be written otherwise.
+            // Addresses that the binary form would not reproduce exactly.
             "[fe80::1%3]:4600",
             "[2001:DB8::7]:4600",
             "",
@@ -129,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_cut_off_or_begins_otherwise_is_refused() {
+    fn truncated_or_malformed_addresses_are_rejected() {
         let whole = peers(["10.0.0.1:4600", "10.0.0.1:4601", "a:1", "[::1]:5"]);
         let complete = [7, 10, 16, 35];
         for length in 1..whole.addresses.len() {

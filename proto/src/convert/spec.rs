@@ -1,5 +1,6 @@
-//! A job and its table, for the log, for snapshots and for ranks: as one build understood a job, every other
-//! build takes it from here. How jobs are read that older builds stored is in [`super::older`].
+//! Conversions of a resolved job and its settings table, for the log, snapshots and ranks. One
+//! build resolves a job, and all others read the result. See [`super::older`] for jobs stored by
+//! older builds.
 
 use std::path::PathBuf;
 
@@ -8,14 +9,14 @@ use muster_cluster::job::table::Entry;
 use muster_cluster::job::{Decides, JobSpec, Table, Work};
 use v1::job::Stop;
 
-use super::error::{BadMessage, nonsense};
+use super::error::{BadMessage, invalid};
 use super::values::job_name;
 use crate::v1;
 
-/// A job for the wire.
+/// Converts a job to a message.
 #[must_use]
 pub fn job_to(spec: &JobSpec) -> v1::Job {
-    // Every field is named, so that a new one cannot be forgotten here.
+    // Destructure exhaustively, so that a new field cannot be forgotten here.
     let JobSpec {
         name,
         owner,
@@ -42,16 +43,19 @@ pub fn job_to(spec: &JobSpec) -> v1::Job {
     }
 }
 
-/// A job from the wire.
+/// Converts a message to a job.
 ///
 /// # Errors
-/// [`BadMessage`], which names what is wrong.
+/// Returns an error if a field is missing or invalid.
 pub fn job_from(message: v1::Job) -> Result<JobSpec, BadMessage> {
     let spec = JobSpec {
         name: job_name(&message.name)?,
         owner: message.owner,
         num_shards: message.num_shards,
-        stop: match message.stop.ok_or(BadMessage::Missing("end"))? {
+        stop: match message
+            .stop
+            .ok_or(BadMessage::Missing("stopping condition"))?
+        {
             Stop::Steps(steps) => StopSpec::Steps(steps),
             Stop::Epochs(epochs) => StopSpec::Epochs(epochs),
         },
@@ -67,18 +71,18 @@ pub fn job_from(message: v1::Job) -> Result<JobSpec, BadMessage> {
     Ok(spec)
 }
 
-/// Refuses a job that later code could not bear: it divides by the number of shards, and cuts them among `min` to
-/// `max` workers.
+/// Rejects a job that would break later code, which divides by the number of shards and splits them
+/// among `min` to `max` workers.
 pub(super) fn check(spec: &JobSpec) -> Result<(), BadMessage> {
     let (shards, WorkersSpec { min, max, .. }) = (spec.num_shards, spec.workers);
     if 0 < min && min <= max && max <= shards {
         return Ok(());
     }
-    let why = format!("{min} to {max} workers share {shards} shards");
-    Err(nonsense("job", why))
+    let why = format!("cannot split {shards} shards among {min} to {max} workers");
+    Err(invalid("job", why))
 }
 
-/// A table for the wire.
+/// Converts a settings table to a message.
 #[must_use]
 pub fn table_to(table: &Table) -> v1::Table {
     let entry = |(key, entry): (&str, &Entry)| {
@@ -97,11 +101,11 @@ pub fn table_to(table: &Table) -> v1::Table {
     }
 }
 
-/// A table from the wire.
+/// Converts a message to a settings table.
 #[must_use]
 pub fn table_from(message: v1::Table) -> Table {
     let entry = |(key, entry): (String, v1::Entry)| {
-        // A number that this build does not know comes as the first one, which is the state.
+        // An unknown number decodes as the first variant, `State`.
         let decides = match entry.decides() {
             v1::Decides::State => Decides::State,
             v1::Decides::Steps => Decides::Steps,
@@ -149,18 +153,18 @@ pub(super) fn workers_from(message: Option<v1::WorkersSpec>) -> Result<WorkersSp
         min: workers.min,
         max: workers.max,
         spares: workers.spares,
-        redundancy: redundancy.ok_or_else(|| none("redundancy", &workers.redundancy))?,
+        redundancy: redundancy.ok_or_else(|| unknown_value("redundancy", &workers.redundancy))?,
         partition: partition
-            .ok_or_else(|| none("partition", &workers.partition))?
+            .ok_or_else(|| unknown_value("partition", &workers.partition))?
             .with_stages(workers.stages),
-        device: device.ok_or_else(|| none("device", &workers.device))?,
+        device: device.ok_or_else(|| unknown_value("device", &workers.device))?,
     })
 }
 
 fn checkpoint_to(checkpoint: &CheckpointSpec) -> v1::CheckpointSpec {
     let folder = checkpoint.folder.as_ref();
     v1::CheckpointSpec {
-        // The path of a job is made of texts.
+        // The path came from a string, so the conversion is lossless.
         folder: folder.map(|folder| folder.to_string_lossy().into_owned()),
         every_steps: checkpoint.every_steps,
         keep: checkpoint.keep,
@@ -178,8 +182,8 @@ pub(super) fn checkpoint_from(
     })
 }
 
-fn none(what: &'static str, name: &str) -> BadMessage {
-    nonsense(what, format!("{name:?} is none"))
+fn unknown_value(what: &'static str, name: &str) -> BadMessage {
+    invalid(what, format!("unknown value {name:?}"))
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Jobs and answers as a snapshot has them.
+//! Conversions of the jobs, members and remembered responses in a snapshot.
 
 use std::collections::BTreeMap;
 
@@ -13,27 +13,27 @@ use muster_cluster::state::{Job, LedgerEntry, Phase, Seat, StopWhy};
 use prost::encoding::{DecodeContext, decode_key, skip_field};
 use prost::{DecodeError, Message as _};
 
-use super::error::{BadMessage, nonsense};
+use super::error::{BadMessage, invalid};
 use super::older;
 use super::spec::{job_from, job_to, table_from, table_to};
 use super::values::{finish, job_name, outcome, request_id, worker_name};
 use super::world::placements;
 use crate::v1;
 
-/// The number of a snapshot's field `ended`.
+/// The field number of `Snapshot.ended`.
 const ENDED_TAG: u32 = 9;
 
-/// A snapshot as bytes.
+/// Encodes a snapshot.
 #[must_use]
 pub fn snapshot_bytes(snapshot: &v1::Snapshot) -> Vec<u8> {
     snapshot.encode_to_vec()
 }
 
-/// A snapshot from bytes, without the jobs that are over: each is given to `ended` as it comes, since all
-/// of them at once are large.
+/// Decodes a snapshot without its finished jobs. These are passed to `ended` one at a time, because
+/// together they can be large.
 ///
 /// # Errors
-/// Where they are none, and what `ended` says.
+/// Returns an error if the bytes cannot be decoded or `ended` fails.
 pub fn snapshot(
     bytes: &[u8],
     mut ended: impl FnMut(v1::EndedJob) -> Result<(), BadMessage>,
@@ -45,7 +45,7 @@ pub fn snapshot(
         let before = left;
         let (tag, wire_type) = decode_key(&mut left).map_err(bad)?;
         skip_field(wire_type, tag, &mut left, DecodeContext::default()).map_err(bad)?;
-        // The field as a message with nothing else.
+        // A single encoded field is itself a valid message.
         let (field, _) = before.split_at(before.len() - left.len());
         if tag == ENDED_TAG {
             let one = v1::Snapshot::decode(field).map_err(bad)?;
@@ -57,35 +57,35 @@ pub fn snapshot(
     Ok(snapshot)
 }
 
-/// A member as bytes, for what comes with a change of the group.
+/// Encodes a member, as the payload of a membership change.
 #[must_use]
 pub fn member_bytes(member: &v1::Member) -> Vec<u8> {
     member.encode_to_vec()
 }
 
-/// A member from bytes.
+/// Decodes a member.
 ///
 /// # Errors
-/// Where they are none.
+/// Returns an error if the bytes are not a valid message.
 pub fn member(bytes: &[u8]) -> Result<v1::Member, BadMessage> {
     v1::Member::decode(bytes).map_err(|error| BadMessage::Undecodable(error.to_string()))
 }
 
-/// A job that is over as bytes, for a snapshot.
+/// Encodes a finished job for a snapshot.
 #[must_use]
 pub fn job_bytes(job: &v1::JobState) -> Vec<u8> {
     job.encode_to_vec()
 }
 
-/// A job from the bytes that a snapshot has of one that is over.
+/// Decodes a finished job from a snapshot.
 ///
 /// # Errors
-/// Where they are none.
+/// Returns an error if the bytes are not a valid message.
 pub fn job_state_of(bytes: &[u8]) -> Result<v1::JobState, BadMessage> {
     v1::JobState::decode(bytes).map_err(|error| BadMessage::Undecodable(error.to_string()))
 }
 
-/// A job for a snapshot, without what its events amount to.
+/// Converts a job to its snapshot form, without the totals derived from its events.
 #[must_use]
 pub fn job_state(name: &JobName, job: &Job) -> v1::JobState {
     let phase = match &job.phase {
@@ -137,20 +137,21 @@ pub fn job_state(name: &JobName, job: &Job) -> v1::JobState {
     }
 }
 
-/// A job from a snapshot. Those of older builds have the text that was submitted, which `understand` reads anew.
+/// Reads a job from a snapshot. Jobs from older builds contain the submitted text, which
+/// `resolve_job` resolves again.
 ///
 /// # Errors
-/// [`BadMessage`], which names what is wrong. A text that is not understood is no error.
+/// Returns an error if a field is missing or invalid. Text that cannot be resolved is not an error.
 pub fn job_of(
     message: v1::JobState,
-    understand: &dyn Fn(&Submission) -> Result<JobSpec, Error>,
+    resolve_job: &dyn Fn(&Submission) -> Result<JobSpec, Error>,
 ) -> Result<(JobName, Job), BadMessage> {
     let name = job_name(&message.name)?;
     let ledger = message.ledger.into_iter().map(LedgerEntry::try_from);
     let ledger: Vec<LedgerEntry> = ledger.collect::<Result<_, _>>()?;
     let spec = match message.job_spec {
         Some(spec) => job_from(spec)?,
-        None => older::job(message.submission, message.spec, &ledger, understand)?,
+        None => older::job(message.submission, message.spec, &ledger, resolve_job)?,
     };
     let phase = match (v1::JobPhase::try_from(message.phase), message.outcome) {
         (Ok(v1::JobPhase::Queued), _) => Phase::Queued,
@@ -158,7 +159,12 @@ pub fn job_of(
         (Ok(v1::JobPhase::Interrupted), _) => Phase::Stopping(StopWhy::Interrupted),
         (Ok(v1::JobPhase::Cancelled), _) => Phase::Stopping(StopWhy::Cancelled),
         (Ok(v1::JobPhase::Ended), Some(finish)) => Phase::Ended(outcome(finish)?),
-        (_, _) => return Err(nonsense("phase", format!("{} is none", message.phase))),
+        (_, _) => {
+            return Err(invalid(
+                "phase",
+                format!("unexpected value {}", message.phase),
+            ));
+        }
     };
     let mut standbys = BTreeMap::new();
     for standby in message.standbys {
@@ -209,7 +215,7 @@ fn recorded(entry: &LedgerEntry) -> v1::WorldRecord {
     }
 }
 
-/// An answer for a snapshot.
+/// Converts a remembered response to its snapshot form.
 #[must_use]
 pub fn answered(stamp_ms: u64, request: RequestId, answer: &Remembered) -> v1::Answered {
     use v1::answered::Answer as Wire;
@@ -251,10 +257,10 @@ pub fn answered(stamp_ms: u64, request: RequestId, answer: &Remembered) -> v1::A
     }
 }
 
-/// An answer from a snapshot: its stamp, its request, and what was answered.
+/// Reads a remembered response from a snapshot. Returns its timestamp, request id and result.
 ///
 /// # Errors
-/// [`BadMessage`], which names what is wrong.
+/// Returns an error if a field is missing or invalid.
 pub fn remembered(message: v1::Answered) -> Result<(u64, RequestId, Remembered), BadMessage> {
     use v1::answered::Answer as Wire;
     let request = request_id(&message.request_id)?.ok_or(BadMessage::Missing("request id"))?;

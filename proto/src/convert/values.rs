@@ -4,56 +4,56 @@
 use muster_cluster::ids::{Generation, JobName, RankId, Step, WorkerName};
 use muster_cluster::state::{Outcome, OutcomeKind, ProgramFailure, StopWhy};
 
-use super::error::{BadMessage, nonsense};
+use super::error::{BadMessage, invalid};
 use crate::v1;
 
-/// A job's name from the wire.
+/// Parses a job name from a message.
 ///
 /// # Errors
-/// Where the text is no name.
+/// Returns an error if the name is invalid.
 pub fn job_name(text: &str) -> Result<JobName, BadMessage> {
-    JobName::new(text).map_err(|error| nonsense("job", error.to_string()))
+    JobName::new(text).map_err(|error| invalid("job", error.to_string()))
 }
 
-/// A worker's name from the wire.
+/// Parses a worker name from a message.
 ///
 /// # Errors
-/// Where the text is no name.
+/// Returns an error if the name is invalid.
 pub fn worker_name(text: &str) -> Result<WorkerName, BadMessage> {
-    WorkerName::new(text).map_err(|error| nonsense("worker", error.to_string()))
+    WorkerName::new(text).map_err(|error| invalid("worker", error.to_string()))
 }
 
-/// A client's request id: 16 bytes, or none at all.
+/// Parses a client's request id, which is either 16 bytes or empty.
 ///
 /// # Errors
-/// Where it has another length.
+/// Returns an error if it has any other length.
 pub fn request_id(bytes: &[u8]) -> Result<Option<[u8; 16]>, BadMessage> {
     if bytes.is_empty() {
         return Ok(None);
     }
-    let id = bytes.try_into().map_err(|_| BadMessage::Senseless {
+    let id = bytes.try_into().map_err(|_| BadMessage::Invalid {
         what: "request id",
         why: format!("expected 16 bytes, found {}", bytes.len()),
     })?;
     Ok(Some(id))
 }
 
-/// Why a job is told to stop, from the wire.
+/// Parses a stop reason from a message.
 ///
 /// # Errors
-/// Where the number is none of ours.
+/// Returns an error if the number is unknown.
 pub fn stop_why(number: i32) -> Result<StopWhy, BadMessage> {
     match v1::StopWhy::try_from(number) {
         Ok(v1::StopWhy::Interrupted) => Ok(StopWhy::Interrupted),
         Ok(v1::StopWhy::Cancelled) => Ok(StopWhy::Cancelled),
-        _ => Err(BadMessage::Senseless {
-            what: "reason to stop",
-            why: format!("{number} is none"),
+        _ => Err(BadMessage::Invalid {
+            what: "stop reason",
+            why: format!("unknown value {number}"),
         }),
     }
 }
 
-/// A job's end for the wire.
+/// Converts a job's outcome to a message.
 #[must_use]
 pub fn finish(job: &JobName, generation: Generation, outcome: &Outcome) -> v1::Finish {
     let kind = match outcome.kind {
@@ -80,10 +80,10 @@ pub fn finish(job: &JobName, generation: Generation, outcome: &Outcome) -> v1::F
     }
 }
 
-/// A job's end from the wire.
+/// Converts a message to a job's outcome.
 ///
 /// # Errors
-/// Where the kind is none of ours.
+/// Returns an error if the outcome kind is unknown.
 pub fn outcome(message: v1::Finish) -> Result<Outcome, BadMessage> {
     let kind = match v1::OutcomeKind::try_from(message.kind) {
         Ok(v1::OutcomeKind::Completed) => OutcomeKind::Completed,
@@ -91,9 +91,9 @@ pub fn outcome(message: v1::Finish) -> Result<Outcome, BadMessage> {
         Ok(v1::OutcomeKind::Cancelled) => OutcomeKind::Cancelled,
         Ok(v1::OutcomeKind::Failed) => OutcomeKind::Failed,
         _ => {
-            return Err(BadMessage::Senseless {
+            return Err(BadMessage::Invalid {
                 what: "outcome",
-                why: format!("{} is none", message.kind),
+                why: format!("unknown value {}", message.kind),
             });
         }
     };

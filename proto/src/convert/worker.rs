@@ -7,7 +7,7 @@ use muster_cluster::state::Node;
 use super::error::BadMessage;
 use crate::v1;
 
-/// A registration for the wire.
+/// Converts a worker's registration to a message.
 #[must_use]
 pub fn register(worker: &WorkerName, node: &Node) -> v1::RegisterWorker {
     v1::RegisterWorker {
@@ -20,10 +20,10 @@ pub fn register(worker: &WorkerName, node: &Node) -> v1::RegisterWorker {
     }
 }
 
-/// A registration from the wire.
+/// Converts a registration message to a node.
 ///
 /// # Errors
-/// Where a class is missing, or two GPUs have one index.
+/// Returns an error if a numerics class is missing or two GPUs have the same index.
 pub fn node(message: v1::RegisterWorker) -> Result<Node, BadMessage> {
     let mut gpus = message
         .gpus
@@ -32,9 +32,9 @@ pub fn node(message: v1::RegisterWorker) -> Result<Node, BadMessage> {
         .collect::<Result<Vec<_>, _>>()?;
     gpus.sort_by_key(|gpu| gpu.index);
     if let Some(twice) = gpus.windows(2).find(|two| two[0].index == two[1].index) {
-        return Err(BadMessage::Senseless {
+        return Err(BadMessage::Invalid {
             what: "worker",
-            why: format!("it has two GPUs of index {}", twice[0].index),
+            why: format!("two GPUs have index {}", twice[0].index),
         });
     }
     Ok(Node {
@@ -61,7 +61,7 @@ impl From<&Gpu> for v1::Gpu {
     }
 }
 
-/// A GPU from the wire. A class that names none would pass for one of processors.
+/// Converts a message to a GPU. Its class must name a GPU, or it would be mistaken for a CPU class.
 fn gpu(message: v1::Gpu) -> Result<Gpu, BadMessage> {
     let class = message.class.filter(|class| !class.gpu.is_empty());
     Ok(Gpu {
@@ -70,7 +70,7 @@ fn gpu(message: v1::Gpu) -> Result<Gpu, BadMessage> {
         memory_bytes: message.memory_bytes,
         uuid: message.uuid,
         class: class
-            .ok_or(BadMessage::Missing("numerics class of a GPU"))?
+            .ok_or(BadMessage::Missing("GPU numerics class"))?
             .into(),
     })
 }
@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn a_worker_with_gpus_comes_back_as_it_was() {
+    fn worker_with_gpus_round_trips() {
         let worker = WorkerName::new("w1").unwrap();
         let known = with_gpus(&[0, 2]);
         let bytes = register(&worker, &known).encode_to_vec();
@@ -154,19 +154,20 @@ mod tests {
     }
 
     #[test]
-    fn gpus_that_cannot_be_told_apart_are_refused() {
+    fn gpus_with_duplicate_index_or_cpu_class_are_rejected() {
         let worker = WorkerName::new("w1").unwrap();
         let twice = node(register(&worker, &with_gpus(&[3, 0, 3])));
         let error = twice.unwrap_err().to_string();
-        assert!(error.contains("two GPUs of index 3"), "{error}");
+        assert!(error.contains("two GPUs have index 3"), "{error}");
         let mut classless = register(&worker, &with_gpus(&[0]));
         classless.gpus[0].class = Some((&class("")).into());
         assert!(node(classless).is_err());
     }
 
     #[test]
-    fn a_worker_of_an_older_build_has_no_gpus() {
-        // As builds wrote it that did not know GPUs: the name, 7, 2, a class, and the host.
+    fn worker_from_older_build_has_no_gpus() {
+        // The encoding from builds without GPU support: name, incarnation 7, 2 devices, class and
+        // host.
         let mut bytes = vec![
             0x0a, 2, b'w', b'1', 0x10, 7, 0x18, 2, 0x22, 4, 0x0a, 2, b'b', b'1',
         ];

@@ -1,4 +1,5 @@
-//! Converts worlds and their parts: ranks, shards, segments, and how a step is finished.
+//! Conversions of worlds and their parts: ranks, shards, segments, and the plan for completing an
+//! interrupted step.
 
 use muster_cluster::Device;
 use muster_cluster::ids::{Generation, History, Incarnation, ProcessId, RankId, Step};
@@ -11,7 +12,7 @@ use super::error::BadMessage;
 use super::values::worker_name;
 use crate::v1;
 
-/// Sets of shards for the wire.
+/// Converts shard ranges to messages.
 #[must_use]
 pub fn shards(runs: &[Run]) -> Vec<v1::Shards> {
     let shards = |run: &Run| v1::Shards {
@@ -21,16 +22,16 @@ pub fn shards(runs: &[Run]) -> Vec<v1::Shards> {
     runs.iter().map(shards).collect()
 }
 
-/// Sets of shards from the wire.
+/// Converts messages to shard ranges.
 ///
 /// # Errors
-/// Where one is empty.
+/// Returns an error if a range is empty.
 pub fn runs(shards: Vec<v1::Shards>) -> Result<Vec<Run>, BadMessage> {
     let run = |v1::Shards { start, end }| {
         if start < end {
             Ok(Run { start, end })
         } else {
-            Err(BadMessage::Senseless {
+            Err(BadMessage::Invalid {
                 what: "shards",
                 why: format!("{start}..{end} is empty"),
             })
@@ -95,9 +96,9 @@ impl TryFrom<v1::FinishStep> for Finish {
                 ([from], false) => Some(Heal::Reduced { from: *from }),
                 ([_, ..], true) => Some(Heal::State { from }),
                 _ => {
-                    return Err(BadMessage::Senseless {
-                        what: "part of a step",
-                        why: format!("it heals from {from:?}"),
+                    return Err(BadMessage::Invalid {
+                        what: "recovery plan",
+                        why: format!("unexpected source ranks {from:?}"),
                     });
                 }
             };
@@ -158,7 +159,7 @@ impl From<v1::SegmentHolders> for Holders {
 }
 
 impl v1::Assignment {
-    /// The key of the process that takes this assignment.
+    /// Returns the key of the process that receives this assignment.
     #[must_use]
     pub fn key(&self) -> v1::RankKey {
         v1::RankKey {
@@ -170,13 +171,13 @@ impl v1::Assignment {
         }
     }
 
-    /// The length of the message on the wire.
+    /// Returns the encoded length of the message.
     #[must_use]
     pub fn num_bytes(&self) -> usize {
         self.encoded_len()
     }
 
-    /// How many ranks the world has.
+    /// Returns the number of ranks in the world.
     #[must_use]
     pub fn num_ranks(&self) -> u32 {
         let sizes = self.layout.iter().map(|ranks| ranks.num_ranks);
@@ -185,14 +186,14 @@ impl v1::Assignment {
 }
 
 impl v1::Observation {
-    /// The length of the message on the wire.
+    /// Returns the encoded length of the message.
     #[must_use]
     pub fn num_bytes(&self) -> usize {
         self.encoded_len()
     }
 }
 
-/// The ranks of a world, by rank, for the wire.
+/// Converts a world's ranks to messages, in rank order.
 #[must_use]
 pub fn placements(ranks: &[Placement]) -> Vec<v1::Placement> {
     let placement = |(rank, placement): (u32, &Placement)| v1::Placement {
@@ -207,13 +208,13 @@ pub fn placements(ranks: &[Placement]) -> Vec<v1::Placement> {
     (0..).zip(ranks).map(placement).collect()
 }
 
-/// The ranks of a world, by rank, from the wire.
+/// Converts messages to a world's ranks, in rank order.
 fn ranks(ranks: Vec<v1::Placement>) -> Result<Vec<Placement>, BadMessage> {
     let placement = |(rank, placement): (u32, v1::Placement)| {
         if placement.rank != rank || placement.shards_start >= placement.shards_end {
-            return Err(BadMessage::Senseless {
+            return Err(BadMessage::Invalid {
                 what: "world",
-                why: format!("rank {rank} is out of place"),
+                why: format!("rank {rank} is out of order or has no shards"),
             });
         }
         Ok(Placement {
@@ -235,7 +236,7 @@ fn ranks(ranks: Vec<v1::Placement>) -> Result<Vec<Placement>, BadMessage> {
 impl TryFrom<v1::WorldRecord> for LedgerEntry {
     type Error = BadMessage;
 
-    /// The entry as it is recorded, with the hash that was told when its world was made.
+    /// Converts the record, keeping the hash that was reported when its world was created.
     fn try_from(message: v1::WorldRecord) -> Result<Self, BadMessage> {
         Ok(Self {
             history: History(message.history),

@@ -1,11 +1,11 @@
-//! A job comes back as it was, and what makes no sense is named.
+//! Tests that jobs round-trip and that errors name the invalid field.
 
 use muster_cluster::ids::JobName;
 use muster_cluster::job::spec::{DeviceSpec, Partition, Redundancy};
 
 use super::*;
 
-/// A job with something in every field.
+/// Returns a job with every field populated.
 pub(in crate::convert) fn spec() -> JobSpec {
     let mut table = Table::default();
     table.set("model.layers", 2, Decides::State);
@@ -39,7 +39,7 @@ pub(in crate::convert) fn spec() -> JobSpec {
 }
 
 #[test]
-fn a_job_comes_back_as_it_was() {
+fn job_round_trips() {
     let other = JobSpec {
         stop: StopSpec::Epochs(3),
         restarts: Some(0),
@@ -55,34 +55,34 @@ fn a_job_comes_back_as_it_was() {
 }
 
 #[test]
-fn what_makes_no_sense_is_named() {
-    let fault = |spoil: fn(&mut v1::Job)| {
+fn errors_name_the_invalid_field() {
+    let error_for = |corrupt: fn(&mut v1::Job)| {
         let mut job = job_to(&spec());
-        spoil(&mut job);
+        corrupt(&mut job);
         job_from(job).unwrap_err().to_string()
     };
     assert_eq!(
         [
-            fault(|job| job.stop = None),
-            fault(|job| job.num_shards = 0),
-            fault(|job| job.workers.as_mut().unwrap().min = 0),
-            fault(|job| job.workers.as_mut().unwrap().device = "abacus".to_owned()),
-            fault(|job| job.workers.as_mut().unwrap().redundancy = "some".to_owned()),
-            fault(|job| job.checkpoint = None),
+            error_for(|job| job.stop = None),
+            error_for(|job| job.num_shards = 0),
+            error_for(|job| job.workers.as_mut().unwrap().min = 0),
+            error_for(|job| job.workers.as_mut().unwrap().device = "abacus".to_owned()),
+            error_for(|job| job.workers.as_mut().unwrap().redundancy = "some".to_owned()),
+            error_for(|job| job.checkpoint = None),
         ],
         [
-            "the message has no end",
-            "the message's job makes no sense: 2 to 4 workers share 0 shards",
-            "the message's job makes no sense: 0 to 4 workers share 8 shards",
-            "the message's device makes no sense: \"abacus\" is none",
-            "the message's redundancy makes no sense: \"some\" is none",
-            "the message has no checkpoint",
+            "the message is missing its stopping condition",
+            "invalid job in the message: cannot split 0 shards among 2 to 4 workers",
+            "invalid job in the message: cannot split 8 shards among 0 to 4 workers",
+            "invalid device in the message: unknown value \"abacus\"",
+            "invalid redundancy in the message: unknown value \"some\"",
+            "the message is missing its checkpoint",
         ]
     );
 }
 
 #[test]
-fn what_a_later_build_decides_by_a_key_is_taken_for_the_state() {
+fn unknown_setting_effect_is_read_as_state() {
     let mut message = table_to(&spec().work.table);
     let entry = message.entries.get_mut("data.source").unwrap();
     entry.decides = 99;
