@@ -15,9 +15,6 @@ use self::progress::Progress;
 use crate::render::output::{eprint_line, print_lines};
 use crate::render::show::{self, short};
 
-/// The planner's reason for the world with which a job starts at step 0.
-const FIRST_WORLD: &str = "first world";
-
 /// The format in which events are reported.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum OutputFormat {
@@ -112,10 +109,7 @@ impl EventFormatter {
             }
             What::Finished { .. } => self.summary(event),
             // The first start of a program needs no message.
-            What::Generation { reason, .. } if self.is_program => match reason.as_str() {
-                FIRST_WORLD => Vec::new(),
-                reason => vec![format!("restarting: {reason}")],
-            },
+            What::Generation { generation: 1, .. } if self.is_program => Vec::new(),
             what => {
                 self.num_lost += u64::from(matches!(what, What::Lost { .. }));
                 if let What::Evaluated { step, .. } = what {
@@ -219,11 +213,10 @@ fn describe(what: &What) -> Option<String> {
             ..
         } => {
             let ranks = if *world_size == 1 { "rank" } else { "ranks" };
-            Some(match reason.as_str() {
-                FIRST_WORLD => format!("started with {world_size} {ranks}"),
-                // The reason is a sentence that names the step.
-                _ => format!("{reason} (world {generation}, {world_size} {ranks})"),
-            })
+            // The reason is a complete sentence that already names the step.
+            Some(format!(
+                "{reason} (world {generation}, {world_size} {ranks})"
+            ))
         }
         What::Partition { name, reason, .. } => Some(format!("partition: {name} ({reason})")),
         // A program runs its own evaluation.

@@ -66,8 +66,8 @@ fn notable_events_get_one_line_each() {
             "resuming from step 75",
         ),
         (
-            r#""event":"generation","generation":1,"world_size":1,"from_step":0,"reason":"first world""#,
-            "started with 1 rank",
+            r#""event":"generation","generation":1,"world_size":1,"from_step":0,"reason":"job started""#,
+            "job started (world 1, 1 rank)",
         ),
         (
             r#""event":"generation","generation":2,"world_size":3,"from_step":50,"reason":"worker-1 joined at step 50""#,
@@ -193,4 +193,15 @@ fn resubmission_resets_progress_and_lost_ranks() {
     );
     assert_eq!(end[0], "digits cancelled at step 0");
     assert!(!end.concat().contains("lost"), "{end:#?}");
+}
+
+#[test]
+fn program_reports_restarts_but_not_its_first_start() {
+    let lines = |generation: u64| {
+        EventFormatter::of_program().lines(&event(&format!(
+            r#""event":"generation","generation":{generation},"world_size":2,"from_step":0,"reason":"why""#
+        )))
+    };
+    assert!(lines(1).is_empty());
+    assert_eq!(lines(2), ["why (world 2, 2 ranks)"]);
 }

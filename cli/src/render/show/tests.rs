@@ -15,7 +15,7 @@ fn columns_are_as_wide_as_their_widest_cell() {
 }
 
 #[test]
-fn a_job_is_shown_with_its_ranks_checkpoints_and_worlds() {
+fn job_is_shown_with_its_ranks_checkpoints_and_worlds() {
     let file = |bytes| v1::FileRef {
         bytes,
         ..Default::default()
@@ -169,14 +169,14 @@ fn queued_job_shows_its_reason() {
     let view = v1::JobView {
         job: "digits".to_owned(),
         state: "queued".to_owned(),
-        reason: "waits for workers: 0 free, 2 needed".to_owned(),
+        reason: "waiting for workers: 0 free, 2 needed".to_owned(),
         workers_min: 2,
         workers_max: 4,
         ..Default::default()
     };
     let text = jobs(&[view]);
     assert!(
-        text.contains("0 of 2-4") && text.ends_with("waits for workers: 0 free, 2 needed"),
+        text.contains("0 of 2-4") && text.ends_with("waiting for workers: 0 free, 2 needed"),
         "{text}"
     );
 }
