@@ -1,5 +1,5 @@
-//! The connection of a follower to one process: dialled again while it is wanted, and read by a thread of
-//! its own.
+//! A follower's connection to one process's feed. A dedicated thread reads from it and reconnects
+//! for as long as the connection is needed.
 
 use std::io::{self, Write as _};
 use std::net::{Shutdown, SocketAddr, TcpStream};
@@ -14,15 +14,15 @@ use muster_rank_engine::feed::Ask;
 use muster_rank_engine::process::Lengths;
 use muster_rank_engine::wire::PartHeader;
 
-use crate::feed::Badge;
-use crate::feed::wire::{self, BadBytes, Frame, Handshake, Kind};
+use crate::feed::FeedIdentity;
+use crate::feed::wire::{self, Frame, Handshake, Kind, WireError};
 use crate::shared::Shared;
 
-/// The pause before the second call; each later one waits twice as long, up to the longest.
+/// The initial and maximum delay before reconnecting. The delay doubles after each attempt.
 const FIRST_PAUSE: Duration = Duration::from_millis(100);
 const LONGEST_PAUSE: Duration = Duration::from_secs(10);
 
-/// How long a process may take nothing of what it is asked.
+/// The timeout for sending a request.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Default)]
@@ -31,20 +31,20 @@ struct Line {
     is_over: bool,
 }
 
-/// Keeps a connection to one process, by a thread of its own, until [`hang_up`](Self::hang_up).
+/// Maintains a connection to one process on a dedicated thread, until [`hang_up`](Self::hang_up).
 #[derive(Debug)]
-pub(crate) struct Call {
+pub(crate) struct FeedClient {
     process: ProcessId,
     line: Mutex<Line>,
     over: Condvar,
 }
 
-impl Call {
-    /// Begins to call.
+impl FeedClient {
+    /// Spawns the thread and starts connecting.
     pub(crate) fn start(
         process: ProcessId,
         address: String,
-        badge: Badge,
+        identity: FeedIdentity,
         lengths: Lengths,
         shared: &Arc<Shared>,
     ) -> io::Result<Arc<Self>> {
@@ -56,7 +56,7 @@ impl Call {
         let (of_thread, shared) = (Arc::clone(&call), Arc::clone(shared));
         thread::Builder::new()
             .name("following".to_owned())
-            .spawn(move || of_thread.keep(&address, badge, lengths, &shared))?;
+            .spawn(move || of_thread.run(&address, identity, lengths, &shared))?;
         Ok(call)
     }
 
@@ -64,7 +64,8 @@ impl Call {
         self.line.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Asks the process; nothing comes of it when the connection is lost, which is told.
+    /// Sends a request. If the connection is lost, the request is dropped and the loss is reported
+    /// as an event.
     pub(crate) fn ask(&self, ask: Ask) {
         if let Some(stream) = &self.lock().stream
             && Frame::Ask(ask).write(&mut &*stream).is_err()
@@ -73,7 +74,7 @@ impl Call {
         }
     }
 
-    /// Leaves the process.
+    /// Closes the connection and stops reconnecting.
     pub(crate) fn hang_up(&self) {
         let mut line = self.lock();
         line.is_over = true;
@@ -83,16 +84,16 @@ impl Call {
         self.over.notify_all();
     }
 
-    /// Calls again and again until it is over.
-    fn keep(&self, address: &str, badge: Badge, lengths: Lengths, shared: &Shared) {
+    /// Connects and reconnects until the client is closed.
+    fn run(&self, address: &str, identity: FeedIdentity, lengths: Lengths, shared: &Shared) {
         let mut pause = FIRST_PAUSE;
         loop {
             let since = Instant::now();
             let mut is_level = false;
-            let ended = self.connect(address, badge).and_then(|mut stream| {
+            let ended = self.connect(address, identity).and_then(|mut stream| {
                 if shared.offer(Event::Reached(self.process)) {
-                    let me = ProcessId(badge.process);
-                    self.hear(&mut stream, me, lengths, shared, &mut is_level)
+                    let me = ProcessId(identity.process);
+                    self.forward_events(&mut stream, me, lengths, shared, &mut is_level)
                 } else {
                     Ok(())
                 }
@@ -100,25 +101,26 @@ impl Call {
             self.lock().stream = None;
             let reason = match ended {
                 Ok(()) => "it closed the connection".to_owned(),
-                Err(error) => in_words(&error),
+                Err(error) => describe_error(&error),
             };
             let event = Event::Lost(self.process, reason);
             if !shared.offer(event) {
                 return;
             }
-            // A follower that is let go for being slow again and again asks for the state ever more seldom.
+            // Back off, so that a follower that is repeatedly dropped for being slow requests the
+            // state less often.
             if is_level || since.elapsed() > LONGEST_PAUSE {
                 pause = FIRST_PAUSE;
             }
-            if self.rest(pause) {
+            if self.back_off(pause) {
                 return;
             }
             pause = (2 * pause).min(LONGEST_PAUSE);
         }
     }
 
-    /// Waits before the next call; whether there is to be none.
-    fn rest(&self, pause: Duration) -> bool {
+    /// Waits before the next attempt. Returns `true` if the client was closed.
+    fn back_off(&self, pause: Duration) -> bool {
         let until = Instant::now() + pause;
         let mut line = self.lock();
         while !line.is_over {
@@ -132,9 +134,9 @@ impl Call {
         line.is_over
     }
 
-    fn connect(&self, address: &str, badge: Badge) -> io::Result<TcpStream> {
-        // A follower is in no hurry: what holds a machine up for a moment is no loss.
-        let silence = 2 * badge.detect;
+    fn connect(&self, address: &str, identity: FeedIdentity) -> io::Result<TcpStream> {
+        // Following is not urgent, so tolerate a brief stall of the other machine.
+        let silence = 2 * identity.detect;
         let address = SocketAddr::from_str(address).map_err(io::Error::other)?;
         let mut stream = TcpStream::connect_timeout(&address, silence)?;
         stream.set_nodelay(true)?;
@@ -142,19 +144,19 @@ impl Call {
         stream.set_write_timeout(Some(WRITE_TIMEOUT))?;
         let hello = Handshake {
             kind: Kind::Hello,
-            history: badge.history,
-            from: badge.process,
+            history: identity.history,
+            from: identity.process,
             to: self.process.0,
         };
-        stream.write_all(&hello.encode(badge.token))?;
+        stream.write_all(&hello.encode(identity.token))?;
         let welcome = Handshake {
             kind: Kind::Welcome,
-            history: badge.history,
+            history: identity.history,
             from: self.process.0,
-            to: badge.process,
+            to: identity.process,
         };
-        if Handshake::read(&mut stream, badge.token)? != welcome {
-            return Err(BadBytes::Stranger.into());
+        if Handshake::read(&mut stream, identity.token)? != welcome {
+            return Err(WireError::WrongPeer.into());
         }
         let mut line = self.lock();
         if line.is_over {
@@ -164,8 +166,8 @@ impl Call {
         Ok(stream)
     }
 
-    /// Passes on what comes, until nothing does or nobody wants it.
-    fn hear(
+    /// Forwards incoming frames as events until the connection ends or the mailbox is closed.
+    fn forward_events(
         &self,
         stream: &mut TcpStream,
         me: ProcessId,
@@ -177,7 +179,7 @@ impl Call {
         let mut wanted = true;
         while wanted {
             let event = match Frame::read(stream, me)? {
-                Frame::Alive => continue,
+                Frame::Heartbeat => continue,
                 Frame::Level { step } => {
                     *is_level = true;
                     Event::Level { from, step }
@@ -192,7 +194,7 @@ impl Call {
                 }) => {
                     let num_values = usize::try_from(num_values).unwrap_or(usize::MAX);
                     if num_values > lengths.num_state_values {
-                        return Err(BadBytes::Senseless.into());
+                        return Err(WireError::Malformed.into());
                     }
                     let bytes = |values: usize| (values * size_of::<f32>()) as u64;
                     shared.offer(Event::Part {
@@ -202,7 +204,7 @@ impl Call {
                         bytes: bytes(num_values),
                     });
                     let values = wire::read_values(stream, num_values, |at| {
-                        // The last piece is told with the values.
+                        // The last piece is reported together with the values.
                         if at < num_values {
                             let bytes = bytes(at);
                             shared.offer(Event::Arrived {
@@ -224,14 +226,14 @@ impl Call {
                 }
                 Frame::Step(header) => {
                     if usize::try_from(header.num_values) != Ok(lengths.num_elements) {
-                        return Err(BadBytes::Senseless.into());
+                        return Err(WireError::Malformed.into());
                     }
-                    shared.tell(|control| control.step_begins(header.step));
+                    shared.update(|control| control.step_begins(header.step));
                     let vector = wire::read_values(stream, lengths.num_elements, |_| {})?;
                     let last = header.with_vector(vector);
                     Event::Step { from, last }
                 }
-                Frame::Ask(_) => return Err(BadBytes::Senseless.into()),
+                Frame::Ask(_) => return Err(WireError::Malformed.into()),
             };
             wanted = shared.offer(event);
         }
@@ -239,12 +241,12 @@ impl Call {
     }
 }
 
-/// Why a connection was lost, in words for the log.
-fn in_words(error: &io::Error) -> String {
+/// Describes why a connection was lost.
+fn describe_error(error: &io::Error) -> String {
     match error.kind() {
-        io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut => "it does not answer".to_owned(),
+        io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut => "it is not responding".to_owned(),
         io::ErrorKind::UnexpectedEof => "it closed the connection".to_owned(),
-        io::ErrorKind::ConnectionRefused => "it refuses the connection".to_owned(),
+        io::ErrorKind::ConnectionRefused => "it refused the connection".to_owned(),
         _ => error.to_string(),
     }
 }

@@ -1,5 +1,5 @@
-//! What decides the bits of this process beside the job: its build, its processor and libraries,
-//! and a sample of their results.
+//! The numerics class of this process: everything other than the job that affects its results. This
+//! covers the build, the CPU, the libraries and the result of a test computation.
 
 use std::fs;
 use std::io;
@@ -8,27 +8,28 @@ use std::path::Path;
 use muster_cluster::device::NumericsClass;
 use object::{Object as _, ReadCache};
 
-/// The program that this process runs: the kernel keeps it, also when its file was replaced or removed.
+/// The executable of this process. The kernel keeps it accessible even if the file is replaced or
+/// deleted.
 pub(crate) const OWN_PROGRAM: &str = "/proc/self/exe";
 
-/// The class of this process; `canary` is the digest of a fixed computation.
+/// Returns the numerics class of this process. `canary` returns the digest of a fixed computation.
 ///
 /// # Errors
-/// When the program's own file cannot be read.
+/// Returns an error if the executable cannot be read.
 pub fn class(canary: fn() -> String) -> io::Result<NumericsClass> {
     Ok(NumericsClass {
         build: build(Path::new(OWN_PROGRAM))?,
         canary: canary(),
         libc: libraries(),
-        cpu: processor(),
+        cpu: cpu_id(),
         gpu: String::new(),
     })
 }
 
-/// The class as the line of JSON that a worker asks a rank's program for.
+/// Returns the class as the line of JSON that a worker reads when it probes the rank executable.
 ///
 /// # Errors
-/// As for [`class`].
+/// Returns an error if [`class`] does.
 pub fn probe(canary: fn() -> String) -> io::Result<String> {
     let class = class(canary)?;
     let line = serde_json::json!({
@@ -38,8 +39,8 @@ pub fn probe(canary: fn() -> String) -> io::Result<String> {
     Ok(line.to_string())
 }
 
-/// What tells one build of a program from others: the id that its linker gave it, a hash of all that it wrote, or else
-/// the digest of its file, for which every rank would wait when it starts.
+/// Identifies a build by the linker's build id, which is a hash of its output. The fallback is the
+/// digest of the file, which delays the start of every rank.
 fn build(program: &Path) -> io::Result<String> {
     let file = ReadCache::new(fs::File::open(program)?);
     let parsed = object::File::parse(&file).ok();
@@ -52,14 +53,14 @@ fn build(program: &Path) -> io::Result<String> {
 
 fn digest(path: &Path) -> io::Result<String> {
     let mut hasher = blake3::Hasher::new();
-    // Mapped, the file is not copied.
+    // Memory-mapping avoids copying the file.
     hasher.update_mmap(path)?;
     Ok(hasher.finalize().to_hex().to_string())
 }
 
-/// The files of the C and maths libraries that this process has mapped.
+/// Returns the paths of the C and math libraries that this process has mapped.
 fn library_files() -> Vec<String> {
-    // Other files have whatever names people gave them.
+    // The names of other mapped files may not be valid UTF-8.
     let maps = fs::read("/proc/self/maps").unwrap_or_default();
     let maps = String::from_utf8_lossy(&maps);
     let paths = maps
@@ -80,8 +81,8 @@ fn library_files() -> Vec<String> {
     known
 }
 
-/// Name and digest of each of these libraries, since a function may round otherwise in another version;
-/// `static` where the process has mapped none.
+/// Returns the name and digest of each of those libraries, since versions may round differently.
+/// Returns `static` if none is mapped.
 fn libraries() -> String {
     let known = library_files();
     let named = known.iter().filter_map(|path| {
@@ -96,25 +97,24 @@ fn libraries() -> String {
     }
 }
 
-/// The architecture, and a digest of the features by which libraries choose their code.
-fn processor() -> String {
+/// Returns the architecture and a digest of the CPU features that libraries dispatch on.
+fn cpu_id() -> String {
     let digest = blake3::hash(features().join(" ").as_bytes()).to_hex();
     format!("{}:{}", std::env::consts::ARCH, &digest.as_str()[..16])
 }
 
-/// The features of a list that this processor has.
+/// Lists those of the given features that this CPU supports.
 macro_rules! detected {
     ($detect:ident, $($name:tt)*) => {
         [$(($name, std::arch::$detect!($name))),*]
             .into_iter()
-            .filter_map(|(name, is_there)| is_there.then_some(name))
+            .filter_map(|(name, is_detected)| is_detected.then_some(name))
             .collect()
     };
 }
 
-/// The features that this processor has for numbers, as the processor itself says (CPUID). What Linux
-/// says of them in `/proc/cpuinfo` also follows the version of the kernel and how it was started, and so
-/// would part machines that compute the same.
+/// Returns the CPU's numeric features according to CPUID. `/proc/cpuinfo` also depends on the
+/// kernel version and boot options, so it would separate machines that compute identical results.
 #[cfg(target_arch = "x86_64")]
 fn features() -> Vec<&'static str> {
     detected!(
@@ -125,7 +125,7 @@ fn features() -> Vec<&'static str> {
     )
 }
 
-/// The same of an ARM processor, which tells them through the kernel alone.
+/// Returns the numeric features of an ARM CPU, which are available only through the kernel.
 #[cfg(target_arch = "aarch64")]
 fn features() -> Vec<&'static str> {
     detected!(
@@ -134,7 +134,7 @@ fn features() -> Vec<&'static str> {
     )
 }
 
-/// On other processors only the canary tells machines apart that compute differently.
+/// On other architectures, only the canary distinguishes machines that compute different results.
 #[cfg(not(any(target_arch = "x86_64", target_arch = "aarch64")))]
 fn features() -> Vec<&'static str> {
     Vec::new()
@@ -145,7 +145,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_class_is_that_of_the_program_that_runs() {
+    fn class_identifies_the_running_executable() {
         let class = class(|| "canary".to_owned()).unwrap();
         let program = std::env::current_exe().unwrap();
         assert_eq!(class.build, build(&program).unwrap());
@@ -155,10 +155,10 @@ mod tests {
         assert_eq!((architecture, digest.len()), (std::env::consts::ARCH, 16));
     }
 
-    /// The kernel may hide a feature, and never invents one: what it tells is a second source.
+    /// The kernel may hide a feature but never invents one, so it serves as an independent source.
     #[cfg(target_arch = "x86_64")]
     #[test]
-    fn every_feature_that_the_kernel_tells_of_is_seen() {
+    fn every_feature_listed_by_the_kernel_is_detected() {
         let info = fs::read_to_string("/proc/cpuinfo").unwrap();
         let flags = info.lines().find(|line| line.starts_with("flags")).unwrap();
         let flags: Vec<&str> = flags.split_whitespace().collect();

@@ -1,5 +1,5 @@
-//! What a rank does with the files of a checkpoint that counts: it describes it beside them, and removes those that
-//! it replaces.
+//! File operations after a checkpoint is committed: writing its description next to its files, and
+//! removing the checkpoints that it replaces.
 
 use std::path::Path;
 
@@ -9,7 +9,7 @@ use muster_trainer::checkpoint;
 use v1::rank_order::Order;
 use v1::to_rank::Message;
 
-/// What an order says of a checkpoint that counts, if it is of one.
+/// Returns the commit notification in `message`, if it contains one.
 pub(crate) fn of(message: &Message) -> Option<v1::CheckpointCommitted> {
     match message {
         Message::Order(v1::RankOrder {
@@ -20,7 +20,8 @@ pub(crate) fn of(message: &Message) -> Option<v1::CheckpointCommitted> {
     }
 }
 
-/// Writes the description of a checkpoint beside its files. Only rank 0 is sent one; the log has it in any case.
+/// Writes a checkpoint's description next to its files. Only rank 0 receives one, and the
+/// replicated log holds it in any case.
 pub(crate) fn describe(committed: &v1::CheckpointCommitted, folder: &Path) {
     let Some(note) = &committed.note else { return };
     let (Some(manifest), Ok(job)) = (&note.manifest, convert::job_name(&note.job)) else {
@@ -37,12 +38,12 @@ pub(crate) fn describe(committed: &v1::CheckpointCommitted, folder: &Path) {
         tracing::warn!(
             step,
             error,
-            "a checkpoint counts, and cannot be described beside its files"
+            "cannot write the description of a committed checkpoint next to its files"
         );
     }
 }
 
-/// Removes the files that are kept no more.
+/// Removes the files of checkpoints that are not retained.
 pub(crate) fn remove_retired(committed: &v1::CheckpointCommitted, folder: &Path) {
     if let Err(error) = checkpoint::remove_retired(folder, &committed.keep) {
         tracing::warn!(

@@ -1,5 +1,5 @@
-//! The connections of a rank with the others of its world, as its engine uses them: among hosts, and where the
-//! ranks' devices are connected, among those.
+//! Establishes a rank's connections to the other ranks of its world: between hosts and, if
+//! possible, between devices.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -20,11 +20,12 @@ use crate::shared::Shared;
 use crate::transport;
 use crate::world_links::WorldLinks;
 
-/// A shorter vector has too few stripes for one to leave early. Through shared memory nothing travels while the rank
-/// computes, and beginning ahead only costs a copy.
+/// The minimum vector length for overlapping the reduction with the backward pass. A shorter vector
+/// has too few stripes to send one early. Over shared memory, nothing moves while the rank
+/// computes, so starting early only costs a copy.
 const MIN_OVERLAPPED: usize = 1 << 18;
 
-/// What connects a rank with the others of one world.
+/// Connects a rank to the other ranks of one world.
 pub(crate) struct WorldConnector {
     pub(crate) shared: Arc<Shared>,
     pub(crate) listener: Arc<tcp::Listener>,
@@ -34,11 +35,11 @@ pub(crate) struct WorldConnector {
     pub(crate) detect: Duration,
     pub(crate) timeout: Duration,
     pub(crate) device: devices::Connector,
-    /// Where the bits of a program come from, if the rank has one.
+    /// The libraries, data and initial state of the rank's program, if it runs one.
     pub(crate) origin: Option<Origin>,
 }
 
-/// The rank of an assignment among the others.
+/// Returns the assigned rank's membership in its world.
 pub(crate) fn membership(assignment: &v1::Assignment) -> Membership {
     Membership {
         history: History(assignment.history),
@@ -48,22 +49,18 @@ pub(crate) fn membership(assignment: &v1::Assignment) -> Membership {
     }
 }
 
-/// The token by which the ranks of a world know each other.
+/// Returns the token that authenticates the ranks of a world to each other.
 pub(crate) fn token(assignment: &v1::Assignment) -> Result<Token, Trouble> {
     let token: [u8; 16] = assignment.world_token[..]
         .try_into()
-        .map_err(|_| Trouble::Failed("the token of this world is not 16 bytes".to_owned()))?;
+        .map_err(|_| Trouble::Failed("the world's token is not 16 bytes long".to_owned()))?;
     Ok(Token(token))
 }
 
-/// The addresses of ranks.
+/// Parses the addresses of the ranks.
 pub(crate) fn parse(addresses: &[String]) -> Result<Vec<SocketAddr>, Trouble> {
     let parsed: Result<_, _> = addresses.iter().map(|address| address.parse()).collect();
-    parsed.map_err(|_| {
-        Trouble::Failed(format!(
-            "the peers' addresses {addresses:?} are no addresses"
-        ))
-    })
+    parsed.map_err(|_| Trouble::Failed(format!("invalid peer addresses: {addresses:?}")))
 }
 
 impl Connector for WorldConnector {
@@ -88,7 +85,7 @@ impl Connector for WorldConnector {
         )
         .map_err(|error| {
             self.shared
-                .tell(|control| control.closed_by(generation, &error))
+                .update(|control| control.closed_by(generation, &error))
         })?;
         failpoints::at(&self.shared, "met");
         if let Some(origin) = self.origin.as_ref().filter(|_| group.world().size > 1)
@@ -101,7 +98,7 @@ impl Connector for WorldConnector {
         let mut links = self
             .device
             .connect(group, has_state, &self.shared, self.timeout)?;
-        if let Some(on_sent) = failpoints::behind_frames(&self.shared) {
+        if let Some(on_sent) = failpoints::after_frames(&self.shared) {
             links.group().set_on_sent(on_sent);
         }
         let group = links.group();

@@ -1,5 +1,5 @@
-//! A rank's connections to its worker's daemon: where the daemon listens at present, and how a rank
-//! connects again. Daemons come and go while ranks live.
+//! A rank's connections to its worker daemon: finding the daemon's current address, and
+//! reconnecting. The daemon may restart while its ranks keep running.
 
 use std::fs;
 use std::io::{self, Write as _};
@@ -10,34 +10,34 @@ use std::time::{Duration, Instant};
 
 use muster_proto::{frame, v1};
 
-/// How often a rank looks for another daemon.
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+/// The interval between attempts to reach a daemon.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// A daemon that does not know a rank ends its connection at once: one that has lasted so long was
-/// accepted.
+/// A connection that lasts this long counts as accepted, since a daemon immediately disconnects
+/// ranks that it does not know.
 const ADMITTED: Duration = Duration::from_secs(1);
 
-/// What a rank needs to connect to the daemon.
+/// The information needed to connect to the daemon.
 #[derive(Clone, Debug)]
 pub(crate) struct DaemonEndpoint {
-    /// The file in which each daemon writes where it listens.
+    /// The file to which each daemon writes its address.
     pub(crate) file: PathBuf,
     pub(crate) token: Vec<u8>,
-    /// How long a rank goes on without a daemon.
+    /// The time that a rank keeps running without a daemon.
     pub(crate) orphan: Duration,
 }
 
 /// One of a rank's two connections to the daemon.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Side {
-    /// For orders and reports; `is_new` while the rank has had no assignment yet.
+    /// Carries orders and reports. `is_new` is set until the rank has received an assignment.
     Control { is_new: bool },
-    /// For records and their acknowledgements.
+    /// Carries records and their acknowledgements.
     Bulk,
 }
 
 impl DaemonEndpoint {
-    /// The connections of one side, to one daemon after another.
+    /// Returns a source of successive connections for one side.
     pub(crate) fn connections(&self, side: Side) -> Connections<'_> {
         Connections {
             endpoint: self,
@@ -47,11 +47,12 @@ impl DaemonEndpoint {
         }
     }
 
-    /// The first assignment, and the connection that it came on; `None` when there is no worker, or none comes: it may
-    /// have been lost with the daemon that started this process, and its job may be over since.
+    /// Returns the first assignment and the connection that delivered it. Returns `None` if there
+    /// is no worker or no assignment arrives: it may have been lost with the daemon that started
+    /// this process, and the job may have finished since.
     ///
     /// # Errors
-    /// When the worker says something else first.
+    /// Returns an error if the worker sends a different message first.
     pub(crate) fn first_assignment(
         &self,
         key: &v1::RankKey,
@@ -67,14 +68,14 @@ impl DaemonEndpoint {
                     return Ok(Some((assignment, control)));
                 }
                 Ok(Some(other)) => {
-                    anyhow::bail!("the worker began with {other:?}; an assignment was expected")
+                    anyhow::bail!("expected an assignment from the worker, but received {other:?}")
                 }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                     let orphan_ms = self.orphan.as_millis();
-                    tracing::error!("no assignment for {orphan_ms} ms; this rank ends");
+                    tracing::error!("no assignment for {orphan_ms} ms; exiting");
                     return Ok(None);
                 }
-                // The daemon ended, and another one may come.
+                // The daemon exited, and a new one may start.
                 Ok(None) | Err(_) => {}
             }
         }
@@ -97,39 +98,44 @@ impl DaemonEndpoint {
         Ok(stream)
     }
 
-    /// Where the daemon listens. Behind the port of one that has ended may be a stranger.
+    /// Returns the daemon's address. Checks that the daemon is alive, since an unrelated process
+    /// may reuse its port.
     fn address(&self) -> io::Result<SocketAddr> {
         let text = fs::read_to_string(&self.file)?;
         let Some((address, pid, started)) = parse(&text) else {
-            return Err(io::Error::other(format!("it says {text:?}")));
+            return Err(io::Error::other(format!(
+                "invalid daemon address file: {text:?}"
+            )));
         };
         let stat = fs::read(format!("/proc/{pid}/stat"))?;
         if start_time(&stat) != Some(started) {
-            return Err(io::Error::other(format!("process {pid} is another one")));
+            return Err(io::Error::other(format!(
+                "pid {pid} now belongs to a different process"
+            )));
         }
         Ok(address)
     }
 }
 
-/// One side of a rank, which connects again whenever its connection has ended.
+/// Produces a new connection for one side whenever the previous one has ended.
 #[derive(Debug)]
 pub(crate) struct Connections<'a> {
     endpoint: &'a DaemonEndpoint,
     side: Side,
-    /// Since when no daemon has accepted it.
+    /// The start of the period in which no daemon has accepted the rank.
     since: Instant,
-    /// When the last connection began.
+    /// The start time of the last connection.
     last: Option<Instant>,
 }
 
 impl Connections<'_> {
-    /// Connects, and tells the daemon what the rank is at present; `None` when no daemon accepted it for
-    /// too long.
+    /// Connects and sends the rank's current key. Returns `None` if no daemon has accepted the rank
+    /// within the orphan timeout.
     pub(crate) fn next(&mut self, key: &v1::RankKey) -> Option<TcpStream> {
         let (endpoint, now) = (self.endpoint, Instant::now());
         match self.last {
-            // The daemon ended the connection at once, since it does not know the rank: without a pause
-            // the rank would ask it for ever.
+            // The daemon disconnected immediately because it does not know the rank. Pause to avoid
+            // a busy loop.
             Some(last) if now.duration_since(last) < ADMITTED => self.pause(),
             _ => self.since = now,
         }
@@ -137,7 +143,7 @@ impl Connections<'_> {
             let connected = endpoint.connect(key, self.side);
             if self.since.elapsed() >= endpoint.orphan {
                 let (error, orphan_ms) = (connected.err(), endpoint.orphan.as_millis());
-                tracing::error!(?error, "no worker for {orphan_ms} ms; this rank ends");
+                tracing::error!(?error, "no worker for {orphan_ms} ms; exiting");
                 return None;
             }
             match connected {
@@ -151,11 +157,11 @@ impl Connections<'_> {
     }
 
     fn pause(&self) {
-        thread::sleep(LOOK_EVERY.min(self.endpoint.orphan));
+        thread::sleep(POLL_INTERVAL.min(self.endpoint.orphan));
     }
 }
 
-/// `<address> <process id> <its start time>`.
+/// Parses `<address> <process id> <process start time>`.
 fn parse(text: &str) -> Option<(SocketAddr, u32, &str)> {
     let mut words = text.split_ascii_whitespace();
     let address = words.next()?.parse().ok()?;
@@ -163,11 +169,11 @@ fn parse(text: &str) -> Option<(SocketAddr, u32, &str)> {
     Some((address, pid, words.next()?))
 }
 
-/// The 22nd field of `/proc/PID/stat`; the second, in parentheses, may contain anything, and half a letter
-/// too: proc(5).
+/// Returns field 22 of `/proc/PID/stat`. Field 2, in parentheses, may contain any bytes, including
+/// a truncated UTF-8 character: see proc(5).
 fn start_time(stat: &[u8]) -> Option<&str> {
-    let behind = stat.rsplit(|byte| *byte == b')').next()?;
-    let fields = std::str::from_utf8(behind).ok()?;
+    let after_name = stat.rsplit(|byte| *byte == b')').next()?;
+    let fields = std::str::from_utf8(after_name).ok()?;
     fields.split_ascii_whitespace().nth(19)
 }
 
@@ -190,7 +196,7 @@ mod tests {
         start_time(&stat).unwrap().to_owned()
     }
 
-    /// A daemon that listens, and the file in which it says where.
+    /// Creates a fake daemon's listener and address file.
     fn daemon(name: &str) -> (PathBuf, TcpListener) {
         let file = std::env::temp_dir().join(format!("muster-{name}-{}", std::process::id()));
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
@@ -205,11 +211,11 @@ mod tests {
         let file = std::env::temp_dir().join(format!("muster-daemon-{}", std::process::id()));
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();
-        // At first it tells of a daemon that has ended, and whose port a stranger has.
-        let stranger = TcpListener::bind("127.0.0.1:0").unwrap();
+        // The file initially names a daemon that has exited and whose port was reused.
+        let unrelated = TcpListener::bind("127.0.0.1:0").unwrap();
         let text = format!(
             "{} {} 1\n",
-            stranger.local_addr().unwrap(),
+            unrelated.local_addr().unwrap(),
             std::process::id()
         );
         fs::write(&file, text).unwrap();
@@ -223,7 +229,7 @@ mod tests {
             let mut connections = of_rank.connections(Side::Control { is_new: true });
             connections.next(&own)
         });
-        thread::sleep(2 * LOOK_EVERY);
+        thread::sleep(2 * POLL_INTERVAL);
         let text = format!("{address} {} {}\n", std::process::id(), own_start());
         fs::write(&file, text).unwrap();
         let (mut stream, _) = listener.accept().unwrap();
@@ -241,24 +247,27 @@ mod tests {
                 .message,
             Some(v1::from_rank::Message::Hello(hello))
         );
-        stranger.set_nonblocking(true).unwrap();
-        assert!(stranger.accept().is_err(), "a stranger is shown no token");
+        unrelated.set_nonblocking(true).unwrap();
+        assert!(
+            unrelated.accept().is_err(),
+            "an unrelated process must not receive the token"
+        );
         fs::remove_file(&file).unwrap();
     }
 
     #[test]
-    fn a_rank_whose_assignment_was_lost_ends() {
+    fn rank_exits_if_its_assignment_was_lost() {
         let (file, listener) = daemon("lost");
         let of_rank = endpoint(&file, Duration::from_millis(100));
         let rank = thread::spawn(move || of_rank.first_assignment(&v1::RankKey::default()));
-        // The daemon admits the rank, and has nothing for it.
+        // The daemon accepts the rank but sends nothing.
         let (_stream, _) = listener.accept().unwrap();
         assert!(rank.join().unwrap().unwrap().is_none());
         fs::remove_file(&file).unwrap();
     }
 
     #[test]
-    fn a_daemon_whose_name_is_cut_within_a_letter_has_a_start_time() {
+    fn start_time_is_parsed_despite_a_truncated_utf8_name() {
         let fields: Vec<String> = (3..30).map(|field| field.to_string()).collect();
         let stat = [b"7 (\xd0) x\xd0) ", fields.join(" ").as_bytes()].concat();
         assert_eq!(start_time(&stat), Some("22"));
@@ -289,7 +298,7 @@ mod tests {
             }
         }
         let num_connected = rank.join().unwrap();
-        // Connections that came while this thread did not look.
+        // Accept the connections that arrived after the last poll.
         while listener.accept().is_ok() {
             num_accepted += 1;
         }

@@ -1,11 +1,11 @@
-//! What ranks do on devices: they choose kernels there, connect their devices, and sum over them. Only builds
-//! that can compute on a device have this module; `devices/none.rs` takes its place in others, with the same
-//! functions, so that nothing else has to ask what a build can do.
+//! Device support for ranks: kernel selection, device-to-device connections and on-device
+//! reductions. Builds without a device feature use `devices/none.rs` instead, which has the same
+//! interface, so no other module needs to check features.
 //!
-//! 1. [`PreparedDevice`]: what a rank knows of its device before its first world.
-//! 2. [`Connector`]: how the device takes part in a world; `links.rs` has the connections.
-//! 3. [`reduce()`]: the sum of a step.
-//! 4. `kernels.rs`: what the ranks of a machine know of their device's kernels.
+//! 1. [`PreparedDevice`]: the device information gathered before the first world.
+//! 2. [`Connector`]: connects the device for one world. `links.rs` holds the connections.
+//! 3. [`reduce()`]: the all-reduce of a step.
+//! 4. `kernels.rs`: the kernel cache shared by the ranks of a machine.
 
 mod kernels;
 mod links;
@@ -31,22 +31,22 @@ use crate::shared::Shared;
 pub(crate) use self::links::Links;
 pub(crate) use self::reduce::reduce;
 
-/// What a rank knows of its device through all of its worlds.
+/// The device information that a rank keeps across worlds.
 #[derive(Debug)]
 pub(crate) struct PreparedDevice {
-    /// The address that the others reach this rank at.
+    /// The address at which other ranks reach this rank.
     host: IpAddr,
-    /// On a device, what is known of its kernels.
+    /// The selected kernels, if the rank computes on a device.
     known: Option<Known>,
-    /// In which order vectors are summed that stay on devices.
+    /// The summation order for vectors that stay on devices.
     reduction: Reduction,
 }
 
 impl PreparedDevice {
-    /// Finds out which kernels the job takes, where its rank computes on a device.
+    /// Selects the job's kernels if the rank computes on a device.
     ///
     /// # Errors
-    /// Where the job cannot be computed.
+    /// Returns an error if the job's warm-up steps fail.
     pub(crate) fn new(
         assignment: &v1::Assignment,
         build: Build,
@@ -54,7 +54,7 @@ impl PreparedDevice {
         host: IpAddr,
         (spec, job): (&JobSpec, &Job),
     ) -> Result<Self, Trouble> {
-        // A test build may make the processors a device.
+        // A test build can treat the CPU as a device.
         let is_test = cfg!(feature = "cube-cpu") && std::env::var_os("MUSTER_TEST_CUBE").is_some();
         let known = match job {
             Job::Model(recipe) if assignment.cuda.is_some() || is_test => {
@@ -74,7 +74,7 @@ impl PreparedDevice {
         })
     }
 
-    /// How the device takes part in the world of `assignment`.
+    /// Creates the device connector for the world of `assignment`.
     pub(crate) fn connector(
         &self,
         shared: &Shared,
@@ -83,7 +83,7 @@ impl PreparedDevice {
         token: Token,
     ) -> Result<Connector, Trouble> {
         let reduction = self.reduction;
-        let refusal = shared.tell(|control| control.refusal());
+        let refusal = shared.update(|control| control.refusal());
         let connect = match trainer.is_on_device() {
             true => links::between_devices(
                 prepare::gpu(assignment)?,
@@ -105,22 +105,23 @@ impl PreparedDevice {
     }
 }
 
-/// How the device of a rank takes part in one world.
+/// Connects a rank's device for one world.
 pub(crate) struct Connector {
-    /// `None` where vectors go over the host.
+    /// `None` if vectors go through the host.
     connect: Option<Box<Connect>>,
-    /// What is known of this rank's kernels, where ranks on devices are to compute the same bits.
+    /// This rank's kernels, if ranks on devices must compute bitwise-identical results.
     known: Option<Known>,
-    /// In which order vectors are summed that stay on devices.
+    /// The summation order for vectors that stay on devices.
     reduction: Reduction,
 }
 
 impl Connector {
-    /// Compares the kernels of a group's ranks, and connects their devices. `has_state` says whether this rank
-    /// has the state that the world goes on with.
+    /// Compares the kernels of a group's ranks and connects their devices. `has_state` means that
+    /// the world continues from the state that this rank holds.
     ///
     /// # Errors
-    /// Where this rank's kernels give other bits than those of most, or the world is closed.
+    /// Returns an error if this rank's kernels give different results from the majority's, or the
+    /// world is closed.
     pub(crate) fn connect(
         &self,
         mut group: Group,
@@ -130,14 +131,19 @@ impl Connector {
     ) -> Result<Links, Trouble> {
         let world = group.world();
         if let Some(known) = self.known.as_ref().filter(|_| world.size > 1) {
-            let told = group.all_gather(kernels::told(known.hash, has_state), timeout);
-            let told = told.map_err(|error| {
-                shared.tell(|control| control.closed_by(world.generation.0, &error))
+            let fingerprints =
+                group.all_gather(kernels::fingerprint(known.hash, has_state), timeout);
+            let fingerprints = fingerprints.map_err(|error| {
+                shared.update(|control| control.closed_by(world.generation.0, &error))
             })?;
-            let odd = kernels::odd_ones(&told);
-            if odd.contains(&(world.rank.0 as usize)) {
+            let mismatched = kernels::mismatched_ranks(&fingerprints);
+            if mismatched.contains(&(world.rank.0 as usize)) {
                 group.retire();
-                return Err(kernels::is_odd(odd.len(), told.len(), known));
+                return Err(kernels::mismatch_error(
+                    mismatched.len(),
+                    fingerprints.len(),
+                    known,
+                ));
             }
         }
         let connect = self.connect.as_deref();
@@ -145,7 +151,7 @@ impl Connector {
             group,
             connect,
             self.reduction,
-            |why| shared.tell(|control| control.refuse_devices(why)),
+            |why| shared.update(|control| control.refuse_devices(why)),
             timeout,
         ))
     }

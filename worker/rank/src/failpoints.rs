@@ -1,10 +1,10 @@
-//! Failpoints: where a test may hold a rank up, to kill it or another process at a known moment. For tests
-//! only: unless the environment names a listener in `MUSTER_RANK_HALT`, which nothing in real use
-//! does, a failpoint does nothing.
+//! Failpoints, at which a test can pause a rank in order to kill it or another process at a known
+//! moment. They do nothing unless `MUSTER_RANK_HALT` names a listener, which only tests do.
 //!
-//! At each point the thread that comes to it says one line, `process rank generation step pid place`
-//! with a tab between two of them, and waits until the listener answers with a byte or ends the
-//! connection. The rank's other threads go on meanwhile, so that its peers do not take it for silent.
+//! A thread that reaches a failpoint sends one tab-separated line,
+//! `process rank generation step pid place`, and waits until the listener replies with a byte or
+//! disconnects. The rank's other threads keep running, so its peers do not consider it
+//! unresponsive.
 
 use std::cell::RefCell;
 use std::io::{Read as _, Write as _};
@@ -24,14 +24,14 @@ fn listener() -> Option<SocketAddr> {
     *LISTENER.get_or_init(|| std::env::var("MUSTER_RANK_HALT").ok()?.parse().ok())
 }
 
-/// A point of a process that has no state yet.
+/// A failpoint in a process that has no state yet.
 pub(crate) fn without_state(key: &v1::RankKey, place: &str) {
     if let Some(listener) = listener() {
         hold(listener, key, 0, place);
     }
 }
 
-/// A point that the rank's engine has come to, where it has a name.
+/// Hits the failpoint for a point in the engine's lifecycle, if that point has one.
 pub(crate) fn at_place(shared: &Shared, place: Place) {
     let Some(listener) = listener() else { return };
     let name = match place {
@@ -46,7 +46,7 @@ pub(crate) fn at_place(shared: &Shared, place: Place) {
                 &format!("written {content}"),
             );
         }
-        // The point before the contribution of a shard is computed, such as `compute 3`.
+        // The failpoint before a shard's contribution is computed, such as `compute 3`.
         Place::Compute(shard) => return at(shared, &format!("compute {shard}")),
         Place::Backward(shard) => return at(shared, &format!("backward {shard}")),
         Place::Sum => "sum",
@@ -66,15 +66,15 @@ pub(crate) fn at_place(shared: &Shared, place: Place) {
     at(shared, name);
 }
 
-/// A point on the way from the step that is applied to the next one.
+/// A failpoint between the last applied step and the next one.
 pub(crate) fn at(shared: &Shared, place: &str) {
     if let Some(listener) = listener() {
-        let step = shared.tell(|control| control.machine().step());
+        let step = shared.update(|control| control.machine().step());
         hold(listener, &shared.key(), step, place);
     }
 }
 
-/// The name of the point behind an order, where there is one.
+/// Returns the name of the failpoint that follows an order, if it has one.
 pub(crate) fn name(message: &Message) -> Option<&'static str> {
     listener()?;
     let Message::Order(order) = message else {
@@ -89,8 +89,9 @@ pub(crate) fn name(message: &Message) -> Option<&'static str> {
     }
 }
 
-/// A point behind every frame of a collective, the first of which are `sent 1 to R`, `sent 2 to R`.
-pub(crate) fn behind_frames(shared: &Arc<Shared>) -> Option<OnSent> {
+/// Returns a callback that hits a failpoint after each frame of a collective: `sent 1 to R`,
+/// `sent 2 to R`, and so on.
+pub(crate) fn after_frames(shared: &Arc<Shared>) -> Option<OnSent> {
     listener()?;
     let shared = Arc::clone(shared);
     Some(OnSent::new(move |number, to| {
@@ -112,11 +113,12 @@ fn hold(listener: SocketAddr, key: &v1::RankKey, step: u64, place: &str) {
     let line = format!("{process}\t{rank}\t{generation}\t{step}\t{pid}\t{place}\n");
     KEPT.with_borrow_mut(|kept| {
         let connected = kept.take().or_else(|| TcpStream::connect(listener).ok());
-        // Without a listener there is no test any more that wants this rank held.
+        // If the listener is gone, the test does not need this rank paused any more.
         let Some(mut stream) = connected else { return };
         let is_answered =
             stream.write_all(line.as_bytes()).is_ok() && matches!(stream.read(&mut [0]), Ok(1));
-        // A network that a test cuts says at once that nobody can be connected to, but swallows lines.
+        // On a network that a test has partitioned, connecting fails immediately but writes are
+        // silently dropped.
         if is_answered && listener.ip().is_loopback() {
             *kept = Some(stream);
         }

@@ -1,21 +1,21 @@
-//! Fault injection for the tests of audits: makes a device compute wrongly. Nothing is injected unless
-//! `MUSTER_TEST_FLAW` is in the environment.
+//! Fault injection for audit tests: simulates a device that computes wrong results. It is inactive
+//! unless `MUSTER_TEST_FLAW` is set.
 //!
-//! `MUSTER_TEST_FLAW=process:step:once` flips a bit in the first contribution of an audited shard that
-//! this process computes at this step or later; `lasting` flips it in all of them.
+//! `MUSTER_TEST_FLAW=process:step:once` flips a bit in the first contribution of an audited shard
+//! that `process` computes at `step` or later. With `lasting`, it flips a bit in every one.
 
 use muster_trainer::{DeviceError, Vector};
 
-/// Flips bits in the contributions of this process, where a test asks for it.
+/// Flips bits in this process's contributions when a test requests it.
 #[derive(Debug, Default)]
 pub(crate) struct FaultInjector {
-    /// The first step whose contributions may be corrupted; `None` where none is, or none any more.
+    /// The first step whose contributions may be corrupted, or `None` if no fault is pending.
     from_step: Option<u64>,
     lasts: bool,
 }
 
 impl FaultInjector {
-    /// The fault that the environment asks for in this process, if any.
+    /// Reads the fault for this process from the environment.
     pub(crate) fn of(process: u64) -> Self {
         let text = std::env::var("MUSTER_TEST_FLAW").unwrap_or_default();
         Self::parse(&text, process).unwrap_or_default()
@@ -33,7 +33,7 @@ impl FaultInjector {
         (number.parse() == Ok(process)).then_some(Self { from_step, lasts })
     }
 
-    /// Corrupts a contribution to an audited shard of `step`, where a fault is to be injected.
+    /// Corrupts a contribution to an audited shard of `step` if a fault is due.
     pub(crate) fn corrupt(&mut self, step: u64, values: &mut Vector) -> Result<(), DeviceError> {
         if self.from_step.is_some_and(|from| step >= from) && !values.is_empty() {
             let first = values.part(0..1)?[0];
@@ -51,15 +51,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_fault_is_injected_in_its_process_from_its_step_on_and_once_or_for_good() {
+    fn fault_targets_one_process_from_a_given_step_once_or_permanently() {
         let injected = |text: &str, process: u64| {
             let mut injector = FaultInjector::parse(text, process).unwrap_or_default();
             let mut is_injected = |step| {
                 let mut values = Vector::Host(vec![1.0, 2.0]);
                 injector
                     .corrupt(step, &mut values)
-                    .expect("it is on the host");
-                let values = values.into_host().expect("it is on the host");
+                    .expect("the vector is on the host");
+                let values = values.into_host().expect("the vector is on the host");
                 assert_eq!(values[1], 2.0);
                 values[0] != 1.0
             };

@@ -1,5 +1,5 @@
-//! How a process feeds those that follow it: it listens, and serves each follower from threads of their
-//! own. What is given to whom is decided in [`muster_rank_engine::feed`].
+//! The feed server, which accepts followers and serves each one on dedicated threads.
+//! [`muster_rank_engine::feed`] decides what each follower receives.
 
 pub(crate) mod wire;
 
@@ -18,37 +18,37 @@ use muster_rank_engine::applied_step::AppliedStep;
 use muster_rank_engine::feed::{Feed, Item};
 use muster_rank_engine::wire::{PartHeader, StepHeader};
 
-use wire::{BadBytes, Frame, Handshake, Kind};
+use wire::{Frame, Handshake, Kind, WireError};
 
-/// A follower says hello at once; a connection that is silent for longer is a stranger's.
+/// A follower sends its hello immediately, so a connection that is silent for longer is rejected.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A follower that takes nothing at all for so long is let go.
+/// A follower that reads nothing for this long is disconnected.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The pause when the system gives no connection.
+/// The delay after `accept` fails.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
-/// More connections than this are refused.
+/// The maximum number of concurrent connections.
 const MAX_CONNECTIONS: usize = 256;
 
-/// The steps that may wait for a follower: so many at most, and at least these few, and in between so
-/// many bytes.
+/// The queue limit for each follower is the number of steps that fit in `MAX_WAITING_BYTES`,
+/// clamped to this range.
 const MAX_WAITING: usize = 64;
 const MIN_WAITING: usize = 4;
 const MAX_WAITING_BYTES: usize = 512 << 20;
 
-/// What the handshakes of one process compare.
+/// The identity that a process presents and checks in feed handshakes.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Badge {
+pub(crate) struct FeedIdentity {
     pub(crate) token: Token,
     pub(crate) history: u64,
     pub(crate) process: u64,
-    /// A follower hears something four times in so long.
+    /// The failure detection time. A follower receives at least four frames within it.
     pub(crate) detect: Duration,
 }
 
-/// Serves the followers of this process; its threads share it.
+/// Serves the followers of this process. Shared by the server's threads.
 #[derive(Debug)]
 pub(crate) struct FeedServer {
     feed: Mutex<Feed<OutgoingPart, Arc<AppliedStep>>>,
@@ -58,10 +58,10 @@ pub(crate) struct FeedServer {
 }
 
 impl FeedServer {
-    /// Listens on `host`; the second value is the address.
+    /// Starts listening on `host`. Returns the server and its address.
     pub(crate) fn start(
         host: IpAddr,
-        badge: Badge,
+        identity: FeedIdentity,
         num_elements: usize,
     ) -> io::Result<(Arc<Self>, SocketAddr)> {
         let listener = TcpListener::bind((host, 0))?;
@@ -77,7 +77,7 @@ impl FeedServer {
         let of_thread = Arc::clone(&server);
         thread::Builder::new()
             .name("feed".to_owned())
-            .spawn(move || of_thread.accept(&listener, badge))?;
+            .spawn(move || of_thread.accept(&listener, identity))?;
         Ok((server, address))
     }
 
@@ -85,7 +85,7 @@ impl FeedServer {
         self.feed.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Changes what followers are given, and sends what is new.
+    /// Applies `change` to the feed and wakes the sender threads.
     pub(crate) fn change<T>(
         &self,
         change: impl FnOnce(&mut Feed<OutgoingPart, Arc<AppliedStep>>) -> T,
@@ -95,7 +95,7 @@ impl FeedServer {
         changed
     }
 
-    fn accept(self: &Arc<Self>, listener: &TcpListener, badge: Badge) {
+    fn accept(self: &Arc<Self>, listener: &TcpListener, identity: FeedIdentity) {
         let mut connection = 0;
         loop {
             let Ok((stream, _)) = listener.accept() else {
@@ -109,25 +109,25 @@ impl FeedServer {
                 && thread::Builder::new()
                     .name("follower".to_owned())
                     .spawn(move || {
-                        server.serve(connection, &stream, badge);
+                        server.serve(connection, &stream, identity);
                         server.num_connections.fetch_sub(1, Ordering::SeqCst);
                     })
                     .is_ok();
             if !is_served {
                 self.num_connections.fetch_sub(1, Ordering::SeqCst);
-                self.refuse(&BadBytes::Foreign);
+                self.refuse(&WireError::UnknownProtocol);
             }
         }
     }
 
     fn refuse(&self, error: &dyn std::error::Error) {
         let count = self.num_refused.fetch_add(1, Ordering::SeqCst) + 1;
-        tracing::debug!(%error, count, "a connection to the feed is refused");
+        tracing::debug!(%error, count, "refused a feed connection");
     }
 
     /// Serves one follower until its connection ends.
-    fn serve(self: &Arc<Self>, connection: u64, stream: &TcpStream, badge: Badge) {
-        let follower = match admit(stream, badge) {
+    fn serve(self: &Arc<Self>, connection: u64, stream: &TcpStream, identity: FeedIdentity) {
+        let follower = match admit(stream, identity) {
             Ok(follower) => follower,
             Err(error) => return self.refuse(&error),
         };
@@ -137,8 +137,8 @@ impl FeedServer {
             thread::Builder::new()
                 .name("feeding".to_owned())
                 .spawn(move || {
-                    if let Err(error) = server.send(connection, &stream, badge.detect / 4) {
-                        tracing::debug!(%error, "a follower is lost");
+                    if let Err(error) = server.send(connection, &stream, identity.detect / 4) {
+                        tracing::debug!(%error, "lost a follower");
                     }
                     let _ = stream.shutdown(Shutdown::Both);
                 })
@@ -155,7 +155,7 @@ impl FeedServer {
         let _ = stream.shutdown(Shutdown::Both);
     }
 
-    /// Sends what there is, and at least a sign of life every `beat`.
+    /// Sends queued items, or a heartbeat after each idle interval of `beat`.
     fn send(&self, connection: u64, mut stream: &TcpStream, beat: Duration) -> io::Result<()> {
         loop {
             let item = {
@@ -176,7 +176,7 @@ impl FeedServer {
                 }
             };
             match item {
-                None => Frame::Alive.write(&mut stream)?,
+                None => Frame::Heartbeat.write(&mut stream)?,
                 Some(Item::Refused(ask)) => Frame::Refused(ask).write(&mut stream)?,
                 Some(Item::Level { step }) => Frame::Level { step }.write(&mut stream)?,
                 Some(Item::Part(part)) => {
@@ -201,29 +201,29 @@ impl FeedServer {
     }
 }
 
-/// Lets a follower of the job in.
-fn admit(mut stream: &TcpStream, badge: Badge) -> io::Result<ProcessId> {
+/// Authenticates a follower of the same job and completes the handshake.
+fn admit(mut stream: &TcpStream, identity: FeedIdentity) -> io::Result<ProcessId> {
     stream.set_nodelay(true)?;
     stream.set_read_timeout(Some(HELLO_TIMEOUT))?;
     stream.set_write_timeout(Some(WRITE_TIMEOUT))?;
     let mut first = stream.take(HANDSHAKE_BYTES as u64);
-    let hello = Handshake::read(&mut first, badge.token)?;
+    let hello = Handshake::read(&mut first, identity.token)?;
     let expected = Handshake {
         kind: Kind::Hello,
-        history: badge.history,
+        history: identity.history,
         from: hello.from,
-        to: badge.process,
+        to: identity.process,
     };
     if hello != expected {
-        return Err(BadBytes::Stranger.into());
+        return Err(WireError::WrongPeer.into());
     }
     let welcome = Handshake {
         kind: Kind::Welcome,
-        history: badge.history,
-        from: badge.process,
+        history: identity.history,
+        from: identity.process,
         to: hello.from,
     };
-    stream.write_all(&welcome.encode(badge.token))?;
+    stream.write_all(&welcome.encode(identity.token))?;
     stream.set_read_timeout(None)?;
     Ok(ProcessId(hello.from))
 }

@@ -1,4 +1,5 @@
-//! How a rank hears that its worker is told to end. It comes as a signal, which is the whole process's.
+//! Graceful exit when the worker shuts down. The request arrives as a signal, so the state here is
+//! process-wide.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread;
@@ -6,31 +7,31 @@ use std::time::Duration;
 
 use crate::shared::Shared;
 
-/// How often a rank that leaves looks whether it has had time enough.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
+/// The interval at which a leaving rank checks whether its grace period has expired.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The rank of this process, once it has its first assignment.
 static RANK: Mutex<Option<Arc<Shared>>> = Mutex::new(None);
 
-/// Has the rank of this process end as soon as no step is lost by it: at once where it has nothing that
-/// others lack, else behind a checkpoint. Does not return.
+/// Exits this process as soon as no step would be lost: immediately if other ranks hold everything
+/// that it does, and otherwise after a checkpoint. Never returns.
 pub fn leave() {
     let rank = RANK.lock().unwrap_or_else(PoisonError::into_inner).clone();
     let Some(shared) = rank else {
         std::process::exit(0);
     };
     let now = shared.now();
-    let mut leaving = shared.tell(|control| control.leave(now));
+    let mut leaving = shared.update(|control| control.leave(now));
     loop {
-        thread::sleep(LOOK_EVERY);
+        thread::sleep(POLL_INTERVAL);
         let now = shared.now();
-        if shared.tell(|control| control.is_late(&mut leaving, now)) {
+        if shared.update(|control| control.is_late(&mut leaving, now)) {
             std::process::exit(0)
         }
     }
 }
 
-/// Names the rank of this process, which [`leave`] is to end.
-pub(crate) fn hear(shared: &Arc<Shared>) {
+/// Registers the rank that [`leave`] acts on.
+pub(crate) fn register(shared: &Arc<Shared>) {
     *RANK.lock().unwrap_or_else(PoisonError::into_inner) = Some(Arc::clone(shared));
 }

@@ -1,18 +1,19 @@
-//! The process of a rank: gives the rank's engine time, threads, connections, files and a trainer. What a rank
-//! does is told in `muster-rank-engine`. A program that has learners of its own calls [`rank_main`] with them.
+//! The process of a rank. It provides the clock, threads, connections, files and trainer for
+//! `muster-rank-engine`, which contains the rank's logic. A binary with custom learners passes them
+//! to [`rank_main`].
 //!
-//! 1. [`rank_main`]: the process, from its environment to its exit code.
-//! 2. [`class`] and [`probe`]: what decides its bits beside the job.
-//! 3. [`end_with_the_tree`]: how a process notices that the root of its process tree is gone; [`leave`]:
-//!    how a rank ends when its worker tells it to.
+//! 1. [`rank_main`]: the entry point, from environment variables to exit code.
+//! 2. [`class`] and [`probe`]: the properties of the process that affect its results.
+//! 3. [`end_with_the_tree`] exits when the root of the process tree is gone, and [`leave`] exits
+//!    gracefully at the worker's request.
 //! 4. [`verify`]: checks a ledger against the data and the checkpoints.
 //!
-//! Promises:
+//! Guarantees:
 //!
-//! - It outlives its worker's daemon by 30 s at most.
-//! - No report and no record is lost with a daemon.
-//! - A failure is reported as what it is: a dead peer, a damaged file, a job that cannot go on.
-//! - A file that is only out of reach ends the process, and costs no checkpoint.
+//! - A rank outlives its worker daemon by at most 30 s.
+//! - No report or record is lost when the daemon restarts.
+//! - Reports distinguish a lost peer, a corrupt file and a job that cannot continue.
+//! - A file that is merely inaccessible ends the process but does not invalidate the checkpoint.
 
 mod call;
 mod class;
@@ -28,7 +29,7 @@ mod failpoints;
 mod fault_injection;
 mod feed;
 mod leave;
-mod life;
+mod lifecycle;
 mod memory;
 mod origin;
 mod parent_watch;
@@ -39,12 +40,12 @@ mod rank_process;
 mod records;
 mod resources;
 mod shared;
-mod traced;
+mod telemetry;
 mod transport;
 mod verify;
 mod world_links;
 
-/// NCCL's self-check, for programs that start ranks on GPUs.
+/// The NCCL self-test, for binaries that start ranks on GPUs.
 #[cfg(feature = "cuda")]
 pub mod nccl {
     pub use muster_collective::device::check::CheckOptions;

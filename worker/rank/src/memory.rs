@@ -1,23 +1,23 @@
-//! How much memory this process has, and had at most, as Linux counts it.
+//! The current and peak memory usage of this process, as reported by Linux.
 
-/// The most memory that this process ever had to itself, in bytes; 0 where the system does not say.
+/// Returns the peak private memory of this process in bytes, or 0 if it is unavailable.
 pub(crate) fn peak_bytes() -> u64 {
     peak_of(&status()).unwrap_or_default()
 }
 
-/// The memory that this process has to itself now.
+/// Returns the current private memory of this process in bytes.
 pub(crate) fn present_bytes() -> u64 {
     bytes_in(&status(), "RssAnon:").unwrap_or_default()
 }
 
-/// Counts the peak from now on: the files of a checkpoint that were mapped were never this process's own memory.
+/// Resets the peak, so that it excludes checkpoint files that were mapped during startup.
 pub(crate) fn forget_peak() {
-    // Where the system refuses, the peak is told too high (proc_pid_clear_refs(5)).
+    // If the kernel refuses, the reported peak is too high (proc_pid_clear_refs(5)).
     let _ = std::fs::write("/proc/self/clear_refs", "5");
 }
 
 pub(crate) fn status() -> String {
-    // It begins with the program's name, which may be cut in the middle of a letter.
+    // The file starts with the process name, which may be truncated inside a UTF-8 character.
     let status = std::fs::read("/proc/self/status").unwrap_or_default();
     String::from_utf8_lossy(&status).into_owned()
 }
@@ -28,9 +28,9 @@ fn bytes_in(status: &str, name: &str) -> Option<u64> {
     number.trim().parse::<u64>().ok()?.checked_mul(1024)
 }
 
-/// By a `/proc/<pid>/status`, which is in units of 1024 bytes (proc_pid_status(5)). The peak counts pages of
-/// files, too: samples are a file that all ranks of a machine have mapped, and that the system drops
-/// when it is short. What they were at the peak is not known, and so taken as they are now.
+/// Computes the peak from `/proc/<pid>/status`, whose unit is 1024 bytes (proc_pid_status(5)). The
+/// kernel's peak includes file pages, such as the samples that all ranks of a machine map and that
+/// can be evicted. Their size at the peak is unknown, so their current size is subtracted.
 fn peak_of(status: &str) -> Option<u64> {
     let bytes = |name| bytes_in(status, name);
     let of_files = bytes("RssFile:").unwrap_or_default();
@@ -43,7 +43,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_peak_is_read_from_the_systems_text() {
+    fn peak_is_parsed_from_proc_status() {
         let status = "Name:\tmuster\nVmPeak:\t  300 kB\nVmHWM:\t    2048 kB\nVmRSS:\t 1024 kB\n";
         assert_eq!(peak_of(status), Some(2 << 20));
         let with_files = format!("{status}RssAnon:\t 512 kB\nRssFile:\t 1024 kB\n");
@@ -52,7 +52,7 @@ mod tests {
         assert_eq!(
             peak_of(&with_more),
             Some(512 << 10),
-            "files that came later"
+            "files mapped after the peak"
         );
         for status in [
             "",
@@ -65,9 +65,9 @@ mod tests {
     }
 
     #[test]
-    fn a_vector_that_was_written_is_in_the_peak_also_when_it_is_gone() {
+    fn peak_includes_a_vector_that_was_freed() {
         let before = peak_bytes();
-        assert!(before > 0, "the system counts");
+        assert!(before > 0, "the kernel reports a peak");
         let num_bytes = 64 << 20;
         let vector = vec![1u8; num_bytes];
         assert_eq!(std::hint::black_box(&vector).len(), num_bytes);

@@ -1,5 +1,5 @@
-//! Whether the programs of a world's ranks are alike: computed by the same library, and begun with the same state. Models
-//! of ours need no such look, since the build and the job decide both.
+//! Checks that the programs of a world's ranks use the same libraries, data and initial state.
+//! Built-in models need no such check, since the build and the job determine these.
 
 use std::time::Duration;
 
@@ -9,8 +9,9 @@ use muster_trainer::Origin;
 
 use crate::shared::Shared;
 
-/// What a rank says of itself. `has_state`: the world goes on with the state that it has.
-fn told(origin: &Origin, has_state: bool) -> Vec<u8> {
+/// Encodes a rank's origin. `has_state` means that the world continues from the state that this
+/// rank holds.
+fn fingerprint(origin: &Origin, has_state: bool) -> Vec<u8> {
     let state = if has_state { &origin.state[..] } else { "" };
     let Origin {
         numerics, samples, ..
@@ -21,7 +22,8 @@ fn told(origin: &Origin, has_state: bool) -> Vec<u8> {
 /// Compares the programs of a group.
 ///
 /// # Errors
-/// Where this rank's differs from the first one that has the state, or the world is closed.
+/// Returns an error if this rank's program differs from that of the first rank with the state, or
+/// the world is closed.
 pub(crate) fn compare(
     group: &mut Group,
     origin: &Origin,
@@ -30,15 +32,15 @@ pub(crate) fn compare(
     timeout: Duration,
 ) -> Result<(), Trouble> {
     let world = group.world();
-    let all = group.all_gather(told(origin, has_state), timeout);
-    let all =
-        all.map_err(|error| shared.tell(|control| control.closed_by(world.generation.0, &error)))?;
-    odd(&all, world.rank.0 as usize).map_or(Ok(()), Err)
+    let all = group.all_gather(fingerprint(origin, has_state), timeout);
+    let all = all
+        .map_err(|error| shared.update(|control| control.closed_by(world.generation.0, &error)))?;
+    mismatch(&all, world.rank.0 as usize).map_or(Ok(()), Err)
 }
 
-/// Why the rank with this number does not fit to the others.
-fn odd(all: &[Vec<u8>], own: usize) -> Option<Trouble> {
-    let said: Vec<[String; 4]> = all
+/// Returns an error describing how rank `own` differs from the reference rank, if it does.
+fn mismatch(all: &[Vec<u8>], own: usize) -> Option<Trouble> {
+    let origins: Vec<[String; 4]> = all
         .iter()
         .map(|one| {
             let text = String::from_utf8_lossy(one);
@@ -46,24 +48,28 @@ fn odd(all: &[Vec<u8>], own: usize) -> Option<Trouble> {
             std::array::from_fn(|_| parts.next().unwrap_or_default())
         })
         .collect();
-    let first = said.iter().position(|[has_state, ..]| has_state == "1")?;
-    let [_, numerics, samples, state] = &said[own];
-    let [_, of_first, samples_of_first, state_of_first] = &said[first];
+    let first = origins
+        .iter()
+        .position(|[has_state, ..]| has_state == "1")?;
+    let [_, numerics, samples, state] = &origins[own];
+    let [_, of_first, samples_of_first, state_of_first] = &origins[first];
     if numerics != of_first {
         return Some(Trouble::Unable(format!(
-            "its program computes with {numerics}, and that of rank {first} with {of_first}, which gives other bits: \
-             install the same on this machine"
+            "its program uses {numerics}, but that of rank {first} uses {of_first}, which \
+             gives different results; install the same versions on this machine"
         )));
     }
     if samples != samples_of_first {
         return Some(Trouble::Unable(format!(
-            "its program has {samples}, and that of rank {first} has {samples_of_first}: give this machine the same data"
+            "its program has {samples}, but that of rank {first} has {samples_of_first}; \
+             provide the same data on this machine"
         )));
     }
     (!state.is_empty() && state != state_of_first).then(|| {
         Trouble::Failed(format!(
-            "its program begins with another model or optimizer than that of rank {first}: make them the same way on \
-             every rank, with torch.manual_seed(0) before the model"
+            "its program starts with a different model or optimizer than that of rank \
+             {first}; initialize them identically on every rank, and call \
+             torch.manual_seed(0) before creating the model"
         ))
     })
 }
@@ -83,11 +89,11 @@ mod tests {
             samples: format!("{num_samples} samples"),
             state,
         };
-        told(&origin, has_state)
+        fingerprint(&origin, has_state)
     }
 
     #[test]
-    fn a_rank_with_another_library_or_another_beginning_is_odd() {
+    fn different_library_data_or_initial_state_is_a_mismatch() {
         let all = [
             one("torch 1", "", false),
             one("torch 2", "a", true),
@@ -96,12 +102,16 @@ mod tests {
             one("torch 2", "b", false),
             of("torch 2", 9, "a", true),
         ];
-        let odd: Vec<_> = (0..all.len()).map(|own| odd(&all, own)).collect();
+        let mismatch: Vec<_> = (0..all.len()).map(|own| mismatch(&all, own)).collect();
         assert!(
-            matches!(&odd[0], Some(Trouble::Unable(why)) if why.contains("rank 1 with torch 2,"))
+            matches!(&mismatch[0], Some(Trouble::Unable(why)) if why.contains("rank 1 uses torch 2,"))
         );
-        assert!(matches!(&odd[3], Some(Trouble::Failed(why)) if why.contains("torch.manual_seed")));
-        assert!(matches!(&odd[5], Some(Trouble::Unable(why)) if why.contains("has 9 samples")));
-        assert!(odd[1].is_none() && odd[2].is_none() && odd[4].is_none());
+        assert!(
+            matches!(&mismatch[3], Some(Trouble::Failed(why)) if why.contains("torch.manual_seed"))
+        );
+        assert!(
+            matches!(&mismatch[5], Some(Trouble::Unable(why)) if why.contains("has 9 samples"))
+        );
+        assert!(mismatch[1].is_none() && mismatch[2].is_none() && mismatch[4].is_none());
     }
 }

@@ -1,4 +1,4 @@
-//! Watches the root of the tree of processes that this process belongs to, and ends with it.
+//! Exits this process when the root of its process tree exits.
 
 use std::io;
 use std::thread;
@@ -6,14 +6,14 @@ use std::thread;
 /// The exit code of a process whose tree lost its root.
 const EXIT_WITHOUT_ROOT: i32 = 3;
 
-/// Ends this process when standard input ends: a pipe that only the root of the tree holds open for
-/// writing, so that its end is the root's, however the root ended. Nothing is ever written to it.
+/// Exits this process when standard input is closed. Standard input is a pipe whose write end only
+/// the root of the tree holds, so it closes however the root exits. Nothing is ever written to it.
 ///
 /// # Errors
-/// When the system has no thread left.
+/// Returns an error if the thread cannot be spawned.
 pub fn end_with_the_tree() -> io::Result<()> {
     thread::Builder::new().name("tree".to_owned()).spawn(|| {
-        // A pipe that fails is as good as one that ended.
+        // A read error is treated like end of file.
         let _ = io::copy(&mut io::stdin().lock(), &mut io::sink());
         std::process::exit(EXIT_WITHOUT_ROOT);
     })?;

@@ -1,5 +1,5 @@
-//! From an assignment to a trainer. The coordinator has understood the job; a rank compares that its program,
-//! its data and its checkpoint are those that are meant.
+//! Builds a trainer from an assignment. The coordinator has already resolved the job, so the rank
+//! only checks that its executable, data and checkpoint are the expected ones.
 
 use std::io;
 use std::path::Path;
@@ -18,47 +18,48 @@ use muster_trainer::{Dataset, Learner, LearnerError, Trainer, Training};
 
 use crate::class::OWN_PROGRAM;
 
-/// Makes the learner of a job on the device that its rank was given.
+/// Builds a job's learner on the rank's device.
 pub type Build = fn(&Recipe, Device) -> Result<Box<dyn Learner>, LearnerError>;
 
-/// A path that goes in circles; the kind of such an error has no stable name.
+/// The error number for a symbolic link loop, which has no stable `ErrorKind`.
 const ELOOP: i32 = 40;
 
 fn failed(text: String) -> Trouble {
     Trouble::Failed(text)
 }
 
-/// The index of a rank's GPU in its own process, if it has one: its worker shows it that one alone where it
-/// can, and says which it is then.
+/// Returns the process-local index of the rank's GPU, if it has one. If possible, the worker makes
+/// only that GPU visible and passes the resulting index in the environment.
 pub(crate) fn gpu(assignment: &v1::Assignment) -> Result<Option<u32>, Trouble> {
     let Some(index) = assignment.cuda else {
         return Ok(None);
     };
     match std::env::var("MUSTER_RANK_CUDA") {
         Ok(shown) => shown.parse().map(Some).map_err(|_| {
-            let what = format!("MUSTER_RANK_CUDA is {shown:?}, the index of a GPU was expected");
+            let what = format!("MUSTER_RANK_CUDA is {shown:?}; expected a GPU index");
             Trouble::Fault(what)
         }),
         Err(_) => Ok(Some(index)),
     }
 }
 
-/// What the ranks of a job work on, by type.
+/// The kind of work that a job's ranks run.
 pub(crate) enum Job {
     Model(Recipe),
     Program(ProgramSpec),
 }
 
-/// The job of an assignment, where this process is of the class that the assignment is meant for.
-pub(crate) fn understood(
+/// Parses the job of an assignment, after checking that this process has the assigned numerics
+/// class.
+pub(crate) fn parse_job(
     assignment: &v1::Assignment,
     class: &NumericsClass,
 ) -> Result<(JobSpec, Job), Trouble> {
     check_class(assignment, class)?;
     let Some(job) = assignment.job_spec.clone() else {
-        // The job may go on where workers are of the coordinator's build.
-        let what = "the coordinator runs an older build of muster than this worker: start it \
-                    again with the worker's build";
+        // The job can continue on workers that run the coordinator's build.
+        let what = "the coordinator runs an older build of muster than this worker; restart it with \
+             the worker's build";
         return Err(Trouble::Fault(what.to_owned()));
     };
     let spec = convert::job_from(job).map_err(|error| failed(error.to_string()))?;
@@ -70,7 +71,7 @@ pub(crate) fn understood(
     Ok((spec, job))
 }
 
-/// The state of a job before its first step.
+/// Builds a trainer in its state before the first step.
 pub(crate) fn fresh(
     recipe: &Recipe,
     assignment: &v1::Assignment,
@@ -87,7 +88,7 @@ pub(crate) fn fresh(
     trainer.map_err(|error| failed(error_chain(&error)))
 }
 
-/// What makes the steps of a job, as it is before the first.
+/// Builds the trainer of a model or a program, together with its training settings.
 pub(crate) fn build_trainer(
     assignment: &v1::Assignment,
     build: Build,
@@ -111,7 +112,7 @@ pub(crate) fn build_trainer(
     }
 }
 
-/// What ranks have to know of the steps of a program.
+/// Returns the training settings that ranks need for a program.
 fn train_of(spec: &JobSpec, program: &Attached) -> TrainSpec {
     TrainSpec {
         seed: 0,
@@ -129,8 +130,8 @@ fn train_of(spec: &JobSpec, program: &Attached) -> TrainSpec {
     }
 }
 
-/// Compares this process with the class that its worker registered. Of a rank on a GPU only the build is
-/// compared: the worker has asked the GPU's driver for all else.
+/// Compares this process with the class that its worker registered. For a GPU rank, only the build
+/// is compared, since the worker got the rest from the GPU driver.
 fn check_class(assignment: &v1::Assignment, class: &NumericsClass) -> Result<(), Trouble> {
     let assigned: NumericsClass = assignment.class.clone().unwrap_or_default().into();
     let of_gpu = NumericsClass {
@@ -145,14 +146,15 @@ fn check_class(assignment: &v1::Assignment, class: &NumericsClass) -> Result<(),
     };
     match class.difference(&assigned) {
         Some(difference) => Err(failed(format!(
-            "this rank's program and machine are not those that its worker registered: {difference}"
+            "this rank's executable or machine differs from what its worker registered: \
+             {difference}"
         ))),
         None => Ok(()),
     }
 }
 
-/// Where the files of a checkpoint are: where they were written, or else where the job's checkpoints are
-/// kept now, since a folder may have been renamed since.
+/// Returns the directory that holds a checkpoint's files: the one they were written to or, if that
+/// was renamed, the job's current checkpoint directory.
 pub(crate) fn folder_of(manifest: &v1::Manifest) -> &Path {
     let places = [&manifest.folder, &manifest.folder_now].map(Path::new);
     let has_any = |folder: &&Path| {
@@ -162,15 +164,15 @@ pub(crate) fn folder_of(manifest: &v1::Manifest) -> &Path {
     places.into_iter().find(has_any).unwrap_or(places[0])
 }
 
-/// Reads a file of a checkpoint.
+/// Reads a checkpoint file.
 pub(crate) fn read(source: &v1::Manifest, file: &FileRef) -> Result<Bytes, Trouble> {
     let all: Vec<FileRef> = source.files.iter().cloned().map(Into::into).collect();
     let read = checkpoint::read_part(folder_of(source), file, &all);
     read.map_err(|error| unusable(source, &error))
 }
 
-/// The trouble behind a checkpoint file that cannot be used: a damaged file means that the checkpoint counts
-/// no more, anything else is a fault of this machine and says nothing about the checkpoint.
+/// Classifies an error in reading a checkpoint. A corrupt file invalidates the checkpoint. Any
+/// other error is attributed to this machine and leaves the checkpoint valid.
 fn unusable(source: &v1::Manifest, error: &CheckpointError) -> Trouble {
     let reason = error_chain(error);
     if error.is_damage() {
@@ -181,22 +183,22 @@ fn unusable(source: &v1::Manifest, error: &CheckpointError) -> Trouble {
         };
     }
     let hint = match folder_of(source).try_exists() {
-        Ok(false) => "its folder is not there, as when a file system is not mounted; ",
+        Ok(false) => "its folder does not exist, possibly because a file system is not mounted; ",
         _ => "",
     };
     let step = source.step;
     let message = format!(
-        "{reason}; {hint}the checkpoint of step {step} still counts: make its files readable for this \
-         worker, or start over with --fresh"
+        "{reason}; {hint}the checkpoint of step {step} is still valid: make its files \
+         readable by this worker, or start over with --fresh"
     );
     match error {
-        CheckpointError::Io { source, .. } if stays(source) => Trouble::Unable(message),
+        CheckpointError::Io { source, .. } if is_persistent(source) => Trouble::Unable(message),
         _ => Trouble::Fault(message),
     }
 }
 
-/// Whether a file system gives this error again and again, until a person changes something.
-fn stays(error: &io::Error) -> bool {
+/// Whether this file system error persists until the user intervenes.
+fn is_persistent(error: &io::Error) -> bool {
     matches!(
         error.kind(),
         io::ErrorKind::NotFound | io::ErrorKind::PermissionDenied | io::ErrorKind::NotADirectory
@@ -208,9 +210,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_assignment_of_an_older_coordinator_ends_the_process_and_not_the_job() {
-        let understood = understood(&v1::Assignment::default(), &NumericsClass::default());
-        let trouble = understood.err();
+    fn assignment_from_an_older_coordinator_fails_only_the_process() {
+        let parse_job = parse_job(&v1::Assignment::default(), &NumericsClass::default());
+        let trouble = parse_job.err();
         assert!(matches!(trouble, Some(Trouble::Fault(_))), "{trouble:?}");
     }
 }

@@ -1,5 +1,6 @@
-//! A rank as a process: what its worker tells it through the environment and two sockets, and how
-//! it ends. It goes on while its worker has no daemon, for a while.
+//! The entry point of a rank process: reads the environment, talks to the worker over two sockets,
+//! and chooses the exit code. The process keeps running for a limited time if the worker daemon is
+//! down.
 
 use std::io::{self, Write as _};
 use std::net::{IpAddr, TcpStream};
@@ -21,15 +22,15 @@ use crate::committed;
 use crate::daemon_connection::{DaemonEndpoint, Side};
 use crate::failpoints;
 use crate::leave;
-use crate::life::live;
+use crate::lifecycle::live;
 use crate::parent_watch::end_with_the_tree;
 use crate::prepare::Build;
 use crate::records;
 use crate::resources::Heap;
 use crate::shared::Shared;
 
-/// Runs the process of a rank, as its worker starts it: `build` makes the learner of a job,
-/// `heap` says what memory is free, `canary` is the digest of a fixed computation.
+/// Runs a rank process started by a worker. `build` creates the job's learner, `heap` reports free
+/// memory, and `canary` returns the digest of a fixed computation.
 #[must_use]
 pub fn rank_main(build: Build, heap: Heap, canary: fn() -> String) -> ExitCode {
     match start(build, heap, canary) {
@@ -41,7 +42,7 @@ pub fn rank_main(build: Build, heap: Heap, canary: fn() -> String) -> ExitCode {
         }
         Ok(_) => ExitCode::FAILURE,
         Err(error) => {
-            // The log may be gone with the worker.
+            // The log may have been closed when the worker exited.
             let _ = writeln!(io::stderr(), "error: {error:#}");
             ExitCode::FAILURE
         }
@@ -56,14 +57,14 @@ fn start(build: Build, heap: Heap, canary: fn() -> String) -> anyhow::Result<End
     if std::env::var_os("MUSTER_TREE").is_some() {
         end_with_the_tree()?;
     }
-    be_the_first_to_be_killed();
+    raise_oom_score();
     let host: IpAddr = variable("MUSTER_RANK_HOST")?
         .parse()
-        .context("MUSTER_RANK_HOST is no IP address")?;
+        .context("MUSTER_RANK_HOST is not an IP address")?;
     let number = |name: &str| {
         let text = variable(name)?;
         text.parse::<u64>()
-            .with_context(|| format!("{name} is {text:?}, a number was expected"))
+            .with_context(|| format!("{name} is {text:?}; expected a number"))
     };
     let daemon = DaemonEndpoint {
         file: variable("MUSTER_RANK_DOOR")?.into(),
@@ -78,22 +79,23 @@ fn start(build: Build, heap: Heap, canary: fn() -> String) -> anyhow::Result<End
             .context("MUSTER_RANK_RANK is too large")?,
         process: number("MUSTER_RANK_PROCESS")?,
     };
-    let class = class(canary).context("cannot read this program's own file")?;
+    let class = class(canary).context("cannot read the rank's executable")?;
     run_rank(&daemon, &key, build, heap, &class, host)
 }
 
-/// Where memory is short the system kills one process. Of a job's, a rank costs the least: the others go on without it.
-fn be_the_first_to_be_killed() {
+/// Makes the OOM killer prefer this process. A rank is a job's cheapest process to lose, since the
+/// others continue without it.
+fn raise_oom_score() {
     const FILE: &str = "/proc/self/oom_score_adj";
     let present = std::fs::read_to_string(FILE).ok();
     let present = present.and_then(|score| score.trim().parse::<i32>().ok());
     if present.is_some_and(|score| score < 500) {
-        // It is a wish, and some systems refuse it.
+        // Best effort: some systems do not allow this.
         let _ = std::fs::write(FILE, "500");
     }
 }
 
-/// Runs one rank, through all daemons of its worker.
+/// Runs one rank, across restarts of its worker daemon.
 fn run_rank(
     daemon: &DaemonEndpoint,
     key: &v1::RankKey,
@@ -115,16 +117,16 @@ fn run_rank(
         control.try_clone()?,
         sender,
     ));
-    leave::hear(&shared);
-    tell_of_delays(Arc::clone(&shared))?;
+    leave::register(&shared);
+    report_delays(Arc::clone(&shared))?;
     let folder = assignment.checkpoint_folder.clone();
     let (of_reader, through) = (Arc::clone(&shared), daemon.clone());
     thread::Builder::new()
         .name("orders".to_owned())
-        .spawn(move || obey(&of_reader, control, &through, folder.as_ref()))?;
+        .spawn(move || receive_orders(&of_reader, control, &through, folder.as_ref()))?;
     records::start(&shared, records, bulk, daemon.clone())?;
     let lived = live(&shared, &assignment, (build, heap), class, host);
-    match shared.tell(|control| control.conclude(lived)) {
+    match shared.update(|control| control.conclude(lived)) {
         Ending::Reported => {
             shared.wait(|control| control.is_dismissed().then_some(()));
             Ok(Ending::Reported)
@@ -133,11 +135,11 @@ fn run_rank(
     }
 }
 
-/// Tells of whatever takes long, again and again as long as the process lives.
-fn tell_of_delays(shared: Arc<Shared>) -> io::Result<()> {
+/// Spawns a thread that periodically reports long-running activities until the process exits.
+fn report_delays(shared: Arc<Shared>) -> io::Result<()> {
     const EVERY: Duration = Duration::from_secs(2);
     const BETWEEN: Duration = Duration::from_secs(10);
-    let look = move || {
+    let monitor = move || {
         let mut last = Duration::ZERO;
         loop {
             thread::sleep(EVERY);
@@ -145,35 +147,35 @@ fn tell_of_delays(shared: Arc<Shared>) -> io::Result<()> {
             if now < last + BETWEEN {
                 continue;
             }
-            if let Some(busy) = shared.tell(|control| control.busy(now)) {
+            if let Some(busy) = shared.update(|control| control.busy(now)) {
                 last = now;
-                shared.tell(|control| control.mention(Report::Busy(busy)));
+                shared.update(|control| control.mention(Report::Busy(busy)));
             }
         }
     };
     thread::Builder::new()
         .name("activity".to_owned())
-        .spawn(look)?;
+        .spawn(monitor)?;
     Ok(())
 }
 
-/// Takes orders from one daemon of the worker after another.
-fn obey(shared: &Shared, mut control: TcpStream, daemon: &DaemonEndpoint, folder: &Path) {
+/// Receives orders from the worker daemon, reconnecting whenever it restarts.
+fn receive_orders(shared: &Shared, mut control: TcpStream, daemon: &DaemonEndpoint, folder: &Path) {
     let mut connections = daemon.connections(Side::Control { is_new: false });
     loop {
         read_orders(shared, &mut control, folder);
         let next = connections.next(&shared.key());
         let next = next.and_then(|stream| Some((stream.try_clone().ok()?, stream)));
         let Some((writing, reading)) = next else {
-            shared.end_without_worker();
+            shared.exit_without_worker();
         };
-        tracing::info!("talks to another daemon of its worker");
-        shared.talk_to(writing);
+        tracing::info!("reconnected to the worker daemon");
+        shared.reconnect_control(writing);
         control = reading;
     }
 }
 
-/// Takes what a daemon says until the connection ends.
+/// Handles a daemon's messages until the connection ends.
 fn read_orders(shared: &Shared, control: &mut TcpStream, folder: &Path) {
     loop {
         let message = match frame::read::<v1::ToRank>(control) {
@@ -183,17 +185,17 @@ fn read_orders(shared: &Shared, control: &mut TcpStream, folder: &Path) {
             Ok(Some(_)) => continue,
             Ok(None) => return,
             Err(error) => {
-                tracing::warn!(%error, "the worker's connection for orders failed");
+                tracing::warn!(%error, "the control connection to the worker failed");
                 return;
             }
         };
-        let (told, committed) = (failpoints::name(&message), committed::of(&message));
+        let (failpoint, committed) = (failpoints::name(&message), committed::of(&message));
         if let Some(committed) = &committed {
             committed::describe(committed, folder);
         }
-        shared.tell(|control| control.take(message));
-        if let Some(told) = told {
-            failpoints::at(shared, told);
+        shared.update(|control| control.take(message));
+        if let Some(failpoint) = failpoint {
+            failpoints::at(shared, failpoint);
         }
         if let Some(committed) = committed.filter(|_| shared.key().rank == 0) {
             committed::remove_retired(&committed, folder);

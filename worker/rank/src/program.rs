@@ -1,5 +1,6 @@
-//! The life of a rank whose work is a program that keeps its state itself. The program is started anew in each world,
-//! and in between the rank holds nothing but a prepared interpreter: where one rank's program fails, all begin anew.
+//! The lifecycle of a rank that runs a program which manages its own state. The program is
+//! restarted in each world, and between worlds the rank holds only a preloaded interpreter. If one
+//! rank's program fails, all of them restart.
 
 mod world;
 
@@ -24,7 +25,7 @@ use crate::class::OWN_PROGRAM;
 use crate::shared::Shared;
 use crate::transport::listen;
 
-/// A job has no steps that Muster knows of, and nothing to evaluate or to keep.
+/// Placeholder rules: Muster sees no steps, evaluations or checkpoints of such a job.
 const RULES: Rules = Rules {
     total_steps: 1,
     checkpoint_every: 1,
@@ -35,7 +36,7 @@ const RULES: Rules = Rules {
     is_divided: false,
 };
 
-/// A rank with its program, through all of its worlds.
+/// A rank and its program, across all worlds.
 struct Runner<'a> {
     shared: &'a Arc<Shared>,
     spec: JobSpec,
@@ -46,7 +47,7 @@ struct Runner<'a> {
     endings: Arc<Endings>,
 }
 
-/// The end of the program, from the thread that hears of it.
+/// Passes the program's exit status from the thread that observes it.
 #[derive(Default)]
 struct Endings {
     last: Mutex<Option<io::Result<Ending>>>,
@@ -64,7 +65,7 @@ impl Endings {
         last.take()
     }
 
-    /// The end of the program, if it comes before `until`.
+    /// Returns the program's exit status if it exits before `until`.
     fn wait(&self, until: Instant) -> Option<io::Result<Ending>> {
         let last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
         let left = until.saturating_duration_since(Instant::now());
@@ -76,7 +77,7 @@ impl Endings {
     }
 }
 
-/// Runs a rank to its dismissal.
+/// Runs a rank until it is dismissed.
 pub(crate) fn live(
     shared: &Arc<Shared>,
     assignment: &v1::Assignment,
@@ -84,14 +85,14 @@ pub(crate) fn live(
     work: ProgramSpec,
     host: IpAddr,
 ) -> Result<(), Trouble> {
-    shared.tell(|control| control.machine().prepared(RULES, Some(0)));
+    shared.update(|control| control.machine().prepared(RULES, Some(0)));
     let listener = listen(host)?;
     let address = listener.addr().to_string();
     let endings = Arc::new(Endings::default());
     let (of_thread, ended) = (Arc::clone(shared), Arc::clone(&endings));
     let program = Program::new(Path::new(OWN_PROGRAM), move |ending| {
         ended.put(ending);
-        of_thread.look_again();
+        of_thread.wake_all();
     });
     let mut runner = Runner {
         shared,
@@ -99,10 +100,10 @@ pub(crate) fn live(
         work,
         host,
         listener,
-        program: program.map_err(|error| keeper_is_gone(&error))?,
+        program: program.map_err(|error| keeper_lost(&error))?,
         endings,
     };
-    // Libraries look at it once, when they are imported.
+    // Libraries read this variable once, when they are imported.
     let threads = (
         "OMP_NUM_THREADS".to_owned(),
         runner.work.threads.to_string(),
@@ -110,12 +111,12 @@ pub(crate) fn live(
     let launch = runner.launch(vec![threads]);
     let modules = runner.work.preload.clone();
     let prepared = runner.program.prepare(&launch, modules.as_deref());
-    prepared.map_err(|error| keeper_is_gone(&error))?;
+    prepared.map_err(|error| keeper_lost(&error))?;
     let ready = Report::Ready(v1::Ready {
         address: address.clone(),
         feed: address,
     });
-    shared.tell(|control| control.report(ready));
+    shared.update(|control| control.report(ready));
     let next_world = || shared.wait_for(|control| control.next_world().map(Ok));
     let mut next = match assignment.generation {
         0 => runner.stand_by()?,
@@ -133,7 +134,8 @@ pub(crate) fn live(
 }
 
 impl Runner<'_> {
-    /// Waits beside a world for the next one. There is no state to follow: the process could enter at once.
+    /// Waits on standby for the next world. There is no state to follow, so the process is always
+    /// ready to join.
     fn stand_by(&self) -> Result<Option<v1::Assignment>, Trouble> {
         let next = loop {
             match self.shared.wait_for(|control| control.news().map(Ok))? {
@@ -147,11 +149,11 @@ impl Runner<'_> {
                         reached: others.map(|other| other.process).collect(),
                         ..v1::Following::default()
                     });
-                    self.shared.tell(|control| control.report(following));
+                    self.shared.update(|control| control.report(following));
                 }
             }
         };
-        self.shared.tell(Control::close_mail);
+        self.shared.update(Control::close_mail);
         Ok(next)
     }
 
@@ -159,7 +161,7 @@ impl Runner<'_> {
         Launch {
             command: self.work.command.clone(),
             folder: self.work.folder.clone(),
-            // A person's own variables count more.
+            // The user's variables take precedence.
             variables: variables
                 .into_iter()
                 .chain(self.work.variables.clone())
@@ -167,24 +169,28 @@ impl Runner<'_> {
         }
     }
 
-    /// Ends the program that runs by these signals, each of which may take so long, and then by force.
+    /// Terminates the running program by sending each signal and waiting for its grace period, and
+    /// finally kills it.
     fn end(&mut self, signals: &[(Signal, Duration)]) -> Result<(), Trouble> {
         let last = [(Signal::KILL, KILLED)];
         for (signal, grace) in signals.iter().chain(&last).copied() {
             let sent = self.program.signal(signal);
-            sent.map_err(|error| keeper_is_gone(&error))?;
+            sent.map_err(|error| keeper_lost(&error))?;
             if self.endings.wait(Instant::now() + grace).is_some() {
                 return Ok(());
             }
         }
-        let what = "its program does not end, though it was killed";
+        let what = "its program did not exit after being killed";
         Err(Trouble::Fault(what.to_owned()))
     }
 }
 
-/// How long a killed process may take to be gone: one that waits for a disk or a device takes longer than others.
+/// The time that a killed process may take to exit. It is long because the process may be blocked
+/// on a disk or a device.
 const KILLED: Duration = Duration::from_secs(60);
 
-fn keeper_is_gone(error: &io::Error) -> Trouble {
-    Trouble::Fault(format!("the keeper of its program is gone: {error}"))
+fn keeper_lost(error: &io::Error) -> Trouble {
+    Trouble::Fault(format!(
+        "lost the keeper process that supervises its program: {error}"
+    ))
 }

@@ -1,5 +1,5 @@
-//! The process of a rank, as its engine asks it: each future is done when it is asked for, on a thread that
-//! waits meanwhile.
+//! The engine's [`Process`] for a real process. Each future blocks its thread and completes on the
+//! first poll.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -22,24 +22,24 @@ use muster_rank_engine::{Control, OutgoingPart, Process, Task, Trouble, failed};
 use muster_trainer::Training;
 use muster_trainer::checkpoint::{self, Bytes, CheckpointError, Content, File};
 
-use crate::call::Call;
+use crate::call::FeedClient;
 use crate::connect::{WorldConnector, membership, token};
 use crate::devices::PreparedDevice;
 use crate::failpoints;
 use crate::fault_injection::FaultInjector;
-use crate::feed::{Badge, FeedServer};
+use crate::feed::{FeedIdentity, FeedServer};
 use crate::memory;
 use crate::prepare::read;
 use crate::resources::{self, Heap};
 use crate::shared::Shared;
-use crate::traced;
+use crate::telemetry;
 use crate::world_links::WorldLinks;
 
 /// The process of a rank.
 #[derive(Clone, Debug)]
 pub(crate) struct RankProcess(Arc<Parts>);
 
-/// What a rank's process has beside the state that its threads share.
+/// The resources of a rank's process.
 #[derive(Debug)]
 pub(crate) struct Parts {
     pub(crate) shared: Arc<Shared>,
@@ -47,19 +47,22 @@ pub(crate) struct Parts {
     pub(crate) device: PreparedDevice,
     pub(crate) heap: Heap,
     pub(crate) is_on_gpu: bool,
-    /// Feeds those that follow.
+    /// The server for this process's followers.
     pub(crate) feed: Arc<FeedServer>,
-    pub(crate) badge: Badge,
-    /// The connections with those that it follows.
-    pub(crate) calls: Mutex<BTreeMap<ProcessId, Arc<Call>>>,
+    pub(crate) identity: FeedIdentity,
+    /// The connections to the processes that this one follows.
+    pub(crate) calls: Mutex<BTreeMap<ProcessId, Arc<FeedClient>>>,
     pub(crate) fault_injector: Mutex<FaultInjector>,
 }
 
-/// Has a thread do what the engine tells in one go: nothing here leaves a future to be asked again.
+/// Runs an engine task to completion on the current thread. No future in this process returns
+/// `Pending`.
 pub(crate) fn run<T>(task: impl Future<Output = T>) -> T {
     match pin!(task).poll(&mut Context::from_waker(Waker::noop())) {
         Poll::Ready(done) => done,
-        Poll::Pending => unreachable!("a thread waits, and not its future"),
+        Poll::Pending => {
+            unreachable!("futures of a real process block instead of returning Pending")
+        }
     }
 }
 
@@ -68,7 +71,7 @@ impl RankProcess {
         Self(Arc::new(parts))
     }
 
-    fn calls(&self) -> MutexGuard<'_, BTreeMap<ProcessId, Arc<Call>>> {
+    fn calls(&self) -> MutexGuard<'_, BTreeMap<ProcessId, Arc<FeedClient>>> {
         self.0.calls.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -78,7 +81,7 @@ impl Process for RankProcess {
     type Connector = WorldConnector;
 
     fn tell<T>(&self, change: impl FnOnce(&mut Control<WorldLinks>) -> T) -> T {
-        self.0.shared.tell(change)
+        self.0.shared.update(change)
     }
 
     async fn wait<T>(&self, ready: impl FnMut(&mut Control<WorldLinks>) -> Option<T>) -> T {
@@ -90,14 +93,14 @@ impl Process for RankProcess {
         let started = thread::Builder::new()
             .name(name.to_owned())
             .spawn(move || run(task.run(process)));
-        let no_thread = |error| Trouble::Fault(format!("no thread for the {name}: {error}"));
+        let no_thread = |error| Trouble::Fault(format!("cannot spawn the {name} thread: {error}"));
         started.map(drop).map_err(no_thread)
     }
 
     async fn at(&self, place: Place) {
         if place == Place::Ready {
             memory::forget_peak();
-            traced::prepared();
+            telemetry::prepared();
         }
         failpoints::at_place(&self.0.shared, place);
     }
@@ -146,10 +149,13 @@ impl Process for RankProcess {
     }
 
     fn call(&self, process: ProcessId, address: &str, lengths: Lengths) -> Result<(), Trouble> {
-        let (address, badge) = (address.to_owned(), self.0.badge);
-        let call = Call::start(process, address, badge, lengths, &self.0.shared);
-        let call = call
-            .map_err(|error| Trouble::Fault(format!("no thread to follow the ranks: {error}")))?;
+        let (address, identity) = (address.to_owned(), self.0.identity);
+        let call = FeedClient::start(process, address, identity, lengths, &self.0.shared);
+        let call = call.map_err(|error| {
+            Trouble::Fault(format!(
+                "cannot spawn a thread to follow the ranks: {error}"
+            ))
+        })?;
         self.calls().insert(process, call);
         Ok(())
     }
@@ -195,11 +201,11 @@ impl Process for RankProcess {
     }
 
     fn made(&self, record: &v1::StepRecord) {
-        traced::applied(record);
+        telemetry::applied(record);
     }
 
     async fn exit(&self) -> Infallible {
-        self.0.shared.end_here()
+        self.0.shared.exit_now()
     }
 
     fn interfere(&self, seam: Seam<'_>) {
@@ -212,7 +218,7 @@ impl Process for RankProcess {
             let injector = self.0.fault_injector.lock();
             let mut injector = injector.unwrap_or_else(PoisonError::into_inner);
             if let Err(error) = injector.corrupt(step, values) {
-                tracing::error!(%error, "no fault can be injected");
+                tracing::error!(%error, "cannot inject the fault");
             }
         }
     }

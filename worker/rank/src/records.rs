@@ -1,4 +1,4 @@
-//! Sends records to the worker and hears which of them are durable, beside training.
+//! Background threads that send step records to the worker and receive their acknowledgements.
 
 use std::io::Write as _;
 use std::net::TcpStream;
@@ -10,16 +10,16 @@ use std::{io, thread};
 use muster_proto::{frame, v1};
 
 use crate::daemon_connection::{DaemonEndpoint, Side};
-use crate::shared::{Shared, ToBulk};
+use crate::shared::{RecordMessage, Shared};
 
-/// Quick steps are told together, so often: each message wakes a worker, coordinators, and whoever watches, on processors
-/// that ranks need.
-const TOGETHER: Duration = Duration::from_millis(100);
+/// The interval at which the records of fast steps are batched. Each message wakes a worker, the
+/// coordinators and any watching clients, on CPUs that ranks need.
+const BATCH_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Starts the two threads on the connection for records.
+/// Starts the sender and receiver threads for the records connection.
 pub(crate) fn start(
     shared: &Arc<Shared>,
-    records: Receiver<ToBulk>,
+    records: Receiver<RecordMessage>,
     bulk: TcpStream,
     daemon: DaemonEndpoint,
 ) -> io::Result<()> {
@@ -27,16 +27,16 @@ pub(crate) fn start(
     let of_reader = Arc::clone(shared);
     thread::Builder::new()
         .name("acks".to_owned())
-        .spawn(move || hear(&of_reader, reading, &daemon))?;
+        .spawn(move || receive_acks(&of_reader, reading, &daemon))?;
     thread::Builder::new()
         .name("records".to_owned())
         .spawn(move || send(&records, bulk))?;
     Ok(())
 }
 
-fn send(records: &Receiver<ToBulk>, bulk: TcpStream) {
+fn send(records: &Receiver<RecordMessage>, bulk: TcpStream) {
     let mut bulk = Some(bulk);
-    // The first record goes at once: somebody waits to see that the job runs.
+    // The first record is sent immediately, because the user is waiting to see the job run.
     let (mut waiting, mut due) = (Vec::new(), Instant::now());
     loop {
         let next = if waiting.is_empty() {
@@ -46,13 +46,13 @@ fn send(records: &Receiver<ToBulk>, bulk: TcpStream) {
         };
         let is_over = matches!(next, Err(RecvTimeoutError::Disconnected));
         match next {
-            Ok(ToBulk::Connection(stream)) => {
+            Ok(RecordMessage::Connection(stream)) => {
                 bulk = Some(stream);
-                // They come again, with all others that nobody has acknowledged.
+                // These are resent along with all other unacknowledged records.
                 waiting.clear();
                 continue;
             }
-            Ok(ToBulk::Record(record)) => {
+            Ok(RecordMessage::Record(record)) => {
                 let message = v1::FromRank {
                     message: Some(v1::from_rank::Message::Record(record)),
                 };
@@ -61,13 +61,13 @@ fn send(records: &Receiver<ToBulk>, bulk: TcpStream) {
                     continue;
                 }
             }
-            Ok(ToBulk::AtOnce) | Err(_) => {}
+            Ok(RecordMessage::Flush) | Err(_) => {}
         }
         if !waiting.is_empty() {
-            // A record that does not arrive is not acknowledged, and is sent again over the next connection.
+            // A lost record is never acknowledged, so it is resent over the next connection.
             bulk = bulk.and_then(|mut stream| stream.write_all(&waiting).ok().map(|()| stream));
             waiting.clear();
-            due = Instant::now() + TOGETHER;
+            due = Instant::now() + BATCH_INTERVAL;
         }
         if is_over {
             return;
@@ -75,32 +75,32 @@ fn send(records: &Receiver<ToBulk>, bulk: TcpStream) {
     }
 }
 
-/// Hears acknowledgements from one daemon of the worker after another.
-fn hear(shared: &Shared, mut bulk: TcpStream, daemon: &DaemonEndpoint) {
+/// Receives acknowledgements from the worker daemon, reconnecting whenever it restarts.
+fn receive_acks(shared: &Shared, mut bulk: TcpStream, daemon: &DaemonEndpoint) {
     let mut connections = daemon.connections(Side::Bulk);
     loop {
         read_acks(shared, &mut bulk);
         let next = connections.next(&shared.key());
         let next = next.and_then(|stream| Some((stream.try_clone().ok()?, stream)));
         let Some((writing, reading)) = next else {
-            shared.end_without_worker();
+            shared.exit_without_worker();
         };
-        shared.record_to(writing);
+        shared.reconnect_records(writing);
         bulk = reading;
     }
 }
 
-/// Hears acknowledgements until the connection ends.
+/// Receives acknowledgements until the connection ends.
 fn read_acks(shared: &Shared, bulk: &mut TcpStream) {
     loop {
         match frame::read::<v1::ToRank>(bulk) {
             Ok(Some(v1::ToRank {
                 message: Some(ack @ v1::to_rank::Message::Ack(_)),
-            })) => shared.tell(|control| control.take(ack)),
+            })) => shared.update(|control| control.take(ack)),
             Ok(Some(_)) => {}
             Ok(None) => return,
             Err(error) => {
-                tracing::warn!(%error, "the worker's connection for records failed");
+                tracing::warn!(%error, "the records connection to the worker failed");
                 return;
             }
         }

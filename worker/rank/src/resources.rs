@@ -1,4 +1,5 @@
-//! What this process can use of its machine, and by which numbers ranks know that they share it.
+//! The machine resources available to this process, and the ids by which ranks detect that they
+//! share them.
 
 use std::num::NonZero;
 use std::os::unix::fs::MetadataExt as _;
@@ -8,32 +9,32 @@ use muster_rank_engine::offer::{Memory, Resources};
 
 use crate::memory;
 
-/// What the program knows of its process's memory.
+/// The memory hooks that the binary provides.
 #[derive(Clone, Copy, Debug)]
 pub struct Heap {
-    /// What is free; of the GPU, too, where it is told that there is one.
+    /// Returns the free memory, including that of the GPU if the argument is `true`.
     pub look: fn(bool) -> FreeMemory,
-    /// Has the allocator give back to the system what is freed.
+    /// Makes the allocator return freed memory to the operating system.
     pub release: fn(),
 }
 
-/// The memory that a process may still take.
+/// The memory that a process can still allocate.
 #[derive(Clone, Debug)]
 pub struct FreeMemory {
-    /// Of its machine; `None` where the system does not say.
+    /// The free host memory, or `None` if it is unknown.
     pub host_bytes: Option<u64>,
-    /// The folder of the control group that limits it, if one does.
+    /// The directory of the cgroup that limits the process, if any.
     pub group: Option<PathBuf>,
-    /// The UUID of its GPU, and all of that GPU's memory: a worker lends a GPU whole.
+    /// The UUID and total memory of the process's GPU. A worker assigns whole GPUs.
     pub gpu: Option<(String, u64)>,
 }
 
-/// Stands for memory of which nothing is known: more than any model needs.
+/// The size assumed for unknown memory, which is more than any model needs.
 const UNKNOWN_BYTES: u64 = 1 << 44;
 
 pub(crate) fn of(free: &FreeMemory) -> Resources {
     let machine = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
-    // Containers see different groups under one path.
+    // Use the inode, because containers see different cgroups at the same path.
     let group = free
         .group
         .as_ref()
@@ -48,12 +49,12 @@ pub(crate) fn of(free: &FreeMemory) -> Resources {
     let allowed = status
         .lines()
         .find(|line| line.starts_with("Cpus_allowed:"));
-    let num_processors = std::thread::available_parallelism().map_or(1, NonZero::get);
+    let num_cpus = std::thread::available_parallelism().map_or(1, NonZero::get);
     Resources {
         processors: device.map_or(number(&format!("{machine}{allowed:?}")), |device| {
             device.pool
         }),
-        num_places: device.map_or(num_processors / muster_trainer::num_threads(), |_| 1) as u64,
+        num_places: device.map_or(num_cpus / muster_trainer::num_threads(), |_| 1) as u64,
         host: Memory {
             pool: number(&format!("{machine}{group:?}")),
             free_bytes: free.host_bytes.unwrap_or(UNKNOWN_BYTES),

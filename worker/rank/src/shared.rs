@@ -1,4 +1,5 @@
-//! What the threads of a rank share: the engine's state, and the sockets that reports and records go out on.
+//! The state shared by a rank's threads: the engine's state, and the outgoing channels for reports
+//! and records.
 
 use std::io::Write as _;
 use std::net::TcpStream;
@@ -18,25 +19,25 @@ pub(crate) struct Shared {
     control: Mutex<Control<WorldLinks>>,
     changed: Condvar,
     reports: Mutex<TcpStream>,
-    records: Sender<ToBulk>,
+    records: Sender<RecordMessage>,
     since: Instant,
 }
 
 /// A message to the thread that sends records.
 #[derive(Debug)]
-pub(crate) enum ToBulk {
+pub(crate) enum RecordMessage {
     /// Send all later records over this connection.
     Connection(TcpStream),
     Record(v1::StepRecord),
     /// Flush buffered records, because a report is being sent on the control connection.
-    AtOnce,
+    Flush,
 }
 
 impl Shared {
     pub(crate) fn new(
         assignment: v1::Assignment,
         reports: TcpStream,
-        records: Sender<ToBulk>,
+        records: Sender<RecordMessage>,
     ) -> Self {
         Self {
             control: Mutex::new(Control::new(assignment)),
@@ -51,29 +52,29 @@ impl Shared {
         self.control.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The time since the process began.
+    /// Returns the time since the process started.
     pub(crate) fn now(&self) -> Duration {
         self.since.elapsed()
     }
 
-    /// What this process is at present.
+    /// Returns the current identity of this process.
     pub(crate) fn key(&self) -> v1::RankKey {
         self.lock().key().clone()
     }
 
-    /// Changes the state, and sends the reports and records that follow from it.
-    pub(crate) fn tell<T>(&self, change: impl FnOnce(&mut Control<WorldLinks>) -> T) -> T {
+    /// Applies `change` to the state, and sends the resulting reports and records.
+    pub(crate) fn update<T>(&self, change: impl FnOnce(&mut Control<WorldLinks>) -> T) -> T {
         let mut control = self.lock();
-        let told = change(&mut control);
+        let value = change(&mut control);
         let effects = control.settle();
-        // Under the lock, so that records keep their order; the channel takes them at once. The thread that
-        // sends them ends with the process.
+        // Send under the lock to keep records in order; the channel never blocks. The sender thread
+        // runs until the process exits.
         for record in effects.records {
-            let _ = self.records.send(ToBulk::Record(record));
+            let _ = self.records.send(RecordMessage::Record(record));
         }
         if !effects.reports.is_empty() {
-            // The steps before them are told before them.
-            let _ = self.records.send(ToBulk::AtOnce);
+            // Flush the records of the steps that precede these reports.
+            let _ = self.records.send(RecordMessage::Flush);
         }
         drop(control);
         self.changed.notify_all();
@@ -81,18 +82,18 @@ impl Shared {
             send(&mut self.reports(), report);
         }
         if effects.ends {
-            self.end_here();
+            self.exit_now();
         }
-        told
+        value
     }
 
-    /// Waits until `ready` gives something; it is asked again behind each change.
+    /// Waits until `ready` returns a value. It is called again after each change.
     pub(crate) fn wait<T>(&self, ready: impl FnMut(&mut Control<WorldLinks>) -> Option<T>) -> T {
         let result = self.wait_until(None, ready);
-        result.expect("invariant: without a time there is no other end")
+        result.expect("invariant: a wait without a deadline cannot time out")
     }
 
-    /// As [`Self::wait`], until `time` at the latest, if there is one.
+    /// Like [`Self::wait`], but returns `None` once the optional deadline `time` is reached.
     pub(crate) fn wait_until<T>(
         &self,
         time: Option<Duration>,
@@ -102,7 +103,7 @@ impl Shared {
         loop {
             if let Some(result) = ready(&mut control) {
                 drop(control);
-                // Somebody may wait for what this has changed.
+                // Another thread may be waiting for a change that `ready` made.
                 self.changed.notify_all();
                 return Some(result);
             }
@@ -120,7 +121,7 @@ impl Shared {
         }
     }
 
-    /// As [`Self::wait`], until another thread is in trouble.
+    /// Like [`Self::wait`], but returns an error if another thread fails.
     pub(crate) fn wait_for<T>(
         &self,
         mut ready: impl FnMut(&mut Control<WorldLinks>) -> Option<Result<T, Trouble>>,
@@ -128,14 +129,14 @@ impl Shared {
         self.wait(|control| ready(control).or_else(|| control.trouble().map(Err)))
     }
 
-    /// Something happened that a thread waits for, and that is not known here.
-    pub(crate) fn look_again(&self) {
+    /// Wakes all waiting threads after a change outside the shared state.
+    pub(crate) fn wake_all(&self) {
         drop(self.lock());
         self.changed.notify_all();
     }
 
-    /// Puts an event into the mail of the thread that follows, and waits for room if need be; `false`
-    /// where nobody reads it any more.
+    /// Queues an event for the follower thread, blocking while the mailbox is full. Returns `false`
+    /// if the mailbox is closed.
     pub(crate) fn offer(&self, event: Event) -> bool {
         let mut event = Some(event);
         self.wait(|control| control.offer(&mut event))
@@ -145,41 +146,44 @@ impl Shared {
         self.reports.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// There is another daemon of the worker: it hears again what counts.
-    pub(crate) fn talk_to(&self, stream: TcpStream) {
+    /// Switches to a new daemon's control connection and resends all relevant reports.
+    pub(crate) fn reconnect_control(&self, stream: TcpStream) {
         let mut reports = self.reports();
         *reports = stream;
-        // A thread that reports meanwhile has put its report into the outbox already, and sends it once
-        // more behind these.
+        // A thread that reports concurrently has already added its report to the outbox, and sends
+        // it again after these.
         let again = self.lock().reports_again();
         for report in again {
             send(&mut reports, report);
         }
     }
 
-    /// Records go to another daemon of the worker, from the first that is not acknowledged.
-    pub(crate) fn record_to(&self, stream: TcpStream) {
-        self.tell(|control| {
-            // In the channel all that is sent anew is behind the connection, and all else before.
-            let _ = self.records.send(ToBulk::Connection(stream));
+    /// Switches to a new daemon's records connection and resends all unacknowledged records.
+    pub(crate) fn reconnect_records(&self, stream: TcpStream) {
+        self.update(|control| {
+            // In the channel, all resent records come after the new connection and all others
+            // before it.
+            let _ = self.records.send(RecordMessage::Connection(stream));
             control.machine().send_records_again();
         });
     }
 
-    /// Ends the process, from which nothing is needed any more. No goodbye to the peers: a connection that
-    /// just ends is the proof that they can pass on.
-    pub(crate) fn end_here(&self) -> ! {
-        tracing::debug!("nothing is lost by the end of this rank: it leaves");
+    /// Exits the process once nothing more is needed from it. Peers get no goodbye message, because
+    /// an abruptly closed connection is their proof that the process is gone.
+    pub(crate) fn exit_now(&self) -> ! {
+        tracing::debug!("exiting, since no step depends on this rank");
         std::process::exit(0)
     }
 
-    /// Ends the process, whose worker is gone for too long. No goodbye to the peers here either.
-    pub(crate) fn end_without_worker(&self) -> ! {
+    /// Exits the process after its worker has been gone for too long, again without a goodbye
+    /// message.
+    pub(crate) fn exit_without_worker(&self) -> ! {
         std::process::exit(1)
     }
 }
 
-/// When the worker is gone, the thread that reads orders notices, and looks for another daemon.
+/// Sends a report, ignoring errors: the thread that reads orders detects a lost worker and
+/// reconnects.
 fn send(reports: &mut TcpStream, report: v1::RankReport) {
     let message = v1::FromRank {
         message: Some(v1::from_rank::Message::Report(report)),

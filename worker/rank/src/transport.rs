@@ -1,4 +1,4 @@
-//! What the environment of a worker says about the ways between its ranks and others.
+//! The rank's listener, and the transport settings read from the worker's environment.
 
 use std::io;
 use std::net::IpAddr;
@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use muster_collective::tcp::Listener;
 use muster_rank_engine::Trouble;
 
-/// Where the other ranks reach this one.
+/// Binds the listener on which other ranks reach this one.
 pub(crate) fn listen(host: IpAddr) -> Result<Listener, Trouble> {
     let mut listener = Listener::bind(host).map_err(|error| cannot_listen(host, &error))?;
     if switch("MUSTER_SHARED_MEMORY")? == Some(false) {
@@ -27,12 +27,12 @@ pub(crate) fn cannot_listen(host: IpAddr, error: &io::Error) -> Trouble {
         return Trouble::Fault(format!("ranks cannot listen on {host}: {error}"));
     }
     Trouble::Unable(format!(
-        "ranks cannot listen on {host}, where their worker is to be reached: {error}; if that is no address of \
-         this machine now, start the worker again"
+        "ranks cannot listen on {host}, the address of their worker: {error}; if this machine \
+         does not have that address any more, restart the worker"
     ))
 }
 
-/// Whether reductions begin during the backward pass; `None` where the rank chooses.
+/// Returns whether reductions start during the backward pass, or `None` to let the rank decide.
 pub(crate) fn overlap() -> Result<Option<bool>, Trouble> {
     switch("MUSTER_OVERLAP")
 }
@@ -55,7 +55,7 @@ fn variable<T>(
     };
     let wrong = || {
         Trouble::Failed(format!(
-            "{name} is {text:?} for this worker: set it to {expected}, or not at all"
+            "{name} is {text:?} on this worker; set it to {expected}, or unset it"
         ))
     };
     text.to_str().and_then(read).map(Some).ok_or_else(wrong)

@@ -1,7 +1,7 @@
-//! Whether what a job's ledger claims is so: its samples counted again, its trace computed again
-//! from the data, and every checkpoint read back. Asked by the command line; trains nothing.
+//! Verifies a job's ledger by recounting its samples, recomputing its trace from the data and
+//! reading back every checkpoint. The CLI calls this; no training is run.
 //!
-//! Not here: whether the worlds of a ledger follow each other; the command line looks at that.
+//! The CLI separately checks that the ledger's worlds form a valid sequence.
 
 use std::collections::BTreeMap;
 
@@ -19,29 +19,29 @@ use muster_trainer::{Dataset, Replay, Trainer};
 
 use crate::prepare::{Build, folder_of};
 
-/// What the data and the checkpoints of a job confirm of its ledger.
+/// The parts of a ledger that the job's data and checkpoints confirm.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Verified {
     /// The newest step whose trace was compared.
     pub step: u64,
-    /// Its trace, in hex.
+    /// The trace at that step, in hex.
     pub trace: String,
-    /// How many samples the job trains on.
+    /// The number of training samples.
     pub num_samples: u64,
-    /// The epochs in which each of them was read exactly once.
+    /// The number of epochs in which each sample was read exactly once.
     pub num_whole_epochs: u64,
-    /// How many were read of the epoch behind those.
+    /// The number of samples read in the following, incomplete epoch.
     pub num_of_next_epoch: u64,
     /// The steps of the checkpoints that were read back.
     pub checkpoints: Vec<u64>,
 }
 
-/// Computes again what a ledger says of the job's data and of its committed checkpoints.
+/// Checks a ledger against the job's data and its committed checkpoints.
 ///
 /// # Errors
-/// Everything that is otherwise, each with its step and its file.
+/// Returns every mismatch, each with its step and file.
 pub fn verify(ledger: &v1::LedgerReply, build: Build) -> Result<Verified, Vec<String>> {
-    let one = |fault: String| vec![fault];
+    let one = |problem: String| vec![problem];
     let spec = spec_of(ledger).map_err(one)?;
     if let Ok(Some(program)) = ProgramSpec::of(&spec.work.table) {
         return verify_program(ledger, &program);
@@ -49,34 +49,34 @@ pub fn verify(ledger: &v1::LedgerReply, build: Build) -> Result<Verified, Vec<St
     let recipe = Recipe::of(&spec).map_err(|error| one(error.to_string()))?;
     Dataset::check_file(&recipe.data).map_err(|error| one(error_chain(&error)))?;
     let dataset = Dataset::load(&recipe.data).map_err(|error| one(error_chain(&error)))?;
-    let mut faults = Vec::new();
-    let mut verified = count(&recipe, &dataset, &claims(ledger), &mut faults).map_err(one)?;
+    let mut problems = Vec::new();
+    let mut verified = count(&recipe, &dataset, &claims(ledger), &mut problems).map_err(one)?;
     let learner = build(&recipe, Device::Cpu).map_err(|error| one(error.to_string()))?;
     let mut trainer =
         Trainer::new(&recipe, learner, dataset).map_err(|error| one(error_chain(&error)))?;
     for manifest in &ledger.manifests {
         match read_back(&mut trainer, manifest) {
             Ok(()) => verified.checkpoints.push(manifest.step),
-            Err(fault) => faults.push(fault),
+            Err(problem) => problems.push(problem),
         }
     }
-    if faults.is_empty() {
+    if problems.is_empty() {
         Ok(verified)
     } else {
-        Err(faults)
+        Err(problems)
     }
 }
 
-/// The same for a program of `muster.Run`: its own state says in which order it reads its samples.
+/// Verifies a program that uses `muster.Run`, whose own state specifies the sample order.
 fn verify_program(
     ledger: &v1::LedgerReply,
     program: &ProgramSpec,
 ) -> Result<Verified, Vec<String>> {
     let Some(num_shards) = program.num_shards else {
-        let what = "the program has no train.logical_shards: what its steps are it knows alone";
+        let what = "the program does not set train.logical_shards, so its steps cannot be verified";
         return Err(vec![what.to_owned()]);
     };
-    let (mut verified, mut faults, mut order) = (Verified::default(), Vec::new(), None);
+    let (mut verified, mut problems, mut order) = (Verified::default(), Vec::new(), None);
     for manifest in &ledger.manifests {
         let found = files_of(manifest).and_then(|files| {
             let params = files
@@ -90,7 +90,7 @@ fn verify_program(
                 order = Order::of_state(&state).or(order);
                 verified.checkpoints.push(manifest.step);
             }
-            Err(fault) => faults.push(fault),
+            Err(problem) => problems.push(problem),
         }
     }
     let claims = claims(ledger);
@@ -101,7 +101,11 @@ fn verify_program(
                 while replay.head().step < claim.step {
                     replay.advance();
                 }
-                claim.compare(&replay.head().trace(), "the order of the samples", &mut faults);
+                claim.compare(
+                    &replay.head().trace(),
+                    "the order of the samples",
+                    &mut problems,
+                );
             }
             let read = replay.num_read();
             verified.step = replay.head().step.0;
@@ -111,34 +115,38 @@ fn verify_program(
             verified.num_of_next_epoch = read % order.num_samples;
         }
         None if verified.checkpoints.is_empty() => {}
-        None => faults.push(
-            "no checkpoint says in which order the program reads its samples: an older package of muster wrote it, or \
-             there are more than 200 million, which are not drawn again"
+        None => problems.push(
+            "no checkpoint records the order in which the program reads its samples: either \
+             an older muster package wrote it, or there are more than 200 million samples, \
+             which are not replayed"
                 .to_owned(),
         ),
     }
-    if faults.is_empty() {
+    if problems.is_empty() {
         Ok(verified)
     } else {
-        Err(faults)
+        Err(problems)
     }
 }
 
-/// The ledger's job.
+/// Returns the ledger's job after checking its identity.
 fn spec_of(ledger: &v1::LedgerReply) -> Result<JobSpec, String> {
-    let job = ledger.job_spec.clone().ok_or("the ledger names no job")?;
+    let job = ledger
+        .job_spec
+        .clone()
+        .ok_or("the ledger contains no job")?;
     let spec = convert::job_from(job).map_err(|error| error.to_string())?;
     let identity = &spec.work.identity;
     if *identity != ledger.identity {
         return Err(format!(
-            "the submitted job has the identity {identity}, and the ledger says {}",
+            "the submitted job has identity {identity}, but the ledger records {}",
             ledger.identity
         ));
     }
     Ok(spec)
 }
 
-/// A trace that the ledger states.
+/// A trace recorded in the ledger.
 struct Claim<'a> {
     step: Step,
     trace: &'a str,
@@ -146,18 +154,18 @@ struct Claim<'a> {
 }
 
 impl Claim<'_> {
-    /// Compares the claim with the trace that something else gives.
-    fn compare(&self, found: &str, by: &str, faults: &mut Vec<String>) {
+    /// Compares the recorded trace with the one recomputed from `by`.
+    fn compare(&self, found: &str, by: &str, problems: &mut Vec<String>) {
         if found != self.trace {
-            faults.push(format!(
-                "step {}: {} says that the trace of the samples is {}, and {by} gives {found}",
+            problems.push(format!(
+                "step {}: {} records the sample trace {}, but {by} gives {found}",
                 self.step, self.what, self.trace
             ));
         }
     }
 }
 
-/// The traces of the committed checkpoints and of the end, by step.
+/// Returns the traces of the committed checkpoints and of the final result, sorted by step.
 fn claims(ledger: &v1::LedgerReply) -> Vec<Claim<'_>> {
     let manifests = ledger.manifests.iter().map(|manifest| Claim {
         step: Step(manifest.step),
@@ -167,9 +175,9 @@ fn claims(ledger: &v1::LedgerReply) -> Vec<Claim<'_>> {
     let outcome = ledger.outcome.iter().map(|outcome| Claim {
         step: Step(outcome.step),
         trace: &outcome.trace,
-        what: "the end of the job",
+        what: "the job's final result",
     });
-    // A job that rests without a checkpoint states none.
+    // A job that was stopped without a checkpoint has no trace.
     let mut claims: Vec<_> = manifests
         .chain(outcome)
         .filter(|claim| !claim.trace.is_empty())
@@ -178,19 +186,19 @@ fn claims(ledger: &v1::LedgerReply) -> Vec<Claim<'_>> {
     claims
 }
 
-/// Goes through all steps up to the newest claim, and compares on the way.
+/// Replays all steps up to the newest claim, checking each claim along the way.
 fn count(
     recipe: &Recipe,
     dataset: &Dataset,
     claims: &[Claim<'_>],
-    faults: &mut Vec<String>,
+    problems: &mut Vec<String>,
 ) -> Result<Verified, String> {
     let mut replay = Replay::new(recipe, dataset).ok_or("the data has no samples to train on")?;
     for claim in claims {
         while replay.step() < claim.step {
             replay.advance().map_err(|error| error.to_string())?;
         }
-        claim.compare(&replay.trace(), "the data", faults);
+        claim.compare(&replay.trace(), "the data", problems);
     }
     Ok(Verified {
         step: replay.step().0,
@@ -202,28 +210,29 @@ fn count(
     })
 }
 
-/// The files of a checkpoint, each as it was written.
-fn files_of(told: &v1::Manifest) -> Result<checkpoint::Files, String> {
-    let manifest = Manifest::from(told.clone());
-    let (step, folder) = (manifest.step, folder_of(told));
+/// Reads the files of a checkpoint and verifies their hashes.
+fn files_of(recorded: &v1::Manifest) -> Result<checkpoint::Files, String> {
+    let manifest = Manifest::from(recorded.clone());
+    let (step, folder) = (manifest.step, folder_of(recorded));
     let mut files = BTreeMap::new();
     for file in &manifest.files {
         let bytes = checkpoint::read_verified(folder, file)
             .map_err(|error| format!("step {step}: {}", error_chain(&error)))?;
         let content = Content::of_file(&file.name);
-        let content = content.ok_or_else(|| format!("step {step}: {:?} is no file", file.name))?;
+        let content = content
+            .ok_or_else(|| format!("step {step}: {:?} is not a checkpoint file", file.name))?;
         files.insert(content.to_string(), bytes.into());
     }
     Ok(files)
 }
 
-/// Reads the files of a checkpoint, and compares what is in them with its manifest.
-fn read_back(trainer: &mut Trainer, told: &v1::Manifest) -> Result<(), String> {
-    let manifest = &Manifest::from(told.clone());
+/// Restores a checkpoint and compares its contents with its manifest.
+fn read_back(trainer: &mut Trainer, recorded: &v1::Manifest) -> Result<(), String> {
+    let manifest = &Manifest::from(recorded.clone());
     let step = manifest.step;
-    let folder = folder_of(told);
-    let files = files_of(told)?;
-    let identity = identity_of(told, trainer).to_owned();
+    let folder = folder_of(recorded);
+    let files = files_of(recorded)?;
+    let identity = identity_of(recorded, trainer).to_owned();
     trainer
         .restore(&files, &identity)
         .map_err(|error| format!("step {step}: {}", error_chain(&error)))?;
@@ -236,24 +245,22 @@ fn read_back(trainer: &mut Trainer, told: &v1::Manifest) -> Result<(), String> {
             manifest.arena_hash.clone(),
         ),
         (
-            "hash of the optimizer's state",
+            "hash of the optimizer state",
             trainer
                 .optimizer_hash()
                 .map_err(unread)?
                 .unwrap_or_default(),
             manifest.optimizer_hash.clone(),
         ),
-        (
-            "trace of the samples",
-            trainer.trace(),
-            manifest.trace.clone(),
-        ),
+        ("sample trace", trainer.trace(), manifest.trace.clone()),
     ];
-    let differs = pairs.into_iter().find(|(_, found, said)| found != said);
-    differs.map_or(Ok(()), |(what, found, said)| {
+    let differs = pairs
+        .into_iter()
+        .find(|(_, found, expected)| found != expected);
+    differs.map_or(Ok(()), |(what, found, expected)| {
         Err(format!(
-            "step {step}: the manifest says that the {what} is {said}, and the checkpoint in {} \
-             holds {found}",
+            "step {step}: the manifest records the {what} as {expected}, but the checkpoint in \
+             {} contains {found}",
             folder.display()
         ))
     })
@@ -280,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn a_trace_that_was_tampered_with_is_named_by_its_step() {
+    fn tampered_trace_is_reported_with_its_step() {
         let recipe = digits();
         let dataset = Dataset::load(&recipe.data).unwrap();
         let mut replay = Replay::new(&recipe, &dataset).unwrap();
@@ -294,22 +301,21 @@ mod tests {
             trace,
             what: "the manifest",
         };
-        let mut faults = Vec::new();
-        let sound = [claim(10, &traces[10]), claim(30, &traces[30])];
-        let verified = count(&recipe, &dataset, &sound, &mut faults).unwrap();
-        assert_eq!(faults, [""; 0]);
-        // 30 steps of 64 samples are one epoch of 1438 and 482 more.
+        let mut problems = Vec::new();
+        let valid = [claim(10, &traces[10]), claim(30, &traces[30])];
+        let verified = count(&recipe, &dataset, &valid, &mut problems).unwrap();
+        assert_eq!(problems, [""; 0]);
+        // 30 steps of 64 samples are one epoch of 1438 samples plus 482.
         assert_eq!(
             (verified.num_whole_epochs, verified.num_of_next_epoch),
             (1, 482)
         );
         let tampered = [claim(10, &traces[11]), claim(30, &traces[30])];
-        count(&recipe, &dataset, &tampered, &mut faults).unwrap();
+        count(&recipe, &dataset, &tampered, &mut problems).unwrap();
         assert_eq!(
-            faults,
+            problems,
             [format!(
-                "step 10: the manifest says that the trace of the samples is {}, and the data gives \
-                 {}",
+                "step 10: the manifest records the sample trace {}, but the data gives {}",
                 traces[11], traces[10]
             )]
         );

@@ -1,19 +1,19 @@
-//! The audit of a step: which shard is computed a second time and by whom, and, where the two results
-//! differ, who of all ranks is wrong. Every rank decides it from the same numbers. What a wrong rank
-//! means for its job is decided elsewhere.
+//! Step audits: chooses which shard is recomputed and by which rank, and finds the faulty ranks if
+//! the two results differ. Every rank reaches the same decision from the same inputs. The
+//! consequences for the job are decided elsewhere.
 
 use std::collections::BTreeMap;
 
 use muster_cluster::tree::Run;
 use muster_trainer::{DeviceError, ShardNote, Vector};
 
-/// BLAKE3 of a contribution and of its shard's note.
+/// The BLAKE3 hash of a contribution and its shard note.
 pub type Hash = [u8; 32];
 
-/// BLAKE3 of the hash of a contribution, which is made where it lies, and of its note.
+/// Hashes a contribution, on the device that holds it, together with its note.
 ///
 /// # Errors
-/// When the device that has it cannot be read.
+/// Returns an error if the device cannot be read.
 pub fn hash(values: &Vector, note: &ShardNote) -> Result<Hash, DeviceError> {
     let mut bytes = values.hash()?.as_bytes().to_vec();
     note.encode(&mut bytes);
@@ -25,9 +25,9 @@ pub fn hash(values: &Vector, note: &ShardNote) -> Result<Hash, DeviceError> {
 pub struct Audit {
     /// The shard that is computed twice.
     pub shard: u32,
-    /// The rank that brings its contribution into the step.
+    /// The rank whose contribution is used in the step.
     pub brings: u32,
-    /// The rank that computes it a second time; the same rank in a world of one.
+    /// The rank that recomputes the shard. In a single-rank world, this is the same rank.
     pub audits: u32,
 }
 
@@ -40,28 +40,28 @@ pub struct Vote {
     pub hash: Hash,
 }
 
-/// Which ranks are wrong where results differ.
+/// The outcome of an audit whose results differ.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// These ranks, in order.
+    /// The faulty ranks, in ascending order.
     Wrong(Vec<u32>),
-    /// The votes do not tell.
+    /// The votes are inconclusive.
     Undecided,
 }
 
-/// The shard of a step that is audited, if one is: of every `every` steps the last has an audit. It
-/// depends on the job and the step alone, not on the ranks, so that it stays the same when a world is
-/// healed in the middle of the step.
+/// Returns the shard to audit in `step`, if any. The last of each `every` steps is audited. The
+/// choice depends only on the job and the step, so it stays the same if the world is replaced in
+/// the middle of the step.
 #[must_use]
 pub fn shard(seed: u64, step: u64, every: Option<u64>, num_shards: u32) -> Option<u32> {
     let is_due = step.checked_add(1)?.is_multiple_of(every?);
     let pick = draw(seed, step, Draw::Shard).checked_rem(u64::from(num_shards))?;
-    is_due.then(|| u32::try_from(pick).expect("a remainder of a u32 is a u32"))
+    is_due.then(|| u32::try_from(pick).expect("a remainder modulo a u32 fits in a u32"))
 }
 
 impl Audit {
-    /// The audit of `shard` in a step. `brings` has the shards that each rank brings into it, by
-    /// rank; `None` where no rank brings this one.
+    /// Plans the audit of `shard` in a step. `brings` lists each rank's shards. Returns `None` if
+    /// no rank contributes this shard.
     #[must_use]
     pub fn new(seed: u64, step: u64, shard: u32, brings: &[Vec<Run>]) -> Option<Self> {
         let has = |runs: &Vec<Run>| runs.iter().any(|run| run.shards().any(|one| one == shard));
@@ -72,7 +72,7 @@ impl Audit {
             None => of,
             Some(pick) => {
                 let place = (u64::from(of) + 1 + pick) % u64::from(size);
-                u32::try_from(place).expect("a remainder of a u32 is a u32")
+                u32::try_from(place).expect("a remainder modulo a u32 fits in a u32")
             }
         };
         Some(Self {
@@ -83,39 +83,41 @@ impl Audit {
     }
 }
 
-/// Finds the ranks that are wrong: a rank that contradicts itself, and, of the others, each of
-/// which has one voice, those that are not of the majority. Without a majority no rank is believed,
-/// and neither is a majority whose result was computed only once.
+/// Finds the faulty ranks: those that contradict themselves, and those outside the majority of the
+/// rest, with one vote per rank. The verdict is undecided if there is no majority or if the
+/// majority's result was computed only once.
 #[must_use]
 pub fn judge(votes: &[Vote]) -> Verdict {
-    let mut voices: BTreeMap<u32, Option<Hash>> = BTreeMap::new();
+    let mut ballots: BTreeMap<u32, Option<Hash>> = BTreeMap::new();
     for vote in votes {
-        let voice = voices.entry(vote.rank).or_insert(Some(vote.hash));
-        *voice = voice.filter(|hash| *hash == vote.hash);
+        let ballot = ballots.entry(vote.rank).or_insert(Some(vote.hash));
+        *ballot = ballot.filter(|hash| *hash == vote.hash);
     }
     let mut counts: BTreeMap<Hash, usize> = BTreeMap::new();
-    for hash in voices.values().flatten() {
+    for hash in ballots.values().flatten() {
         *counts.entry(*hash).or_default() += 1;
     }
-    let num_voices: usize = counts.values().sum();
+    let num_ballots: usize = counts.values().sum();
     let is_seen_twice = |hash: &Hash| votes.iter().filter(|vote| vote.hash == *hash).count() > 1;
-    let majority = counts.iter().find(|(_, count)| **count * 2 > num_voices);
+    let majority = counts.iter().find(|(_, count)| **count * 2 > num_ballots);
     let Some((right, _)) = majority.filter(|(hash, _)| is_seen_twice(hash)) else {
         return Verdict::Undecided;
     };
-    let wrong = voices.iter().filter(|(_, voice)| **voice != Some(*right));
+    let wrong = ballots
+        .iter()
+        .filter(|(_, ballot)| **ballot != Some(*right));
     Verdict::Wrong(wrong.map(|(rank, _)| *rank).collect())
 }
 
-/// The purpose that a number is drawn for.
+/// The purpose of a pseudorandom number.
 #[derive(Clone, Copy)]
 enum Draw {
     Shard = 1,
     Rank = 2,
 }
 
-/// A number that depends on its place alone: the finalizer of SplitMix64 (Steele, Lea and Flood 2014)
-/// over each part of it.
+/// Derives a pseudorandom number from the arguments by applying the SplitMix64 finalizer (Steele,
+/// Lea and Flood 2014) to each in turn.
 fn draw(seed: u64, step: u64, what: Draw) -> u64 {
     let mix = |state: u64, part: u64| {
         let mut z = (state ^ part).wrapping_add(0x9e37_79b9_7f4a_7c15);
@@ -137,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn every_nth_step_has_an_audit_and_all_shards_and_ranks_have_their_turn() {
+    fn every_nth_step_is_audited_and_all_shards_and_ranks_are_chosen() {
         let audited = |every| {
             let steps = 0..12;
             let due = steps.filter(|step| shard(3, *step, every, 8).is_some());
@@ -151,7 +153,8 @@ mod tests {
             let mut pairs = BTreeMap::new();
             for step in 0..4000 {
                 let shard = shard(3, step, Some(1), 8).expect("each step is audited");
-                let audit = Audit::new(3, step, shard, &brings).expect("somebody has it");
+                let audit =
+                    Audit::new(3, step, shard, &brings).expect("a rank contributes the shard");
                 let run = brings[audit.brings as usize][0];
                 assert!(run.shards().any(|one| one == shard));
                 assert!(audit.audits < size);
@@ -159,29 +162,30 @@ mod tests {
                 *pairs.entry((shard, audit.audits)).or_insert(0u32) += 1;
             }
             let num_pairs = 8 * (size as usize - 1).max(1);
-            assert_eq!(pairs.len(), num_pairs, "every shard by every other rank");
-            // 4000 draws over at most 56 pairs: 71 on average, and 30 would be five deviations less.
+            assert_eq!(pairs.len(), num_pairs, "every other rank audits each shard");
+            // 4000 draws over at most 56 pairs give a mean of 71; 30 is five standard deviations
+            // below.
             assert!(pairs.values().all(|count| *count > 30), "{pairs:?}");
         }
     }
 
     #[test]
-    fn the_shard_does_not_depend_on_the_ranks_and_another_seed_picks_others() {
+    fn audited_shard_depends_on_the_seed_but_not_on_the_ranks() {
         let picks = |seed| (0..50).map(move |step| shard(seed, step, Some(1), 64));
         assert!(picks(1).eq(picks(1)));
         let num_same = picks(1).zip(picks(2)).filter(|(a, b)| a == b).count();
         assert!(num_same < 10, "{num_same} of 50");
-        // A shard that ranks bring in pieces, as they do in the first step of a world that heals.
+        // Ranks contribute non-contiguous shards, as in the first step after a recovery.
         let runs = |list: &[(u32, u32)]| list.iter().map(|(a, b)| Run::new(*a, *b)).collect();
         let brings: Vec<Vec<Run>> = vec![runs(&[(0, 2), (5, 6)]), runs(&[(2, 5), (6, 8)])];
-        let audit = Audit::new(1, 4, 5, &brings).expect("rank 0 has it");
+        let audit = Audit::new(1, 4, 5, &brings).expect("rank 0 contributes the shard");
         assert_eq!((audit.brings, audit.audits), (0, 1));
         assert_eq!(Audit::new(1, 4, 8, &brings), None);
         assert_eq!(shard(1, 4, Some(1), 0), None);
         assert_eq!(shard(1, u64::MAX, Some(1), 8), None);
     }
 
-    /// The verdict on votes as text: `0a 1b 2a` says that ranks 0 and 2 computed the same.
+    /// Judges votes written as text: `0a 1b 2a` means that ranks 0 and 2 got the same result.
     fn verdict(votes: &str) -> Verdict {
         let vote = |text: &str| {
             let (rank, hash) = text.split_at(1);
@@ -195,22 +199,22 @@ mod tests {
     }
 
     #[test]
-    fn the_rank_that_is_not_of_the_majority_is_wrong_and_without_one_nobody_is_believed() {
+    fn minority_ranks_are_faulty_and_no_majority_is_undecided() {
         let wrong = |ranks: &[u32]| Verdict::Wrong(ranks.to_vec());
         for (votes, expected) in [
-            // The rank that brings the shard is wrong, each time or once; then the one that audits it.
+            // The contributing rank is wrong, always or once; then the auditing rank is.
             ("0b 1a  0b 1a 2a", wrong(&[0])),
             ("0b 1a  0a 1a 2a", wrong(&[0])),
             ("0a 1b  0a 1b 2a", wrong(&[1])),
             ("0a 1b  0a 1a 2a", wrong(&[1])),
-            // Rank 1 is wrong in between only; a third rank that is asked is wrong as well.
+            // Rank 1 is wrong only once, and a third rank is wrong too.
             ("0a 1b  0a 1a 2b 3a", wrong(&[1, 2])),
-            // Two ranks: only one that contradicts itself is known to be wrong.
+            // With two ranks, a rank is known to be wrong only if it contradicts itself.
             ("0b 1a  0a 1a", wrong(&[0])),
             ("0c 1a  0b 1a", wrong(&[0])),
             ("0b 1a  0b 1a", Verdict::Undecided),
             ("0a 1b  0b 1a", Verdict::Undecided),
-            // A rank that is alone has no other to be compared with.
+            // A single rank has no peer to compare with.
             ("0a 0b  0a", Verdict::Undecided),
             // All differ: the model's results are not reproducible.
             ("0a 1b  0a 1b 2c", Verdict::Undecided),

@@ -1,5 +1,5 @@
-//! The files of checkpoints, which are written beside training: one snapshot at a time, the next one waits.
-//! The last one of a run is tried until it is written: it is all that the run leaves.
+//! Writes checkpoint files concurrently with training, one snapshot at a time. The final checkpoint
+//! of a run is retried until it succeeds, because it is the run's only output.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,58 +12,58 @@ use muster_trainer::{DeviceError, Snapshot};
 use v1::rank_report::Report;
 
 use crate::control::Control;
+use crate::error::{Trouble, failed};
 use crate::process::task::{Purpose, Writing};
 use crate::process::{Place, Process, Task, wait_for};
-use crate::trouble::{Trouble, failed};
 use crate::work::Work;
 
-/// How long to wait before the last checkpoint is tried again: at first, each time twice as long, and at
-/// most.
+/// The initial and maximum delay before the final checkpoint is retried. The delay doubles after
+/// each attempt.
 const FIRST_PAUSE: Duration = Duration::from_secs(1);
 const LONGEST_PAUSE: Duration = Duration::from_secs(15);
 
-/// How long the last checkpoint of a run that was told to stop is tried. The person or batch system that
-/// stopped the run waits for this very checkpoint, and a batch system mostly kills after twice as long.
+/// The time limit for retrying the final checkpoint of a stopped run. The user or batch scheduler
+/// that stopped the run is waiting for it, and schedulers typically kill after twice this time.
 const WHEN_STOPPED: Duration = Duration::from_secs(15);
 
-/// Since when a last checkpoint cannot be written.
+/// The start of a period in which the final checkpoint cannot be written.
 #[derive(Clone, Copy, Debug)]
 struct Failing {
     since: Duration,
-    /// The run was told to stop before this began, and not by a person who did not want to wait for it any
-    /// longer.
+    /// Whether the stop request came before the first failure. A later one comes from a user who
+    /// does not want to wait any longer.
     was_stopped: bool,
 }
 
 impl Failing {
-    /// When patience with a stopped run ends, where that is still to come.
+    /// Returns the time at which a stopped run gives up, if that is in the future.
     fn next_change(self, now: Duration) -> Option<Duration> {
         let end = self.since + WHEN_STOPPED;
         (self.was_stopped && now < end).then_some(end)
     }
 
-    fn for_too_long(self, is_stopped: bool, now: Duration) -> bool {
-        let is_patient = self.was_stopped && now.saturating_sub(self.since) < WHEN_STOPPED;
-        is_stopped && !is_patient
+    fn should_give_up(self, is_stopped: bool, now: Duration) -> bool {
+        let is_within_limit = self.was_stopped && now.saturating_sub(self.since) < WHEN_STOPPED;
+        is_stopped && !is_within_limit
     }
 }
 
-/// What becomes of the last checkpoint of a run.
+/// The outcome of writing the final checkpoint of a run.
 enum Last {
     Written,
-    /// The world is closed, and the next one writes it.
-    NotHere,
-    /// Somebody stopped the job, which cannot write it.
+    /// The world was closed; the next world will write the checkpoint.
+    WorldClosed,
+    /// The job was stopped while the checkpoint could not be written.
     GivenUp(String),
 }
 
 impl<P: Process> Work<P> {
-    /// Has these files of a snapshot written. It is taken when the one before is written: two at a time would
-    /// be memory for nothing.
+    /// Starts writing `files` in the background. The snapshot is taken only after the previous one
+    /// has been written, because holding two would waste memory.
     ///
     /// # Errors
-    /// When the world is closed meanwhile, however long a disk may take; when the device that has the state
-    /// cannot be read.
+    /// Returns an error if the world is closed while waiting for the disk, or if the device that
+    /// holds the state cannot be read.
     pub(crate) async fn write(
         &self,
         snapshot: impl FnOnce() -> Result<Snapshot, DeviceError>,
@@ -92,19 +92,15 @@ impl Writing {
         if self.purpose == Purpose::Last {
             if let Last::GivenUp(reason) = self.write_last(process).await {
                 let what = format!(
-                    "the last checkpoint, of step {step}, cannot be written: {reason}; mend that and run the job \
-                     again: it goes on from the checkpoint before"
+                    "cannot write the final checkpoint, of step {step}: {reason}; fix this \
+                     and run the job again to resume from the previous checkpoint"
                 );
                 process.tell(|control| control.fail(Trouble::Failed(what)));
             }
         } else if let Err(error) = self.write(process).await {
             let reason = error_chain(&error);
-            tracing::warn!(
-                step,
-                reason,
-                "a checkpoint cannot be written and is left out"
-            );
-            tell_unwritten(process, step, reason, &error);
+            tracing::warn!(step, reason, "skipped a checkpoint that cannot be written");
+            report_unwritten(process, step, reason, &error);
             if self.purpose == Purpose::Alone {
                 let again_at = process.now() + FIRST_PAUSE;
                 process.wait_until(again_at, |_| None::<()>).await;
@@ -115,10 +111,10 @@ impl Writing {
         process.tell(Control::has_written);
     }
 
-    /// Writes the last checkpoint, however often it takes: the state is whole, and there is no other copy.
+    /// Writes the final checkpoint, retrying as needed: the state is intact and has no other copy.
     async fn write_last<P: Process>(&self, process: &P) -> Last {
         let step = self.step();
-        let (mut told, mut pause, mut first) = (None, FIRST_PAUSE, None);
+        let (mut reported, mut pause, mut first) = (None, FIRST_PAUSE, None);
         loop {
             let Err(error) = self.write(process).await else {
                 return Last::Written;
@@ -126,24 +122,25 @@ impl Writing {
             let reason = error_chain(&error);
             let failing = *first.get_or_insert_with(|| Failing {
                 since: process.now(),
-                // A rank may hear it from the others first.
+                // The stop request may reach this rank through its peers first.
                 was_stopped: process
                     .tell(|control| control.is_stopped() || control.machine().is_stopping()),
             });
             let is_over = || {
-                failing.for_too_long(process.tell(|control| control.is_stopped()), process.now())
+                failing.should_give_up(process.tell(|control| control.is_stopped()), process.now())
             };
-            if told.as_ref() != Some(&reason) && !is_over() {
-                tracing::warn!(step, reason, "the last checkpoint cannot be written yet");
+            if reported.as_ref() != Some(&reason) && !is_over() {
+                tracing::warn!(step, reason, "cannot write the final checkpoint yet");
                 let how_long = match failing.was_stopped {
                     true => format!("for {} s", WHEN_STOPPED.as_secs()),
-                    false => "until that is mended or the job is stopped".to_owned(),
+                    false => "until this is fixed or the job is stopped".to_owned(),
                 };
                 let what = format!(
-                    "{reason}; it is the last one of the run, which keeps its state and tries again {how_long}"
+                    "{reason}; this is the final checkpoint, so the run keeps its state and \
+                     tries again {how_long}"
                 );
-                tell_unwritten(process, step, what, &error);
-                told = Some(reason.clone());
+                report_unwritten(process, step, what, &error);
+                reported = Some(reason.clone());
             }
             let again_at = process.now() + pause;
             loop {
@@ -155,10 +152,10 @@ impl Writing {
                     .next_change(now)
                     .map_or(again_at, |at| at.min(again_at));
                 let ends = process.wait_until(until, |control| {
-                    if failing.for_too_long(control.is_stopped(), now) {
+                    if failing.should_give_up(control.is_stopped(), now) {
                         return Some(Last::GivenUp(reason.clone()));
                     }
-                    control.check().is_err().then_some(Last::NotHere)
+                    control.check().is_err().then_some(Last::WorldClosed)
                 });
                 if let Some(last) = ends.await {
                     return last;
@@ -168,7 +165,7 @@ impl Writing {
         }
     }
 
-    /// Writes the files of the snapshot, and reports each.
+    /// Writes the files of the snapshot and reports each one.
     async fn write<P: Process>(&self, process: &P) -> Result<(), CheckpointError> {
         let (snapshot, to) = (&self.snapshot, &self.to);
         let step = snapshot.step();
@@ -197,7 +194,7 @@ impl Writing {
     }
 }
 
-fn tell_unwritten<P: Process>(process: &P, step: u64, reason: String, error: &CheckpointError) {
+fn report_unwritten<P: Process>(process: &P, step: u64, reason: String, error: &CheckpointError) {
     use std::io::ErrorKind::{QuotaExceeded, StorageFull};
     let out_of_space = matches!(
         error,
@@ -216,15 +213,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_stopped_run_tries_its_last_checkpoint_for_a_while_and_a_finished_one_until_it_is_stopped()
-    {
+    fn final_checkpoint_is_retried_briefly_if_stopped_and_otherwise_until_a_stop() {
         let since = Duration::from_secs(100);
         let is_over = |was_stopped, is_stopped, seconds| {
             let failing = Failing { since, was_stopped };
-            failing.for_too_long(is_stopped, since + Duration::from_secs(seconds))
+            failing.should_give_up(is_stopped, since + Duration::from_secs(seconds))
         };
         assert!(!is_over(true, true, 14) && is_over(true, true, 15));
         assert!(!is_over(false, false, 1_000_000));
-        assert!(is_over(false, true, 1), "somebody has enough of it");
+        assert!(
+            is_over(false, true, 1),
+            "a later stop request ends the retries"
+        );
     }
 }

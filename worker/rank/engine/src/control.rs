@@ -1,10 +1,10 @@
-//! What the tasks of a rank share: the machine that decides, what the coordinator has ordered, and what is to
-//! be said. The process keeps it, and carries out what follows from each change ([`Effects`]).
+//! The state shared by a rank's tasks: the state machine, the coordinator's orders and the pending
+//! reports. The process owns it and carries out the [`Effects`] of each change.
 
 mod activity;
-mod encounter;
+mod handoff;
 mod leaving;
-mod mail;
+mod mailbox;
 mod turn;
 
 use std::fmt;
@@ -15,56 +15,57 @@ use muster_proto::v1;
 use v1::rank_order::Order;
 use v1::rank_report::Report;
 
+use crate::error::Trouble;
 use crate::machine::{Cause, RankMachine, RankPlan};
 use crate::outbox::Outbox;
-use crate::trouble::Trouble;
+use activity::Activity;
 pub use activity::Doing;
-use activity::Present;
-use encounter::Encounter;
-pub(crate) use encounter::{Met, Next, Received};
+use handoff::Handoff;
+pub(crate) use handoff::{Next, Received, RendezvousResult};
 pub use leaving::Leaving;
 pub(crate) use leaving::Outside;
-use mail::Mail;
-pub use mail::{Event, News, ReceivedPart};
+use mailbox::Mailbox;
+pub use mailbox::{Event, News, ReceivedPart};
 pub use turn::Turn;
 
-/// Records that may wait for their acknowledgement; a rank that has more waits, too.
+/// The maximum number of unacknowledged records. A rank that reaches it blocks.
 const MAX_UNACKED: usize = 65_536;
 
-/// What the tasks of a rank share. `L` are the connections of its world.
+/// The state shared by a rank's tasks. `L` is the type of a world's connections.
 #[derive(Debug)]
 pub struct Control<L> {
-    /// What this process is at present.
+    /// The current identity of this process.
     key: v1::RankKey,
     machine: RankMachine,
-    /// The reports that another daemon of the worker has to be sent again.
+    /// The reports to resend if the worker daemon restarts.
     outbox: Outbox,
-    /// The reports that are to be sent now.
+    /// The reports that are ready to be sent.
     reports: Vec<v1::RankReport>,
-    /// The world that it is to enter.
+    /// The next world to enter.
     assignment: Option<v1::Assignment>,
-    /// Where the ranks of a world listen, behind the generation of that world.
+    /// A world's generation and the addresses of its ranks.
     peers: Option<(u64, v1::Peers)>,
-    /// Whom it is to follow while it waits, until the task that follows has taken it; and what comes from
-    /// them.
+    /// The processes to follow while on standby, until the follower task takes this order. Their
+    /// messages arrive in the mailbox.
     follow: Option<v1::Follow>,
-    mail: Mail,
-    /// Ends the collectives of the world that it is part of.
+    mailbox: Mailbox,
+    /// Aborts the collectives of the current world.
     revoker: Option<Revoker>,
-    encounter: Encounter<L>,
-    /// Why the world is to be closed behind the step that runs.
+    handoff: Handoff<L>,
+    /// The reason to close the world after the current step.
     pause: Option<String>,
-    /// Whether this rank was told to stop; it travels on the next step's note.
+    /// Whether this rank was ordered to stop. The flag is sent in the next step's note.
     is_stopped: bool,
-    /// Since when this process is to end, as soon as no step is lost by it.
+    /// The time at which this process was asked to exit. It exits once that loses no step.
     leaves_since: Option<Duration>,
     is_dismissed: bool,
-    /// A snapshot is being written.
+    /// Whether a snapshot is being written.
     is_writing: bool,
     trouble: Option<Trouble>,
-    /// Why vectors go over the host from now on, where what moves them between devices has failed here.
+    /// The device-to-device transport failure that makes later worlds send vectors through the
+    /// host.
     refusal: Option<String>,
-    present: Present,
+    activity: Activity,
 }
 
 /// A callback that aborts every pending operation on a world's connections.
@@ -76,37 +77,37 @@ impl fmt::Debug for Revoker {
     }
 }
 
-/// What follows from a change.
+/// The actions that the process must take after a change.
 #[derive(Debug, Default)]
 pub struct Effects {
-    /// The records that are to be sent, in their order.
+    /// The records to send, in order.
     pub records: Vec<v1::StepRecord>,
-    /// The reports that are to be sent, behind all records that were given out before.
+    /// The reports to send, after all records returned so far.
     pub reports: Vec<v1::RankReport>,
-    /// Nothing is lost if the process ends now, and it was told to.
+    /// Whether the process was asked to exit and can do so without losing a step.
     pub ends: bool,
 }
 
-/// How a process ends.
+/// The way in which a process exits.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Ending {
-    /// The coordinator dismissed it: it has done its part.
+    /// The coordinator dismissed the process because its work is done.
     Dismissed,
-    /// It is of no use any more.
+    /// The process has no world or worker left to serve.
     Useless,
-    /// It cannot go on. Its worker reports how it ended, and the last line of its log with it.
+    /// The process failed. Its worker reports the exit status and the last log line.
     Fault {
-        /// The last line of its log.
+        /// The last log line.
         message: String,
-        /// The code to exit with.
+        /// The exit code.
         exit_code: u8,
     },
-    /// It has said why it cannot go on, and waits for its dismissal.
+    /// The process has reported its failure and is waiting to be dismissed.
     Reported,
 }
 
 impl<L> Control<L> {
-    /// What a process begins with that has this assignment.
+    /// Creates the initial state of a process from its first assignment.
     #[must_use]
     pub fn new(assignment: v1::Assignment) -> Self {
         Self {
@@ -117,9 +118,9 @@ impl<L> Control<L> {
             assignment: (assignment.generation > 0).then_some(assignment),
             peers: None,
             follow: None,
-            mail: Mail::default(),
+            mailbox: Mailbox::default(),
             revoker: None,
-            encounter: Encounter::default(),
+            handoff: Handoff::default(),
             pause: None,
             is_stopped: false,
             leaves_since: None,
@@ -127,17 +128,17 @@ impl<L> Control<L> {
             is_writing: false,
             trouble: None,
             refusal: None,
-            present: Present::default(),
+            activity: Activity::default(),
         }
     }
 
-    /// What this process is at present.
+    /// Returns the current identity of this process.
     #[must_use]
     pub fn key(&self) -> &v1::RankKey {
         &self.key
     }
 
-    /// What this process is, as it was in an earlier world.
+    /// Returns the identity of this process with an earlier generation.
     pub(crate) fn key_in(&self, generation: u64) -> v1::RankKey {
         v1::RankKey {
             generation,
@@ -147,7 +148,7 @@ impl<L> Control<L> {
 
     /// Records the start of an activity after `step` steps.
     pub(crate) fn begin(&mut self, doing: Doing, step: u64, now: Duration) {
-        self.present = Present {
+        self.activity = Activity {
             doing,
             step,
             since: now,
@@ -157,23 +158,24 @@ impl<L> Control<L> {
     /// Returns a report on the current activity if it has been running for a long time.
     #[must_use]
     pub fn busy(&self, now: Duration) -> Option<v1::Busy> {
-        self.present.busy(now)
+        self.activity.busy(now)
     }
 
-    /// The machine that decides.
+    /// Returns the rank's state machine.
     pub fn machine(&mut self) -> &mut RankMachine {
         &mut self.machine
     }
 
-    /// What follows from the changes since this was last asked. Where the world is closed, its connections
-    /// are revoked.
+    /// Returns the effects of all changes since the last call. Revokes the world's connections if
+    /// the world is closed.
     pub fn settle(&mut self) -> Effects {
         for report in self.machine.take_reports() {
             self.report(report);
         }
         let mut records = self.machine.take_records();
         for record in &mut records {
-            // Records that came with a state were made by another process: now this one reports them.
+            // Records inherited with a state came from another process; report them under this
+            // one's key.
             let is_own = |made: &v1::RankKey| made.process == self.key.process;
             if !record.key.as_ref().is_some_and(is_own) {
                 record.key = Some(self.key.clone());
@@ -191,13 +193,13 @@ impl<L> Control<L> {
         }
     }
 
-    /// Says something to the coordinator.
+    /// Queues a report for the coordinator, and keeps it for resending.
     pub fn report(&mut self, report: Report) {
         self.outbox.keep(&self.key, &report);
         self.mention(report);
     }
 
-    /// Says something that changes nothing. It may be lost with a connection.
+    /// Queues an informational report, which may be lost if the connection drops.
     pub fn mention(&mut self, report: Report) {
         self.reports.push(v1::RankReport {
             key: Some(self.key.clone()),
@@ -205,19 +207,20 @@ impl<L> Control<L> {
         });
     }
 
-    /// The reports that another daemon of the worker has to hear again.
+    /// Returns the reports to resend to a restarted worker daemon.
     #[must_use]
     pub fn reports_again(&self) -> Vec<v1::RankReport> {
         self.outbox.again(&self.key)
     }
 
-    /// Takes what the worker says. Orders that come again change nothing.
+    /// Handles a message from the worker. Repeated orders have no effect.
     pub fn take(&mut self, message: v1::to_rank::Message) {
         use v1::to_rank::Message;
         match message {
             Message::Assignment(assignment) => {
                 self.key = assignment.key();
-                // Orders for this world follow it, and may come before it is entered.
+                // Orders for this world come after the assignment, possibly before the rank enters
+                // it.
                 self.pause = None;
                 self.outbox.enters(&self.key);
                 self.machine.assigned(assignment.generation);
@@ -259,16 +262,16 @@ impl<L> Control<L> {
         }
     }
 
-    /// Enters a world, whose collectives `revoker` ends; `false` where it is closed already.
+    /// Enters a world whose collectives `revoker` aborts. Returns `false` if it is already closed.
     pub fn enter(&mut self, plan: RankPlan, revoker: Revoker) -> bool {
         self.revoker = Some(revoker);
         self.machine.enter(plan)
     }
 
-    /// Whether the work may go on: no other task is in trouble, and the world is not closed.
+    /// Checks that work can continue.
     ///
     /// # Errors
-    /// Why it may not.
+    /// Returns an error if another task has failed or the world is closed.
     pub fn check(&self) -> Result<(), Trouble> {
         match &self.trouble {
             Some(trouble) => Err(trouble.clone()),
@@ -277,7 +280,7 @@ impl<L> Control<L> {
         }
     }
 
-    /// Ends the rank's work; the first trouble counts.
+    /// Aborts the rank's work. Only the first error is kept.
     pub(crate) fn fail(&mut self, trouble: Trouble) {
         self.trouble.get_or_insert(trouble);
         if let Some(Revoker(revoke)) = &self.revoker {
@@ -285,19 +288,19 @@ impl<L> Control<L> {
         }
     }
 
-    /// The trouble that another task of this rank is in.
+    /// Returns the error of another task of this rank, if one has failed.
     #[must_use]
     pub fn trouble(&self) -> Option<Trouble> {
         self.trouble.clone()
     }
 
-    /// The trouble that a failed exchange leads to: mostly this world is closed, and the ranks that did not
-    /// answer are named as lost.
+    /// Handles a failed exchange and returns the resulting error. In most cases this closes the
+    /// world and reports the unresponsive ranks as lost.
     pub fn closed_by(&mut self, generation: u64, error: &Error) -> Trouble {
         if let Error::Stuck { .. } = error {
             return Trouble::Fault(error.to_string());
         }
-        // Where another task has revoked the connections, that task's trouble is the true reason.
+        // If another task revoked the connections, its error is the root cause.
         if let Err(trouble) = self.check() {
             return trouble;
         }
@@ -305,7 +308,7 @@ impl<L> Control<L> {
             return Trouble::Failed(error.to_string());
         }
         if let Error::Device { what } = error {
-            // What each rank holds is whole: another world goes on with it, over the host.
+            // Every rank's holdings are intact, so the next world can continue through the host.
             self.refuse_devices(what);
         }
         let cause = Cause {
@@ -317,29 +320,30 @@ impl<L> Control<L> {
         Trouble::Closed
     }
 
-    /// Has the vectors of later worlds go over the host; the first reason stays.
+    /// Makes later worlds send vectors through the host. Only the first reason is kept.
     pub fn refuse_devices(&mut self, why: &str) {
         self.refusal.get_or_insert_with(|| why.to_owned());
     }
 
-    /// Why vectors go over the host, where they do not have to.
+    /// Returns the reason for falling back to host transfers, if any.
     #[must_use]
     pub fn refusal(&self) -> Option<String> {
         self.refusal.clone()
     }
 
-    /// Whether this rank was told to stop.
+    /// Whether this rank was ordered to stop.
     #[must_use]
     pub fn is_stopped(&self) -> bool {
         self.is_stopped
     }
 
-    /// Why the world is to be closed behind the step that runs, if it is.
+    /// Returns the reason to close the world after the current step, if any.
     pub(crate) fn pause(&self) -> Option<String> {
         self.pause.clone()
     }
 
-    /// The world that it is to enter, or its dismissal (`None`), if either is there.
+    /// Returns the next assignment, `Some(None)` if the process is dismissed, or `None` if neither
+    /// has arrived.
     pub fn next_world(&mut self) -> Option<Option<v1::Assignment>> {
         match self.assignment.take() {
             Some(assignment) => Some(Some(assignment)),
@@ -347,7 +351,7 @@ impl<L> Control<L> {
         }
     }
 
-    /// The addresses of the ranks of a world, once they are known.
+    /// Returns the addresses of a world's ranks once they are known.
     pub fn peers(&self, generation: u64) -> Option<Result<v1::Peers, Trouble>> {
         if !self.machine.is_open() {
             return Some(Err(Trouble::Closed));
@@ -356,12 +360,12 @@ impl<L> Control<L> {
         peers.map(|(_, peers)| Ok(peers.clone()))
     }
 
-    /// The end of a world that does no more.
+    /// Wait condition for an idle world: ready once the world is closed.
     pub(crate) fn rests(&self) -> Option<Result<(), Trouble>> {
         (!self.machine.is_open()).then_some(Err(Trouble::Closed))
     }
 
-    /// Takes the right to write a checkpoint, which one task at a time has.
+    /// Acquires the right to write a checkpoint, which only one task holds at a time.
     pub(crate) fn begin_writing(&mut self) -> Option<Result<(), Trouble>> {
         if !self.machine.is_open() && !self.machine.is_saving() {
             return Some(Err(Trouble::Closed));
@@ -369,12 +373,12 @@ impl<L> Control<L> {
         (!std::mem::replace(&mut self.is_writing, true)).then_some(Ok(()))
     }
 
-    /// The checkpoint is written, or given up.
+    /// Releases that right after the checkpoint is written or abandoned.
     pub(crate) fn has_written(&mut self) {
         self.is_writing = false;
     }
 
-    /// No checkpoint is being written.
+    /// Wait condition: ready when no checkpoint is being written.
     pub(crate) fn writes_nothing(&self) -> Option<Result<(), Trouble>> {
         if !self.machine.is_open() {
             return Some(Err(Trouble::Closed));
@@ -382,15 +386,16 @@ impl<L> Control<L> {
         (!self.is_writing).then_some(Ok(()))
     }
 
-    /// There is room for the record of another step.
-    pub(crate) fn has_room_for_records(&self) -> Option<Result<(), Trouble>> {
+    /// Wait condition: ready when there is capacity for another step record.
+    pub(crate) fn has_record_capacity(&self) -> Option<Result<(), Trouble>> {
         if !self.machine.is_open() {
             return Some(Err(Trouble::Closed));
         }
         (self.machine.num_unacked() < MAX_UNACKED).then_some(Ok(()))
     }
 
-    /// How a process ends whose life ended so. Where it ends with something to be said, that is on its way.
+    /// Converts the result of the rank's lifecycle into an [`Ending`], and queues a report if one
+    /// is needed.
     pub fn conclude(&mut self, lived: Result<(), Trouble>) -> Ending {
         let report = match lived {
             Ok(()) => return Ending::Dismissed,
@@ -435,7 +440,7 @@ impl<L> Control<L> {
     }
 
     fn end_the_job(&mut self, message: String, ranks: Vec<u32>, exit_code: u8) -> Ending {
-        tracing::error!(reason = message, "the job cannot go on");
+        tracing::error!(reason = message, "the job cannot continue");
         self.machine.failed(v1::Failed {
             message,
             ranks,
@@ -444,7 +449,7 @@ impl<L> Control<L> {
         Ending::Reported
     }
 
-    /// Whether the job needs this process no more.
+    /// Whether the coordinator has dismissed this process.
     #[must_use]
     pub fn is_dismissed(&self) -> bool {
         self.is_dismissed

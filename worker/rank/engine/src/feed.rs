@@ -1,11 +1,13 @@
-//! What a rank gives to the processes that follow it: a part of its state, and each step behind it.
-//! The follower's side is in [`crate::follower`].
+//! The feed: a rank sends its followers a part of its state and then every later step. The
+//! follower's side is in [`crate::follower`].
 //!
-//! A state comes in parts, each from another rank, and all of them must be of one step. So a follower
-//! asks its givers with one ticket; each puts the tickets that it has into its note of a step; and
-//! behind the step whose notes show all parts of a ticket together, every giver copies its part.
+//! A state is fetched in parts from different ranks, and all parts must be from the same step. The
+//! follower therefore sends each sender a ticket, and each sender includes its tickets in its step
+//! note. After the first step whose notes contain the tickets for all parts, every sender copies
+//! its part.
 //!
-//! No rank waits for a follower: one that lets too many steps wait is dropped, and begins again.
+//! Ranks never wait for a follower. A follower with too many queued steps is dropped and starts
+//! over.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -13,7 +15,7 @@ use muster_cluster::ids::ProcessId;
 use muster_proto::v1;
 use muster_trainer::Head;
 
-/// The most ranks that a follower fetches a state from at once.
+/// The maximum number of ranks that a follower fetches a state from at once.
 pub const MAX_PARTS: u8 = 4;
 
 /// A follower's request for one part of a state.
@@ -21,11 +23,11 @@ pub const MAX_PARTS: u8 = 4;
 pub struct Ticket {
     /// The follower.
     pub process: ProcessId,
-    /// The number of the follower's attempt to fetch a state: parts of different attempts do not mix.
+    /// The follower's fetch attempt. Parts from different attempts are never combined.
     pub attempt: u64,
     /// The number of the part, from 0.
     pub part: u8,
-    /// How many parts the state is fetched in; from 1 to [`MAX_PARTS`].
+    /// The total number of parts, from 1 to [`MAX_PARTS`].
     pub parts: u8,
 }
 
@@ -34,9 +36,9 @@ pub struct Ticket {
 pub enum Ask {
     /// A part of the rank's state.
     State(Ticket),
-    /// All steps from a given one on.
+    /// All steps starting at a given one.
     Steps {
-        /// How many steps the follower has applied.
+        /// The number of steps that the follower has applied.
         from: u64,
     },
 }
@@ -44,16 +46,16 @@ pub enum Ask {
 /// A message to a follower.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Item<S, T> {
-    /// The part of the state that it asked for.
+    /// The requested part of the state.
     Part(S),
-    /// The step that it is to apply next.
+    /// The next step to apply.
     Step(T),
     /// The follower has been sent every step that this rank has applied.
     Level {
-        /// How many steps this rank has applied.
+        /// The number of steps that this rank has applied.
         step: u64,
     },
-    /// This rank does not have what the follower asked for, or not any more.
+    /// This rank does not have the requested data, or has discarded it.
     Refused(Ask),
 }
 
@@ -72,32 +74,32 @@ pub struct OutgoingPart {
     pub acked: (u64, bool),
 }
 
-/// The followers of one rank, and what waits for each. `S` is a part of the state, `T` the data
-/// that moves another rank one step on.
+/// A rank's followers and their send queues. `S` is a part of the state, and `T` is the data needed
+/// to apply one step.
 #[derive(Debug)]
 pub struct Feed<S, T> {
-    /// How many steps this rank has applied; `None` while it has no state.
+    /// The number of steps that this rank has applied, or `None` while it has no state.
     at: Option<u64>,
-    /// The last step, for a follower that is one behind.
+    /// The last step, kept for followers that are one step behind.
     last: Option<(u64, T)>,
-    /// How many steps may wait for one follower.
+    /// The maximum number of queued steps per follower.
     max_waiting: usize,
-    /// By connection.
+    /// The followers, keyed by connection.
     followers: BTreeMap<u64, Follower<S, T>>,
 }
 
 #[derive(Debug)]
 struct Follower<S, T> {
     ticket: Option<Ticket>,
-    /// Messages that go out before any step.
+    /// Messages that are sent before any step.
     first: VecDeque<Item<S, T>>,
-    /// The steps that wait to be sent.
+    /// The steps waiting to be sent.
     steps: VecDeque<(u64, T)>,
-    /// The first step that is kept for the follower; `None` where none is.
+    /// The first step to keep for the follower, or `None` if no steps are kept.
     keeps_from: Option<u64>,
-    /// Whether steps are sent: the follower has said from which on.
+    /// Whether steps are being sent, which starts once the follower names the first one.
     flows: bool,
-    /// Whether the follower has heard [`Item::Level`] behind the last step.
+    /// Whether [`Item::Level`] has been sent since the last step.
     is_level: bool,
 }
 
@@ -129,7 +131,7 @@ impl<S, T> Follower<S, T> {
 }
 
 impl<S, T: Clone> Feed<S, T> {
-    /// A feed that lets at most so many steps wait for a follower.
+    /// Creates a feed that queues at most `max_waiting` steps per follower.
     #[must_use]
     pub fn new(max_waiting: usize) -> Self {
         Self {
@@ -140,23 +142,23 @@ impl<S, T: Clone> Feed<S, T> {
         }
     }
 
-    /// A process follows, over the connection of this number.
+    /// Adds a follower on the given connection.
     pub fn connected(&mut self, connection: u64) {
         self.followers.insert(connection, Follower::default());
     }
 
-    /// A connection has ended.
+    /// Removes the follower of a closed connection.
     pub fn gone(&mut self, connection: u64) {
         self.followers.remove(&connection);
     }
 
-    /// Whether a process follows over this connection.
+    /// Whether this connection has a follower.
     #[must_use]
     pub fn has(&self, connection: u64) -> bool {
         self.followers.contains_key(&connection)
     }
 
-    /// A follower asks for something, which replaces its earlier request.
+    /// Handles a follower's request, which replaces its previous one.
     pub fn asked(&mut self, connection: u64, ask: Ask) {
         let Some(follower) = self.followers.get_mut(&connection) else {
             return;
@@ -188,15 +190,15 @@ impl<S, T: Clone> Feed<S, T> {
         follower.is_level = false;
     }
 
-    /// The tickets of this rank's followers, for its note of the next step.
+    /// Returns the followers' tickets, for this rank's next step note.
     #[must_use]
     pub fn tickets(&self) -> Vec<Ticket> {
         let followers = self.followers.values();
         followers.filter_map(|follower| follower.ticket).collect()
     }
 
-    /// The followers that are to be given their parts behind the step whose notes hold these
-    /// tickets, by connection.
+    /// Takes the tickets whose parts all appear in a step's `notes`, each with its connection.
+    /// These followers receive their parts after that step.
     pub fn agreed(&mut self, notes: &[Ticket]) -> Vec<(u64, Ticket)> {
         let held: BTreeSet<&Ticket> = notes.iter().collect();
         let is_held = |ticket: &Ticket| {
@@ -210,8 +212,8 @@ impl<S, T: Clone> Feed<S, T> {
         agreed.collect()
     }
 
-    /// Gives a follower its part of the state as it is now. Of the ranks that give a state
-    /// together, the one that gives part 0 keeps the steps from there on.
+    /// Queues a part of the current state for a follower. The rank that sends part 0 also keeps all
+    /// later steps for that follower.
     pub fn give(&mut self, connection: u64, ticket: Ticket, part: S) {
         if let Some(follower) = self.followers.get_mut(&connection) {
             follower.stop();
@@ -220,8 +222,8 @@ impl<S, T: Clone> Feed<S, T> {
         }
     }
 
-    /// Another world begins. Parts that are not copied yet will not be: the ranks that hold the
-    /// tickets may have applied different steps.
+    /// Refuses all outstanding tickets when a new world starts, because the ranks that hold them
+    /// may be at different steps.
     pub fn entered(&mut self) {
         for follower in self.followers.values_mut() {
             if let Some(ticket) = follower.ticket.take() {
@@ -230,7 +232,7 @@ impl<S, T: Clone> Feed<S, T> {
         }
     }
 
-    /// This rank has another state, which has seen so many steps.
+    /// Records that this rank's state was replaced by one at `step`.
     pub fn restarted(&mut self, step: u64) {
         self.at = Some(step);
         self.last = None;
@@ -241,8 +243,8 @@ impl<S, T: Clone> Feed<S, T> {
         }
     }
 
-    /// This rank has applied a step, or is about to. Returns the connections of followers that have
-    /// let too many steps wait: they follow no more, and the caller closes them.
+    /// Queues a step that this rank has applied or is about to apply. Drops the followers with too
+    /// many queued steps, and returns their connections for the caller to close.
     pub fn applied(&mut self, step: u64, what: &T) -> Vec<u64> {
         self.at = Some(step + 1);
         self.last = Some((step, what.clone()));
@@ -263,7 +265,7 @@ impl<S, T: Clone> Feed<S, T> {
         slow
     }
 
-    /// The next message over this connection, if one waits.
+    /// Takes the next message for this connection, if any.
     pub fn next(&mut self, connection: u64) -> Option<Item<S, T>> {
         let follower = self.followers.get_mut(&connection)?;
         if let Some(first) = follower.first.pop_front() {
@@ -275,8 +277,8 @@ impl<S, T: Clone> Feed<S, T> {
         if let Some((_, step)) = follower.steps.pop_front() {
             return Some(Item::Step(step));
         }
-        let is_news = !std::mem::replace(&mut follower.is_level, true);
-        let step = self.at.filter(|_| is_news)?;
+        let is_new = !std::mem::replace(&mut follower.is_level, true);
+        let step = self.at.filter(|_| is_new)?;
         Some(Item::Level { step })
     }
 }
@@ -308,7 +310,7 @@ mod tests {
     }
 
     #[test]
-    fn a_part_is_copied_behind_the_step_whose_notes_hold_all_parts_of_its_ticket() {
+    fn part_is_copied_after_the_step_whose_notes_contain_all_tickets() {
         let mut feed = feed_at(5);
         let mine = ticket(9, 0);
         feed.asked(1, Ask::State(mine));
@@ -323,7 +325,7 @@ mod tests {
         assert_eq!(feed.tickets(), []);
         feed.applied(5, &5);
         feed.give(1, mine, "half");
-        // Later steps are kept, and go out once the part has arrived.
+        // Later steps are kept, and are sent once the part has arrived.
         feed.applied(6, &6);
         assert_eq!(all(&mut feed), [Item::Part("half")]);
         feed.asked(1, Ask::Steps { from: 6 });
@@ -333,7 +335,7 @@ mod tests {
     }
 
     #[test]
-    fn steps_are_given_to_a_follower_that_is_at_most_one_behind() {
+    fn steps_are_sent_to_a_follower_at_most_one_step_behind() {
         for (from, expected) in [
             (9, vec![Item::Level { step: 8 }]),
             (8, vec![Item::Level { step: 8 }]),
@@ -345,13 +347,13 @@ mod tests {
             feed.asked(1, Ask::Steps { from });
             assert_eq!(all(&mut feed), expected, "from {from}");
         }
-        // A follower that is ahead is not sent steps that it has.
+        // A follower that is ahead does not receive steps that it already has.
         let mut feed = feed_at(8);
         feed.asked(1, Ask::Steps { from: 9 });
         feed.applied(8, &8);
         feed.applied(9, &9);
         assert_eq!(all(&mut feed), [Item::Step(9), Item::Level { step: 10 }]);
-        // And a rank without a state has no steps.
+        // A rank without a state has no steps to send.
         let mut empty = Feed::<&str, u64>::new(3);
         empty.connected(1);
         empty.asked(1, Ask::Steps { from: 0 });
@@ -359,7 +361,7 @@ mod tests {
     }
 
     #[test]
-    fn a_follower_that_is_too_slow_is_dropped_and_nobody_waits() {
+    fn slow_follower_is_dropped_without_blocking() {
         let mut feed = feed_at(0);
         feed.asked(1, Ask::Steps { from: 0 });
         for step in 0..3 {
@@ -371,7 +373,7 @@ mod tests {
     }
 
     #[test]
-    fn another_world_or_another_state_ends_what_was_promised() {
+    fn new_world_or_new_state_refuses_outstanding_requests() {
         let mut feed = feed_at(3);
         feed.asked(1, Ask::State(ticket(9, 1)));
         feed.entered();

@@ -1,13 +1,13 @@
-//! How a rank gives parts of its state to processes that follow it. What is given to whom is decided in
-//! [`crate::feed`].
+//! Copies parts of a rank's state for its followers. [`crate::feed`] decides which follower
+//! receives which part.
 
+use crate::error::{Trouble, failed};
 use crate::feed::{OutgoingPart, Ticket};
 use crate::process::{Place, Process, part_range};
-use crate::trouble::{Trouble, failed};
 use crate::work::Work;
 
 impl<P: Process> Work<P> {
-    /// Copies the parts of the state that all ranks agreed on behind this step, for their followers.
+    /// Copies the state parts that all ranks agreed to send after this step.
     pub(crate) async fn copy_parts(&self, tickets: &[Ticket]) -> Result<(), Trouble> {
         let agreed = self.process.feed(|feed| feed.agreed(tickets));
         if agreed.is_empty() {

@@ -1,5 +1,5 @@
-//! A process that waits to enter a world follows the steps of its job meanwhile. What it asks of whom is
-//! decided in [`crate::follower`].
+//! The follower task, which keeps a standby process up to date with its job's steps. It carries out
+//! the decisions of [`crate::follower`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -11,14 +11,14 @@ use v1::rank_report::Report;
 
 use crate::applied_step::{AppliedStep, StepContext};
 use crate::control::{Control, Event, News, ReceivedPart};
+use crate::error::{Trouble, failed, trouble};
 use crate::follower::{Follower, Input, Output};
 use crate::machine::RankMachine;
 use crate::process::{Lengths, Place, Process, wait_for};
-use crate::trouble::{Trouble, failed, trouble};
 use crate::work::Work;
 use crate::world::Times;
 
-/// What the task that follows knows beside the machine.
+/// The follower task's state machine and the data that it has received.
 struct Following<'a, P: Process> {
     work: &'a mut Work<P>,
     machine: Follower,
@@ -28,7 +28,7 @@ struct Following<'a, P: Process> {
     parts: BTreeMap<ProcessId, (u64, ReceivedPart)>,
 }
 
-/// Follows until there is a world to enter, or the dismissal (`None`).
+/// Follows the job until a world is assigned. Returns `None` if the process is dismissed.
 pub(crate) async fn follow<P: Process>(
     work: &mut Work<P>,
     me: ProcessId,
@@ -48,8 +48,8 @@ pub(crate) async fn follow<P: Process>(
         process.hang_up(*call);
     }
     match result {
-        // The world that it was to enter is closed already: it holds what it has reported, and enters
-        // the next one.
+        // The assigned world is already closed. Keep the holdings as reported, and wait for the
+        // next world.
         Err(Trouble::Closed) => wait_for(&process, |control| control.next_world().map(Ok)).await,
         result => result,
     }
@@ -61,15 +61,15 @@ impl<P: Process> Following<'_, P> {
             match wait_for(&self.work.process, |control| control.news().map(Ok)).await? {
                 News::World(assignment) => return Ok(Some(assignment)),
                 News::Dismissed => return Ok(None),
-                News::Follow(follow) => self.told(follow).await?,
+                News::Follow(follow) => self.set_peers(follow).await?,
                 News::Event(event) => self.happened(event).await?,
             }
         }
     }
 
-    async fn told(&mut self, follow: v1::Follow) -> Result<(), Trouble> {
+    async fn set_peers(&mut self, follow: v1::Follow) -> Result<(), Trouble> {
         let mut set = |feeds: Vec<v1::Feed>| -> BTreeSet<ProcessId> {
-            // A process that feeds nobody is none to be followed.
+            // A process without a feed address cannot be followed.
             let feeds = feeds.into_iter().filter(|feed| !feed.address.is_empty());
             let feeds = feeds.map(|feed| {
                 let process = ProcessId(feed.process);
@@ -95,7 +95,7 @@ impl<P: Process> Following<'_, P> {
             } => {
                 self.heads.insert(from, (attempt, head));
                 self.parts.remove(&from);
-                // A part without values has arrived with its head.
+                // An empty part is complete as soon as its header arrives.
                 let step = head.step.0;
                 Input::Part {
                     from,
@@ -152,10 +152,10 @@ impl<P: Process> Following<'_, P> {
                 Output::Ask(process, ask) => self.work.process.ask(process, ask),
                 Output::TakeOver(senders, attempt) => {
                     if !self.take_over(&senders, attempt).await? {
-                        // What it decided behind that no longer holds.
-                        let mut anew = Vec::new();
-                        self.machine.handle(Input::Spoiled, &mut anew);
-                        outputs = anew.into_iter();
+                        // Discard the remaining outputs, which assumed that the state was adopted.
+                        let mut retry = Vec::new();
+                        self.machine.handle(Input::Spoiled, &mut retry);
+                        outputs = retry.into_iter();
                     }
                 }
                 Output::Apply => {
@@ -185,7 +185,7 @@ impl<P: Process> Following<'_, P> {
         Ok(())
     }
 
-    /// Takes over the state whose parts these senders sent; `false` where the parts are not of one state.
+    /// Adopts the state whose parts these senders sent. Returns `false` if the parts do not match.
     async fn take_over(&mut self, senders: &[ProcessId], attempt: u64) -> Result<bool, Trouble> {
         let mut parts = Vec::new();
         let mut heads = Vec::new();
@@ -199,7 +199,7 @@ impl<P: Process> Following<'_, P> {
             };
             heads.push(*head);
             parts.push(part.values);
-            // They have the same but for those that were acknowledged meanwhile.
+            // The senders' records differ only by those acknowledged in the meantime.
             acked = acked.max(part.acked);
             if part.records.len() > records.len() {
                 records = part.records;
@@ -223,11 +223,14 @@ impl<P: Process> Following<'_, P> {
             machine.acked(acked);
             machine.received(head.step.0);
         });
-        tracing::info!(step = head.step.0, "has the state, and follows");
+        tracing::info!(
+            step = head.step.0,
+            "received the state; following the job's steps"
+        );
         Ok(true)
     }
 
-    /// Begins to change what this process holds, where that may still change.
+    /// Starts a change to this process's holdings, unless they have already been reported.
     async fn begin(&self, place: Place) -> Result<(), Trouble> {
         if !self.work.machine(RankMachine::begin_follow) {
             return Err(Trouble::Closed);
@@ -248,7 +251,7 @@ impl<P: Process> Following<'_, P> {
             evaluation,
         } = last.context.clone();
         let key = work.process.tell(|control| control.key_in(generation));
-        let times = Times::of_nothing(work.process.now());
+        let times = Times::empty(work.process.now());
         let record = work.record_of(report, &times, key);
         let last = Arc::new(last);
         work.feed_step(&last);

@@ -1,15 +1,16 @@
-//! How a process that waits to enter a world follows the steps of its job meanwhile: which
-//! processes it calls, from which of them it takes the state and the steps, and how far it is. The
-//! side of the ranks is in [`crate::feed`].
+//! The state machine of a standby process that follows its job: which processes it connects to,
+//! which ranks it fetches the state and the steps from, and its progress. The ranks' side is in
+//! [`crate::feed`].
 //!
 //! ```text
-//!          every rank is called                       all parts are here
-//! Waiting ----------------------> Taking the state -----------------------> Following
+//!         all ranks reached or failed                all parts received
+//! Waiting ----------------------> Fetching the state ----------------------> Following
 //!    ^                                   |                                       |
-//!    +------ a giver is lost, refuses ---+--- no rank has the step it is at -----+
+//!    +---- a sender is lost or refuses --+------ no rank has the next step ------+
 //! ```
 //!
-//! The process follows one rank; when that one is lost, another one that still has the step.
+//! The process follows one rank. If that rank is lost, it switches to another that has the next
+//! step.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,70 +19,69 @@ use muster_proto::v1;
 
 use crate::feed::{Ask, MAX_PARTS, Ticket};
 
-/// How many times progress is reported while one state arrives.
+/// The number of progress reports sent during one state transfer.
 const REPORTS_OF_A_STATE: u64 = 16;
 
-/// An event that a waiting process reacts to.
+/// An event that a standby process reacts to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Input {
-    /// The leader names the ranks to follow, and other processes to connect with.
+    /// The leader names the ranks to follow and the other processes to connect to.
     Told {
         /// The ranks of the newest world.
         ranks: BTreeSet<ProcessId>,
-        /// The other processes that wait.
+        /// The other standby processes.
         others: BTreeSet<ProcessId>,
     },
-    /// A connection with this process stands.
+    /// The connection to this process is established.
     Reached(ProcessId),
-    /// A process is not reached, or not any more. The connection is tried again until the leader no
-    /// longer names the process.
+    /// A connection failed or was lost. It is retried for as long as the leader names the process.
     Lost {
-        /// The process that is not reached.
+        /// The unreachable process.
         process: ProcessId,
-        /// Why, in words for people.
+        /// A human-readable reason.
         reason: String,
     },
-    /// A part of the state begins to arrive.
+    /// A part of the state has started to arrive.
     Part {
-        /// The rank that sends it.
+        /// The sending rank.
         from: ProcessId,
-        /// The attempt of the ticket that it answers.
+        /// The fetch attempt that requested the part.
         attempt: u64,
-        /// How many steps the state has seen.
+        /// The step of the state.
         step: u64,
-        /// The length of the whole part.
+        /// The total size of the part.
         bytes: u64,
     },
     /// More bytes of a part have arrived.
     Arrived {
-        /// The rank that sends the part.
+        /// The sending rank.
         from: ProcessId,
-        /// The attempt of the ticket that the part answers.
+        /// The fetch attempt that requested the part.
         attempt: u64,
-        /// How many bytes of the part are here so far.
+        /// The number of bytes received so far.
         bytes: u64,
     },
-    /// The parts that were taken over together are not of one state.
+    /// The parts to be adopted do not belong to the same state.
     Spoiled,
     /// The reduced vector of a step has arrived.
     Step {
-        /// The rank that sends it.
+        /// The sending rank.
         from: ProcessId,
-        /// The step that it belongs to.
+        /// The number of the step.
         step: u64,
     },
     /// A rank has sent every step that it has applied.
     Level {
         /// The rank.
         from: ProcessId,
-        /// How many steps the rank has applied.
+        /// The number of steps that the rank has applied.
         step: u64,
     },
-    /// A rank does not have what this process asked for.
+    /// A rank does not have the requested data.
     Refused {
         /// The rank.
         from: ProcessId,
-        /// The request that it refuses.
+        /// The refused request.
         ask: Ask,
     },
 }
@@ -89,13 +89,13 @@ pub enum Input {
 /// An action that the caller carries out.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Output {
-    /// Connect with a process, and again whenever the connection is lost.
+    /// Connect to a process, and reconnect whenever the connection is lost.
     Call(ProcessId),
-    /// Close the connection with a process.
+    /// Close the connection to a process.
     HangUp(ProcessId),
     /// Send a request to a rank.
     Ask(ProcessId, Ask),
-    /// Take over the state whose parts these ranks sent, in this order, for the attempt of this number.
+    /// Adopt the state made of these ranks' parts, in this order, from the given attempt.
     TakeOver(Vec<ProcessId>, u64),
     /// Apply the step that has just arrived.
     Apply,
@@ -103,11 +103,11 @@ pub enum Output {
     Report(v1::Following),
 }
 
-/// The part of the state that one rank gives.
+/// The progress of the part that one rank sends.
 #[derive(Debug)]
 struct Part {
-    giver: ProcessId,
-    /// How many steps the state has seen; `None` until the part begins.
+    sender: ProcessId,
+    /// The step of the state, or `None` until the part starts to arrive.
     step: Option<u64>,
     bytes: u64,
     total: u64,
@@ -116,19 +116,19 @@ struct Part {
 #[derive(Debug)]
 enum Phase {
     Waiting,
-    Taking(Vec<Part>),
+    Fetching(Vec<Part>),
     Following {
         step: u64,
-        /// The rank that this process follows at present.
+        /// The rank that this process currently follows.
         source: Option<ProcessId>,
         /// The ranks that do not have the next step.
-        lacking: BTreeSet<ProcessId>,
-        /// The step at which this process had first caught up.
+        missing_step: BTreeSet<ProcessId>,
+        /// The step at which this process first caught up.
         level: Option<u64>,
     },
 }
 
-/// The state machine of a process that waits.
+/// The state machine of a standby process.
 #[derive(Debug)]
 pub struct Follower {
     me: ProcessId,
@@ -137,14 +137,14 @@ pub struct Follower {
     reached: BTreeSet<ProcessId>,
     unreached: BTreeMap<ProcessId, String>,
     attempt: u64,
-    /// The rank that gave part 0 of the last state: it keeps the steps behind that state.
+    /// The rank that sent part 0 of the last state, and therefore keeps the steps after it.
     keeper: Option<ProcessId>,
     phase: Phase,
     reported: Option<v1::Following>,
 }
 
 impl Follower {
-    /// A process that knows of no rank yet.
+    /// Creates a follower that knows no ranks yet.
     #[must_use]
     pub fn new(me: ProcessId) -> Self {
         Self {
@@ -160,15 +160,15 @@ impl Follower {
         }
     }
 
-    /// Takes one input.
+    /// Handles one input.
     pub fn handle(&mut self, input: Input, outputs: &mut Vec<Output>) {
         match input {
-            Input::Told { ranks, others } => self.told(ranks, others, outputs),
-            Input::Reached(process) if self.is_told_of(process) => {
+            Input::Told { ranks, others } => self.set_peers(ranks, others, outputs),
+            Input::Reached(process) if self.is_known(process) => {
                 self.unreached.remove(&process);
                 self.reached.insert(process);
             }
-            Input::Lost { process, reason } if self.is_told_of(process) => {
+            Input::Lost { process, reason } if self.is_known(process) => {
                 self.unreached.insert(process, reason);
                 self.reached.remove(&process);
                 self.drop_source(process);
@@ -190,28 +190,28 @@ impl Follower {
                 if let Phase::Following {
                     step,
                     source,
-                    lacking,
+                    missing_step,
                     level,
                 } = &mut self.phase
                     && *source == Some(from)
                     && *step >= theirs
                 {
-                    lacking.clear();
+                    missing_step.clear();
                     level.get_or_insert(*step);
                 }
             }
             Input::Refused { from, ask } => self.refused(from, ask),
             Input::Reached(_) | Input::Lost { .. } => {}
         }
-        self.go_on(outputs);
+        self.request_missing(outputs);
         self.report(outputs);
     }
 
-    fn is_told_of(&self, process: ProcessId) -> bool {
+    fn is_known(&self, process: ProcessId) -> bool {
         self.ranks.contains(&process) || self.others.contains(&process)
     }
 
-    fn told(
+    fn set_peers(
         &mut self,
         ranks: BTreeSet<ProcessId>,
         others: BTreeSet<ProcessId>,
@@ -227,7 +227,7 @@ impl Follower {
             self.reached.remove(process);
             self.unreached.remove(process);
         }
-        // A process that is no longer a rank gives nothing.
+        // A process that has stopped being a rank sends nothing more.
         let left: Vec<ProcessId> = old.difference(&self.ranks).copied().collect();
         for process in left {
             self.drop_source(process);
@@ -235,13 +235,13 @@ impl Follower {
         outputs.extend(new.difference(&old).map(|process| Output::Call(*process)));
     }
 
-    /// Expects nothing more from a process: a state that it gave a part of is given up, and its
-    /// steps are asked of another rank.
+    /// Stops relying on a process. A state transfer that involves it is abandoned, and steps are
+    /// requested from another rank.
     fn drop_source(&mut self, process: ProcessId) {
         match &mut self.phase {
             Phase::Waiting => {}
-            Phase::Taking(parts) => {
-                if parts.iter().any(|part| part.giver == process) {
+            Phase::Fetching(parts) => {
+                if parts.iter().any(|part| part.sender == process) {
                     self.phase = Phase::Waiting;
                 }
             }
@@ -253,28 +253,30 @@ impl Follower {
 
     fn refused(&mut self, from: ProcessId, ask: Ask) {
         match (&mut self.phase, ask) {
-            (Phase::Taking(_), Ask::State(ticket)) if ticket.attempt == self.attempt => {
+            (Phase::Fetching(_), Ask::State(ticket)) if ticket.attempt == self.attempt => {
                 self.drop_source(from);
             }
             (
                 Phase::Following {
-                    source, lacking, ..
+                    source,
+                    missing_step,
+                    ..
                 },
                 Ask::Steps { .. },
             ) if *source == Some(from) => {
                 *source = None;
-                lacking.insert(from);
+                missing_step.insert(from);
             }
             _ => {}
         }
     }
 
-    fn part(&mut self, giver: ProcessId, attempt: u64) -> Option<&mut Part> {
-        let Phase::Taking(parts) = &mut self.phase else {
+    fn part(&mut self, sender: ProcessId, attempt: u64) -> Option<&mut Part> {
+        let Phase::Fetching(parts) = &mut self.phase else {
             return None;
         };
         let mut parts = parts.iter_mut();
-        parts.find(|part| part.giver == giver && attempt == self.attempt)
+        parts.find(|part| part.sender == sender && attempt == self.attempt)
     }
 
     fn part_begins(
@@ -297,7 +299,7 @@ impl Follower {
             return;
         };
         part.bytes = bytes;
-        let Phase::Taking(parts) = &self.phase else {
+        let Phase::Fetching(parts) = &self.phase else {
             return;
         };
         if !parts
@@ -310,13 +312,13 @@ impl Follower {
         self.phase = match first.filter(|_| parts.iter().all(|part| part.step == first)) {
             None => Phase::Waiting,
             Some(step) => {
-                let givers: Vec<ProcessId> = parts.iter().map(|part| part.giver).collect();
-                self.keeper = givers.first().copied();
-                outputs.push(Output::TakeOver(givers, attempt));
+                let senders: Vec<ProcessId> = parts.iter().map(|part| part.sender).collect();
+                self.keeper = senders.first().copied();
+                outputs.push(Output::TakeOver(senders, attempt));
                 Phase::Following {
                     step,
                     source: None,
-                    lacking: BTreeSet::new(),
+                    missing_step: BTreeSet::new(),
                     level: None,
                 }
             }
@@ -333,16 +335,16 @@ impl Follower {
         }
     }
 
-    /// Asks a rank for the steps that this process lacks, or for a state.
-    fn go_on(&mut self, outputs: &mut Vec<Output>) {
+    /// Requests the missing steps or a new state.
+    fn request_missing(&mut self, outputs: &mut Vec<Output>) {
         if let Phase::Following {
             step,
             source: source @ None,
-            lacking,
+            missing_step,
             ..
         } = &mut self.phase
         {
-            let able = |one: &ProcessId| self.reached.contains(one) && !lacking.contains(one);
+            let able = |one: &ProcessId| self.reached.contains(one) && !missing_step.contains(one);
             let mut able = self.ranks.iter().copied().filter(able).collect::<Vec<_>>();
             able.sort_by_key(|one| Some(*one) != self.keeper);
             match able.first() {
@@ -350,51 +352,51 @@ impl Follower {
                     *source = Some(*next);
                     outputs.push(Output::Ask(*next, Ask::Steps { from: *step }));
                 }
-                // A rank that this process cannot reach may still have the step.
-                None if lacking.is_empty() => {}
+                // A rank that is currently unreachable may still have the step.
+                None if missing_step.is_empty() => {}
                 None => self.phase = Phase::Waiting,
             }
         }
         let is_settled =
             |one: &ProcessId| self.reached.contains(one) || self.unreached.contains_key(one);
         if matches!(self.phase, Phase::Waiting) && self.ranks.iter().all(is_settled) {
-            self.take_a_state(outputs);
+            self.request_state(outputs);
         }
     }
 
-    fn take_a_state(&mut self, outputs: &mut Vec<Output>) {
+    fn request_state(&mut self, outputs: &mut Vec<Output>) {
         let able: Vec<ProcessId> = self.ranks.intersection(&self.reached).copied().collect();
         if able.is_empty() {
             return;
         }
         self.attempt += 1;
-        // Each process that waits begins with another rank, so that not all ask the same ones.
+        // Each standby starts at a different rank, to spread the load.
         let start = usize::try_from(self.me.0).unwrap_or_default() % able.len();
-        let givers = able.iter().cycle().skip(start);
-        let givers: Vec<ProcessId> = givers
+        let senders = able.iter().cycle().skip(start);
+        let senders: Vec<ProcessId> = senders
             .take(able.len().min(usize::from(MAX_PARTS)))
             .copied()
             .collect();
-        let parts = u8::try_from(givers.len()).unwrap_or(MAX_PARTS);
-        for (part, giver) in (0u8..).zip(&givers) {
+        let parts = u8::try_from(senders.len()).unwrap_or(MAX_PARTS);
+        for (part, sender) in (0u8..).zip(&senders) {
             let ticket = Ticket {
                 process: self.me,
                 attempt: self.attempt,
                 part,
                 parts,
             };
-            outputs.push(Output::Ask(*giver, Ask::State(ticket)));
+            outputs.push(Output::Ask(*sender, Ask::State(ticket)));
         }
-        let part = |giver| Part {
-            giver,
+        let part = |sender| Part {
+            sender,
             step: None,
             bytes: 0,
             total: 0,
         };
-        self.phase = Phase::Taking(givers.into_iter().map(part).collect());
+        self.phase = Phase::Fetching(senders.into_iter().map(part).collect());
     }
 
-    /// Reports progress where it has changed.
+    /// Reports progress if it has changed.
     fn report(&mut self, outputs: &mut Vec<Output>) {
         let unreached = self.unreached.iter();
         let mut following = v1::Following {
@@ -411,7 +413,7 @@ impl Follower {
         };
         match &self.phase {
             Phase::Waiting => {}
-            Phase::Taking(parts) => {
+            Phase::Fetching(parts) => {
                 let total: u64 = parts.iter().map(|part| part.total).sum();
                 let taken: u64 = parts.iter().map(|part| part.bytes).sum();
                 let grain = (total / REPORTS_OF_A_STATE).max(1);

@@ -1,5 +1,5 @@
-//! What a rank holds of the step that comes next: the sums of its contributions, on the host or on the
-//! device where its model computes.
+//! The partial sums of a rank's contributions to the next step, stored on the host or on the
+//! model's device.
 
 use std::sync::Arc;
 
@@ -8,7 +8,7 @@ use muster_cluster::tree::Run;
 use muster_collective::{Accumulator, Pool, PushError, Subtree, Summand};
 use muster_trainer::{DeviceError, Vector, View};
 
-/// A vector on a device, as an accumulator adds it up.
+/// A device vector that an accumulator can sum.
 #[derive(Debug)]
 pub struct There(pub Vector);
 
@@ -34,7 +34,7 @@ pub enum Held {
 }
 
 impl Held {
-    /// Starts the sums of one step; the host's vectors come from `pool` and go back to it.
+    /// Creates empty sums. Host vectors are taken from `pool` and returned to it.
     pub fn new(num_shards: u32, num_elements: usize, pool: Pool, on_device: bool) -> Self {
         if on_device {
             Held::Device(Accumulator::new(num_shards, num_elements, pool))
@@ -43,7 +43,7 @@ impl Held {
         }
     }
 
-    /// The length of a contribution.
+    /// Returns the length of a contribution.
     #[must_use]
     pub fn num_elements(&self) -> usize {
         match self {
@@ -52,7 +52,8 @@ impl Held {
         }
     }
 
-    /// A vector for the next contribution; on a device the contribution brings its own.
+    /// Returns a buffer for the next contribution. On a device it is empty, because the trainer
+    /// allocates the vector.
     pub fn buffer(&self) -> Vector {
         match self {
             Held::Host(sums) => Vector::Host(sums.buffer()),
@@ -60,7 +61,7 @@ impl Held {
         }
     }
 
-    /// Adds the contribution of `shard`, which is where the others are.
+    /// Adds the contribution of `shard`, which must be on the same device as the others.
     pub fn push(&mut self, shard: ShardId, values: Vector) -> Result<(), Refused> {
         match (self, values) {
             (Held::Host(sums), values) => Ok(sums.push(shard, values.into_host()?)?),
@@ -68,7 +69,7 @@ impl Held {
         }
     }
 
-    /// The shards that are held, as the fewest runs, in order.
+    /// Returns the held shards as a minimal, ordered list of runs.
     pub fn shards(&self) -> Vec<Run> {
         match self {
             Held::Host(sums) => sums.shards(),
@@ -76,7 +77,7 @@ impl Held {
         }
     }
 
-    /// The sums on the host, one per node of the cover of the shards that are held.
+    /// Returns the sums in host memory, one for each subtree in the cover of the held shards.
     pub fn subtrees(&self) -> Result<Vec<Subtree>, DeviceError> {
         match self {
             Held::Host(sums) => Ok(sums.subtrees()),
@@ -91,7 +92,7 @@ impl Held {
         }
     }
 
-    /// The sum over all shards, where it is whole and on a device.
+    /// Returns the sum over all shards, if it is complete and on a device.
     pub fn whole_on_device(&self, num_shards: u32) -> Option<Vector> {
         let Held::Device(sums) = self else {
             return None;
@@ -102,7 +103,7 @@ impl Held {
         }
     }
 
-    /// Forgets all shards, for the next step.
+    /// Discards all shards in preparation for the next step.
     pub fn clear(&mut self) {
         match self {
             Held::Host(sums) => sums.clear(),
@@ -111,7 +112,7 @@ impl Held {
     }
 }
 
-/// A contribution that cannot be held.
+/// An error in adding a contribution.
 #[derive(Debug, thiserror::Error)]
 pub enum Refused {
     #[error(transparent)]
@@ -123,14 +124,14 @@ pub enum Refused {
 /// The sum over all shards of a step.
 #[derive(Clone, Debug)]
 pub enum Reduced {
-    /// As it came over the wire.
+    /// In host memory, as received from the network.
     Host(Arc<Vec<f32>>),
-    /// Where the model computes.
+    /// On the model's device.
     Device(Vector),
 }
 
 impl Reduced {
-    /// How many elements it has.
+    /// Returns the length of the vector.
     #[must_use]
     pub fn num_elements(&self) -> usize {
         match self {

@@ -1,54 +1,57 @@
-//! A rank's whole life, without IO, clock or threads: it prepares, meets the other ranks of a world, computes
-//! steps with them, moves segments, writes checkpoints, follows while it waits, and leaves.
+//! The lifecycle of a rank, without IO, clocks or threads. A rank prepares, connects to the other
+//! ranks of a world, runs steps with them, moves segments, writes checkpoints, follows the job
+//! while on standby, and exits.
 //!
-//! It is written as one would tell it, in functions that wait. What they wait for, the process has to do
-//! ([`Process`]): a real one with threads, sockets and files, a simulated one with a clock of its own.
+//! The logic is sequential async code. A [`Process`] performs everything that it awaits: a real
+//! process uses threads, sockets and files, and a simulated one uses a virtual clock.
 //!
-//! 1. [`live`]: a life from the first assignment to the dismissal. `world`: what a rank does in one world;
-//!    `meeting`: how the ranks of a new one meet; `follow`: what it does while it waits; `checkpoints`.
-//! 2. [`Control`]: what the tasks of a rank share, and take from the coordinator. [`Process`]: what they ask for.
-//! 3. The machines that decide: [`machine`] (which world it is part of, and what it does at each boundary),
-//!    [`follower`] and [`feed`], [`segments`], [`audit`]; `routes`: where the sums of stages go.
-//! 4. What crosses between ranks: [`note`], [`applied_step`], [`offer`], [`wire`].
+//! 1. [`live`] runs from the first assignment to dismissal. `world` runs one world, `rendezvous`
+//!    connects the ranks of a new world, `follow` runs on standby, and `checkpoints` writes files.
+//! 2. [`Control`] is the state shared by a rank's tasks, including the coordinator's orders.
+//!    [`Process`] is their interface to the environment.
+//! 3. Decisions: [`machine`] (world membership and the action at each step boundary), [`follower`]
+//!    and [`feed`], [`segments`], [`audit`], and `routes` (where the sums of pipeline stages go).
+//! 4. Messages between ranks: [`note`], [`applied_step`], [`offer`], [`wire`].
 //!
-//! Promises:
+//! Guarantees:
 //!
-//! - Nothing of a closed generation is applied.
-//! - A checkpoint is reported only when the records of its steps are durable, and so is a failure.
-//! - A segment that is copied is given up only behind the first step that all ranks have made; where memory is
-//!   short, once all have said that they have their copies.
-//! - The reports of a rank no longer name a segment when the rank frees it.
-//! - A rank that has a segment has its parameters.
+//! - No step of a closed generation is applied.
+//! - A checkpoint or a failure is reported only after the records of the preceding steps are
+//!   durable.
+//! - A copied segment is released only after all ranks have completed the world's first step or, if
+//!   memory is short, after all have confirmed their copies.
+//! - A rank removes a segment from its reports before it frees the segment.
+//! - A rank that holds a segment also holds that segment's parameters.
 
 pub mod applied_step;
 pub mod audit;
 mod checkpoints;
 pub mod control;
+mod error;
 pub mod feed;
 mod feeding;
 mod follow;
 pub mod follower;
 mod held;
-mod life;
+mod lifecycle;
 pub mod machine;
-mod meeting;
 pub mod note;
 pub mod offer;
 mod outbox;
 pub mod process;
+mod rendezvous;
 mod restore;
 mod routes;
 pub mod segments;
 mod suspects;
-mod trouble;
 pub mod wire;
 mod work;
 mod world;
 
 pub use control::{Control, Effects, Ending};
+pub use error::{Trouble, failed, trouble};
 pub use feed::OutgoingPart;
 pub use held::{Held, Reduced, There};
-pub use life::{Job, live};
+pub use lifecycle::{Job, live};
 pub use process::{Connector, Links, Process, Task};
 pub use restore::identity_of;
-pub use trouble::{Trouble, failed, trouble};

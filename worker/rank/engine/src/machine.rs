@@ -1,21 +1,21 @@
-//! The life of a rank as a state machine: which world it is part of, what it does at each step
-//! boundary, what it holds of the step it is at, and which of its reports may go out. The machine
-//! computes nothing, and knows neither sockets nor files nor models.
+//! The state machine of a rank: its world membership, its action at each step boundary, its
+//! holdings for the current step, and the reports that it may send. It computes nothing and has no
+//! access to sockets, files or models.
 //!
 //! ```text
 //!            enter              begin_apply
 //! Waiting -----------> Open <---------------> Applying
 //!    ^                  |        applied         |
-//!    |  enter           | close                  | applied, when close came meanwhile
+//!    |  enter           | close                  | applied, after a deferred close
 //!    +---- Closed <-----+------------------------+
 //! ```
 //!
-//! While a process waits it may follow the steps of its job, each by [`RankMachine::begin_follow`] and
-//! [`RankMachine::followed`]: a close that comes between the two is done behind the step, as one that
-//! comes while a rank applies.
+//! A standby process may follow the job's steps, bracketing each with [`RankMachine::begin_follow`]
+//! and [`RankMachine::followed`]. A close that arrives between the two is deferred until after the
+//! step, just as when a rank is applying a step.
 //!
-//! A rank that has closed a generation applies nothing of it afterwards, whatever completes: the
-//! holdings that it reported stay true until it enters a newer one.
+//! After closing a generation, a rank applies nothing from it, even if an operation completes. The
+//! holdings that it reported therefore stay valid until it enters a newer generation.
 
 mod closing;
 mod holdings;
@@ -39,44 +39,44 @@ pub use records::Place;
 use records::Records;
 use snapshots::Snapshots;
 
-/// The next thing that a rank does at a step boundary.
+/// The next action of a rank at a step boundary.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Next {
     /// Run one more step.
     Step,
-    /// Evaluate the held-out samples, together with the other ranks.
+    /// Evaluate the validation set together with the other ranks.
     Evaluate,
-    /// Take a snapshot, and write this rank's files of it beside training.
+    /// Take a snapshot, and write this rank's files concurrently with training.
     Checkpoint {
-        /// Whether the work ends behind it: this checkpoint may not be missing.
+        /// Whether this is the final checkpoint, which must not be skipped.
         is_last: bool,
     },
-    /// Skip the checkpoint that is due, since too many earlier ones wait for the coordinator.
+    /// Skip the checkpoint that is due, because too many earlier ones are waiting for the
+    /// coordinator.
     LeaveOut,
     /// Run no more steps.
     End {
-        /// Whether the work ends before the job's last step: by a stop, or because the world
-        /// [`rests`](RankMachine::rests).
+        /// Whether the work ends before the job's last step, because of a stop or because the world
+        /// is [suspended](RankMachine::rests).
         stopped: bool,
     },
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Phase {
-    /// The process is in no world. `generation` is the world that it is to enter; 0 while that is
-    /// not known.
+    /// The process is in no world. `generation` is the world that it will enter, or 0 if unknown.
     Waiting { generation: u64 },
-    /// The process is in no world, and applies a step that it follows, or takes over a state.
-    /// `close` is why the world is to be closed behind that, if it is.
+    /// The process is in no world, and is applying a followed step or adopting a state. `close` is
+    /// the cause of a deferred close.
     Following {
         generation: u64,
         close: Option<Cause>,
     },
-    /// The rank works in its world.
+    /// The rank is working in its world.
     Open,
-    /// The rank applies a step. `close` is why the world is to be closed behind it, if it is.
+    /// The rank is applying a step. `close` is the cause of a deferred close.
     Applying { close: Option<Cause> },
-    /// The rank has closed its world, and waits for a newer one.
+    /// The rank has closed its world and is waiting for a newer one.
     Closed,
 }
 
@@ -88,31 +88,31 @@ pub struct RankMachine {
     phase: Phase,
     holdings: Holdings,
     stopping: bool,
-    /// What becomes of the world when ranks leave it.
+    /// The effect of leaving ranks on the world.
     leaving: Leaving,
-    /// How far this process is with saving its state alone, where it leaves and is in no world.
+    /// The progress of saving the state alone, for a process that is leaving and is in no world.
     saving: Saving,
-    /// The step of the checkpoint that the state came from: its evaluation was done before.
+    /// The step of the restored checkpoint, whose evaluation has already run.
     restored: Option<u64>,
     snapshots: Snapshots,
-    /// The means of the last evaluation.
+    /// The mean metrics of the last evaluation.
     metrics: BTreeMap<String, f64>,
     records: Records,
-    /// Durable checkpoint files that are not reported yet.
+    /// Durable checkpoint files that have not been reported yet.
     parts: VecDeque<v1::CheckpointPart>,
-    /// The end of the work, until it may be reported.
+    /// The pending report that the work is done.
     done: Option<v1::Done>,
-    /// Why the job cannot go on, until it may be reported.
+    /// The pending report that the job has failed.
     failed: Option<v1::Failed>,
-    /// Whether this rank did the last step of its work in this world.
+    /// Whether this rank finished its work in this world.
     has_ended: bool,
-    /// The close of the world, until it is reported.
+    /// The pending report that the world is closed.
     closed: Option<v1::Closed>,
 }
 
 impl RankMachine {
-    /// The machine of a process that is not prepared yet. `generation` is the world that it was
-    /// assigned to, or 0 for none.
+    /// Creates the state machine of an unprepared process. `generation` is its assigned world, or 0
+    /// if it has none.
     #[must_use]
     pub fn new(generation: u64) -> Self {
         Self {
@@ -143,8 +143,8 @@ impl RankMachine {
         }
     }
 
-    /// The process has read its job. `state` is how many steps its state has seen: those of a
-    /// committed checkpoint, 0 for initial values, `None` where it has no state.
+    /// Records that the process has loaded its job. `state` is the step of its state: that of a
+    /// committed checkpoint, 0 for initial values, or `None` if it has no state.
     pub fn prepared(&mut self, rules: Rules, state: Option<u64>) {
         self.rules = rules;
         if let Some(step) = state {
@@ -154,33 +154,34 @@ impl RankMachine {
         }
     }
 
-    /// The evaluation behind the checkpoint that the state came from is made once more: the state may lack it.
+    /// Repeats the evaluation at the restored checkpoint's step, since the state may not include
+    /// its result.
     pub fn evaluates_again(&mut self) {
         self.restored = None;
     }
 
-    /// The process was prepared with a checkpoint that another cluster's log has committed, and
-    /// that this other cluster may remove: the job writes one of its own behind the first step.
+    /// Records that the restored checkpoint was committed by another cluster's log. That cluster
+    /// may delete it, so the job writes its own checkpoint after the first step.
     pub fn rests_on_another_log(&mut self) {
         self.snapshots.taken_over();
     }
 
-    /// The process has taken over the state of another rank, after `step` steps; without the
-    /// segments of the optimizer's state, where ranks share that. A close that came since
-    /// [`Self::begin_apply`] or [`Self::begin_follow`] is reported now, with the new state.
+    /// Records that the process has adopted another rank's state at `step`. If the optimizer state
+    /// is sharded, its segments are not included. A close deferred since [`Self::begin_apply`] or
+    /// [`Self::begin_follow`] is reported with the new state.
     pub fn received(&mut self, step: u64) {
         self.holdings.restart(step);
         self.holdings.partial = self.rules.is_partial();
         self.settle();
     }
 
-    /// The rank has these segments of the optimizer's state, at its step.
+    /// Records the segments of the optimizer state that the rank holds at its step.
     pub fn keeps(&mut self, segments: Vec<Run>) {
         self.holdings.kept = segments;
     }
 
-    /// The rank is about to free all segments but these: `false` where the world is closed, and the
-    /// rank has to keep every segment that it reported.
+    /// Records that the rank is about to free all other segments. Returns `false` if the world is
+    /// closed, in which case the rank must keep every segment that it reported.
     pub fn gives_up_all_but(&mut self, segments: Vec<Run>) -> bool {
         let is_open = self.phase == Phase::Open;
         if is_open {
@@ -189,14 +190,14 @@ impl RankMachine {
         is_open
     }
 
-    /// The rank has all parameters of its step.
+    /// Records that the rank has all parameters of its step.
     pub fn gathered(&mut self) {
         self.holdings.partial = false;
     }
 
-    /// Whether a process that waits may apply a step that it follows, or take over a state. Where
-    /// it may, [`Self::followed`] or [`Self::received`] comes next. It may not once it has closed
-    /// the world that it was to enter, since its holdings are reported.
+    /// Returns whether a standby may apply a followed step or adopt a state. If so, the caller must
+    /// then call [`Self::followed`] or [`Self::received`]. Returns `false` once the assigned world
+    /// is closed, because the holdings have been reported.
     pub fn begin_follow(&mut self) -> bool {
         let Phase::Waiting { generation } = self.phase else {
             return false;
@@ -206,33 +207,33 @@ impl RankMachine {
         true
     }
 
-    /// The waiting process has applied the next step.
+    /// Records that the standby has applied the next step.
     pub fn followed(&mut self) {
         self.holdings.advance(false);
         self.settle();
     }
 
-    /// How many steps the state has seen; `None` without a state.
+    /// Returns the step of the state, or `None` if there is no state.
     #[must_use]
     pub fn state(&self) -> Option<u64> {
         self.holdings.step
     }
 
-    /// Takes over the records that came with another rank's state: those of its steps that are not
-    /// known to be durable. Should all ranks die that made them, this one sends them.
+    /// Adopts the records that came with another rank's state and are not known to be durable. This
+    /// rank sends them if all ranks that created them fail.
     pub fn inherited(&mut self, records: Vec<v1::StepRecord>) {
         for record in records {
             self.records.push(record);
         }
     }
 
-    /// The process was assigned to this world; its earlier one is over.
+    /// Records an assignment to a new world, which ends the previous one.
     pub fn assigned(&mut self, generation: u64) {
         if generation <= self.generation() {
             return;
         }
         let cause = || Cause {
-            reason: "a newer world begins".to_owned(),
+            reason: "a newer world is starting".to_owned(),
             ..Cause::default()
         };
         match &mut self.phase {
@@ -252,7 +253,7 @@ impl RankMachine {
         }
     }
 
-    /// Enters a world; `false` where that world is closed already, or is not newer than the last.
+    /// Enters a world. Returns `false` if it is already closed or is not newer than the last one.
     pub fn enter(&mut self, plan: RankPlan) -> bool {
         let is_newer = match self.phase {
             Phase::Waiting { generation } => plan.generation >= generation,
@@ -264,7 +265,7 @@ impl RankMachine {
         }
         let was_first = self.plan.rank == 0 && self.plan.size > 0;
         if plan.rank == 0 && !was_first {
-            // The former rank 0 may have died with records that no other rank has sent.
+            // The previous rank 0 may have failed before sending some records.
             self.records.send_all_again();
         }
         self.snapshots.enter(&plan, &self.rules);
@@ -272,7 +273,8 @@ impl RankMachine {
             self.restored = None;
             self.holdings.evaluated = evaluated;
         }
-        // A rank that was told to stop says so again in this world: all ranks end behind the same step.
+        // A rank that was ordered to stop announces it again in this world, so that all ranks stop
+        // after the same step.
         self.stopping = false;
         self.leaving = Leaving::Nobody;
         self.saving = Saving::No;
@@ -282,7 +284,7 @@ impl RankMachine {
         true
     }
 
-    /// The number of the world that the process is to enter, is part of, or was part of last.
+    /// Returns the generation of the assigned, current or most recent world.
     #[must_use]
     pub fn generation(&self) -> u64 {
         match self.phase {
@@ -291,25 +293,26 @@ impl RankMachine {
         }
     }
 
-    /// The rank's place in that world.
+    /// Returns the rank's plan for that world.
     #[must_use]
     pub fn plan(&self) -> RankPlan {
         self.plan
     }
 
-    /// The segments of the optimizer's state that its reports name.
+    /// Returns the segments of the optimizer state that the rank reports holding.
     #[must_use]
     pub fn segments(&self) -> &[Run] {
         &self.holdings.kept
     }
 
-    /// Whether the rank works in its world, which is not closed.
+    /// Whether the rank is working in a world that is not closed.
     #[must_use]
     pub fn is_open(&self) -> bool {
         matches!(self.phase, Phase::Open | Phase::Applying { .. })
     }
 
-    /// The next thing to do at this step boundary; the same until the caller reports that it is done.
+    /// Returns the next action at this step boundary. The result stays the same until the caller
+    /// records the action as done.
     #[must_use]
     pub fn next(&self) -> Next {
         let step = self.step();
@@ -334,19 +337,19 @@ impl RankMachine {
         }
     }
 
-    /// How many steps are applied; 0 while there is no state.
+    /// Returns the number of applied steps, or 0 if there is no state.
     #[must_use]
     pub fn step(&self) -> u64 {
         self.holdings.step.unwrap_or_default()
     }
 
-    /// The shards whose contributions to the present step this rank has computed, or is computing.
+    /// Returns the shards of the current step that this rank has computed or is computing.
     pub fn holds(&self) -> &[Run] {
         self.holdings.shards()
     }
 
-    /// Begins the contribution of a shard, which counts as held from now on: `false` where the
-    /// world is closed, and no shard may be begun.
+    /// Starts a shard's contribution, which immediately counts as held. Returns `false` if the
+    /// world is closed and no shard may be started.
     pub fn begin_shard(&mut self, shard: u32) -> bool {
         let is_open = self.phase == Phase::Open;
         if is_open {
@@ -355,13 +358,13 @@ impl RankMachine {
         is_open
     }
 
-    /// Forgets this rank's contributions to the present step, which are not to be summed.
+    /// Discards this rank's contributions to the current step.
     pub fn drop_contributions(&mut self) {
         self.holdings.clear();
     }
 
-    /// Whether the step may be applied, or another rank's state be taken over. Where it may be,
-    /// [`Self::applied`] or [`Self::received`] follows.
+    /// Returns whether the rank may apply the step or adopt another rank's state. If so, the caller
+    /// must then call [`Self::applied`] or [`Self::received`].
     pub fn begin_apply(&mut self) -> bool {
         let is_open = self.phase == Phase::Open;
         if is_open {
@@ -370,9 +373,8 @@ impl RankMachine {
         is_open
     }
 
-    /// The step was applied. `stop`: the note of some rank says that it was told to stop, so that
-    /// all ranks end behind this step. `pause`: a note says, with a reason, that all are to close
-    /// the world behind this step.
+    /// Records that the step was applied. `stop` is set if a rank's note asked all ranks to stop
+    /// after this step. `pause` is the reason if a note asked them to close the world after it.
     pub fn applied(&mut self, stop: bool, pause: Option<String>) {
         self.holdings.advance(self.rules.is_partial());
         self.stopping |= stop;
@@ -386,35 +388,35 @@ impl RankMachine {
         self.settle();
     }
 
-    /// The evaluation behind this step is done.
+    /// Records the evaluation after this step.
     pub fn evaluated(&mut self, metrics: BTreeMap<String, f64>) {
         self.holdings.evaluated = true;
         self.metrics = metrics;
     }
 
-    /// That evaluation makes this step the job's last one, in any world.
+    /// Makes this step the job's last in all later worlds, because of early stopping.
     pub fn ends_early(&mut self) {
         self.rules.total_steps = self.step();
     }
 
-    /// The means of the last evaluation.
+    /// Returns the mean metrics of the last evaluation.
     #[must_use]
     pub fn metrics(&self) -> &BTreeMap<String, f64> {
         &self.metrics
     }
 
-    /// The snapshot of this step is taken; its files follow.
+    /// Records that this step's snapshot was taken. Its files are reported later.
     pub fn snapped(&mut self) {
         self.snapshots.taken(self.holdings.step);
     }
 
-    /// The checkpoint of this step is left out.
+    /// Records that this step's checkpoint was skipped.
     pub fn left_out(&mut self) {
         self.snapshots.left_out(self.holdings.step);
     }
 
-    /// A step, or its evaluation, is done. Every rank keeps the record until it is acknowledged;
-    /// rank 0 sends it.
+    /// Adds the record of a step or an evaluation. Every rank keeps it until it is acknowledged,
+    /// and rank 0 sends it.
     pub fn record(&mut self, record: v1::StepRecord) {
         self.records.push(record);
     }
@@ -423,7 +425,7 @@ impl RankMachine {
         self.is_saving() || self.failed.is_some() || self.plan.rank == 0 && self.plan.size > 0
     }
 
-    /// The records to be sent now, each once.
+    /// Takes the records to send. Each is returned once.
     pub fn take_records(&mut self) -> Vec<v1::StepRecord> {
         if self.sends_records() {
             self.records.take_unsent()
@@ -432,41 +434,42 @@ impl RankMachine {
         }
     }
 
-    /// Sends all records again that are not acknowledged, since they may have been lost on the way.
+    /// Marks all unacknowledged records for resending, since they may have been lost in transit.
     pub fn send_records_again(&mut self) {
         self.records.send_all_again();
     }
 
-    /// The record of this place, and all before it, are durable at the coordinator.
+    /// Notes that all records up to this position are durable at the coordinator.
     pub fn acked(&mut self, place: Place) {
         self.records.acked(place);
     }
 
-    /// As [`Self::acked`], where all ranks learn it with this step. Only such acknowledgements may
-    /// decide what ranks do at a boundary: a checkpoint that one of them leaves out is worthless.
+    /// Like [`Self::acked`], for an acknowledgement that all ranks learn in this step. Only these
+    /// may affect decisions at a step boundary, because a checkpoint is useless if one rank skips
+    /// it.
     pub fn all_acked(&mut self, place: Place) {
         self.acked(place);
         self.snapshots.recorded(place.0);
     }
 
-    /// The place of the newest record that is known to be durable.
+    /// Returns the position of the newest record that is known to be durable.
     #[must_use]
     pub fn last_acked(&self) -> Place {
         self.records.last_acked()
     }
 
-    /// The records that are not acknowledged, for a rank that takes over this one's state.
+    /// Returns the unacknowledged records, for a rank that adopts this rank's state.
     pub fn unacked(&self) -> impl Iterator<Item = &v1::StepRecord> {
         self.records.kept()
     }
 
-    /// How many records are not acknowledged.
+    /// Returns the number of unacknowledged records.
     #[must_use]
     pub fn num_unacked(&self) -> usize {
         self.records.len()
     }
 
-    /// The checkpoint of a step is committed, and with it all before it.
+    /// Records that the checkpoint of `step` is committed, which covers all earlier ones.
     pub fn committed(&mut self, step: u64) {
         self.snapshots.committed(step);
     }

@@ -1,12 +1,12 @@
-//! What a rank tells all others with its part of a step.
+//! The step note: the metadata that each rank sends to all others along with its part of a step.
 //!
 //! ```text
-//! note   = flags: u8 (1 stop, 2 pause, 4 brings what is audited, 8 audits it, 16 tickets, 32 leaves),
-//!          acked step: u64,
-//!          acked evaluation: u8, pace, pause's reason (u16 length, UTF-8) if it pauses,
-//!          the 32 bytes of each hash that it has of the audited shard,
+//! note   = flags: u8 (1 stop, 2 pause, 4 contributes the audited shard, 8 audits it, 16 tickets,
+//!          32 leaving), acked step: u64, acked evaluation: u8, pace,
+//!          the pause reason (u16 length, UTF-8) if pausing,
+//!          32 bytes for each hash of the audited shard,
 //!          tickets (u16 count) if there are any, shard notes
-//! pace   = six times u32, in the order of the fields below
+//! pace   = six u32 values, in the order of the fields below
 //! ticket = process: u64, attempt: u64, part: u8, parts: u8
 //! ```
 //! All numbers are little-endian.
@@ -20,46 +20,47 @@ use muster_trainer::{NoteError, ShardNote};
 /// One rank's note on a step, or the notes of all ranks merged into one.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct StepNote {
-    /// The rank was told to stop: all ranks end behind this step.
+    /// Whether a rank was ordered to stop. All ranks then stop after this step.
     pub(crate) stop: bool,
-    /// Why the world is to be closed behind this step, where the rank was told to close it.
+    /// The reason to close the world after this step, if a rank was ordered to close it.
     pub(crate) pause: Option<String>,
-    /// How many ranks were told to end; of one rank's note, 0 or 1.
+    /// The number of ranks that were asked to exit; 0 or 1 in a single rank's note.
     pub(crate) num_leaving: u32,
     /// The newest record that is known to be durable.
     pub(crate) acked: (u64, bool),
-    /// What each rank measured of itself; of one rank's note, one.
+    /// The timings of each rank; one entry in a single rank's note.
     pub(crate) paces: Vec<Pace>,
-    /// The hash of the audited shard, of the rank that brings it and of the one that audits it.
+    /// The hashes of the audited shard from the contributing rank and the auditing rank.
     pub(crate) audit: [Option<Hash>; 2],
-    /// Of the followers that want a part of its state.
+    /// The tickets of followers that requested a part of the state.
     pub(crate) tickets: Vec<Ticket>,
-    /// The notes of the shards that the rank brings.
+    /// The notes of the shards that the rank contributes.
     pub(crate) shards: Vec<ShardNote>,
 }
 
-/// What a rank measured of itself, in microseconds.
+/// The timings of one rank, in microseconds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Pace {
-    /// The contribution of one shard, in the mean; 0 where it computed none.
+    /// The mean time to compute one shard, or 0 if the rank computed none.
     pub(crate) shard: u32,
-    /// Reading samples, for all its contributions.
+    /// The total time spent reading samples.
     pub(crate) data: u32,
-    /// Before the step, waiting until a snapshot could be taken.
+    /// The time spent before the step waiting to take a snapshot.
     pub(crate) checkpoint: u32,
-    /// The update of the step before.
+    /// The duration of the previous step's update.
     pub(crate) update: u32,
-    /// The peer that it waited for longest while it reduced the step before, and for how long.
+    /// The peer that the previous step's reduction waited for longest, and the duration of that
+    /// wait.
     pub(crate) awaited: u32,
     pub(crate) awaited_for: u32,
 }
 
-/// Bytes that are no note.
+/// An error in decoding a step note.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum BadNote {
-    #[error("a rank's note ends early")]
+    #[error("a rank's step note is truncated")]
     Truncated,
-    #[error("a rank's note holds a bad shard note")]
+    #[error("a rank's step note contains an invalid shard note")]
     Shard(#[from] NoteError),
 }
 
@@ -147,7 +148,7 @@ impl StepNote {
         Ok(note)
     }
 
-    /// What the notes of all ranks say together, the shards in their order.
+    /// Merges the notes of all ranks, sorting the shard notes by shard.
     pub(crate) fn merge(notes: &[Vec<u8>]) -> Result<Self, BadNote> {
         let mut all = Self::default();
         for bytes in notes {
@@ -157,8 +158,8 @@ impl StepNote {
             all.num_leaving += note.num_leaving;
             all.acked = all.acked.max(note.acked);
             all.paces.extend(note.paces);
-            for (hash, said) in all.audit.iter_mut().zip(note.audit) {
-                *hash = hash.or(said);
+            for (hash, other) in all.audit.iter_mut().zip(note.audit) {
+                *hash = hash.or(other);
             }
             all.tickets.extend(note.tickets);
             all.shards.extend(note.shards);
@@ -217,7 +218,7 @@ mod tests {
     use muster_trainer::{Metrics, ShardId};
 
     #[test]
-    fn notes_of_all_ranks_come_together_in_the_order_of_the_shards() {
+    fn notes_of_all_ranks_are_merged_in_shard_order() {
         let shard = |number: u32| ShardNote {
             shard: ShardId(number),
             metrics: Metrics::default(),
@@ -254,7 +255,8 @@ mod tests {
             tickets: vec![ticket(0)],
             shards: vec![shard(1)],
         };
-        let merged = StepNote::merge(&[first.encode(), second.encode()]).expect("two good notes");
+        let merged =
+            StepNote::merge(&[first.encode(), second.encode()]).expect("both notes are valid");
         let expected = StepNote {
             stop: true,
             pause: second.pause.clone(),

@@ -1,5 +1,5 @@
-//! What the ranks of a divided model tell each other of their machines, and the setting that follows from it. All of it
-//! crosses as 64-bit words, little-endian.
+//! Offers: the resource descriptions that the ranks of a partitioned model exchange, and the
+//! planner input derived from them. They are encoded as little-endian 64-bit words.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,38 +7,38 @@ use muster_cluster::partition::{Link, Rank, Room, SectionTime, Timings};
 use muster_cluster::segments::NUM_SEGMENTS;
 use muster_cluster::tree::Run;
 
-/// What a rank's process can use at present.
+/// The resources currently available to a rank's process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Resources {
-    /// The same number for ranks that take turns on the same processors, or on one GPU.
+    /// An id that is equal for ranks that share the same CPUs or the same GPU.
     pub processors: u64,
-    /// How many ranks those have room for at one time.
+    /// The number of ranks that those CPUs or that GPU can run at once.
     pub num_places: u64,
-    /// The memory of its machine.
+    /// The host memory.
     pub host: Memory,
-    /// That of its GPU, where it computes on one.
+    /// The GPU memory, if the rank uses a GPU.
     pub device: Option<Memory>,
 }
 
-/// Memory that several ranks may draw on: of a machine, a control group or a GPU.
+/// A memory pool that several ranks may share: that of a machine, a cgroup or a GPU.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Memory {
-    /// The same number for all of those.
+    /// An id that is equal for all ranks that share the pool.
     pub pool: u64,
-    /// What nobody uses.
+    /// The unused memory.
     pub free_bytes: u64,
-    /// What this rank uses.
+    /// The memory used by this rank.
     pub own_bytes: u64,
 }
 
-/// What a rank tells the others before they arrange their work.
+/// The information that a rank sends its peers before they choose an arrangement.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Offer {
     pub(crate) resources: Resources,
     pub(crate) kept: BTreeSet<u32>,
     pub(crate) is_stopped: bool,
     pub(crate) has_timings: bool,
-    /// As it was measured in an earlier world.
+    /// The link performance measured in an earlier world.
     pub(crate) link: Option<Link>,
 }
 
@@ -99,7 +99,7 @@ impl Offer {
 }
 
 impl Resources {
-    /// The room of a rank that shares with nobody.
+    /// Returns the memory available to this rank if it does not share its pools.
     pub(crate) fn room(&self) -> Room {
         let all = |memory: Memory| memory.free_bytes.saturating_add(memory.own_bytes);
         Room {
@@ -109,7 +109,8 @@ impl Resources {
     }
 }
 
-/// What each rank has, where the coordinator has given them these shards. Ranks of one pool get equal parts of it.
+/// Returns each rank's resources and assigned shards. A memory pool is split equally among its
+/// ranks.
 pub(crate) fn ranks(offers: &[Offer], shards: &[Run]) -> Vec<Rank> {
     let all = || offers.iter().map(|offer| offer.resources);
     let (hosts, devices) = (
@@ -132,7 +133,7 @@ pub(crate) fn ranks(offers: &[Offer], shards: &[Run]) -> Vec<Rank> {
     ranks.collect()
 }
 
-/// By pool: the part of each rank that draws on it.
+/// Returns the bytes available per rank in each pool.
 fn parts(memories: impl Iterator<Item = Memory>) -> BTreeMap<u64, u64> {
     let mut pools: BTreeMap<u64, Vec<Memory>> = BTreeMap::new();
     for memory in memories {
@@ -169,7 +170,7 @@ pub(crate) fn decode_timings(words: &[u64], num_sections: usize) -> Option<Timin
     let (sections, &[update_s, copy_s]) = times.as_chunks() else {
         return None;
     };
-    let is_sound =
+    let is_valid =
         sections.len() == num_sections && times.iter().all(|time| time.is_normal() && *time > 0.0);
     let sections = sections
         .iter()
@@ -178,7 +179,7 @@ pub(crate) fn decode_timings(words: &[u64], num_sections: usize) -> Option<Timin
             backward_s,
             both_s,
         });
-    is_sound.then(|| Timings {
+    is_valid.then(|| Timings {
         sections: sections.collect(),
         update_s,
         copy_s,
@@ -210,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn ranks_of_one_machine_share_its_memory_and_its_processors() {
+    fn ranks_on_one_machine_share_its_memory_and_cpus() {
         let ranks = ranks(
             &[offer(1, 100), offer(2, 100), offer(1, 300)],
             &[Run::new(0, 1); 3],
@@ -223,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn an_offer_is_read_whole_or_not_at_all() {
+    fn offer_round_trips_and_truncated_offers_are_rejected() {
         let mut offer = offer(1, 2);
         offer.resources.device = Some(Memory::default());
         let words = offer.encode();

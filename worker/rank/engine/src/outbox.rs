@@ -1,18 +1,18 @@
-//! The reports that a rank has sent, and sends again to a new daemon of its worker. A worker keeps the
-//! same for a new coordinator.
+//! The reports that a rank has sent and must resend if its worker daemon restarts. A worker keeps a
+//! similar outbox for a new coordinator.
 
 use muster_proto::v1;
 use muster_worker_core::outbox::ReportOutbox;
 use v1::rank_report::Report;
 
-/// The reports that still count. A checkpoint file is reported under the key that the rank had when it
-/// wrote the file, everything else under its present one.
+/// The reports that are still relevant. A checkpoint file is reported under the key that the rank
+/// had when it wrote the file. All other reports use the current key.
 #[derive(Debug, Default)]
 pub(crate) struct Outbox {
     ready: Option<Report>,
-    /// Files that no committed checkpoint has yet, as far as is known here.
+    /// Files that are not known to be part of a committed checkpoint.
     parts: Vec<(v1::RankKey, v1::CheckpointPart)>,
-    /// How far the process is, and how its work ended.
+    /// The progress and final status of the process.
     progress: ReportOutbox,
 }
 
@@ -21,30 +21,30 @@ impl Outbox {
         match report {
             Report::Ready(_) => self.ready = Some(report.clone()),
             Report::CheckpointPart(part) => {
-                // The last checkpoint of a run is written again and again until it is whole.
+                // The final checkpoint of a run is rewritten until it is complete.
                 let part = (key.clone(), part.clone());
                 if !self.parts.contains(&part) {
                     self.parts.push(part);
                 }
             }
-            // Rank 0 of the next world reports them anew.
+            // Rank 0 of the next world reports these again.
             Report::SuspectSamples(_) => {}
             progress => self.progress.keep(progress.clone()),
         }
     }
 
-    /// The rank is to enter another world.
+    /// Drops the reports that become obsolete when the rank is assigned to a new world.
     pub(crate) fn enters(&mut self, key: &v1::RankKey) {
         self.progress.enters();
         self.parts.retain(|(of, _)| of.history == key.history);
     }
 
-    /// The checkpoint of a step counts, and with it all before it.
+    /// Drops the files covered by the committed checkpoint of `step`.
     pub(crate) fn committed(&mut self, step: u64) {
         self.parts.retain(|(_, part)| part.step > step);
     }
 
-    /// All reports that still count, in the order in which they are to be sent again.
+    /// Returns all relevant reports in the order in which to resend them.
     pub(crate) fn again(&self, present: &v1::RankKey) -> Vec<v1::RankReport> {
         let as_present = |report: &Report| (present.clone(), report.clone());
         let ready = self.ready.iter().map(as_present);
@@ -88,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn what_counts_is_sent_again_and_nothing_of_a_world_or_history_that_is_over() {
+    fn resends_relevant_reports_but_not_those_of_old_worlds_or_histories() {
         let mut outbox = Outbox::default();
         let ready = Report::Ready(v1::Ready {
             address: "127.0.0.1:4000".to_owned(),

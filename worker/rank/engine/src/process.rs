@@ -1,6 +1,6 @@
-//! What a rank's engine asks of the process that it runs in: time, threads, connections and files. Whatever
-//! takes time is a future. Those of a real process are done when they are asked for, on a thread that waits
-//! meanwhile; those of a simulation are done when its clock says so.
+//! The interface between a rank's engine and its process: time, threads, connections and files.
+//! Every operation that takes time is a future. In a real process, these futures block the thread
+//! and complete on the first poll. In a simulation, they complete according to the virtual clock.
 
 pub(crate) mod task;
 
@@ -21,93 +21,94 @@ use muster_trainer::{Training, Vector};
 
 use crate::applied_step::AppliedStep;
 use crate::control::Control;
+use crate::error::Trouble;
 use crate::feed::{Ask, Feed, OutgoingPart};
 use crate::held::{Held, Reduced};
 use crate::offer::Resources;
 use crate::segments::Action;
-use crate::trouble::Trouble;
 
 pub use crate::control::Revoker;
 pub use task::Task;
 
-/// The process of a rank. Clones are of the same one.
+/// A handle to a rank's process. Clones refer to the same process.
 pub trait Process: Clone {
     /// The connections of a world.
     type Links: Links;
-    /// Makes them.
+    /// The type that establishes those connections.
     type Connector: Connector<Links = Self::Links>;
 
-    /// Changes what the tasks of the rank share, and carries out what follows ([`Control::settle`]).
+    /// Applies `change` to the shared state and carries out its effects ([`Control::settle`]).
     fn tell<T>(&self, change: impl FnOnce(&mut Control<Self::Links>) -> T) -> T;
 
-    /// Waits until `ready` gives something; it is asked again behind each change.
+    /// Waits until `ready` returns a value. It is called again after each change.
     fn wait<T>(
         &self,
         ready: impl FnMut(&mut Control<Self::Links>) -> Option<T>,
     ) -> impl Future<Output = T>;
 
-    /// Runs a task beside the others.
+    /// Starts a background task.
     ///
     /// # Errors
-    /// [`Trouble::Fault`], where the system has no thread for it.
+    /// Returns [`Trouble::Fault`] if a thread cannot be spawned.
     fn start(&self, task: Task<Self>) -> Result<(), Trouble>;
 
-    /// A task of the rank has come to this place.
+    /// Signals that a task has reached the given point in the lifecycle.
     fn at(&self, place: Place) -> impl Future<Output = ()>;
 
-    /// The time since a moment that is the same for all tasks.
+    /// Returns the time since an origin that is the same for all tasks.
     fn now(&self) -> Duration;
 
-    /// The time of day, in seconds since 1970.
+    /// Returns the wall-clock time in seconds since the Unix epoch.
     fn time(&self) -> f64;
 
-    /// As [`Self::wait`], until this time at the latest: then there is nothing.
+    /// Like [`Self::wait`], but returns `None` once `time` is reached.
     fn wait_until<T>(
         &self,
         time: Duration,
         ready: impl FnMut(&mut Control<Self::Links>) -> Option<T>,
     ) -> impl Future<Output = Option<T>>;
 
-    /// What connects this rank with the others of a world.
+    /// Creates the connector for a world.
     ///
     /// # Errors
-    /// Where the assignment does not fit this process.
+    /// Returns an error if the assignment is invalid for this process.
     fn connector(
         &self,
         assignment: &v1::Assignment,
         trainer: &dyn Training,
     ) -> Result<Self::Connector, Trouble>;
 
-    /// Changes what is given to those that follow this process, and sends what is new.
+    /// Applies `change` to the feed and sends any new messages to followers.
     fn feed<T>(&self, change: impl FnOnce(&mut Feed<OutgoingPart, Arc<AppliedStep>>) -> T) -> T;
 
-    /// Connects with a process that is to be followed, and again whenever the connection is lost. What
-    /// comes goes into the mail ([`Control::offer`]).
+    /// Connects to a process in order to follow it, and reconnects whenever the connection is lost.
+    /// Incoming events go to the mailbox ([`Control::offer`]).
     ///
     /// # Errors
-    /// [`Trouble::Fault`], where the system has no thread for it.
+    /// Returns [`Trouble::Fault`] if a thread cannot be spawned.
     fn call(&self, process: ProcessId, address: &str, lengths: Lengths) -> Result<(), Trouble>;
 
-    /// Asks a process that is followed for something.
+    /// Sends a request to a followed process.
     fn ask(&self, process: ProcessId, ask: Ask);
 
-    /// Closes the connection with a process that was followed.
+    /// Closes the connection to a followed process.
     fn hang_up(&self, process: ProcessId);
 
-    /// Reads a file of a checkpoint.
+    /// Reads a checkpoint file.
     ///
     /// # Errors
-    /// [`Trouble::Damaged`], where the checkpoint is not whole; another one, where the file is out of reach.
+    /// Returns [`Trouble::Damaged`] if the checkpoint is corrupt, or another error if the file is
+    /// inaccessible.
     fn read(
         &self,
         checkpoint: &v1::Manifest,
         file: &FileRef,
     ) -> impl Future<Output = Result<Bytes, Trouble>>;
 
-    /// Writes a file of a checkpoint.
+    /// Writes a checkpoint file.
     ///
     /// # Errors
-    /// Where it cannot be written.
+    /// Returns an error if the file cannot be written.
     fn publish(
         &self,
         folder: &str,
@@ -116,39 +117,39 @@ pub trait Process: Clone {
         file: &File<'_>,
     ) -> impl Future<Output = Result<FileRef, CheckpointError>>;
 
-    /// The most memory that the process has had so far.
+    /// Returns the peak memory usage of the process.
     fn peak_memory_bytes(&self) -> u64;
 
-    /// What the process can use at present.
+    /// Returns the resources currently available to the process.
     fn resources(&self) -> Resources;
 
-    /// Memory is short: what the process has freed is to go back to the system now.
+    /// Returns freed memory to the operating system. Called when memory is short.
     fn release_memory(&self) {}
 
-    /// This rank has computed a step with the others, of which this record tells.
+    /// Receives the record of each step that this rank helped to compute.
     fn made(&self, _record: &v1::StepRecord) {}
 
-    /// Ends the process at once, from which nothing is needed any more. No goodbye to the peers: a connection
-    /// that just ends is the proof that they can pass on.
+    /// Exits the process immediately, once nothing more is needed from it. Peers get no goodbye
+    /// message, because an abruptly closed connection is their proof that the process is gone.
     fn exit(&self) -> impl Future<Output = Infallible>;
 
-    /// A test may interfere here, to see whether that is noticed. Nothing else does.
+    /// A hook for fault injection, used only by tests to check that faults are detected.
     fn interfere(&self, _seam: Seam<'_>) {}
 }
 
-/// Connects a rank with the others of one world.
+/// Connects a rank to the other ranks of one world.
 pub trait Connector {
     /// The connections.
     type Links: Links;
 
-    /// Ends whatever these connections wait for, now and later.
+    /// Returns a handle that aborts all current and future operations on these connections.
     fn revoker(&self) -> Revoker;
 
-    /// Connects with the ranks that listen at these addresses, and compares with them what all must have in
-    /// common. `has_state`: the world goes on with the state that this rank has.
+    /// Connects to the ranks at `addresses` and checks that they are compatible with this rank.
+    /// `has_state` means that the world continues from the state that this rank holds.
     ///
     /// # Errors
-    /// Where the world is closed, or this rank is unlike the others.
+    /// Returns an error if the world is closed or this rank does not match the others.
     fn connect(
         self,
         addresses: Vec<String>,
@@ -156,12 +157,12 @@ pub trait Connector {
     ) -> impl Future<Output = Result<Self::Links, Trouble>>;
 }
 
-/// The connections of a rank with the others of its world.
+/// A rank's connections to the other ranks of its world.
 pub trait Links: fmt::Debug {
     /// Sends a message to one other rank.
     fn send(&mut self, to: RankId, bytes: Vec<u8>) -> impl Future<Output = Result<(), Error>>;
 
-    /// The next message of one other rank.
+    /// Receives the next message from one other rank.
     fn recv(&mut self, from: RankId) -> impl Future<Output = Result<Vec<u8>, Error>>;
 
     /// Sends a vector to one other rank.
@@ -171,135 +172,138 @@ pub trait Links: fmt::Debug {
         values: &[f32],
     ) -> impl Future<Output = Result<(), Error>>;
 
-    /// The next vector of one other rank, which has so many elements.
+    /// Receives the next vector, of `len` elements, from one other rank.
     fn recv_vector(
         &mut self,
         from: RankId,
         len: usize,
     ) -> impl Future<Output = Result<Vec<f32>, Error>>;
 
-    /// Sends bytes to all ranks; returns those of all, by rank.
+    /// Sends bytes to all ranks and returns every rank's bytes, indexed by rank.
     fn all_gather(&mut self, mine: Vec<u8>) -> impl Future<Output = Result<Vec<Vec<u8>>, Error>>;
 
-    /// Sums the contributions of all ranks to a step; returns the sum, and everyone's notes by rank.
+    /// All-reduces the contributions to a step. Returns the sum and the notes, indexed by rank.
     fn reduce(&mut self, sum: StepSum<'_>) -> impl Future<Output = Result<Summed, Error>>;
 
-    /// Begins the next [`Self::reduce`] where that pays, with a `sum` that lacks its note and the shard `last`.
+    /// Starts the next [`Self::reduce`] early if that is worthwhile. `sum` does not yet include its
+    /// note or the shard `last`.
     fn begin_ahead(&mut self, _sum: StepSum<'_>, _last: ShardId) {}
 
-    /// A part of the contribution of that shard is whole, from element `at` on.
+    /// Supplies a finished part of that shard's contribution, starting at element `at`.
     fn bring_ahead(&mut self, _held: &Held, _at: usize, _values: &[f32]) {}
 
-    /// The rank that the last sum waited for longest, and how long.
+    /// Returns the rank that the last reduction waited for longest, and the duration of that wait.
     fn awaited(&mut self) -> Option<(RankId, Duration)>;
 
-    /// Says goodbye and returns at once.
+    /// Sends the peers a goodbye message without waiting for it to be delivered.
     fn retire(self);
 }
 
-/// The sum over all shards of a step, and what each rank has told with its part.
+/// The sum over all shards of a step, and each rank's note.
 pub type Summed = (Reduced, Vec<Vec<u8>>);
 
-/// The sum over all shards of a step, as one rank takes part in it.
+/// One rank's input to the all-reduce of a step.
 #[derive(Debug)]
 pub struct StepSum<'a> {
     /// The step.
     pub step: Step,
-    /// How many shards a step has.
+    /// The number of shards in a step.
     pub num_shards: u32,
-    /// By rank: the subtrees whose sums it brings.
+    /// The subtrees whose sums each rank contributes, indexed by rank.
     pub holdings: Vec<Vec<Run>>,
-    /// The sums that this rank brings.
+    /// The sums that this rank contributes.
     pub held: &'a Held,
-    /// Where vectors come from, and go back to.
+    /// The pool that provides and recycles vectors.
     pub pool: &'a Pool,
-    /// What this rank tells all others.
+    /// The note that this rank sends to all others.
     pub note: Vec<u8>,
-    /// Where the sum goes.
+    /// The trainer that will apply the sum.
     pub trainer: &'a dyn Training,
 }
 
-/// How many values the vectors have that come from a process that is followed.
+/// The expected lengths of the vectors received from a followed process.
 #[derive(Clone, Copy, Debug)]
 pub struct Lengths {
-    /// Of a step's sum.
+    /// The length of a step's reduced vector.
     pub num_elements: usize,
-    /// Of a whole state.
+    /// The length of a complete state.
     pub num_state_values: usize,
 }
 
-/// A place in a rank's life, at which a test may strike, and a simulation lets time pass.
+/// A point in a rank's lifecycle at which a test can inject a fault or a simulation can advance
+/// time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Place {
-    /// It is about to take over the state of a checkpoint.
+    /// Before restoring a checkpoint.
     Restore,
-    /// It is prepared, and about to say so.
+    /// After preparing, before reporting readiness.
     Ready,
-    /// It has entered a world.
+    /// After entering a world.
     Enter,
-    /// It is about to meet the other ranks.
+    /// Before the rendezvous.
     Meet,
-    /// It is about to send another rank what that lacks.
+    /// Before sending another rank the data that it is missing.
     Give,
-    /// It is about to receive what it lacks.
+    /// Before receiving missing data.
     Take,
-    /// All ranks are connected, and this one has what it lacked.
+    /// After all ranks are connected and this rank has received its missing data.
     Healed,
-    /// It is about to take over a state that it was given.
+    /// Before adopting a received state.
     TakeOver,
-    /// It is about to compute the contribution of a shard.
+    /// Before computing a shard's contribution.
     Compute(u32),
-    /// It is a stage, and about to take a shard back.
+    /// Before a pipeline stage runs a shard's backward pass.
     Backward(u32),
-    /// It has part in the sum of some of a divided model.
+    /// During the reduction of one part of a partitioned model.
     Sum,
-    /// Its contributions to a step are ready; of a divided model, the sums of its segments.
+    /// After computing the contributions to a step or, for a partitioned model, the sums of the
+    /// rank's segments.
     Reduce,
-    /// It has the sum of a step.
+    /// After the all-reduce of a step.
     Reduced,
-    /// It is about to make an update.
+    /// Before an update.
     Update,
-    /// It has made one.
+    /// After an update.
     Updated,
-    /// It copies a part of its state, for a process that follows.
+    /// Before copying a part of the state for a follower.
     Copy,
-    /// It is about to evaluate a chunk of samples.
+    /// Before evaluating a chunk of samples.
     Evaluate(u32),
-    /// It is about to copy its state for a checkpoint.
+    /// Before copying the state for a checkpoint.
     Snapshot,
-    /// It is about to write a file of the checkpoint of a step.
+    /// Before writing a file of a step's checkpoint.
     Write(Step, Content),
-    /// That file is written.
+    /// After writing that file.
     Written(Step, Content),
-    /// It is about to give or take a segment.
+    /// Before sending or receiving a segment.
     Move,
-    /// It is about to gather parameters.
+    /// Before gathering parameters.
     Gather,
-    /// It is in no world, and about to apply a step that it follows.
+    /// Before a standby applies a followed step.
     Follow,
-    /// It has applied one.
+    /// After a standby has applied a followed step.
     Followed,
-    /// Its world is closed.
+    /// After the world is closed.
     Closed,
 }
 
-/// Something that a test may change.
+/// A value that a test may modify to inject a fault.
 #[derive(Debug)]
 pub enum Seam<'a> {
-    /// A contribution to a shard of a step.
+    /// The contribution of a shard to a step.
     Contribution {
         /// The step.
         step: u64,
-        /// Whether another rank computes the same.
+        /// Whether another rank also computes this shard.
         is_audited: bool,
-        /// Its values.
+        /// The values of the contribution.
         values: &'a mut Vector,
     },
-    /// Whether an update may be made.
+    /// Whether an update may be applied.
     Update(&'a mut bool),
-    /// What is to be done about segments.
+    /// The planned segment actions.
     Segments(&'a mut Vec<Action>),
-    /// The sums by which a rank makes a step that others have made before it.
+    /// The sums with which a lagging rank applies a step that other ranks have already applied.
     Sums(&'a mut Option<SegmentSums>),
 }
 
@@ -312,7 +316,7 @@ pub(crate) async fn wait_for<P: Process, T>(
     wait.await
 }
 
-/// The part of a state of `len` values that sender `place` of `count` sends.
+/// Returns the range of a `len`-value state that sender `place` of `count` sends.
 #[must_use]
 pub fn part_range(len: usize, place: usize, count: usize) -> Range<usize> {
     let at = |place: usize| len / count * place + (len % count).min(place);

@@ -1,5 +1,5 @@
-//! From a trainer that has just been made to the first state of its rank: that of a checkpoint, initial
-//! values, or none yet, where another rank will give one.
+//! Initializes a new trainer from a checkpoint or from initial values, or leaves it empty if
+//! another rank will send the state.
 
 use std::collections::BTreeMap;
 
@@ -11,20 +11,20 @@ use muster_proto::v1;
 use muster_trainer::Training;
 use muster_trainer::checkpoint::Content;
 
+use crate::error::{Trouble, failed};
 use crate::process::{Place, Process};
 use crate::segments::SegmentPlan;
-use crate::trouble::{Trouble, failed};
 use crate::world::arranging::{needing, report};
 
-/// Puts a trainer into its first state; whether that is the state to begin with, and not one that another rank
-/// will give.
+/// Initializes a trainer. Returns `false` if it has no usable state yet and must receive one from
+/// another rank.
 pub(crate) async fn restore<P: Process>(
     process: &P,
     assignment: &v1::Assignment,
     workers: &WorkersSpec,
     trainer: &mut dyn Training,
 ) -> Result<bool, Trouble> {
-    // A process that enters a world later is given its state there.
+    // A process that joins a running job receives its state from the other ranks.
     let has_state = assignment.generation > 0 && assignment.finish.is_none();
     let is_divided = workers.partition.is_divided();
     if workers.redundancy.is_shared() {
@@ -37,7 +37,7 @@ pub(crate) async fn restore<P: Process>(
         trainer.keep(&kept.unwrap_or_default());
     }
     if is_divided {
-        check_room(process, assignment, workers, trainer)?;
+        check_memory(process, assignment, workers, trainer)?;
     }
     process.at(Place::Restore).await;
     if let Some(source) = &assignment.source {
@@ -64,14 +64,15 @@ pub(crate) async fn restore<P: Process>(
     if has_state && trainer.step().0 != assignment.first_step {
         let (step, first) = (trainer.step(), assignment.first_step);
         return Err(Trouble::Failed(format!(
-            "the assignment begins at step {first}, and its checkpoint holds step {step}"
+            "the assignment starts at step {first}, but its checkpoint is at step {step}"
         )));
     }
     Ok(has_state)
 }
 
-/// Refuses a state for which the system would kill this process, before the ranks have met and can say more.
-fn check_room<P: Process>(
+/// Rejects a state so large that the process would be killed for running out of memory before the
+/// ranks can connect and diagnose the shortage.
+fn check_memory<P: Process>(
     process: &P,
     assignment: &v1::Assignment,
     workers: &WorkersSpec,
@@ -81,7 +82,7 @@ fn check_room<P: Process>(
         trainer.sizes().map_err(|error| failed(&error))?,
         process.resources().room(),
     );
-    // A process that waits to enter a world keeps least in the largest one.
+    // A standby needs the least memory in the largest possible world.
     let is_standby = assignment.generation == 0;
     let size = if is_standby {
         workers.max
@@ -99,7 +100,7 @@ fn check_room<P: Process>(
         return Ok(());
     };
     Err(match model.fewest_ranks(workers, |_| room) {
-        // Others have the state, and go on without this process.
+        // Other ranks hold the state and can continue without this process.
         _ if is_standby || assignment.finish.is_some() => Trouble::Fault(why),
         Some(fewest) if fewest <= workers.max => {
             report(process, assignment.generation, needing(fewest));
@@ -109,8 +110,8 @@ fn check_room<P: Process>(
     })
 }
 
-/// The digest that the files of a checkpoint name: that of the job, or of the job before its settings
-/// were changed.
+/// Returns the identity stored in a checkpoint's files: that of the job, or the one it had before
+/// its settings were changed.
 #[must_use]
 pub fn identity_of<'a>(manifest: &'a v1::Manifest, trainer: &'a dyn Training) -> &'a str {
     match manifest.identity.as_str() {

@@ -1,11 +1,12 @@
-//! The way of a step's sums from the stages that computed them to the ranks that keep their segments. No value moves
-//! here.
+//! Plans the routes of a step's sums from the pipeline stages that computed them to the ranks that
+//! keep their segments. This module moves no data.
 //!
 //! ```text
 //!   the stages of an entry --subtree sums--> one adder --total--> the keepers of its segment
 //! ```
-//! A block of the norm has one adder, the owner of the segment in which it begins, who counts it. A stage that has all
-//! shards has the total itself, and is not sent it.
+//! Each block of the gradient norm has one adder: the owner of the segment in which the block
+//! starts. The adder also counts the block towards the norm. A stage that computed all shards
+//! already has the total and does not receive it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -19,33 +20,35 @@ use muster_trainer::clip::BLOCK;
 use muster_trainer::passage;
 use muster_trainer::segments::{self, Cut};
 
-/// About how many elements an adder takes in one round: 8 MiB.
+/// The approximate number of elements that an adder receives per round (8 MiB).
 const ROUND_ELEMENTS: usize = 32 * BLOCK;
 
-/// Elements of one entry, one segment and one block.
+/// A range of elements within one entry, one segment and one block.
 #[derive(Debug)]
 pub(crate) struct Piece {
     pub(crate) entry: usize,
-    /// Their places in the entry.
+    /// The range relative to the start of the entry.
     pub(crate) inside: Range<usize>,
-    /// The place of the first one in the arena.
+    /// The offset of the first element in the arena.
     pub(crate) start: usize,
     pub(crate) adder: RankId,
     segment: u32,
 }
 
-/// The routes of a world, the same on all of its ranks.
+/// The routes of a world, which are identical on all of its ranks.
 #[derive(Debug)]
 pub(crate) struct Routes {
-    /// In each round all adders work at the same time.
+    /// The pieces of each round. Within a round, all adders work concurrently.
     pub(crate) rounds: Vec<Vec<Piece>>,
-    /// By entry: the subtrees of shards whose sums there are, each with the rank that has it.
+    /// For each entry, the subtrees of shards that have been summed, and the rank that holds each
+    /// sum.
     leaves: Vec<Vec<(Run, RankId)>>,
-    /// By segment.
+    /// The ranks that keep each segment.
     keepers: Vec<Vec<RankId>>,
 }
 
-/// The entries of which a stage of these sections has the sums. Tied ones are with the last stage.
+/// Returns the entries whose sums a stage with these sections holds. Tied entries belong to the
+/// last stage.
 pub(crate) fn summed_entries(chain: &dyn Chain, sections: &Range<usize>) -> BTreeSet<usize> {
     let entries = passage::entries(chain, sections.clone());
     match sections.end == chain.sections().len() {
@@ -55,7 +58,8 @@ pub(crate) fn summed_entries(chain: &dyn Chain, sections: &Range<usize>) -> BTre
 }
 
 impl Routes {
-    /// `kept` are the segments of each rank: its own, and those that it is yet to give up.
+    /// Plans the routes. `kept` lists each rank's segments, including those that it has yet to
+    /// release.
     pub(crate) fn new(
         chain: &dyn Chain,
         arrangement: &Arrangement,
@@ -115,7 +119,7 @@ impl Routes {
         }
     }
 
-    /// The sums that make a piece's total, each with the rank that has it.
+    /// Returns the sums that make up a piece's total, and the rank that holds each.
     pub(crate) fn leaves(&self, piece: &Piece) -> &[(Run, RankId)] {
         &self.leaves[piece.entry]
     }
@@ -125,8 +129,8 @@ impl Routes {
         matches!(self.leaves(piece), [(_, only)] if *only == rank)
     }
 
-    /// The ranks to which the adder sends a piece's total.
-    pub(crate) fn takers(&self, piece: &Piece) -> impl Iterator<Item = RankId> {
+    /// Returns the ranks to which the adder sends a piece's total.
+    pub(crate) fn receivers(&self, piece: &Piece) -> impl Iterator<Item = RankId> {
         let keepers = self.keepers[piece.segment as usize].iter().copied();
         keepers.filter(|rank| *rank != piece.adder && !self.has_total(piece, *rank))
     }

@@ -1,15 +1,16 @@
-//! What a rank does about its segments of the optimizer's state, where ranks share that state: which
-//! segments it copies to whom when a world begins, which parameters it sends to the others, which
-//! segments it gives up and when, and what it reports before. No value moves here: the caller carries
-//! the actions out in their order, and stops at the first that fails, since the world is over with it.
+//! Plans a rank's actions on its segments when the optimizer state is sharded: which segments to
+//! copy when a world starts, which parameters to send, when to release segments, and what to report
+//! first. This module moves no data. The caller runs the actions in order and stops at the first
+//! failure, which ends the world.
 //!
 //! ```text
-//! begin       = [give up what is neither kept nor copied], the copies in the world's order, [gather]
-//! behind step = gather, [give up what was copied and is not kept]
-//! give up     = notify, then free
+//! begin      = [release what is neither kept nor copied], the copies in the world's order,
+//! [gather]
+//! after step = gather, [release what was copied and is not kept]
+//! release    = notify, then free
 //! ```
 //!
-//! The planner decides which rank keeps which segments, and what has to be copied for that (ADR 4).
+//! The planner decides which rank keeps which segments and which copies are needed (ADR 4).
 
 use std::collections::BTreeSet;
 
@@ -20,59 +21,60 @@ use muster_proto::v1;
 
 use crate::machine::RankMachine;
 
-/// The assignment has segments without a holder, or names ranks that its world does not have.
+/// The assignment has segments without a holder, or names ranks outside its world.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the assignment gives segments of the optimizer's state to ranks that there are not")]
+#[error("the assignment places segments of the optimizer state on ranks that do not exist")]
 pub struct BadSegments;
 
-/// One of the things that a rank does in a given order.
+/// One action in a rank's ordered plan.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Action {
-    /// Tell the rank's machine, by [`Notice::tell`]. Where the machine refuses, the world is
-    /// closed, and none of the later actions is carried out.
+    /// Notify the state machine through [`Notice::tell`]. If it refuses, the world is closed and
+    /// the remaining actions are skipped.
     Notify(Notice),
-    /// Free all segments of the optimizer's state but some.
+    /// Free all segments except the listed ones.
     Free {
-        /// The segments that stay, as far as this rank has them.
+        /// The segments to keep, if this rank holds them.
         all_but: BTreeSet<u32>,
     },
-    /// Send a segment: the optimizer's values, and the parameters that they belong to.
+    /// Send a segment's optimizer values and parameters.
     Give {
-        /// The segment's number, below [`NUM_SEGMENTS`].
+        /// The segment's index, less than [`NUM_SEGMENTS`].
         segment: u32,
-        /// The rank that is to keep it, and lacks it.
+        /// The rank that will keep the segment.
         to: RankId,
     },
-    /// Wait for a segment, and keep it up to date from then on. A rank that has a segment has its
-    /// parameters of the same step, too: a world may close before they are gathered, and in the
-    /// next one a rank that reports the segment sends its parameters to the others.
+    /// Receive a segment and keep it up to date from then on. The segment comes with its parameters
+    /// at the same step, because the world may close before they are gathered. In the next world, a
+    /// rank that reported the segment must send its parameters to the others.
     Take {
-        /// The segment's number, below [`NUM_SEGMENTS`].
+        /// The segment's index, less than [`NUM_SEGMENTS`].
         segment: u32,
-        /// The rank that gives it.
+        /// The sending rank.
         from: RankId,
     },
-    /// Send the parameters that this rank has updated to the others, and take over theirs. It ends
-    /// on no rank before every rank has come to it.
+    /// All-gather the updated parameters. This acts as a barrier: no rank finishes before every
+    /// rank has started.
     Gather {
-        /// By rank: the segments whose parameters that rank sends.
+        /// The segments whose parameters each rank sends, indexed by rank.
         tellers: Vec<Vec<u32>>,
     },
 }
 
-/// A fact about a rank's segments that the rank's machine is told, and reports to the coordinator.
+/// A change to a rank's segments that its state machine records and reports to the coordinator.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Notice {
-    /// The rank goes on with these segments alone, and is about to free the others.
+    /// The rank keeps only these segments and is about to free the others.
     Left(Vec<Run>),
-    /// The rank has these segments, at its step.
+    /// The rank holds these segments at its step.
     Kept(Vec<Run>),
     /// The rank has all parameters of its step.
     Gathered,
 }
 
 impl Notice {
-    /// Tells the machine: `false` where the world is closed, so that what was reported has to stay true.
+    /// Applies the notice. Returns `false` if the world is closed and the reported holdings must
+    /// not change.
     #[must_use]
     pub fn tell(self, machine: &mut RankMachine) -> bool {
         match self {
@@ -84,25 +86,25 @@ impl Notice {
     }
 }
 
-/// Which ranks of a world keep which segments of the optimizer's state, as one of the ranks sees it.
+/// The placement of optimizer state segments in a world, from the point of view of one rank.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SegmentPlan {
     rank: RankId,
     size: usize,
-    /// By segment.
+    /// The holders of each segment.
     holders: Vec<Holders>,
     moves: Vec<Move>,
-    /// Whether some rank lacks parameters when the world begins.
+    /// Whether some rank is missing parameters when the world starts.
     gather: bool,
-    /// Whether ranks keep the parameters of their segments alone, and gather none behind a step.
+    /// Whether ranks keep only the parameters of their segments, and so do not gather after a step.
     is_divided: bool,
 }
 
 impl SegmentPlan {
-    /// Reads the plan of an assignment; `None` where every rank keeps everything.
+    /// Reads the plan from an assignment. Returns `None` if every rank keeps the complete state.
     ///
     /// # Errors
-    /// [`BadSegments`], when a segment has no holder, or one that is no rank of the world.
+    /// Returns [`BadSegments`] if a segment has no holder or its holder is not a rank of the world.
     pub fn of(assignment: &v1::Assignment) -> Result<Option<Self>, BadSegments> {
         if assignment.state_segments.is_empty() {
             return Ok(None);
@@ -121,7 +123,7 @@ impl SegmentPlan {
         plan.is_possible().then_some(Some(plan)).ok_or(BadSegments)
     }
 
-    /// The same for ranks that keep the parameters of their segments alone.
+    /// Adapts the plan to ranks that keep only the parameters of their segments.
     #[must_use]
     pub fn of_divided(self) -> Self {
         Self {
@@ -131,7 +133,7 @@ impl SegmentPlan {
         }
     }
 
-    /// Whether every segment has a holder, and the world has every rank that is named.
+    /// Whether every segment has a holder and every named rank exists.
     fn is_possible(&self) -> bool {
         let is_rank = |rank: RankId| (rank.0 as usize) < self.size;
         let has_ranks = |one: &Holders| is_rank(one.owner) && one.shadow.is_none_or(is_rank);
@@ -142,56 +144,57 @@ impl SegmentPlan {
             && self.moves.iter().all(has_move)
     }
 
-    /// Whether some rank lacks parameters when the world begins: no rank can compute before they
-    /// are gathered.
+    /// Whether some rank is missing parameters when the world starts. If so, no rank can compute
+    /// until they are gathered.
     #[must_use]
     pub fn begins_with_gathering(&self) -> bool {
         self.gather
     }
 
-    /// Whether ranks have to hear that all have made the world's first step before they give up what was copied: no
-    /// gathering tells those of a divided model.
+    /// Whether the ranks need a barrier after the world's first step before they release copied
+    /// segments. A partitioned model has no gather to serve as that barrier.
     #[must_use]
     pub fn meets_behind_first_step(&self) -> bool {
         self.is_divided && !self.moves.is_empty()
     }
 
-    /// Whether this rank writes the file of a checkpoint that is of no segment.
+    /// Whether this rank writes the checkpoint file that belongs to no segment.
     #[must_use]
     pub fn is_first(&self) -> bool {
         self.rank == RankId(0)
     }
 
-    /// This rank.
+    /// Returns this rank.
     #[must_use]
     pub fn rank(&self) -> RankId {
         self.rank
     }
 
-    /// Whether ranks keep the parameters of their segments alone.
+    /// Whether ranks keep only the parameters of their segments.
     #[must_use]
     pub fn is_divided(&self) -> bool {
         self.is_divided
     }
 
-    /// All ranks of the world.
+    /// Returns all ranks of the world.
     pub fn ranks(&self) -> impl Iterator<Item = RankId> + use<> {
         (0u32..).map(RankId).take(self.size)
     }
 
-    /// By segment.
+    /// Returns the holders of each segment.
     #[must_use]
     pub fn holders(&self) -> &[Holders] {
         &self.holders
     }
 
-    /// The segments that this rank is to keep.
+    /// Returns the segments assigned to this rank.
     #[must_use]
     pub fn kept(&self) -> BTreeSet<u32> {
         self.segments(|one| one.has(self.rank))
     }
 
-    /// The segments that this rank writes into checkpoints, and whose parameters it sends to the others.
+    /// Returns the segments that this rank writes to checkpoints and whose parameters it sends to
+    /// the others.
     #[must_use]
     pub fn owned(&self) -> BTreeSet<u32> {
         self.segments(|one| one.owner == self.rank)
@@ -203,13 +206,14 @@ impl SegmentPlan {
         wanted.map(|(segment, _)| segment).collect()
     }
 
-    /// The actions by which this rank, which has the segments `here`, gets to where the world begins.
+    /// Returns the actions to run when the world starts. `here` lists the segments that this rank
+    /// holds.
     #[must_use]
     pub fn begin(&self, here: &BTreeSet<u32>) -> Vec<Action> {
-        // All ranks that have a copied segment keep it until the rank that takes it has it, too.
+        // Every holder of a copied segment keeps it until the receiver has it too.
         let mut kept = self.kept();
         kept.extend(self.moves.iter().map(|one| one.segment));
-        let mut actions = give_up_all_but(&kept, here);
+        let mut actions = release_all_but(&kept, here);
         let mut here: BTreeSet<u32> = here.intersection(&kept).copied().collect();
         for one in &self.moves {
             let (segment, from, to) = (one.segment, one.from, one.to);
@@ -228,22 +232,23 @@ impl SegmentPlan {
         actions
     }
 
-    /// The actions of this rank, which has the segments `here`, behind each of its updates.
+    /// Returns the actions to run after each update. `here` lists the segments that this rank
+    /// holds.
     #[must_use]
     pub fn behind_step(&self, here: &BTreeSet<u32>) -> Vec<Action> {
         let mut actions = match self.is_divided {
             true => Vec::new(),
             false => self.gather(),
         };
-        // All ranks have made the step when the gathering or the meeting behind it ends, and none does so
-        // before all copies are made: every copied segment is where it is to be.
+        // When the gather or barrier completes, all ranks have applied the step. No rank does that
+        // before all copies are made, so every copied segment has arrived.
         if !self.moves.is_empty() {
-            actions.extend(give_up_all_but(&self.kept(), here));
+            actions.extend(release_all_but(&self.kept(), here));
         }
         actions
     }
 
-    /// Has each owner send the parameters of its segments.
+    /// Returns the actions by which each owner sends the parameters of its segments.
     fn gather(&self) -> Vec<Action> {
         let mut tellers = vec![Vec::new(); self.size];
         for (segment, holders) in (0u32..).zip(&self.holders) {
@@ -253,9 +258,10 @@ impl SegmentPlan {
     }
 }
 
-/// Gives up the segments `here` that are not `kept`. The notice comes before they are freed: where the
-/// world is closed first, the coordinator has heard that they are here, and may heal the world with them.
-fn give_up_all_but(kept: &BTreeSet<u32>, here: &BTreeSet<u32>) -> Vec<Action> {
+/// Releases the segments in `here` that are not in `kept`. The notice precedes freeing: if the
+/// world closes first, the segments are reported to the coordinator, which may use them for
+/// recovery.
+fn release_all_but(kept: &BTreeSet<u32>, here: &BTreeSet<u32>) -> Vec<Action> {
     if here.is_subset(kept) {
         return Vec::new();
     }
@@ -264,10 +270,10 @@ fn give_up_all_but(kept: &BTreeSet<u32>, here: &BTreeSet<u32>) -> Vec<Action> {
     vec![Action::Notify(Notice::Left(left)), Action::Free { all_but }]
 }
 
-/// Divides what each rank sends into rounds, at least one, in each of which a rank sends at most
-/// `max_elements` parameters, or those of a single segment. `num_elements` says how many a segment has.
+/// Splits a gather into one or more rounds. In each round, a rank sends at most `max_elements`
+/// parameters or a single segment. `num_elements` returns a segment's parameter count.
 ///
-/// The result has the segments in order, by round and by rank.
+/// The result lists the segments in order, indexed by round and then by rank.
 #[must_use]
 pub fn rounds(
     tellers: &[Vec<u32>],
@@ -276,13 +282,13 @@ pub fn rounds(
 ) -> Vec<Vec<Vec<u32>>> {
     let mut rounds = vec![vec![Vec::new(); tellers.len()]];
     for (rank, segments) in tellers.iter().enumerate() {
-        let (mut round, mut num_told) = (0, 0);
+        let (mut round, mut num_sent) = (0, 0);
         for segment in segments {
             let len = num_elements(*segment);
-            if num_told > 0 && num_told + len > max_elements {
-                (round, num_told) = (round + 1, 0);
+            if num_sent > 0 && num_sent + len > max_elements {
+                (round, num_sent) = (round + 1, 0);
             }
-            num_told += len;
+            num_sent += len;
             if round == rounds.len() {
                 rounds.push(vec![Vec::new(); tellers.len()]);
             }

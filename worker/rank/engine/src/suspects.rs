@@ -1,5 +1,5 @@
-//! Reports the samples of shards that ranks died of again and again. They are reported before they are
-//! computed, since the rank that computes them may die of them, too.
+//! Reports the samples of shards on which ranks have crashed repeatedly. The report is sent before
+//! the shards are computed, since this rank may crash on them too.
 
 use muster_cluster::ids::{ShardId, Step};
 use muster_proto::{convert, v1};
@@ -8,12 +8,12 @@ use v1::rank_report::Report;
 
 use crate::process::Process;
 
-/// At most so many shards are reported, and at most so many samples of each.
+/// The maximum number of reported shards, and of reported samples per shard.
 const MAX_SHARDS: usize = 4;
 const MAX_SAMPLES: usize = 4;
 
-/// Writes the samples to the log of this rank; rank 0 reports them to the coordinator, too.
-pub(crate) fn tell<P: Process>(process: &P, trainer: &dyn Training, suspect: &v1::Poison) {
+/// Logs the samples. Rank 0 also reports them to the coordinator.
+pub(crate) fn report<P: Process>(process: &P, trainer: &dyn Training, suspect: &v1::Poison) {
     let step = suspect.step;
     let runs = convert::runs(suspect.shards.clone()).unwrap_or_default();
     let numbers = runs.into_iter().flat_map(muster_cluster::tree::Run::shards);
@@ -28,7 +28,7 @@ pub(crate) fn tell<P: Process>(process: &P, trainer: &dyn Training, suspect: &v1
             step,
             shard,
             ?rows,
-            "ranks died that had this shard to compute"
+            "ranks crashed while this shard was assigned to them"
         );
     }
     process.tell(|control| {

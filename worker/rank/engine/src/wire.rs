@@ -135,21 +135,21 @@ fn decode_sized<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
     rest.split_off(..length)
 }
 
-/// Appends the place of a record: its step, and whether it is of an evaluation.
+/// Appends a record's position: its step (u64), and whether it is an evaluation (u8).
 fn encode_place((step, is_evaluation): (u64, bool), bytes: &mut Vec<u8>) {
     bytes.extend(step.to_le_bytes());
     bytes.push(u8::from(is_evaluation));
 }
 
-/// Reads a place from the front of `rest`, and advances `rest` behind it.
+/// Reads a record's position and advances `rest` past it.
 fn decode_place(rest: &mut &[u8]) -> Option<(u64, bool)> {
     let step = number(rest)?;
     let [is_evaluation] = take(rest)?;
     Some((step, is_evaluation != 0))
 }
 
-/// Appends the head of a state: `step: u64, trace: 32 bytes, has a best: u8`, and then `step: u64, loss: f64,
-/// accuracy: f64` of the best evaluation.
+/// Appends the head of a state: `step: u64, trace: 32 bytes, has_best: u8`, followed by
+/// `step: u64, loss: f64, accuracy: f64` of the best evaluation if there is one.
 fn encode_head(head: Head, bytes: &mut Vec<u8>) {
     bytes.extend(head.step.0.to_le_bytes());
     bytes.extend(head.trace);
@@ -163,7 +163,7 @@ fn encode_head(head: Head, bytes: &mut Vec<u8>) {
     }
 }
 
-/// Reads a head from the front of `rest`, and advances `rest` behind it.
+/// Reads the head of a state and advances `rest` past it.
 fn decode_head(rest: &mut &[u8]) -> Option<Head> {
     let (step, trace) = (Step(number(rest)?), take(rest)?);
     let best = match take(rest)? {
@@ -177,14 +177,14 @@ fn decode_head(rest: &mut &[u8]) -> Option<Head> {
     Some(Head { step, trace, best })
 }
 
-/// Reads bytes from the front of `rest`, and advances `rest` behind them.
+/// Reads `N` bytes and advances `rest` past them.
 pub fn take<const N: usize>(rest: &mut &[u8]) -> Option<[u8; N]> {
     let (head, others) = rest.split_first_chunk()?;
     *rest = others;
     Some(*head)
 }
 
-/// Reads a number from the front of `rest`, and advances `rest` behind it.
+/// Reads a u64 and advances `rest` past it.
 pub fn number(rest: &mut &[u8]) -> Option<u64> {
     take(rest).map(u64::from_le_bytes)
 }

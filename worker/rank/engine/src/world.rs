@@ -1,15 +1,16 @@
-//! What a rank does in one world: steps, evaluations and checkpoints, as the machine says; measured.
+//! A rank's main loop in one world: runs and times the steps, evaluations and checkpoints that the
+//! state machine requests.
 
 pub(crate) mod arranging;
 mod assignment;
 mod audit;
 mod boundary;
 mod contributions;
-mod divided;
-mod measured;
+mod partitioned;
+mod profiling;
 mod segments;
+mod timings;
 mod transfers;
-mod trials;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -21,7 +22,8 @@ use muster_proto::v1;
 use muster_trainer::passage;
 
 use crate::applied_step::{AppliedStep, StepContext};
-use crate::control::{Control, Doing, Next as OfMeeting, Received};
+use crate::control::{Control, Doing, Next as RendezvousEvent, Received};
+use crate::error::{Trouble, failed, trouble};
 use crate::feed::Feed;
 use crate::held::Reduced;
 use crate::machine::{Leaving, Next, RankMachine};
@@ -29,18 +31,17 @@ use crate::note::StepNote;
 use crate::process::{Connector as _, Links as _, Place, Process, Seam, StepSum, Task, wait_for};
 use crate::segments::SegmentPlan;
 use crate::suspects;
-use crate::trouble::{Trouble, failed, trouble};
 use crate::work::{Spent, Work};
 use arranging::Arranged;
 use assignment::WorldPlan;
-pub(crate) use measured::Times;
+pub(crate) use timings::Times;
 
-/// How long a rank that leaves waits for others to say that they leave, too: where a whole cluster is
-/// ended, its machines are told one after the other.
-const LEAVING_TOGETHER: Duration = Duration::from_secs(1);
+/// The time that a leaving rank waits for other ranks to announce that they are leaving too. When a
+/// whole cluster shuts down, its machines are signalled one after another.
+const LEAVE_DELAY: Duration = Duration::from_secs(1);
 
 impl<P: Process> Work<P> {
-    /// Works in a world until its end, or until it is closed.
+    /// Runs a world until its work is finished or it is closed.
     pub(crate) async fn run(&mut self, assignment: &v1::Assignment) -> Result<(), Trouble> {
         let mut world = self.world(assignment)?;
         self.since = self.process.now();
@@ -55,55 +56,57 @@ impl<P: Process> Work<P> {
         }
         self.process.at(Place::Enter).await;
         if let Some(suspect) = &assignment.suspect {
-            suspects::tell(&self.process, &*self.trainer, suspect);
+            suspects::report(&self.process, &*self.trainer, suspect);
         }
         self.process.feed(Feed::entered);
         self.trainer.entered(world.plan.rank, world.plan.size);
-        let met = self.meet(assignment, connector, &world).await;
-        if met.is_err()
-            && let Some(Ok((links, _))) = self.process.tell(Control::abandon_meeting)
+        let outcome = self.run_rendezvous(assignment, connector, &world).await;
+        if outcome.is_err()
+            && let Some(Ok((links, _))) = self.process.tell(Control::abandon_rendezvous)
         {
             links.retire();
         }
-        let (mut links, received) = met?;
-        let result = self.go_on(&mut links, received, &mut world).await;
+        let (mut links, received) = outcome?;
+        let result = self.run_steps(&mut links, received, &mut world).await;
         self.begin(Doing::Nothing);
-        // A later world must not wait until everybody has heard the goodbye.
+        // The next world must not wait for the goodbye to reach every peer.
         links.retire();
-        self.tidy(world.arranged.as_ref());
+        self.release_if_tight(world.arranged.as_ref());
         result
     }
 
-    /// Meets the other ranks, and computes meanwhile what this one brings.
-    async fn meet(
+    /// Runs the rendezvous, and concurrently computes this rank's contributions.
+    async fn run_rendezvous(
         &mut self,
         assignment: &v1::Assignment,
         connector: P::Connector,
         world: &WorldPlan,
     ) -> Result<(P::Links, Option<Received>), Trouble> {
-        let meeting = self.meeting(assignment, connector)?;
-        let lacks = world.segments.as_ref();
-        let lacks = lacks.is_some_and(SegmentPlan::begins_with_gathering) || self.rules.is_divided;
-        let may_compute = !meeting.needs() && !lacks;
+        let rendezvous = self.rendezvous(assignment, connector)?;
+        let lacks_parameters = world.segments.as_ref();
+        let lacks_parameters = lacks_parameters.is_some_and(SegmentPlan::begins_with_gathering)
+            || self.rules.is_divided;
+        let may_compute = !rendezvous.needs() && !lacks_parameters;
         self.process
-            .tell(|control| control.begin_meeting(assignment.generation));
-        self.process.start(Task::Meet(meeting))?;
+            .tell(|control| control.begin_rendezvous(assignment.generation));
+        self.process.start(Task::Meet(rendezvous))?;
         if may_compute {
-            // The others connect meanwhile, and some of them wait for what is missing.
-            let brings = world.first.get(world.plan.rank as usize);
-            self.contribute(brings.map_or(&[], Vec::as_slice), None)
+            // Start early: the other ranks are connecting, and some will wait for these
+            // contributions.
+            let assigned = world.first.get(world.plan.rank as usize);
+            self.contribute(assigned.map_or(&[], Vec::as_slice), None)
                 .await?;
         }
         self.begin(Doing::Meets);
         loop {
-            match self.process.wait(Control::next_of_meeting).await {
-                OfMeeting::Wants(range) => self.give_state(range)?,
-                OfMeeting::Ended(met) => return met,
+            match self.process.wait(Control::next_rendezvous_event).await {
+                RendezvousEvent::StateRequest(range) => self.provide_state(range)?,
+                RendezvousEvent::Ended(outcome) => return outcome,
             }
         }
     }
 
-    async fn go_on(
+    async fn run_steps(
         &mut self,
         links: &mut P::Links,
         received: Option<Received>,
@@ -113,15 +116,15 @@ impl<P: Process> Work<P> {
         let at = self.trainer.step().0;
         if at != world.plan.first_step {
             return Err(Trouble::Failed(format!(
-                "this world begins at step {}, and the rank is at step {at}",
+                "this world starts at step {}, but the rank is at step {at}",
                 world.plan.first_step
             )));
         }
-        // Those of a step that nobody made are computed again.
+        // The sums of a step that no rank applied are recomputed.
         self.sums = None;
         if let Some(plan) = &world.segments {
-            let actions = plan.begin(&self.segments_here());
-            self.carry_out(links, actions).await?;
+            let actions = plan.begin(&self.local_segments());
+            self.run_actions(links, actions).await?;
         }
         world.arranged = self.arrange(links, world).await?;
         loop {
@@ -144,7 +147,8 @@ impl<P: Process> Work<P> {
                 Next::LeaveOut => {
                     tracing::warn!(
                         step = self.trainer.step().0,
-                        "no checkpoint: too many wait to count until the coordinator is heard of"
+                        "skipped a checkpoint: too many are waiting for the coordinator to \
+                         commit them"
                     );
                     self.machine(RankMachine::left_out);
                 }
@@ -161,7 +165,7 @@ impl<P: Process> Work<P> {
         }
     }
 
-    /// Takes over what the meeting has brought.
+    /// Applies the data received during the rendezvous.
     async fn receive(
         &mut self,
         received: Option<Received>,
@@ -180,7 +184,7 @@ impl<P: Process> Work<P> {
                 self.forget();
                 self.last = None;
                 if world.segments.is_some() {
-                    // The segments that are kept here are of another step: all of them are sent anew.
+                    // The local segments belong to a different step, so all of them are sent again.
                     self.trainer.keep(&BTreeSet::new());
                     self.trainer.go_to(head);
                 } else {
@@ -198,7 +202,7 @@ impl<P: Process> Work<P> {
                 records.extend(last.context.evaluation.clone());
                 self.machine(|machine| machine.inherited(records));
                 last.context.learn(&mut *self.trainer)?;
-                let times = Times::of_nothing(self.process.now());
+                let times = Times::empty(self.process.now());
                 self.apply(last, false, None, &times).await?;
             }
             Some(Received::Records(records)) => self.machine(|machine| machine.inherited(records)),
@@ -209,16 +213,16 @@ impl<P: Process> Work<P> {
 
     async fn step(&mut self, links: &mut P::Links, world: &WorldPlan) -> Result<(), Trouble> {
         if world.plan.rank == 0 {
-            wait_for(&self.process, |control| control.has_room_for_records()).await?;
+            wait_for(&self.process, |control| control.has_record_capacity()).await?;
         }
         let step = self.trainer.step();
-        let (brings, rank) = (world.brings(step.0), world.plan.rank);
-        self.make_room(world.arranged.as_ref()).await?;
+        let (assigned, rank) = (world.shards_by_rank(step.0), world.plan.rank);
+        self.free_memory(world.arranged.as_ref()).await?;
         let begun = self.process.now();
         match &world.arranged {
-            Some(arranged) => self.sum_divided(links, arranged).await?,
+            Some(arranged) => self.sum_partitioned(links, arranged).await?,
             None => {
-                self.contribute(&brings[rank as usize], Some((links, world)))
+                self.contribute(&assigned[rank as usize], Some((links, world)))
                     .await?;
             }
         }
@@ -231,7 +235,7 @@ impl<P: Process> Work<P> {
             }
         }
         let contributed = match self.rules.is_divided {
-            // All else of it was an exchange with the others.
+            // The rest of the time was spent communicating.
             true => begun + self.spent.contributing,
             false => self.process.now(),
         };
@@ -257,7 +261,8 @@ impl<P: Process> Work<P> {
             self.leaves_at.get_or_insert(step.0);
         }
         let (vector, notes) = if self.rules.is_divided {
-            // No rank makes the step before all have said that they have the sums of their segments.
+            // No rank applies the step until all have confirmed that they have the sums of their
+            // segments.
             let notes = links.all_gather(note.encode()).await;
             let notes = notes.map_err(|error| self.closed_by(world, &error))?;
             (Reduced::Host(Arc::default()), notes)
@@ -300,33 +305,33 @@ impl<P: Process> Work<P> {
             machine.leave(leaving);
         });
         self.apply(last, notes.stop, notes.pause, &times).await?;
-        // The state is that of this step, whether or not the world goes on.
+        // The state is valid for this step even if the world is closing.
         self.copy_parts(&notes.tickets).await?;
-        let is_late = |since: Duration| self.process.now() > since + LEAVING_TOGETHER;
-        let has_said = self.leaves_at.is_some_and(|at| at < step.0);
-        if leaving == Leaving::Spared && has_said && leaves_since.is_some_and(is_late) {
+        let is_late = |since: Duration| self.process.now() > since + LEAVE_DELAY;
+        let has_announced = self.leaves_at.is_some_and(|at| at < step.0);
+        if leaving == Leaving::Spared && has_announced && leaves_since.is_some_and(is_late) {
             match self.process.exit().await {}
         }
         match &world.segments {
             Some(plan) => {
                 if step.0 == world.plan.first_step && plan.meets_behind_first_step() {
-                    self.tell_all(links, &[]).await?;
+                    self.all_gather_words(links, &[]).await?;
                 }
-                let actions = plan.behind_step(&self.segments_here());
-                self.carry_out(links, actions).await
+                let actions = plan.behind_step(&self.local_segments());
+                self.run_actions(links, actions).await
             }
             None => Ok(()),
         }
     }
 
-    /// The sum over all shards of the step that comes next.
+    /// Builds the input to the next step's all-reduce.
     fn step_sum(&self, world: &WorldPlan, note: Vec<u8>) -> StepSum<'_> {
         let (step, num_shards) = (self.trainer.step(), self.spec.num_shards);
-        let brings = world.brings(step.0).iter();
+        let assigned = world.shards_by_rank(step.0).iter();
         StepSum {
             step,
             num_shards,
-            holdings: brings.map(|runs| tree::cover(num_shards, runs)).collect(),
+            holdings: assigned.map(|runs| tree::cover(num_shards, runs)).collect(),
             held: &self.held,
             pool: &self.pool,
             note,
@@ -334,7 +339,7 @@ impl<P: Process> Work<P> {
         }
     }
 
-    /// Makes the update, and keeps what made it for ranks that were not as fast.
+    /// Applies the update, and keeps its inputs for ranks that are lagging.
     async fn apply(
         &mut self,
         last: AppliedStep,
@@ -343,7 +348,7 @@ impl<P: Process> Work<P> {
         times: &Times,
     ) -> Result<(), Trouble> {
         let (step, now) = (self.trainer.step().0, self.process.now());
-        // A rank that was sent the step records the generation that computed it.
+        // A rank that received the step records the generation that computed it.
         let generation = last.context.generation;
         let (mut may_apply, key) = self.process.tell(|control| {
             control.begin(Doing::Updates, step, now);
@@ -356,22 +361,21 @@ impl<P: Process> Work<P> {
         self.process.at(Place::Update).await;
         if last.step != step {
             return Err(Trouble::Failed(format!(
-                "the reduced vector of step {} is to be applied at step {step}",
+                "cannot apply the reduced vector of step {} at step {step}",
                 last.step
             )));
         }
         let last = Arc::new(last);
-        // Followers apply the step at the same time.
+        // Followers apply the step concurrently.
         self.feed_step(&last);
         let report = if self.rules.is_divided {
-            // A rank that was not as fast as others has its own sums, too, and is sent none.
+            // A lagging rank has its own sums too, so none are sent to it.
             if !times.is_own() {
                 self.process.interfere(Seam::Sums(&mut self.sums));
             }
-            let sums = self
-                .sums
-                .take()
-                .ok_or_else(|| Trouble::Failed(format!("the sums of step {step} are not here")))?;
+            let sums = self.sums.take().ok_or_else(|| {
+                Trouble::Failed(format!("the sums of step {step} are missing on this rank"))
+            })?;
             self.trainer.apply_sums(&sums, &last.notes)
         } else {
             self.trainer.apply(last.vector.view(), &last.notes)
@@ -396,15 +400,15 @@ impl<P: Process> Work<P> {
         Ok(())
     }
 
-    /// Gives a step to those that follow.
+    /// Queues a step for the followers.
     pub(crate) fn feed_step(&self, last: &Arc<AppliedStep>) {
         let slow = self.process.feed(|feed| feed.applied(last.step, last));
         if !slow.is_empty() {
-            tracing::warn!(step = last.step, "a process is too slow to follow");
+            tracing::warn!(step = last.step, "dropped a follower that is too slow");
         }
     }
 
-    /// Changes the machine, or asks it.
+    /// Updates or queries the state machine.
     pub(crate) fn machine<T>(&self, change: impl FnOnce(&mut RankMachine) -> T) -> T {
         self.process.tell(|control| change(control.machine()))
     }

@@ -1,18 +1,18 @@
-//! What the ranks of a machine know of their device's kernels, kept in files: so that a rank does not
-//! compile and tune anew what an earlier one has, and so that all of them choose the same kernels, whose
-//! bits may differ from others that are about as fast.
+//! The on-disk kernel cache shared by the ranks of a machine. It saves later ranks from compiling
+//! and tuning again. It also makes all ranks choose the same kernels, which matters because equally
+//! fast kernels may give different results.
 //!
 //! ```text
-//! <root>/<build and kind of device>/lock          held while one rank finds out
-//!                                  /known.db      what all ranks begin with
-//!                                  /known.jobs    the hash of that, and of a contribution of each job
-//!                                  /run-<name>.*  what one process goes on with, and a lock of its life
+//! <root>/<build and kind of device>/lock          held while one rank tunes
+//!                                  /known.db      the cache that all ranks start from
+//!                                  /known.jobs    its hash, and a contribution hash for each job
+//!                                  /run-<name>.*  one process's working copy and liveness lock
 //! ```
 //!
-//! Every rank first computes a few steps, and throws them away: the tensor library computes a thing for
-//! the first time in other ways than later. The first rank of a job on a machine chooses its kernels
-//! meanwhile, and the others wait for it. What ranks of several machines chose is compared by the hash of a
-//! contribution when they meet ([`odd_ones`]).
+//! Every rank first runs and discards a few warm-up steps, because the tensor library computes an
+//! operation differently the first time. The job's first rank on a machine selects the kernels
+//! during its warm-up, while the others wait. At the rendezvous, ranks compare the hash of a
+//! contribution to check that their machines chose equivalent kernels ([`mismatched_ranks`]).
 
 mod folder;
 
@@ -32,22 +32,22 @@ use muster_trainer::{ShardNote, Trainer, Vector};
 use crate::prepare::{Build, fresh};
 use folder::Folder;
 
-/// Where files of the kind are kept, instead of the user's cache folder.
+/// The environment variable that overrides the location of the cache.
 const ROOT: &str = "MUSTER_KERNELS";
 
-/// What a process knows before it computes.
+/// The result of kernel selection.
 #[derive(Clone, Debug)]
 pub(super) struct Known {
-    /// The hash of a contribution of the job.
+    /// The hash of one of the job's contributions.
     pub(super) hash: Hash,
-    /// Where it is kept, if anywhere.
+    /// The cache directory, if there is one.
     pub(super) folder: Option<PathBuf>,
 }
 
-/// Opens what is known, and finds out what is not.
+/// Opens the cache and runs the warm-up, tuning any kernels that are not cached.
 ///
 /// # Errors
-/// Where the job cannot be computed.
+/// Returns an error if the job's warm-up steps fail.
 pub(super) fn learn(
     assignment: &v1::Assignment,
     build: Build,
@@ -55,26 +55,26 @@ pub(super) fn learn(
     spec: &JobSpec,
     recipe: &Recipe,
 ) -> Result<Known, Trouble> {
-    // Activations that are recomputed take other kernels, so a job's kernels depend on that setting, too.
+    // Activation checkpointing uses different kernels, so that setting is part of the cache key.
     let recompute = recipe.table.get("train.recompute").unwrap_or_default();
     let partition = spec.workers.partition;
-    let divided = if partition.is_divided() {
+    let partitioned = if partition.is_divided() {
         " divided"
     } else {
         ""
     };
-    let job = format!("{} {recompute}{divided}", recipe.identity);
-    let try_out = || hash_of(spec, fresh(recipe, assignment, build, partition)?);
+    let job = format!("{} {recompute}{partitioned}", recipe.identity);
+    let warm_up = || hash_of(spec, fresh(recipe, assignment, build, partition)?);
     let mut folder = match root().map(|root| Folder::open(of(&root, assignment, class))) {
         Some(Ok(folder)) => folder,
         kept => {
             let why = kept.and_then(Result::err).map_or_else(
-                || "this user has no cache folder".to_owned(),
+                || "this user has no cache directory".to_owned(),
                 |error| error.to_string(),
             );
-            tracing::warn!(why, "what is known of kernels is not kept");
-            folder::open_nowhere();
-            let hash = try_out()?;
+            tracing::warn!(why, "cannot use the kernel cache");
+            folder::open_temporary();
+            let hash = warm_up()?;
             return Ok(Known { hash, folder: None });
         }
     };
@@ -82,21 +82,21 @@ pub(super) fn learn(
     folder::remove_unused(&path, SystemTime::now());
     let hash = match folder.hash_of(&job) {
         Some(expected) => {
-            // Nothing is found out: others need not wait.
+            // No tuning is needed, so release the lock for other ranks.
             drop(folder);
-            let hash = try_out()?;
+            let hash = warm_up()?;
             if hash != expected {
                 let path = path.display();
-                tracing::warn!(%path, "a contribution has other bits than when its kernels were chosen");
+                tracing::warn!(%path, "a contribution differs from the one computed when its kernels were selected");
             }
             hash
         }
         None => {
-            tracing::info!("compiles and tunes kernels for this job on this machine, once");
-            let hash = try_out()?;
+            tracing::info!("compiling and tuning kernels for this job (once per machine)");
+            let hash = warm_up()?;
             if let Err(error) = folder.keep(&job, hash) {
                 let path = path.display();
-                tracing::warn!(%error, %path, "what is known of kernels is not kept");
+                tracing::warn!(%error, %path, "cannot save the kernel cache");
             }
             hash
         }
@@ -107,7 +107,7 @@ pub(super) fn learn(
     })
 }
 
-/// The user's cache folder, or what the environment says.
+/// Returns the cache root from the environment, or a default in the user's cache directory.
 fn root() -> Option<PathBuf> {
     let folder = |name: &str| std::env::var_os(name).filter(|folder| !folder.is_empty());
     let cache = || {
@@ -118,7 +118,8 @@ fn root() -> Option<PathBuf> {
     folder(ROOT).map(PathBuf::from).or_else(cache)
 }
 
-/// The folder of everything that decides which kernels there are, and which are fast.
+/// Returns the cache directory, keyed by everything that affects which kernels exist and which are
+/// fastest.
 fn of(root: &Path, assignment: &v1::Assignment, class: &NumericsClass) -> PathBuf {
     let assigned = assignment.class.clone().unwrap_or_default();
     let mut hasher = blake3::Hasher::new();
@@ -129,22 +130,22 @@ fn of(root: &Path, assignment: &v1::Assignment, class: &NumericsClass) -> PathBu
     root.join(&hasher.finalize().to_hex()[..16])
 }
 
-/// How many steps are tried: what comes for the first time is behind the process then.
-const NUM_TRIES: u32 = 3;
+/// The number of warm-up steps, enough to get past all first-time behavior.
+const NUM_WARMUP_STEPS: u32 = 3;
 
-/// Computes a few steps of the job, and throws them away but for the hash of the last one's contribution.
+/// Runs the warm-up steps and returns the hash of the last one's contribution.
 fn hash_of(spec: &JobSpec, mut trainer: Trainer) -> Result<Hash, Trouble> {
     if spec.workers.partition.is_divided() {
-        // Any rank may come to compute any section, and none has room for all.
+        // A rank may be assigned any section, but none has the memory for all at once.
         let trial = trainer.try_sections(&Duration::default);
         return Ok(trial.map_err(|error| failed(&error))?.hash);
     }
     if spec.workers.redundancy.is_shared() {
-        // All of the state may be more than there is room for.
+        // The complete state may not fit in memory.
         trainer.keep(&BTreeSet::new());
     }
     let mut last = None;
-    for _ in 0..NUM_TRIES {
+    for _ in 0..NUM_WARMUP_STEPS {
         let (values, note) = contribution(&mut trainer, ShardId(0))?;
         last = Some(audit::hash(&values, &note).map_err(|error| failed(&error))?);
         let sum = match spec.num_shards {
@@ -157,7 +158,7 @@ fn hash_of(spec: &JobSpec, mut trainer: Trainer) -> Result<Hash, Trouble> {
                 ..note.clone()
             })
             .collect();
-        // A gradient that is no number is the job's own business, when it comes to it.
+        // A non-finite gradient is handled when the real step runs.
         let _ = trainer.apply(&sum, &notes);
         let num_chunks = trainer.num_eval_chunks();
         for chunk in [0, num_chunks.saturating_sub(1)] {
@@ -167,11 +168,11 @@ fn hash_of(spec: &JobSpec, mut trainer: Trainer) -> Result<Hash, Trouble> {
             }
         }
     }
-    last.ok_or_else(|| Trouble::Failed("no step was tried".to_owned()))
+    last.ok_or_else(|| Trouble::Failed("no warm-up step was run".to_owned()))
 }
 
 fn contribution(trainer: &mut Trainer, shard: ShardId) -> Result<(Vector, ShardNote), Trouble> {
-    // A learner may compute on the host, whatever its process was given.
+    // A learner may compute on the host even if its process has a device.
     let len = match trainer.is_on_device() {
         true => 0,
         false => trainer.num_elements(),
@@ -181,53 +182,54 @@ fn contribution(trainer: &mut Trainer, shard: ShardId) -> Result<(Vector, ShardN
     Ok((values, note.map_err(|error| failed(&error))?))
 }
 
-/// What a rank tells of its kernels: the hash of a contribution, and whether it has the state
-/// that its world goes on with.
-pub(super) fn told(hash: Hash, has_state: bool) -> Vec<u8> {
+/// Encodes a rank's kernel fingerprint: whether it holds the state that the world continues from,
+/// and the hash of a contribution.
+pub(super) fn fingerprint(hash: Hash, has_state: bool) -> Vec<u8> {
     [&[u8::from(has_state)], &hash[..]].concat()
 }
 
-/// The ranks whose kernels give other bits than the right ones. The right hash is the one that most ranks
-/// with the state told; of several that are as frequent, the one of the lowest rank. Ranks without the state
-/// decide only where no rank has it: a rank that alone has the state is never odd beside those that enter.
-pub(super) fn odd_ones(told: &[Vec<u8>]) -> Vec<usize> {
-    let parts = |told: &Vec<u8>| match told.split_first() {
+/// Returns the ranks whose hash differs from the reference. The reference is the most common hash
+/// among ranks that hold the state, with ties going to the lowest rank. Other ranks vote only if no
+/// rank holds the state, so joining ranks can never outvote its only holder.
+pub(super) fn mismatched_ranks(fingerprints: &[Vec<u8>]) -> Vec<usize> {
+    let parts = |bytes: &Vec<u8>| match bytes.split_first() {
         Some((has_state, hash)) => (*has_state != 0, hash.to_vec()),
         None => (false, Vec::new()),
     };
-    let told: Vec<(bool, Vec<u8>)> = told.iter().map(parts).collect();
-    let has_any = told.iter().any(|(has_state, _)| *has_state);
-    let electors: Vec<&Vec<u8>> = told
+    let fingerprints: Vec<(bool, Vec<u8>)> = fingerprints.iter().map(parts).collect();
+    let has_any = fingerprints.iter().any(|(has_state, _)| *has_state);
+    let voters: Vec<&Vec<u8>> = fingerprints
         .iter()
         .filter(|(has_state, _)| *has_state == has_any)
         .map(|(_, hash)| hash)
         .collect();
     let mut counts: BTreeMap<&Vec<u8>, usize> = BTreeMap::new();
-    for hash in &electors {
+    for hash in &voters {
         *counts.entry(hash).or_default() += 1;
     }
     let most = counts.values().max().copied().unwrap_or(0);
-    let Some(right) = electors.into_iter().find(|hash| counts[hash] == most) else {
+    let Some(right) = voters.into_iter().find(|hash| counts[hash] == most) else {
         return Vec::new();
     };
-    let ranks = told.iter().enumerate();
+    let ranks = fingerprints.iter().enumerate();
     ranks
         .filter_map(|(rank, (_, hash))| (hash != right).then_some(rank))
         .collect()
 }
 
-/// Why a rank that is among the [`odd_ones`] ends.
-pub(super) fn is_odd(num_odd: usize, size: usize, known: &Known) -> Trouble {
+/// Builds the error for a rank that is one of the [`mismatched_ranks`].
+pub(super) fn mismatch_error(num_mismatched: usize, size: usize, known: &Known) -> Trouble {
     let folder = known.folder.as_ref().map_or_else(
-        || "is kept nowhere".to_owned(),
-        |folder| format!("is in {}", folder.display()),
+        || "is not cached".to_owned(),
+        |folder| format!("is cached in {}", folder.display()),
     );
     Trouble::Fault(format!(
-        "this rank's contributions have other bits than those of {} of {size} ranks, on the same kind \
-         of device: other kernels were the fastest when it was tuned. What its machine chose {folder}: stop \
-         the ranks there and put that folder of one of the other machines into its place, as a whole; or \
-         write train.reduction = \"fast\", which promises no bits",
-        size - num_odd
+        "this rank's contributions are not bitwise identical to those of {} of {size} ranks \
+         on the same kind of device, because tuning selected different kernels; this \
+         machine's selection {folder}: stop the ranks here and replace that whole directory \
+         with a copy from one of the other machines, or set train.reduction = \"fast\", \
+         which does not guarantee identical results",
+        size - num_mismatched
     ))
 }
 
@@ -236,25 +238,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_few_are_odd_and_of_equally_many_the_later_ones() {
+    fn minority_ranks_mismatch_and_ties_go_to_the_lowest_rank() {
         let all = |hashes: &[u8]| -> Vec<Vec<u8>> {
-            hashes.iter().map(|hash| told([*hash; 32], true)).collect()
+            hashes
+                .iter()
+                .map(|hash| fingerprint([*hash; 32], true))
+                .collect()
         };
-        assert_eq!(odd_ones(&all(&[])), [0; 0]);
-        assert_eq!(odd_ones(&all(&[7, 7, 7])), [0; 0]);
-        assert_eq!(odd_ones(&all(&[1, 7, 7])), [0]);
-        assert_eq!(odd_ones(&all(&[7, 1])), [1]);
-        assert_eq!(odd_ones(&all(&[7, 1, 2, 7, 1])), [1, 2, 4]);
+        assert_eq!(mismatched_ranks(&all(&[])), [0; 0]);
+        assert_eq!(mismatched_ranks(&all(&[7, 7, 7])), [0; 0]);
+        assert_eq!(mismatched_ranks(&all(&[1, 7, 7])), [0]);
+        assert_eq!(mismatched_ranks(&all(&[7, 1])), [1]);
+        assert_eq!(mismatched_ranks(&all(&[7, 1, 2, 7, 1])), [1, 2, 4]);
     }
 
     #[test]
-    fn those_who_have_the_state_decide() {
-        let one = |has_state, hash: u8| told([hash; 32], has_state);
+    fn only_ranks_with_the_state_vote() {
+        let one = |has_state, hash: u8| fingerprint([hash; 32], has_state);
         let world = [one(true, 7), one(false, 1), one(false, 1)];
-        assert_eq!(odd_ones(&world), [1, 2]);
+        assert_eq!(mismatched_ranks(&world), [1, 2]);
         let world = [one(false, 1), one(true, 7), one(true, 7), one(false, 7)];
-        assert_eq!(odd_ones(&world), [0]);
-        let nobody = [one(false, 1), one(false, 7), one(false, 7)];
-        assert_eq!(odd_ones(&nobody), [0]);
+        assert_eq!(mismatched_ranks(&world), [0]);
+        let stateless = [one(false, 1), one(false, 7), one(false, 7)];
+        assert_eq!(mismatched_ranks(&stateless), [0]);
     }
 }

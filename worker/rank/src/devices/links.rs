@@ -1,5 +1,5 @@
-//! What connects the ranks of a world: a group for notes and messages, and where vectors stay on devices,
-//! what moves them there.
+//! The connections between the ranks of a world: a host group for notes and messages, and an
+//! optional device-to-device transport for vectors.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -9,28 +9,29 @@ use muster_collective::tcp::Token;
 use muster_collective::{Error, Group};
 use muster_trainer::recipe::Reduction;
 
-/// How long devices may take to connect, whatever an operation may take: a network that swallows what they
-/// send holds them up for as long.
+/// An upper limit on the time that devices may take to connect, regardless of the operation
+/// timeout. A network that drops their packets stalls them for this long.
 const CONNECT_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// The connections of one world.
 #[derive(Debug)]
 pub(crate) enum Links {
-    /// Vectors go over the host.
+    /// Vectors go through the host.
     Host(Group),
-    /// Vectors go from device to device, and are summed in this order.
+    /// Vectors go from device to device and are summed in the given order.
     Devices(Box<DeviceGroup>, Reduction),
 }
 
-/// Connects the device of a rank with those of the others in its group; `None` in a world of one.
+/// Connects a rank's device to the other devices in its group. Returns `None` in a single-rank
+/// world.
 pub(super) type Connect =
     dyn Fn(&mut Group, Duration) -> Result<Option<Box<dyn Bulk>>, Error> + Send;
 
-/// How the device of a rank reaches those of the others: a GPU by NCCL, and a processor that a test build has
-/// made a device by sockets. `None` where vectors go over the host.
+/// Chooses the device transport: NCCL for a GPU, or sockets for a CPU that a test build treats as a
+/// device. Returns `None` if vectors go through the host.
 #[allow(
     unused_variables,
-    reason = "each of the two features needs some of them"
+    reason = "each of the two features uses only some of the parameters"
 )]
 pub(super) fn between_devices(
     gpu: Option<u32>,
@@ -46,7 +47,7 @@ pub(super) fn between_devices(
             let options = nccl::Options {
                 ordinal,
                 library: None,
-                refusal: refusal.map(|why| format!("it failed here before: {why}")),
+                refusal: refusal.map(|why| format!("it failed on this rank earlier: {why}")),
             };
             Some(Box::new(move |group: &mut Group, deadline| {
                 let bulk = nccl::connect(group, &options, deadline)?;
@@ -64,20 +65,24 @@ pub(super) fn between_devices(
             };
             Some(Box::new(move |group: &mut Group, deadline| {
                 #[allow(unsafe_code, reason = "regions are of vectors that a reduction holds")]
-                // SAFETY: the regions of an operation are of tensors in this process's memory, which
-                // `devices::reduce` keeps and leaves alone until the operation is over.
+                // SAFETY: an operation's regions point into tensors in this process's memory, which
+                // `devices::reduce` keeps alive and does not touch until the operation has
+                // finished.
                 let bulk = unsafe { sockets::connect(group, &options, deadline) }?;
                 Ok(bulk.map(|bulk| Box::new(bulk) as Box<dyn Bulk>))
             }))
         }
-        #[allow(unreachable_patterns, reason = "a build with both features")]
+        #[allow(
+            unreachable_patterns,
+            reason = "unreachable only in a build with both features"
+        )]
         _ => None,
     }
 }
 
 impl Links {
-    /// Connects the devices of a group's ranks, beside it. Where that cannot be, vectors go over the host,
-    /// which is said once.
+    /// Connects the devices of a group's ranks. If that fails, logs a warning once, calls
+    /// `on_failure` with the reason, and falls back to the host.
     pub(super) fn connect(
         mut group: Group,
         connect: Option<&Connect>,
@@ -99,17 +104,17 @@ impl Links {
             Ok(None) => Links::Host(group),
             Err(error) => {
                 if let Error::Device { what } = &error {
-                    tracing::warn!(%error, "vectors go over the host");
-                    // It would fail again, and take as long.
+                    tracing::warn!(%error, "falling back to sending vectors through the host");
+                    // Another attempt would fail again after the same delay.
                     on_failure(what);
                 }
-                // A group that has failed says so when it is next used.
+                // A failed group reports its error when it is next used.
                 Links::Host(group)
             }
         }
     }
 
-    /// For everything but vectors on devices.
+    /// Returns the host group, which carries everything except device vectors.
     pub(crate) fn group(&mut self) -> &mut Group {
         match self {
             Links::Host(group) => group,
@@ -117,7 +122,7 @@ impl Links {
         }
     }
 
-    /// Says goodbye and returns at once.
+    /// Sends the peers a goodbye message without waiting for it to be delivered.
     pub(crate) fn retire(self) {
         match self {
             Links::Host(group) => group.retire(),

@@ -1,5 +1,5 @@
-//! Takes the place of `devices.rs` in a build that computes on processors alone: there is nothing to know of
-//! devices, and vectors go over the host.
+//! Replaces `devices.rs` in CPU-only builds: there is no device to prepare, and vectors go through
+//! the host.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -69,7 +69,7 @@ impl Links {
     }
 }
 
-/// No sum is made on devices.
+/// Returns `None`, so that the reduction runs on the host.
 pub(crate) fn reduce(_: &mut Links, _: &StepSum<'_>, _: Duration) -> Result<Option<Summed>, Error> {
     Ok(None)
 }

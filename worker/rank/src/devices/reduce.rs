@@ -1,4 +1,4 @@
-//! The sum over all shards of a step where the ranks' devices are connected, and the contributions are there.
+//! The all-reduce of a step when the contributions are on devices that are connected to each other.
 
 use std::time::Duration;
 
@@ -15,10 +15,11 @@ use muster_trainer::{DeviceError, Training, Vector};
 
 use super::Links;
 
-/// Elements that travel between devices at a time, while those before them are summed: 32 MiB.
+/// The number of elements transferred at a time while the previous ones are summed (32 MiB).
 const BUCKET_ELEMENTS: usize = 8 << 20;
 
-/// The sum over all shards of a step, and everyone's notes; `None` where the sum is to be made on the host.
+/// Returns the sum over all shards and every rank's note, or `None` if the reduction must run on
+/// the host.
 pub(crate) fn reduce(
     links: &mut Links,
     sum: &StepSum<'_>,
@@ -45,13 +46,13 @@ pub(crate) fn reduce(
     let schedule = schedule.map_err(|what| CollectiveError::Invalid { what })?;
     let rank = devices.world().rank;
     let scratch_elements = schedule.scratch_elements(rank, mode);
-    let rooms = Rooms::new(sum.trainer, &mine, num_elements, scratch_elements);
-    // Over the host there may be room enough, and nothing has begun yet.
-    let rooms = rooms.map_err(|error| {
+    let buffers = Buffers::new(sum.trainer, &mine, num_elements, scratch_elements);
+    // Nothing has started yet, and the host may have enough memory.
+    let buffers = buffers.map_err(|error| {
         let what = error.to_string();
         CollectiveError::Device { what }
     })?;
-    let subtrees = mine.iter().zip(&rooms.mine);
+    let subtrees = mine.iter().zip(&buffers.mine);
     let operation = DeviceOperation {
         step: sum.step,
         mode,
@@ -65,19 +66,20 @@ pub(crate) fn reduce(
                 values: region(memory),
             })
             .collect(),
-        output: region(&rooms.output),
-        scratch: region(&rooms.scratch),
+        output: region(&buffers.output),
+        scratch: region(&buffers.scratch),
     };
-    let reduced = devices.all_reduce(operation, sum.note.clone(), &mut Sums(&rooms), timeout);
+    let reduced = devices.all_reduce(operation, sum.note.clone(), &mut Sums(&buffers), timeout);
     if let Err(CollectiveError::Stuck { .. }) = &reduced {
-        // Nobody else may be given this memory before the process ends.
-        std::mem::forget(rooms);
+        // The stuck operation may still use this memory, so it must never be reused.
+        std::mem::forget(buffers);
         return reduced.map(|_| None);
     }
-    Ok(Some((Reduced::Device(rooms.sum), reduced?)))
+    Ok(Some((Reduced::Device(buffers.sum), reduced?)))
 }
 
-/// The sums that a rank holds, one per node of the cover of its shards, where they are on a device.
+/// Returns the rank's sums, one for each subtree in the cover of its shards, if they are on a
+/// device.
 fn sums_on_device(held: &Held) -> Option<Vec<(Run, Vector)>> {
     let Held::Device(sums) = held else {
         return None;
@@ -86,16 +88,16 @@ fn sums_on_device(held: &Held) -> Option<Vec<(Run, Vector)>> {
     Some(sums.map(|sum| (sum.run, sum.values.0.clone())).collect())
 }
 
-/// The memory of one reduction, which stays where it is as long as this lives.
-struct Rooms {
-    /// The sums that this rank brings, one per subtree.
+/// The device buffers of one reduction, whose addresses are stable until this value is dropped.
+struct Buffers {
+    /// The sums that this rank contributes, one per subtree.
     mine: Vec<Memory>,
     sum: Vector,
     output: Memory,
     scratch: Memory,
 }
 
-impl Rooms {
+impl Buffers {
     fn new(
         trainer: &dyn Training,
         mine: &[(Run, Vector)],
@@ -110,7 +112,7 @@ impl Rooms {
         });
         let mine = mine.collect::<Result<_, _>>()?;
         let (sum, output) = Memory::empty(num_elements, &device)?;
-        // A tensor of nothing has no memory.
+        // An empty tensor has no allocation.
         let (_, scratch) = Memory::empty(scratch_elements.max(1), &device)?;
         Ok(Self {
             mine,
@@ -124,7 +126,7 @@ impl Rooms {
         self.mine.iter().chain([&self.output, &self.scratch])
     }
 
-    /// The part of one of them that a region is.
+    /// Resolves a region to a range within one of the buffers.
     fn part(&self, region: Region) -> Result<Part<'_>, String> {
         let size = size_of::<f32>() as u64;
         let within = |memory: &Memory| {
@@ -136,7 +138,7 @@ impl Rooms {
         let part = self
             .all()
             .find_map(|memory| within(memory).map(|range| Part { memory, range }));
-        part.ok_or_else(|| format!("{region:?} is no memory of this reduction"))
+        part.ok_or_else(|| format!("{region:?} is outside the buffers of this reduction"))
     }
 }
 
@@ -147,8 +149,8 @@ fn region(memory: &Memory) -> Region {
     }
 }
 
-/// Sums on the device, by the tensor library's kernels.
-struct Sums<'a>(&'a Rooms);
+/// Sums on the device with the tensor library's kernels.
+struct Sums<'a>(&'a Buffers);
 
 impl Kernels for Sums<'_> {
     fn sum(&mut self, parts: &[Region], adds: &[Add], output: Region) -> Result<(), String> {

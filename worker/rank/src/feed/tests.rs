@@ -1,4 +1,4 @@
-//! A feed with a follower at its other end, on loopback.
+//! Tests of the feed server with a follower on the loopback interface.
 
 use super::*;
 use std::net::Ipv4Addr;
@@ -8,7 +8,7 @@ use muster_rank_engine::applied_step::StepContext;
 use muster_rank_engine::feed::{Ask, Ticket};
 use muster_trainer::{Metrics, ShardId, ShardNote};
 
-const BADGE: Badge = Badge {
+const IDENTITY: FeedIdentity = FeedIdentity {
     token: Token(*b"sixteen letters."),
     history: 3,
     process: 4,
@@ -34,42 +34,42 @@ fn last(step: u64) -> Arc<AppliedStep> {
     })
 }
 
-fn hello(badge: Badge, to: u64) -> [u8; HANDSHAKE_BYTES] {
+fn hello(identity: FeedIdentity, to: u64) -> [u8; HANDSHAKE_BYTES] {
     let hello = Handshake {
         kind: Kind::Hello,
-        history: badge.history,
+        history: identity.history,
         from: 9,
         to,
     };
-    hello.encode(badge.token)
+    hello.encode(identity.token)
 }
 
-/// The next frame that is no sign of life.
+/// Reads the next frame that is not a heartbeat.
 fn next(stream: &mut TcpStream) -> Frame {
     loop {
         let frame = Frame::read(stream, ProcessId(9)).unwrap();
-        if frame != Frame::Alive {
+        if frame != Frame::Heartbeat {
             return frame;
         }
     }
 }
 
 #[test]
-fn a_follower_is_fed_what_it_asks_for_and_told_what_is_not_there() {
-    let (server, address) = FeedServer::start(Ipv4Addr::LOCALHOST.into(), BADGE, 2).unwrap();
+fn follower_receives_requested_data_or_a_refusal() {
+    let (server, address) = FeedServer::start(Ipv4Addr::LOCALHOST.into(), IDENTITY, 2).unwrap();
     server.change(|feed| feed.restarted(6));
     server.change(|feed| feed.applied(6, &last(6)));
     let mut stream = TcpStream::connect(address).unwrap();
-    stream.write_all(&hello(BADGE, 4)).unwrap();
-    let welcome = Handshake::read(&mut stream, BADGE.token).unwrap();
+    stream.write_all(&hello(IDENTITY, 4)).unwrap();
+    let welcome = Handshake::read(&mut stream, IDENTITY.token).unwrap();
     assert_eq!(
         (welcome.kind, welcome.from, welcome.to),
         (Kind::Welcome, 4, 9)
     );
-    // It shows that it lives, where it has nothing to say.
+    // An idle server sends heartbeats.
     assert_eq!(
         Frame::read(&mut stream, ProcessId(9)).unwrap(),
-        Frame::Alive
+        Frame::Heartbeat
     );
     let too_old = Ask::Steps { from: 5 };
     Frame::Ask(too_old).write(&mut stream).unwrap();
@@ -92,7 +92,7 @@ fn a_follower_is_fed_what_it_asks_for_and_told_what_is_not_there() {
             server.change(|feed| feed.applied(7, &last(7)));
         }
     }
-    // A ticket is held until it is agreed on, or another world begins.
+    // A ticket is held until the ranks agree on it or a new world starts.
     let ticket = Ticket {
         process: ProcessId(9),
         attempt: 1,
@@ -105,31 +105,31 @@ fn a_follower_is_fed_what_it_asks_for_and_told_what_is_not_there() {
     }
     server.change(Feed::entered);
     while next(&mut stream) != Frame::Refused(Ask::State(ticket)) {}
-    // Nonsense ends the connection.
+    // Invalid bytes close the connection.
     stream.write_all(&[7; 400]).unwrap();
     while Frame::read(&mut stream, ProcessId(9)).is_ok() {}
 }
 
 #[test]
-fn strangers_are_refused_and_counted() {
-    let (server, address) = FeedServer::start(Ipv4Addr::LOCALHOST.into(), BADGE, 2).unwrap();
-    let foreign = Badge {
+fn unknown_peers_are_refused_and_counted() {
+    let (server, address) = FeedServer::start(Ipv4Addr::LOCALHOST.into(), IDENTITY, 2).unwrap();
+    let foreign = FeedIdentity {
         token: Token([0; 16]),
-        ..BADGE
+        ..IDENTITY
     };
-    let older = Badge {
+    let older = FeedIdentity {
         history: 2,
-        ..BADGE
+        ..IDENTITY
     };
-    for said in [
+    for bytes in [
         hello(foreign, 4),
         hello(older, 4),
-        hello(BADGE, 5),
+        hello(IDENTITY, 5),
         [b'G'; 80],
     ] {
         let mut stream = TcpStream::connect(address).unwrap();
-        stream.write_all(&said).unwrap();
-        assert!(Handshake::read(&mut stream, BADGE.token).is_err());
+        stream.write_all(&bytes).unwrap();
+        assert!(Handshake::read(&mut stream, IDENTITY.token).is_err());
     }
     while server.num_refused.load(Ordering::SeqCst) < 4 {
         thread::yield_now();

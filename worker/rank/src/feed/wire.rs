@@ -1,22 +1,22 @@
-//! What crosses a connection between a rank and a process that follows it.
+//! The wire protocol between a rank and a follower.
 //!
-//! The follower dials and says hello; the rank answers welcome, or closes without a word. Each of the
-//! two is 80 bytes ([`seal`](muster_collective::tcp::seal)), with the letters `MSTRFEED`, sealed with
-//! the job's token. The body is four u64, little-endian: the kind (1 hello, 2 welcome), the history,
-//! the sender's and the receiver's number among the processes of the job.
+//! The follower connects and sends a hello. The rank replies with a welcome or closes the
+//! connection. Each handshake is 80 bytes ([`seal`](muster_collective::tcp::seal)), has the magic
+//! `MSTRFEED` and is sealed with the job's token. Its body is four little-endian u64 values: the
+//! kind (1 hello, 2 welcome), the history, and the process ids of the sender and the receiver.
 //!
-//! Behind it both send frames: kind (u8), three zeros, the payload's length (u32), BLAKE3 of the kind and
-//! the payload (32 bytes), and the payload.
+//! After the handshake, both sides send frames: the kind (u8), three zero bytes, the payload length
+//! (u32), the BLAKE3 hash of the kind and the payload (32 bytes), and the payload.
 //!
 //! ```text
-//! 1 ask for a state   attempt: u64, part: u8, parts: u8
-//! 2 ask for steps     from: u64
-//! 3 refused           kind of the ask: u8, and its payload
+//! 1 state request     attempt: u64, part: u8, parts: u8
+//! 2 steps request     from: u64
+//! 3 refused           kind of the request: u8, and its payload
 //! 4 state part        a PartHeader; pieces follow
 //! 5 piece             values
 //! 6 step              a StepHeader; pieces follow
-//! 7 level             step: u64
-//! 8 alive
+//! 7 caught up         step: u64
+//! 8 heartbeat
 //! ```
 //! Both headers are defined in [`muster_rank_engine::wire`].
 
@@ -28,10 +28,10 @@ use muster_collective::tcp::seal::{BODY_BYTES, HANDSHAKE_BYTES, Seal};
 use muster_rank_engine::feed::{Ask, MAX_PARTS, Ticket};
 use muster_rank_engine::wire::{PartHeader, StepHeader, number, take};
 
-/// The values of one piece, at most.
+/// The maximum number of values in one piece.
 const PIECE_VALUES: usize = 1 << 20;
 
-/// No frame of ours is longer.
+/// The maximum payload size of a frame.
 const MAX_BYTES: usize = 64 << 20;
 
 const SEAL: Seal = Seal {
@@ -40,13 +40,13 @@ const SEAL: Seal = Seal {
     context: "muster feed handshake v1",
 };
 
-/// What tells whether a handshake is one of ours.
+/// The length of the prefix that identifies a feed handshake.
 const FIRST_BYTES: usize = 16;
 
 const HEAD_BYTES: usize = 40;
 const PIECE: u8 = 5;
 
-/// What a handshake says.
+/// The type of a handshake.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
     Hello,
@@ -62,21 +62,21 @@ pub(crate) struct Handshake {
     pub(crate) to: u64,
 }
 
-/// Bytes that are none of ours, or not for us.
+/// An error for input that is malformed or meant for another process.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum BadBytes {
-    #[error("it speaks something else")]
-    Foreign,
-    #[error("it is of another job, history or process")]
-    Stranger,
-    #[error("a frame was damaged on its way")]
+pub(crate) enum WireError {
+    #[error("the peer uses a different protocol")]
+    UnknownProtocol,
+    #[error("the peer belongs to a different job, history or process")]
+    WrongPeer,
+    #[error("a frame was corrupted in transit")]
     Damaged,
-    #[error("a frame makes no sense")]
-    Senseless,
+    #[error("a frame is malformed")]
+    Malformed,
 }
 
-impl From<BadBytes> for io::Error {
-    fn from(error: BadBytes) -> Self {
+impl From<WireError> for io::Error {
+    fn from(error: WireError) -> Self {
         io::Error::new(io::ErrorKind::InvalidData, error)
     }
 }
@@ -94,22 +94,23 @@ impl Handshake {
         SEAL.close(body, token)
     }
 
-    /// Reads a handshake. Garbage is refused when its first bytes are here.
+    /// Reads a handshake. Other protocols are rejected as soon as the first bytes arrive.
     pub(crate) fn read(stream: &mut impl Read, token: Token) -> io::Result<Self> {
         let mut bytes = [0; HANDSHAKE_BYTES];
         let (first, rest) = bytes.split_at_mut(FIRST_BYTES);
         stream.read_exact(first)?;
-        SEAL.open(first, token).map_err(|_| BadBytes::Foreign)?;
+        SEAL.open(first, token)
+            .map_err(|_| WireError::UnknownProtocol)?;
         stream.read_exact(rest)?;
-        let body = SEAL.open(&bytes, token).map_err(|_| BadBytes::Stranger)?;
-        let body = body.ok_or(BadBytes::Senseless)?;
+        let body = SEAL.open(&bytes, token).map_err(|_| WireError::WrongPeer)?;
+        let body = body.ok_or(WireError::Malformed)?;
         let mut rest = &body[..];
         let kind = match number(&mut rest) {
             Some(1) => Kind::Hello,
             Some(2) => Kind::Welcome,
-            _ => return Err(BadBytes::Senseless.into()),
+            _ => return Err(WireError::Malformed.into()),
         };
-        let mut next = || number(&mut rest).ok_or(BadBytes::Senseless);
+        let mut next = || number(&mut rest).ok_or(WireError::Malformed);
         Ok(Self {
             kind,
             history: next()?,
@@ -119,10 +120,10 @@ impl Handshake {
     }
 }
 
-/// One frame, a piece excepted.
+/// Any frame other than a piece of values.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Frame {
-    /// A ticket's process does not cross the wire: it is the follower at the other end.
+    /// A request. The ticket's process is not sent, since it is always the connection's follower.
     Ask(Ask),
     Refused(Ask),
     Part(PartHeader),
@@ -130,7 +131,7 @@ pub(crate) enum Frame {
     Level {
         step: u64,
     },
-    Alive,
+    Heartbeat,
 }
 
 impl Frame {
@@ -159,23 +160,23 @@ impl Frame {
                 payload.extend(step.to_le_bytes());
                 7
             }
-            Frame::Alive => 8,
+            Frame::Heartbeat => 8,
         };
         (kind, payload)
     }
 
-    /// Reads the next frame of a connection on which process `asker` follows.
+    /// Reads the next frame from a connection whose follower is `asker`.
     pub(crate) fn read(stream: &mut impl Read, asker: ProcessId) -> io::Result<Self> {
         let (kind, length, hash) = read_head(stream)?;
         if length > MAX_BYTES {
-            return Err(BadBytes::Senseless.into());
+            return Err(WireError::Malformed.into());
         }
         let mut payload = vec![0; length];
         stream.read_exact(&mut payload)?;
         if hash_of(kind, &payload) != hash {
-            return Err(BadBytes::Damaged.into());
+            return Err(WireError::Damaged.into());
         }
-        Self::decode(kind, &payload, asker).ok_or_else(|| BadBytes::Senseless.into())
+        Self::decode(kind, &payload, asker).ok_or_else(|| WireError::Malformed.into())
     }
 
     fn decode(kind: u8, payload: &[u8], asker: ProcessId) -> Option<Self> {
@@ -191,7 +192,7 @@ impl Frame {
             7 => Frame::Level {
                 step: number(&mut rest)?,
             },
-            8 => Frame::Alive,
+            8 => Frame::Heartbeat,
             _ => return None,
         };
         rest.is_empty().then_some(frame)
@@ -205,7 +206,7 @@ pub(crate) fn write_values(stream: &mut impl Write, values: &[f32]) -> io::Resul
         .try_for_each(|piece| write(stream, PIECE, bytemuck::cast_slice(piece)))
 }
 
-/// Reads so many values, a piece at a time; `arrived` hears how many are here.
+/// Reads `num_values` values piece by piece, calling `arrived` with the count received so far.
 pub(crate) fn read_values(
     stream: &mut impl Read,
     num_values: usize,
@@ -218,11 +219,11 @@ pub(crate) fn read_values(
         let rest: &mut [u8] = bytemuck::cast_slice_mut(&mut values[at..]);
         let is_whole = length > 0 && length.is_multiple_of(size_of::<f32>());
         if kind != PIECE || !is_whole || length > rest.len() {
-            return Err(BadBytes::Senseless.into());
+            return Err(WireError::Malformed.into());
         }
         stream.read_exact(&mut rest[..length])?;
         if hash_of(PIECE, &rest[..length]) != hash {
-            return Err(BadBytes::Damaged.into());
+            return Err(WireError::Damaged.into());
         }
         at += length / size_of::<f32>();
         arrived(at);
@@ -233,7 +234,7 @@ pub(crate) fn read_values(
 fn write(stream: &mut impl Write, kind: u8, payload: &[u8]) -> io::Result<()> {
     let mut head = [0; HEAD_BYTES];
     head[0] = kind;
-    let length = u32::try_from(payload.len()).map_err(|_| BadBytes::Senseless)?;
+    let length = u32::try_from(payload.len()).map_err(|_| WireError::Malformed)?;
     head[4..8].copy_from_slice(&length.to_le_bytes());
     head[8..].copy_from_slice(hash_of(kind, payload).as_bytes());
     stream.write_all(&head)?;
@@ -243,8 +244,8 @@ fn write(stream: &mut impl Write, kind: u8, payload: &[u8]) -> io::Result<()> {
 fn read_head(stream: &mut impl Read) -> io::Result<(u8, usize, blake3::Hash)> {
     let mut head = [0; HEAD_BYTES];
     stream.read_exact(&mut head)?;
-    let length = u32::from_le_bytes(head[4..8].try_into().expect("a range of four"));
-    let hash: [u8; 32] = head[8..].try_into().expect("a range of 32");
+    let length = u32::from_le_bytes(head[4..8].try_into().expect("the range is 4 bytes long"));
+    let hash: [u8; 32] = head[8..].try_into().expect("the range is 32 bytes long");
     Ok((head[0], length as usize, hash.into()))
 }
 

@@ -1,5 +1,5 @@
-//! One world of a program: its ranks connect, the first of them serves the store through which their programs find each
-//! other, and each starts its own.
+//! Runs a program in one world: the ranks connect, rank 0 serves the store through which the
+//! programs find each other, and each rank starts its program.
 
 use std::net::{IpAddr, SocketAddr, TcpListener};
 use std::path::PathBuf;
@@ -24,31 +24,32 @@ use muster_rank_engine::{Trouble, failed};
 use rustix::process::Signal;
 use v1::rank_report::Report;
 
-use super::{Runner, keeper_is_gone};
+use super::{Runner, keeper_lost};
 use crate::connect::{membership, parse, token};
 use crate::shared::Shared;
 use crate::transport::cannot_listen;
 
-/// By which signals a program is told to end, and how long it may take: where another rank's has failed,
-const BEHIND_A_FAILURE: &[(Signal, Duration)] = &[(Signal::TERM, Duration::from_secs(2))];
-/// where all begin anew, in another number or elsewhere,
-const BEFORE_ANOTHER_WORLD: &[(Signal, Duration)] = &[(Signal::TERM, Duration::from_secs(30))];
-/// and where a person stops the job. It may save its state upon either: Python has `KeyboardInterrupt` for the first.
-const BEHIND_A_STOP: &[(Signal, Duration)] = &[
+/// The signals and grace periods for terminating a program after another rank's program has failed.
+const AFTER_FAILURE: &[(Signal, Duration)] = &[(Signal::TERM, Duration::from_secs(2))];
+/// The signals and grace periods before all programs restart with a different size or placement.
+const BEFORE_RESTART: &[(Signal, Duration)] = &[(Signal::TERM, Duration::from_secs(30))];
+/// The signals and grace periods when the user stops the job. The program may save its state on
+/// either signal; Python raises `KeyboardInterrupt` for the first.
+const AFTER_STOP: &[(Signal, Duration)] = &[
     (Signal::INT, Duration::from_secs(20)),
     (Signal::TERM, Duration::from_secs(10)),
 ];
 
-/// How often the group is asked whether programs have met.
-const LOOK_EVERY: Duration = Duration::from_millis(50);
+/// The interval for checking whether the programs have started their rendezvous.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// What ranks tell each other before their programs begin.
+/// The information that ranks exchange before they start their programs.
 struct Introduction {
-    /// Where the first rank's store is.
+    /// The address of rank 0's store.
     store: Option<SocketAddr>,
-    /// Where the rank's program may listen, for frameworks that want that.
+    /// A free address for the rank's program, for frameworks that need one.
     free: SocketAddr,
-    /// The GPU of the rank, as CUDA's variable names it.
+    /// The rank's GPU, as named in `CUDA_VISIBLE_DEVICES`.
     gpu: String,
 }
 
@@ -72,7 +73,8 @@ impl Introduction {
 }
 
 impl Runner<'_> {
-    /// Runs the program in a world until the job is over; [`Trouble::Closed`] where another world is to follow.
+    /// Runs the program in a world until the job ends. Returns [`Trouble::Closed`] if another world
+    /// will follow.
     pub(super) fn run(&mut self, assignment: &v1::Assignment) -> Result<(), Trouble> {
         let generation = assignment.generation;
         let plan = RankPlan {
@@ -86,7 +88,7 @@ impl Runner<'_> {
         let revoker = Revoker::default();
         let of_control = revoker.clone();
         let revoke = process::Revoker(Box::new(move || of_control.revoke()));
-        if !self.shared.tell(|control| control.enter(plan, revoke)) {
+        if !self.shared.update(|control| control.enter(plan, revoke)) {
             return Err(Trouble::Closed);
         }
         let peers = self.shared.wait_for(|control| control.peers(generation))?;
@@ -94,7 +96,9 @@ impl Runner<'_> {
         let mut group = self.connect(assignment, &addresses, &revoker)?;
         let is_first = assignment.rank == 0;
         let store = is_first.then(|| Store::start(self.host)).transpose();
-        let store = store.map_err(|error| Trouble::Fault(format!("no store: {error}")))?;
+        let store = store.map_err(|error| {
+            Trouble::Fault(format!("cannot start the rendezvous store: {error}"))
+        })?;
         let hosts: Vec<IpAddr> = addresses.iter().map(SocketAddr::ip).collect();
         let is_mpi = self.work.framework == Some(Framework::Mpi);
         let pmi = (is_first && is_mpi).then(|| Pmi::start(self.host, &hosts));
@@ -102,7 +106,8 @@ impl Runner<'_> {
         let pmi = pmi.map_err(|error| cannot_listen(self.host, &error))?;
         let free = match &pmi {
             Some(pmi) => Ok(pmi.address()),
-            // Free until the program takes it, unless another one is given it by chance.
+            // The port stays free until the program binds it, unless another process happens to get
+            // it first.
             None => TcpListener::bind((self.host, 0)).and_then(|listener| listener.local_addr()),
         };
         let own = Introduction {
@@ -127,8 +132,12 @@ impl Runner<'_> {
         };
         thread::Builder::new()
             .name("watch".to_owned())
-            .spawn(move || watch.keep(group))
-            .map_err(|error| Trouble::Fault(format!("no thread to watch the peers: {error}")))?;
+            .spawn(move || watch.monitor(group))
+            .map_err(|error| {
+                Trouble::Fault(format!(
+                    "cannot spawn a thread to monitor the peers: {error}"
+                ))
+            })?;
         let log_start = log_length();
         let error_file = error_file();
         let mut launch = self.launch(variables);
@@ -136,7 +145,7 @@ impl Runner<'_> {
             launch.command = framework.command(launch.command);
         }
         let started = self.program.run(launch);
-        started.map_err(|error| keeper_is_gone(&error))?;
+        started.map_err(|error| keeper_lost(&error))?;
         let result = self.until_the_end(assignment, &have_met, log_start);
         let _ = std::fs::remove_file(error_file);
         result
@@ -162,10 +171,10 @@ impl Runner<'_> {
 
     fn closed_by(&self, generation: u64, error: &CollectiveError) -> Trouble {
         self.shared
-            .tell(|control| control.closed_by(generation, error))
+            .update(|control| control.closed_by(generation, error))
     }
 
-    /// The environment of this rank's program, by what all ranks have said.
+    /// Builds the environment of this rank's program from the introductions of all ranks.
     fn variables(
         &self,
         assignment: &v1::Assignment,
@@ -177,7 +186,7 @@ impl Runner<'_> {
         let all = all.unwrap_or_default();
         let store = all.first().and_then(|first| first.store);
         let store = store.ok_or_else(|| {
-            Trouble::Fault("rank 0 does not say where the store of this world is".to_owned())
+            Trouble::Fault("rank 0 did not send the address of this world's store".to_owned())
         })?;
         let place = Place::among(hosts, assignment.rank);
         let error_file = error_file().display().to_string();
@@ -196,7 +205,7 @@ impl Runner<'_> {
             let free: Vec<SocketAddr> = all.iter().map(|one| one.free).collect();
             variables.extend(framework.variables(&place, &free));
         }
-        // A program takes the GPU of its local rank among all that its machine gives to the job.
+        // A program selects its GPU by local rank from all of the job's GPUs on its machine.
         let own = hosts[assignment.rank as usize];
         let here = all.iter().zip(hosts).filter(|(_, host)| **host == own);
         let gpus: Vec<&str> = here.map(|(one, _)| one.gpu.as_str()).collect();
@@ -223,7 +232,7 @@ impl Runner<'_> {
                 Ok(Turn::Dismissed) => return Ok(()),
                 Ok(Turn::Ended(ending)) => {
                     runs = false;
-                    let ending = ending.map_err(|error| keeper_is_gone(&error))?;
+                    let ending = ending.map_err(|error| keeper_lost(&error))?;
                     if ending == Ending::Code(0) {
                         self.done(false);
                         continue;
@@ -232,7 +241,8 @@ impl Runner<'_> {
                     let reason = describe(&ending, &log);
                     match ending {
                         Ending::NotStarted(_) => return Err(Trouble::Unable(reason)),
-                        // It would fail again: it has not even looked for the others.
+                        // The program failed before it contacted its peers, so a restart would fail
+                        // again.
                         Ending::Code(_)
                             if assignment.finish.is_none()
                                 && !have_met.load(Ordering::SeqCst)
@@ -244,7 +254,7 @@ impl Runner<'_> {
                                 program_exit_code: ending.exit_code().into(),
                             };
                             self.shared
-                                .tell(|control| control.report(Report::Failed(failed)));
+                                .update(|control| control.report(Report::Failed(failed)));
                             continue;
                         }
                         Ending::Code(_) | Ending::Signal(_) => {}
@@ -258,7 +268,7 @@ impl Runner<'_> {
                 }
                 Ok(Turn::Paused(reason)) => {
                     if std::mem::take(&mut runs) {
-                        self.end(BEFORE_ANOTHER_WORLD)?;
+                        self.end(BEFORE_RESTART)?;
                     }
                     let cause = Cause {
                         reason,
@@ -268,13 +278,13 @@ impl Runner<'_> {
                     self.close(generation, cause);
                 }
                 Ok(Turn::Stopped) => {
-                    self.end(BEHIND_A_STOP)?;
+                    self.end(AFTER_STOP)?;
                     self.done(true);
                     runs = false;
                 }
                 Err(trouble) => {
                     if runs {
-                        self.end(BEHIND_A_FAILURE)?;
+                        self.end(AFTER_FAILURE)?;
                     }
                     return Err(trouble);
                 }
@@ -282,20 +292,21 @@ impl Runner<'_> {
         }
     }
 
-    /// Whether programs that have run for so long may have found each other where nobody here sees it.
+    /// Whether programs that have run this long may have connected through a mechanism that the
+    /// rank cannot observe.
     fn may_have_met(&self, since: Duration) -> bool {
         const BY_NOW: Duration = Duration::from_secs(30);
         let is_seen = matches!(self.work.framework, None | Some(Framework::Mpi));
         !is_seen && since > BY_NOW
     }
 
-    /// Reports the end of this rank's work. There is no checkpoint that it could wait for.
+    /// Reports that this rank's work is done. There is no checkpoint to wait for.
     fn done(&self, stopped: bool) {
         let done = v1::Done {
             stopped,
             ..v1::Done::default()
         };
-        self.shared.tell(|control| {
+        self.shared.update(|control| {
             control.machine().committed(done.step);
             control.machine().ended(done);
         });
@@ -303,51 +314,51 @@ impl Runner<'_> {
 
     fn close(&self, generation: u64, cause: Cause) {
         self.shared
-            .tell(|control| control.machine().close(generation, cause));
+            .update(|control| control.machine().close(generation, cause));
     }
 }
 
-/// Where this rank's program writes its error, if it does.
+/// Returns the file to which this rank's program may write its error.
 fn error_file() -> PathBuf {
     std::env::temp_dir().join(format!("muster-error-{}.json", std::process::id()))
 }
 
-/// Keeps an eye on the other ranks while programs run.
+/// Monitors the other ranks while the programs run.
 struct Watch {
     shared: Arc<Shared>,
     generation: u64,
-    /// Whether some program has looked for the others.
+    /// Whether any program has tried to contact its peers.
     have_met: Arc<AtomicBool>,
-    /// The store of this world, on its first rank.
+    /// The world's store, on rank 0 only.
     store: Option<Store>,
-    /// What programs of MPI ask instead.
+    /// The PMI server, which MPI programs use instead of the store.
     pmi: Option<Pmi>,
 }
 
 impl Watch {
-    fn keep(self, mut group: Group) {
+    fn monitor(self, mut group: Group) {
         loop {
-            match group.watch(LOOK_EVERY) {
+            match group.watch(POLL_INTERVAL) {
                 Ok(()) => {}
-                // This world was closed, here or on another rank, which has said why.
+                // This rank or another one closed the world and has reported the cause.
                 Err(CollectiveError::Revoked) => break,
                 Err(error) => {
-                    // What the trouble is, the thread that runs the program finds out by itself.
+                    // The thread that runs the program detects the error itself.
                     let _ = self
                         .shared
-                        .tell(|control| control.closed_by(self.generation, &error));
+                        .update(|control| control.closed_by(self.generation, &error));
                     break;
                 }
             }
-            if !self.have_met.load(Ordering::SeqCst) && self.hear(&mut group) {
+            if !self.have_met.load(Ordering::SeqCst) && self.poll_store(&mut group) {
                 self.have_met.store(true, Ordering::SeqCst);
             }
         }
         group.retire();
     }
 
-    /// Whether the store was used: the first rank sees it, and tells the others.
-    fn hear(&self, group: &mut Group) -> bool {
+    /// Whether the store has been used. Rank 0 observes this and notifies the other ranks.
+    fn poll_store(&self, group: &mut Group) -> bool {
         let Some(store) = &self.store else {
             return group.recv(RankId(0), Duration::ZERO).is_ok();
         };
@@ -355,8 +366,8 @@ impl Watch {
             return false;
         }
         for rank in 1..group.world().size {
-            // A rank that is gone is missed at the next look.
-            let _ = group.send(RankId(rank), vec![1], LOOK_EVERY);
+            // A lost rank is detected at the next poll.
+            let _ = group.send(RankId(rank), vec![1], POLL_INTERVAL);
         }
         true
     }

@@ -1,4 +1,4 @@
-//! A rank that is told to end, and does so when no step is lost by it.
+//! Graceful exit: a rank that is asked to exit does so once no step would be lost.
 
 use std::time::Duration;
 
@@ -6,36 +6,36 @@ use muster_proto::v1;
 
 use super::Control;
 
-/// How long a rank that leaves waits for a world in which it could give what it alone has, and tries meanwhile
-/// to save that where it could not.
+/// The time that a leaving rank waits for a world to hand its state to. Meanwhile it retries a
+/// failed attempt to save the state.
 const WITHOUT_WORLD: Duration = Duration::from_secs(10);
 
-/// What a process that is in no world does next.
+/// The next action of a process that is in no world.
 #[derive(Debug)]
 pub(crate) enum Outside {
     Enters(v1::Assignment),
-    /// The process leaves, and may be the only one left that has the state: it writes a whole checkpoint
-    /// alone.
+    /// Write a complete checkpoint alone: the process is leaving and may hold the only copy of the
+    /// state.
     Saves,
     Dismissed,
 }
 
-/// The time that a rank has which leaves.
+/// The grace period of a leaving rank.
 #[derive(Debug)]
 pub struct Leaving {
-    /// When it was last on the way to give what it has to a checkpoint or to others.
+    /// The last time at which the rank was making progress on saving or handing over its state.
     had_time: Duration,
-    /// Whether it saves its state alone. A try that is under way is not cut short.
+    /// Whether the rank is saving its state alone. An attempt in progress is not interrupted.
     is_saving: bool,
 }
 
 impl<L> Control<L> {
-    /// This process is to end as soon as no step is lost by it, which may be now.
+    /// Asks the process to exit as soon as no step would be lost, which may be immediately.
     pub fn leave(&mut self, now: Duration) -> Leaving {
         self.leaves_since.get_or_insert(now);
         if self.machine.step() > 0 {
             tracing::info!(
-                "this rank leaves as soon as its state is in a checkpoint or with others"
+                "this rank will exit once its state is in a checkpoint or held by other ranks"
             );
         }
         Leaving {
@@ -44,7 +44,8 @@ impl<L> Control<L> {
         }
     }
 
-    /// Whether a rank that leaves has had time enough, and can neither save what it has nor give it to others.
+    /// Whether a leaving rank's grace period has expired without it saving or handing over its
+    /// state.
     pub fn is_late(&self, leaving: &mut Leaving, now: Duration) -> bool {
         let machine = &self.machine;
         leaving.is_saving = machine.is_saving();
@@ -54,18 +55,19 @@ impl<L> Control<L> {
         let is_late = now >= leaving.had_time + WITHOUT_WORLD && !leaving.is_saving;
         if is_late {
             tracing::warn!(
-                "no checkpoint of this rank's state can be written: steps behind the last one may be lost"
+                "cannot write a checkpoint of this rank's state; steps after the last \
+                 checkpoint may be lost"
             );
         }
         is_late
     }
 
-    /// Since when it is to end, if it is.
+    /// Returns the time at which the process was asked to exit, if it was.
     pub(crate) fn leaves_since(&self) -> Option<Duration> {
         self.leaves_since
     }
 
-    /// What a process does next that is in no world.
+    /// Returns the next action of a process that is in no world.
     pub(crate) fn outside(&mut self) -> Option<Outside> {
         if let Some(next) = self.next_world() {
             return Some(next.map_or(Outside::Dismissed, Outside::Enters));

@@ -1,24 +1,24 @@
-//! What a rank that runs a program waits for: the program's end, or an order that concerns it.
+//! The events that a rank running a program waits for: the program's exit, or an order.
 
 use super::Control;
-use crate::trouble::Trouble;
+use crate::error::Trouble;
 
-/// What comes next to a rank that runs a program.
+/// The next event for a rank that runs a program.
 #[derive(Debug)]
 pub enum Turn<T> {
-    /// The program ended.
+    /// The program exited.
     Ended(T),
-    /// The world is to be closed, to change its ranks; with the reason.
+    /// The world must close so that its ranks can change, for the given reason.
     Paused(String),
-    /// A person stops the job.
+    /// The user stopped the job.
     Stopped,
-    /// The job is over.
+    /// The job has finished.
     Dismissed,
 }
 
 impl<L> Control<L> {
-    /// The next turn, and while the program runs also the orders to end it. `ended` is how the program ended,
-    /// once it has.
+    /// Returns the next event. A stop order is returned only while the program `runs`. `ended` is
+    /// the program's exit status, once it has exited.
     pub fn turn<T>(&mut self, runs: bool, ended: Option<T>) -> Option<Result<Turn<T>, Trouble>> {
         if !self.machine.is_open() {
             return Some(Err(Trouble::Closed));

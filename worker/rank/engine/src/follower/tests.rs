@@ -1,4 +1,4 @@
-//! How a process that waits gets from no state to the step that the ranks are at, and loses it again.
+//! Tests of how a standby catches up with the ranks, and how it recovers when it loses them.
 
 use super::*;
 
@@ -16,13 +16,13 @@ fn steps(of: u64, from: u64) -> Output {
 }
 
 impl Scene {
-    /// Process 9, told of these ranks.
+    /// Creates process 9 with an order to follow these ranks.
     fn new(ranks: &[u64]) -> Self {
         let mut scene = Self {
             follower: Follower::new(ProcessId(9)),
             report: v1::Following::default(),
         };
-        let calls = scene.told(ranks, &[]);
+        let calls = scene.set_peers(ranks, &[]);
         let expected: Vec<_> = ranks
             .iter()
             .map(|one| Output::Call(ProcessId(*one)))
@@ -31,7 +31,7 @@ impl Scene {
         scene
     }
 
-    /// Handles an input; returns all outputs but reports.
+    /// Handles an input and returns all outputs except reports.
     fn handle(&mut self, input: Input) -> Vec<Output> {
         let mut outputs = Vec::new();
         self.follower.handle(input, &mut outputs);
@@ -45,7 +45,7 @@ impl Scene {
         outputs
     }
 
-    fn told(&mut self, ranks: &[u64], others: &[u64]) -> Vec<Output> {
+    fn set_peers(&mut self, ranks: &[u64], others: &[u64]) -> Vec<Output> {
         self.handle(Input::Told {
             ranks: ids(ranks),
             others: ids(others),
@@ -94,16 +94,16 @@ impl Scene {
         self.handle(Input::Refused { from, ask })
     }
 
-    /// Follows rank 2 of ranks 1 and 2 at step 7.
+    /// Creates a follower of ranks 1 and 2 that is at step 7, with rank 2 as its source.
     fn following() -> Self {
         let mut scene = Self::new(&[1, 2]);
         scene.reached(1);
         scene.reached(2);
         assert_eq!(scene.part(1, 1, 7), []);
-        let givers = vec![ProcessId(2), ProcessId(1)];
+        let senders = vec![ProcessId(2), ProcessId(1)];
         assert_eq!(
             scene.part(2, 1, 7),
-            [Output::TakeOver(givers, 1), steps(2, 7)]
+            [Output::TakeOver(senders, 1), steps(2, 7)]
         );
         scene.level(2, 7);
         assert_eq!(scene.report.step, Some(7));
@@ -125,7 +125,7 @@ fn state(of: u64, attempt: u64, part: u8, parts: u8) -> Output {
 }
 
 #[test]
-fn it_takes_the_state_of_all_it_reaches_and_then_the_steps_behind_it() {
+fn fetches_the_state_from_all_reachable_ranks_and_then_later_steps() {
     let mut scene = Scene::new(&[1, 2, 3]);
     assert_eq!(scene.reached(1), []);
     assert_eq!(scene.lost(3), []);
@@ -136,17 +136,17 @@ fn it_takes_the_state_of_all_it_reaches_and_then_the_steps_behind_it() {
         (scene.report.bytes_taken, scene.report.bytes_total),
         (160, 160)
     );
-    let givers = vec![ProcessId(2), ProcessId(1)];
+    let senders = vec![ProcessId(2), ProcessId(1)];
     assert_eq!(
         scene.part(2, 1, 7),
-        [Output::TakeOver(givers, 1), steps(2, 7)]
+        [Output::TakeOver(senders, 1), steps(2, 7)]
     );
-    // The process has not caught up before the rank says so.
+    // The process has not caught up until the rank confirms it.
     assert_eq!(scene.step(2, 7), [Output::Apply]);
     assert_eq!(scene.report.step, None);
     scene.level(2, 8);
     assert_eq!(scene.report.step, Some(8));
-    // No step is applied twice, out of order, or from another rank than the source.
+    // No step is applied twice, out of order, or from a rank other than the source.
     assert_eq!(scene.step(2, 7), []);
     assert_eq!(scene.step(2, 9), []);
     assert_eq!(scene.step(1, 8), []);
@@ -154,17 +154,17 @@ fn it_takes_the_state_of_all_it_reaches_and_then_the_steps_behind_it() {
 }
 
 #[test]
-fn when_its_source_is_lost_another_one_has_the_step() {
+fn switches_to_another_rank_when_the_source_is_lost() {
     let mut scene = Scene::following();
     assert_eq!(scene.step(2, 7), [Output::Apply]);
     assert_eq!(scene.lost(2), [steps(1, 8)]);
-    assert_eq!(scene.report.step, Some(7), "it follows all the while");
-    assert_eq!(scene.told(&[1], &[]), [Output::HangUp(ProcessId(2))]);
+    assert_eq!(scene.report.step, Some(7), "it keeps following");
+    assert_eq!(scene.set_peers(&[1], &[]), [Output::HangUp(ProcessId(2))]);
     assert_eq!(scene.step(1, 8), [Output::Apply]);
 }
 
 #[test]
-fn when_nobody_has_the_step_it_takes_a_state_again() {
+fn fetches_the_state_again_when_no_rank_has_the_step() {
     let mut scene = Scene::following();
     assert_eq!(scene.refused(2, Ask::Steps { from: 7 }), [steps(1, 7)]);
     assert_eq!(
@@ -172,19 +172,19 @@ fn when_nobody_has_the_step_it_takes_a_state_again() {
         [state(2, 2, 0, 2), state(1, 2, 1, 2)]
     );
     assert_eq!(scene.report.step, None);
-    // Late parts of the first attempt are not mixed in.
+    // Late parts from the first attempt are ignored.
     assert_eq!(scene.part(1, 1, 7), []);
     assert_eq!(scene.refused(1, Ask::State(ticket(1, 1, 2))), []);
     assert_eq!(scene.part(1, 2, 9), []);
-    let givers = vec![ProcessId(2), ProcessId(1)];
+    let senders = vec![ProcessId(2), ProcessId(1)];
     assert_eq!(
         scene.part(2, 2, 9),
-        [Output::TakeOver(givers, 2), steps(2, 9)]
+        [Output::TakeOver(senders, 2), steps(2, 9)]
     );
 }
 
 #[test]
-fn a_giver_that_is_lost_or_refuses_begins_another_attempt() {
+fn lost_or_refusing_sender_starts_a_new_attempt() {
     let mut scene = Scene::new(&[1, 2]);
     scene.reached(1);
     scene.reached(2);
@@ -193,13 +193,13 @@ fn a_giver_that_is_lost_or_refuses_begins_another_attempt() {
         scene.refused(2, Ask::State(ticket(2, 0, 1))),
         [state(2, 3, 0, 1)]
     );
-    // A rank that left its world is asked for nothing.
+    // No request goes to a rank that has left the world.
     assert_eq!(
-        scene.told(&[3], &[2]),
+        scene.set_peers(&[3], &[2]),
         [Output::HangUp(ProcessId(1)), Output::Call(ProcessId(3))]
     );
     assert_eq!(scene.reached(3), [state(3, 4, 0, 1)]);
-    // Parts of different steps are no state.
+    // Parts from different steps do not form a state.
     let mut scene = Scene::new(&[1, 2]);
     scene.reached(1);
     scene.reached(2);
@@ -208,14 +208,14 @@ fn a_giver_that_is_lost_or_refuses_begins_another_attempt() {
 }
 
 #[test]
-fn others_that_wait_are_reached_and_give_nothing() {
+fn other_standbys_are_connected_but_not_fetched_from() {
     let mut scene = Scene::new(&[1]);
-    assert_eq!(scene.told(&[1], &[5]), [Output::Call(ProcessId(5))]);
+    assert_eq!(scene.set_peers(&[1], &[5]), [Output::Call(ProcessId(5))]);
     assert_eq!(scene.reached(5), []);
     assert_eq!(scene.reached(1), [state(1, 1, 0, 1)]);
     assert_eq!(scene.report.reached, [1, 5]);
     assert_eq!(scene.lost(5), []);
     assert_eq!(scene.report.reached, [1]);
-    // It enters the world: the connection that it had as a waiting process counts.
-    assert_eq!(scene.told(&[1, 5], &[]), []);
+    // When a standby becomes a rank, the existing connection is reused.
+    assert_eq!(scene.set_peers(&[1, 5], &[]), []);
 }

@@ -1,27 +1,27 @@
-//! How a rank closes its world, at once or behind a step that is being applied, and what it reports then.
+//! Closing a rank's world, immediately or after the step being applied, and the resulting report.
 
 use muster_proto::v1;
 
 use super::{Phase, RankMachine};
 
-/// Why a generation is closed.
+/// The cause of closing a generation.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Cause {
-    /// The peers that did not answer any more.
+    /// The peers that stopped responding.
     pub lost: Vec<u32>,
-    /// The ranks whose results are wrong, this one perhaps among them.
+    /// The ranks that computed wrong results, possibly including this one.
     pub suspects: Vec<u32>,
-    /// The cause in words, for people.
+    /// A human-readable description.
     pub reason: String,
-    /// Whether all ranks close the world behind the same step, because they were told to.
+    /// Whether all ranks were ordered to close the world after the same step.
     pub paused: bool,
     /// The exit code of the rank's program, if its failure is the cause; otherwise 0.
     pub program_exit_code: u8,
 }
 
 impl RankMachine {
-    /// Closes a generation: the rank applies nothing more of it, and reports what it holds. A
-    /// generation that it is not in, or has closed before, changes nothing.
+    /// Closes a generation: the rank applies nothing more from it and reports its holdings. Has no
+    /// effect if the rank is not in that generation or has already closed it.
     pub fn close(&mut self, generation: u64, cause: Cause) {
         if generation != self.generation() || generation == 0 {
             return;
@@ -39,14 +39,14 @@ impl RankMachine {
         }
     }
 
-    /// The work ends without another step, as it does on all ranks of the world.
+    /// Ends the work without another step. All ranks of the world must do the same.
     pub(crate) fn stop(&mut self) {
         self.stopping = true;
     }
 
     pub(super) fn shut(&mut self, cause: Cause) {
         self.phase = Phase::Closed;
-        // The work did not get to its end in this world, so that there is no end to report.
+        // The work did not finish in this world, so completion must not be reported.
         self.done = None;
         self.has_ended = false;
         self.closed = Some(v1::Closed {
@@ -59,7 +59,7 @@ impl RankMachine {
         });
     }
 
-    /// Leaves the phase in which a close had to wait, and closes the world if one came meanwhile.
+    /// Leaves a phase that defers closing, and closes the world if a close was deferred.
     pub(super) fn settle(&mut self) {
         let close = match std::mem::replace(&mut self.phase, Phase::Open) {
             Phase::Applying { close } => close,

@@ -1,31 +1,32 @@
-//! What a rank holds of the step it is at, which no rank has to compute again when another one dies.
+//! A rank's holdings: its results for the current step, which need not be recomputed if a peer
+//! fails.
 
 use muster_cluster::tree::{self, Run};
 use muster_proto::{convert, v1};
 
-/// The holdings of one rank, as facts; the caller has the vectors themselves.
+/// A description of one rank's holdings. The caller owns the actual vectors.
 #[derive(Debug, Default)]
 pub(super) struct Holdings {
-    /// How many steps are applied; `None` while there is no state.
+    /// The number of applied steps, or `None` while there is no state.
     pub(super) step: Option<u64>,
-    /// The shards whose contributions this rank has computed, or is computing.
+    /// The shards that this rank has computed or is computing.
     shards: Vec<Run>,
-    /// Whether the rank has the reduced vector of the step before.
+    /// Whether the rank has the previous step's reduced vector.
     reduced: bool,
-    /// Whether the evaluation behind the steps so far is done.
+    /// Whether the evaluation after the last applied step is done.
     pub(super) evaluated: bool,
-    /// The segments of the optimizer's state that this rank has, where ranks share that state.
+    /// The segments that this rank holds, if the optimizer state is sharded.
     pub(super) kept: Vec<Run>,
-    /// Whether the rank lacks parameters that the last step has changed.
+    /// Whether the rank is missing parameters that the last step changed.
     pub(super) partial: bool,
 }
 
 impl Holdings {
-    /// Another state takes the place of the present one, after `step` steps; nothing else of it is held.
+    /// Resets the holdings when the state is replaced by one at `step`.
     pub(super) fn restart(&mut self, step: u64) {
         *self = Self {
             step: Some(step),
-            // The plan of the world has said whether the evaluation is done.
+            // This flag was set from the world's plan.
             evaluated: self.evaluated,
             ..Self::default()
         };
@@ -44,8 +45,8 @@ impl Holdings {
         self.shards.clear();
     }
 
-    /// The step was applied: its contributions are dropped, and its reduced vector is kept.
-    /// `partial`: it was applied only to the parameters whose optimizer state this rank has.
+    /// Advances past an applied step: drops its contributions and keeps its reduced vector.
+    /// `partial` means that only the parameters of this rank's segments were updated.
     pub(super) fn advance(&mut self, partial: bool) {
         self.step = self.step.map(|step| step + 1);
         self.partial = partial;

@@ -1,35 +1,35 @@
-//! How ranks that were told to end leave their world without the loss of a step: the conclusions
-//! that all ranks of the world draw from the same notes.
+//! The rules by which ranks that are asked to exit leave their world without losing a step. All
+//! ranks reach the same decision from the same step notes.
 
 use super::{Phase, RankMachine};
 
-/// What becomes of a world behind a step in whose notes some ranks say that they leave.
+/// The outcome for a world after a step in which some ranks announce that they are leaving.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Leaving {
-    /// No rank leaves.
+    /// No rank is leaving.
     Nobody,
-    /// The ranks that stay have the whole state, and are enough to go on.
+    /// The remaining ranks hold the complete state, and there are enough of them to continue.
     Spared,
-    /// All ranks write a checkpoint, and run no more steps: those that leave end when it is
-    /// committed, and the others wait for another world.
+    /// All ranks write a checkpoint and run no more steps. The leaving ranks exit once it is
+    /// committed, and the others wait for a new world.
     Rests,
 }
 
-/// How far a process is with saving its state alone.
+/// The progress of a process in saving its state alone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Saving {
-    /// The process has not begun to.
+    /// The process has not started saving.
     No,
-    /// The process writes the files, or waits for their checkpoint to be committed. `again`: an
-    /// earlier attempt has failed.
+    /// The process is writing the files or waiting for the commit. `again` is set if an earlier
+    /// attempt failed.
     Yes { again: bool },
     /// The files could not be written.
     Failed,
 }
 
 impl Leaving {
-    /// Decides for a world of `size` ranks, `num_leaving` of which leave, whose job needs at least
-    /// `min` ranks. `is_shared`: no rank has the whole state.
+    /// Decides the outcome when `num_leaving` of `size` ranks leave and the job needs at least
+    /// `min`. `is_shared` means that no rank holds the complete state.
     #[must_use]
     pub fn of(size: u32, num_leaving: u32, min: u32, is_shared: bool) -> Self {
         let num_staying = size.saturating_sub(num_leaving);
@@ -42,26 +42,27 @@ impl Leaving {
 }
 
 impl RankMachine {
-    /// Takes the conclusion from the notes of the step that is applied next.
+    /// Records the outcome derived from the notes of the step about to be applied.
     pub fn leave(&mut self, leaving: Leaving) {
         self.leaving = leaving;
     }
 
-    /// Whether some rank of this world was told to stop, so that all end behind their present step.
+    /// Whether a rank of this world was ordered to stop, so that all stop after the current step.
     #[must_use]
     pub fn is_stopping(&self) -> bool {
         self.stopping
     }
 
-    /// Whether only the work of this world ends, and not the job: then there is no end to report at
-    /// [`Next::End`](super::Next::End).
+    /// Whether only this world's work ends while the job continues. If so, completion is not
+    /// reported at [`Next::End`](super::Next::End).
     #[must_use]
     pub fn rests(&self) -> bool {
         self.leaving == Leaving::Rests && !self.stopping && self.step() < self.rules.total_steps
     }
 
-    /// Whether nothing is lost if this process ends now: its state is worth nothing, or is in a committed
-    /// checkpoint. A process that has done the last step does not leave, since it is dismissed soon.
+    /// Whether this process can exit without losing anything, because its state is not needed or is
+    /// in a committed checkpoint. A process that has run the last step stays, since it will be
+    /// dismissed soon.
     #[must_use]
     pub fn may_leave(&self) -> bool {
         let follows = self.plan.size == 0;
@@ -70,7 +71,7 @@ impl RankMachine {
         !self.has_ended && (follows || counts)
     }
 
-    /// Whether a process that leaves has to save its state alone: it has the whole state, no
+    /// Whether a leaving process must save its state alone: it holds the complete state, no
     /// committed checkpoint does, and it is in no world that could write one.
     #[must_use]
     pub fn has_to_save(&self) -> bool {
@@ -78,15 +79,15 @@ impl RankMachine {
         self.phase == Phase::Closed && has_all && !self.is_saving() && !self.may_leave()
     }
 
-    /// The process begins to write all files of its state. It also sends the records up to there,
-    /// whichever rank has sent them before.
+    /// Records that the process has started writing all files of its state. It also sends the
+    /// records up to that step, even if another rank has already sent them.
     pub fn save(&mut self) {
         let again = self.has_failed_to_save();
         self.saving = Saving::Yes { again };
         self.records.send_all_again();
     }
 
-    /// The files cannot be written: the process has to save its state again.
+    /// Records that the files could not be written, so the process must try again.
     pub fn not_saved(&mut self) {
         if self.is_saving() {
             self.saving = Saving::Failed;
@@ -111,7 +112,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_world_rests_where_too_few_would_be_left_or_none_has_the_whole_state() {
+    fn world_is_suspended_if_too_few_ranks_remain_or_the_state_is_sharded() {
         let of = |num_leaving, min| Leaving::of(3, num_leaving, min, false);
         assert_eq!(of(0, 3), Leaving::Nobody);
         assert_eq!(of(1, 1), Leaving::Spared);

@@ -1,18 +1,18 @@
-//! The records of steps that are not acknowledged. Every rank makes and keeps them, or takes them
-//! over with the state, and rank 0 sends them: so the records outlive rank 0.
+//! Unacknowledged step records. Only rank 0 sends them, but every rank creates or inherits a copy,
+//! so they survive the failure of rank 0.
 
 use std::collections::VecDeque;
 
 use muster_proto::v1;
 use v1::step_record::Record;
 
-/// A record's place in its history: an evaluation follows its step.
+/// A record's position in its history: the step, and whether it is the evaluation after that step.
 pub type Place = (u64, bool);
 
 #[derive(Debug, Default)]
 pub(super) struct Records {
     kept: VecDeque<(Place, v1::StepRecord)>,
-    /// How many of `kept`, from the front, this process has sent.
+    /// The number of records at the front of `kept` that this process has sent.
     num_sent: usize,
     acked: Place,
 }
@@ -24,7 +24,7 @@ impl Records {
             Some(Record::Evaluated(evaluated)) => (evaluated.step, true),
             None => return,
         };
-        // An evaluation that is repeated after a heal is recorded once.
+        // An evaluation that is repeated after a recovery is recorded only once.
         let last = self.kept.back().map_or(self.acked, |(last, _)| *last);
         if place > last {
             self.kept.push_back((place, record));
@@ -57,7 +57,7 @@ impl Records {
         self.acked
     }
 
-    /// The place of the oldest record that is not acknowledged.
+    /// Returns the position of the oldest unacknowledged record.
     pub(super) fn first(&self) -> Option<Place> {
         self.kept.front().map(|(place, _)| *place)
     }

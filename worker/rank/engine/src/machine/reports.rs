@@ -1,4 +1,4 @@
-//! What a rank reports, and what holds each report back until nothing of the job can be lost by it.
+//! A rank's reports, each of which is held back until sending it cannot lose any of the job's data.
 
 use muster_proto::v1;
 use v1::rank_report::Report;
@@ -6,12 +6,13 @@ use v1::rank_report::Report;
 use super::RankMachine;
 
 impl RankMachine {
-    /// One of this rank's files of a checkpoint is durable.
+    /// Records that one of this rank's checkpoint files is durable.
     pub fn part_written(&mut self, part: v1::CheckpointPart) {
         self.parts.push_back(part);
     }
 
-    /// The rank runs no more steps. `done` is reported once the last checkpoint is committed.
+    /// Records that the rank has finished. `done` is reported once the final checkpoint is
+    /// committed.
     pub fn ended(&mut self, done: v1::Done) {
         if self.is_open() {
             self.done = Some(done);
@@ -19,16 +20,17 @@ impl RankMachine {
         }
     }
 
-    /// The job cannot go on. That is reported behind the records of all steps, which this rank sends
-    /// itself: the job ends with the report, whichever rank makes it, and nothing is taken behind its end.
+    /// Records that the job has failed. This rank first sends all step records itself, because a
+    /// failure report from any rank ends the job and later records are rejected.
     pub fn failed(&mut self, failed: v1::Failed) {
         self.failed = Some(failed);
         self.records.send_all_again();
     }
 
-    /// The reports that may go out now, each once. A checkpoint file is reported only when the records
-    /// of all of its steps are durable, since no rank runs those steps again: rank 0, which has a file
-    /// of every checkpoint, sees to that. And the end is reported when its checkpoint is committed.
+    /// Takes the reports that are ready to send. A checkpoint file is reported only once the
+    /// records of its steps are durable, since those steps are never run again. Rank 0 enforces
+    /// this, as it writes a file of every checkpoint. Completion is reported once the final
+    /// checkpoint is committed.
     pub fn take_reports(&mut self) -> Vec<Report> {
         let mut reports: Vec<Report> = self.closed.take().map(Report::Closed).into_iter().collect();
         let sends = self.is_saving() || self.plan.rank == 0;

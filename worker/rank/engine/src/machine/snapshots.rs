@@ -1,5 +1,5 @@
-//! Which states of a rank become checkpoints: when a snapshot is due, and when it is left out
-//! because too many earlier ones wait for the coordinator.
+//! Decides when a snapshot is due, and when it is skipped because too many earlier ones are waiting
+//! for the coordinator.
 
 use std::collections::VecDeque;
 
@@ -7,27 +7,27 @@ use super::{RankPlan, Rules};
 
 #[derive(Debug, Default)]
 pub(super) struct Snapshots {
-    /// The newest step whose state is a checkpoint, is becoming one, or was left out.
+    /// The newest step whose checkpoint was written, started or skipped.
     last: Option<u64>,
-    /// Whether a checkpoint was due and was not committed before the world changed, or the job has
-    /// none of its own yet.
+    /// Whether a due checkpoint was not committed before the world changed, or the job has only
+    /// another cluster's checkpoint.
     is_overdue: bool,
-    /// The steps of this world's snapshots that cannot be committed yet: as far as all ranks know,
-    /// their records are not durable.
+    /// The steps of this world's snapshots that cannot be committed yet, because not all ranks know
+    /// that their records are durable.
     waiting: VecDeque<u64>,
     /// The step of the newest committed checkpoint.
     committed: Option<u64>,
 }
 
 impl Snapshots {
-    /// The rank has the state of a checkpoint after `step` steps, or initial values for 0.
+    /// Records that the rank restored the checkpoint of `step`, or has initial values if it is 0.
     pub(super) fn restored(&mut self, step: u64) {
         self.last = (step > 0).then_some(step);
         self.committed = self.last;
     }
 
-    /// That checkpoint belongs to another cluster's log: the state behind the next step is to
-    /// become a checkpoint of the job's own.
+    /// Schedules a checkpoint after the next step, because the restored one belongs to another
+    /// cluster's log.
     pub(super) fn taken_over(&mut self) {
         self.is_overdue = true;
     }
@@ -35,7 +35,7 @@ impl Snapshots {
     pub(super) fn enter(&mut self, plan: &RankPlan, rules: &Rules) {
         let committed = (plan.committed > 0).then_some(plan.committed);
         self.committed = self.committed.max(committed);
-        // A new world is proof that the coordinator is there.
+        // A new world proves that the coordinator is reachable.
         self.waiting.clear();
         if plan.healed.is_some() {
             let step = plan.first_step;
@@ -45,14 +45,14 @@ impl Snapshots {
         }
     }
 
-    /// Whether the state of this step is to become a checkpoint, as that of the last step always is.
+    /// Whether a checkpoint is due at this step. The last step always needs one.
     pub(super) fn wants(&self, step: u64, is_last: bool, rules: &Rules) -> bool {
         let is_due = step > 0 && step.is_multiple_of(rules.checkpoint_every.max(1));
         (is_last || self.is_overdue || is_due) && self.last != Some(step)
     }
 
-    /// Whether another checkpoint would only fill the disk: old ones are removed when a newer one
-    /// is committed.
+    /// Whether another checkpoint would only fill the disk, since old ones are removed only after a
+    /// commit.
     pub(super) fn is_full(&self, rules: &Rules) -> bool {
         self.waiting.len() > rules.checkpoint_keep as usize
     }
@@ -67,7 +67,7 @@ impl Snapshots {
         self.is_overdue = false;
     }
 
-    /// All ranks know that the records of this step, and of all before it, are durable.
+    /// Notes that all ranks know that the records up to `step` are durable.
     pub(super) fn recorded(&mut self, step: u64) {
         while self
             .waiting
@@ -76,7 +76,7 @@ impl Snapshots {
         {}
     }
 
-    /// The checkpoint of a step is committed, and with it all before it.
+    /// Records that the checkpoint of `step` is committed, which covers all earlier ones.
     pub(super) fn committed(&mut self, step: u64) {
         self.committed = self.committed.max(Some(step));
     }

@@ -1,5 +1,5 @@
-//! What a rank does in which order, what holds its reports back, and what it may not do in a closed
-//! world.
+//! Tests of the order of a rank's actions, the conditions for its reports, and the restrictions in
+//! a closed world.
 
 mod reports;
 mod taking;
@@ -27,11 +27,11 @@ const PLAN: RankPlan = RankPlan {
     committed: 0,
 };
 
-/// A checkpoint on the way, and the one behind which the work ends.
+/// A periodic checkpoint and the final one.
 const ONE: Next = Next::Checkpoint { is_last: false };
 const LAST: Next = Next::Checkpoint { is_last: true };
 
-/// A rank in its first world, with the state of this step.
+/// Creates a rank in its first world with a state at `step`.
 fn rank_at(step: u64) -> RankMachine {
     let mut machine = RankMachine::new(1);
     machine.prepared(RULES, Some(step));
@@ -43,13 +43,13 @@ fn rank_at(step: u64) -> RankMachine {
     machine
 }
 
-/// Applies the rank's present step.
+/// Applies the rank's current step.
 fn step(machine: &mut RankMachine, stop: bool) {
     assert!(machine.begin_apply());
     machine.applied(stop, None);
 }
 
-/// Runs a rank to its end; returns what it did, and after which step.
+/// Runs a rank to completion and returns each action with its step.
 fn timeline(mut machine: RankMachine, stop_at: Option<u64>) -> Vec<(u64, Next)> {
     let mut timeline = Vec::new();
     loop {
@@ -107,7 +107,7 @@ fn cause(reason: &str) -> Cause {
     }
 }
 
-/// The holdings in the only report that there is, of a closed world.
+/// Expects a single `Closed` report and returns its holdings.
 fn closed(machine: &mut RankMachine) -> v1::Holdings {
     let reports = machine.take_reports();
     let [Report::Closed(closed)] = &reports[..] else {
@@ -130,7 +130,7 @@ fn holdings(step: u64, shards: &[(u32, u32)], reduced: bool) -> v1::Holdings {
     }
 }
 
-/// The next world, which goes on at this step.
+/// Returns the plan of a recovered world that continues at `first_step`.
 fn healed(generation: u64, first_step: u64, committed: u64) -> RankPlan {
     RankPlan {
         generation,
@@ -142,7 +142,7 @@ fn healed(generation: u64, first_step: u64, committed: u64) -> RankPlan {
 }
 
 #[test]
-fn checkpoints_and_evaluations_come_at_their_steps_and_once_at_the_end() {
+fn checkpoints_and_evaluations_run_on_schedule_and_once_at_the_end() {
     use Next::{End, Evaluate, Step};
     let expected = [
         (0, Step),
@@ -161,7 +161,7 @@ fn checkpoints_and_evaluations_come_at_their_steps_and_once_at_the_end() {
 }
 
 #[test]
-fn a_rank_that_is_told_to_stop_ends_behind_a_checkpoint() {
+fn stopped_rank_ends_after_a_checkpoint() {
     let timeline = timeline(rank_at(0), Some(3));
     let expected = [
         (3, Next::Evaluate),
@@ -172,7 +172,7 @@ fn a_rank_that_is_told_to_stop_ends_behind_a_checkpoint() {
 }
 
 #[test]
-fn a_rank_that_is_told_to_stop_at_its_last_step_has_completed() {
+fn stop_at_the_last_step_counts_as_completion() {
     assert_eq!(
         timeline(rank_at(0), Some(5)).last(),
         Some(&(5, Next::End { stopped: false }))
@@ -180,7 +180,7 @@ fn a_rank_that_is_told_to_stop_at_its_last_step_has_completed() {
 }
 
 #[test]
-fn a_rank_that_resumes_writes_the_checkpoint_it_came_from_no_second_time() {
+fn resumed_rank_does_not_rewrite_the_restored_checkpoint() {
     let expected = [
         (4, Next::Step),
         (5, Next::Evaluate),
@@ -188,7 +188,7 @@ fn a_rank_that_resumes_writes_the_checkpoint_it_came_from_no_second_time() {
         (5, Next::End { stopped: false }),
     ];
     assert_eq!(timeline(rank_at(4), None), expected);
-    // The world that wrote the last checkpoint was lost before it could report its end.
+    // The world that wrote the final checkpoint was lost before it could report completion.
     assert_eq!(
         timeline(rank_at(5), None),
         [(5, Next::Evaluate), (5, Next::End { stopped: false })]
@@ -196,7 +196,7 @@ fn a_rank_that_resumes_writes_the_checkpoint_it_came_from_no_second_time() {
 }
 
 #[test]
-fn a_rank_that_went_on_from_another_logs_checkpoint_writes_one_behind_its_first_step() {
+fn foreign_checkpoint_is_replaced_after_the_first_step() {
     let mut machine = RankMachine::new(1);
     machine.prepared(RULES, Some(2));
     machine.rests_on_another_log();
@@ -210,11 +210,11 @@ fn a_rank_that_went_on_from_another_logs_checkpoint_writes_one_behind_its_first_
         .iter()
         .filter(|(_, next)| matches!(next, Next::Checkpoint { .. }));
     let written: Vec<u64> = written.map(|(step, _)| *step).collect();
-    assert_eq!(written, [3, 4, 5], "4 is due, and 5 the last");
+    assert_eq!(written, [3, 4, 5], "4 is due and 5 is the last step");
 }
 
 #[test]
-fn files_and_chunks_are_dealt_out_without_gaps() {
+fn files_and_chunks_are_assigned_without_gaps() {
     for size in 1..5 {
         let plans = (0..size).map(|rank| RankPlan { rank, size, ..PLAN });
         let mut files: Vec<u32> = plans.clone().flat_map(|plan| plan.files(2)).collect();
@@ -227,7 +227,7 @@ fn files_and_chunks_are_dealt_out_without_gaps() {
 }
 
 #[test]
-fn a_closed_world_applies_nothing_and_says_what_is_held() {
+fn closed_world_applies_nothing_and_reports_its_holdings() {
     let mut machine = rank_at(0);
     step(&mut machine, false);
     assert!(machine.begin_shard(2) && machine.begin_shard(0));
@@ -235,11 +235,11 @@ fn a_closed_world_applies_nothing_and_says_what_is_held() {
     assert_eq!(closed(&mut machine), holdings(1, &[(0, 1), (2, 3)], true));
     assert!(
         !machine.begin_apply() && !machine.begin_shard(1),
-        "whatever completes now is not used"
+        "results that complete after the close are not used"
     );
     machine.close(1, cause("again"));
     assert_eq!(machine.take_reports(), [], "a world is closed once");
-    assert!(!machine.enter(healed(1, 1, 0)), "it is over");
+    assert!(!machine.enter(healed(1, 1, 0)), "that world is closed");
     assert!(machine.enter(healed(2, 1, 0)));
     assert_eq!(machine.holds(), [Run::new(0, 1), Run::new(2, 3)]);
     step(&mut machine, false);
@@ -247,27 +247,31 @@ fn a_closed_world_applies_nothing_and_says_what_is_held() {
 }
 
 #[test]
-fn a_world_that_is_closed_while_a_step_is_applied_is_reported_behind_it() {
+fn close_during_an_update_is_reported_after_the_step() {
     let mut machine = rank_at(0);
     assert!(machine.begin_shard(0) && machine.begin_apply());
     machine.close(1, cause("rank 1 is gone"));
-    assert_eq!(machine.take_reports(), [], "it is in between two steps");
+    assert_eq!(
+        machine.take_reports(),
+        [],
+        "the close is deferred during the update"
+    );
     machine.applied(false, None);
     assert_eq!(closed(&mut machine), holdings(1, &[], true));
     assert!(!machine.begin_apply());
 }
 
 #[test]
-fn a_world_that_is_closed_before_it_is_entered_is_reported_too() {
-    // While the process is still being prepared ...
+fn close_before_entering_a_world_is_reported() {
+    // The close arrives while the process is still preparing.
     let mut machine = RankMachine::new(1);
     machine.close(1, cause("rank 1 is gone"));
     assert_eq!(closed(&mut machine), v1::Holdings::default());
     machine.prepared(RULES, Some(0));
     assert!(!machine.enter(PLAN));
-    // ... and while it computes the last shard of the world before.
+    // The close arrives while it computes the last shard of the previous world.
     machine.assigned(2);
-    machine.close(1, cause("an order that is late"));
+    machine.close(1, cause("a late order"));
     assert_eq!(machine.take_reports(), []);
     machine.close(2, cause("rank 2 is gone"));
     assert_eq!(closed(&mut machine), holdings(0, &[], false));
@@ -276,9 +280,9 @@ fn a_world_that_is_closed_before_it_is_entered_is_reported_too() {
     assert!(machine.enter(healed(3, 0, 0)));
 }
 
-/// The coordinator is away: what a rank hears of it are the acknowledgements of records.
+/// Simulates a coordinator outage, which a rank notices only through missing acknowledgements.
 #[test]
-fn checkpoints_are_left_out_while_too_many_wait_for_the_coordinator_but_for_the_last() {
+fn backlog_skips_all_checkpoints_except_the_final_one() {
     let mut machine = RankMachine::new(1);
     let rules = Rules {
         total_steps: 12,
@@ -290,7 +294,7 @@ fn checkpoints_are_left_out_while_too_many_wait_for_the_coordinator_but_for_the_
     let mut ends_at = |num_steps: u64, acked: Option<u64>| {
         let mut taken = Vec::new();
         if let Some(step) = acked {
-            // An acknowledgement that this rank alone knows changes nothing.
+            // An acknowledgement that only this rank knows has no effect.
             machine.acked((9, false));
             machine.all_acked((step, false));
         }
@@ -310,18 +314,18 @@ fn checkpoints_are_left_out_while_too_many_wait_for_the_coordinator_but_for_the_
         }
         taken
     };
-    assert_eq!(ends_at(7, None), [(2, ONE), (4, ONE)], "not of step 6");
-    assert_eq!(ends_at(1, Some(1)), [], "both still wait");
+    assert_eq!(ends_at(7, None), [(2, ONE), (4, ONE)], "step 6 is skipped");
+    assert_eq!(ends_at(1, Some(1)), [], "both are still waiting");
     assert_eq!(ends_at(2, Some(2)), [(10, ONE)], "one may be added");
     assert_eq!(
         ends_at(2, None),
         [(12, LAST)],
-        "the last may not be missing"
+        "the final checkpoint is never skipped"
     );
 }
 
 #[test]
-fn a_new_world_is_proof_of_a_coordinator() {
+fn new_world_clears_the_checkpoint_backlog() {
     let mut machine = rank_at(0);
     for _ in 0..2 {
         machine.snapped();
@@ -335,7 +339,7 @@ fn a_new_world_is_proof_of_a_coordinator() {
 }
 
 #[test]
-fn ranks_that_pause_close_behind_the_step() {
+fn paused_ranks_close_after_the_step() {
     let mut machine = rank_at(0);
     assert!(machine.begin_apply());
     machine.applied(false, Some("a rank enters".to_owned()));
@@ -347,18 +351,18 @@ fn ranks_that_pause_close_behind_the_step() {
 }
 
 #[test]
-fn a_rank_that_stopped_in_a_world_that_closed_stops_again_behind_one_more_step() {
+fn stop_is_not_carried_over_to_a_recovered_world() {
     let mut machine = rank_at(0);
     step(&mut machine, true);
     assert_eq!(machine.next(), LAST);
     machine.close(1, cause("rank 1 is gone"));
     assert!(machine.enter(healed(2, 1, 0)));
-    // A rank that enters now knows nothing of the stop: all do the same.
+    // A joining rank does not know about the stop, and all ranks must act alike.
     assert_eq!(machine.next(), Next::Step);
 }
 
 #[test]
-fn a_checkpoint_that_came_not_to_count_is_written_again() {
+fn uncommitted_checkpoint_is_written_again() {
     let mut machine = rank_at(0);
     step(&mut machine, false);
     step(&mut machine, false);
@@ -369,16 +373,20 @@ fn a_checkpoint_that_came_not_to_count_is_written_again() {
     assert_eq!(
         machine.next(),
         Next::Evaluate,
-        "nobody is sure that all have it"
+        "some ranks may not have evaluated"
     );
     machine.evaluated(BTreeMap::new());
-    assert_eq!(machine.next(), ONE, "that of step 2 is lost");
+    assert_eq!(machine.next(), ONE, "the checkpoint of step 2 was lost");
     machine.snapped();
     assert_eq!(machine.next(), Next::Step);
     machine.close(2, cause("rank 1 is gone"));
     assert!(machine.enter(healed(3, 3, 2)));
     machine.evaluated(BTreeMap::new());
-    assert_eq!(machine.next(), Next::Step, "that of step 2 counts");
+    assert_eq!(
+        machine.next(),
+        Next::Step,
+        "the checkpoint of step 2 is committed"
+    );
 }
 
 #[test]
@@ -400,20 +408,27 @@ fn records_outlive_the_rank_that_sends_them() {
     assert!(machine.enter(healed(3, 3, 0)));
     let rest = [(2, false), (3, false), (3, true)].map(record);
     assert_eq!(machine.take_records(), rest);
-    assert_eq!(machine.take_records(), [], "each goes out once");
+    assert_eq!(machine.take_records(), [], "each record is sent once");
     machine.record(record((3, true)));
-    assert_eq!(machine.take_records(), [], "an evaluation is told once");
+    assert_eq!(machine.take_records(), [], "an evaluation is sent once");
     machine.record(record((4, false)));
     assert_eq!(machine.take_records(), [record((4, false))]);
     machine.acked((5, false));
     machine.record(record((5, false)));
-    assert_eq!(machine.num_unacked(), 0, "its acknowledgement came first");
+    assert_eq!(
+        machine.num_unacked(),
+        0,
+        "the acknowledgement arrived first"
+    );
 }
 
 #[test]
-fn a_world_that_ranks_leave_rests_behind_a_checkpoint_and_they_may_end_when_it_counts() {
+fn leaving_ranks_may_exit_once_the_suspended_worlds_checkpoint_is_committed() {
     let mut machine = rank_at(0);
-    assert!(machine.may_leave(), "others have the first values, too");
+    assert!(
+        machine.may_leave(),
+        "other ranks also have the initial values"
+    );
     machine.leave(Leaving::Rests);
     step(&mut machine, false);
     assert_eq!(machine.next(), LAST);
@@ -423,7 +438,7 @@ fn a_world_that_ranks_leave_rests_behind_a_checkpoint_and_they_may_end_when_it_c
     machine.committed(1);
     assert!(machine.may_leave());
 
-    // A job that was told to stop ends, whoever leaves.
+    // A stop request ends the job even if ranks are leaving.
     let mut machine = rank_at(0);
     machine.leave(Leaving::Rests);
     step(&mut machine, true);
@@ -431,7 +446,7 @@ fn a_world_that_ranks_leave_rests_behind_a_checkpoint_and_they_may_end_when_it_c
 }
 
 #[test]
-fn a_rank_that_leaves_and_cannot_save_its_state_alone_has_to_do_so_again() {
+fn leaving_rank_retries_a_failed_save() {
     let mut machine = rank_at(0);
     step(&mut machine, false);
     assert!(!machine.has_to_save(), "its world can write a checkpoint");
@@ -446,17 +461,17 @@ fn a_rank_that_leaves_and_cannot_save_its_state_alone_has_to_do_so_again() {
     machine.committed(1);
     assert!(machine.may_leave());
 
-    // A failure before the rank entered a world says nothing of its next attempt.
+    // A failure before the rank entered a world does not affect its next attempt.
     assert!(machine.enter(healed(2, 1, 1)));
     machine.not_saved();
     assert!(!machine.has_failed_to_save());
 }
 
 #[test]
-fn a_rank_that_did_its_last_step_may_leave_once_another_world_begins() {
+fn finished_rank_may_leave_once_a_new_world_starts() {
     let mut machine = rank_at(5);
     machine.ended(done(5));
-    assert!(!machine.may_leave(), "it is dismissed soon");
+    assert!(!machine.may_leave(), "it will be dismissed soon");
     machine.assigned(2);
     assert!(machine.may_leave());
 }

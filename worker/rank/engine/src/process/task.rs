@@ -17,7 +17,7 @@ use crate::applied_step::AppliedStep;
 #[derive(Debug)]
 pub enum Task<P: Process> {
     /// Runs the rendezvous of a new world.
-    Meet(Meeting<P>),
+    Meet(Rendezvous<P>),
     /// Writes the files of a checkpoint.
     Write(Writing),
 }
@@ -27,14 +27,14 @@ impl<P: Process> Task<P> {
     #[must_use]
     pub fn name(&self) -> &'static str {
         match self {
-            Task::Meet(_) => "meeting",
+            Task::Meet(_) => "rendezvous",
             Task::Write(_) => "checkpoint",
         }
     }
 }
 
 /// One rank's side of the rendezvous of a new world.
-pub struct Meeting<P: Process> {
+pub struct Rendezvous<P: Process> {
     pub(crate) generation: u64,
     pub(crate) connector: P::Connector,
     pub(crate) outgoing: Vec<(RankId, OutgoingTransfer)>,
@@ -47,9 +47,9 @@ pub struct Meeting<P: Process> {
     pub(crate) num_state_values: usize,
 }
 
-impl<P: Process> fmt::Debug for Meeting<P> {
+impl<P: Process> fmt::Debug for Rendezvous<P> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Meeting")
+        f.debug_struct("Rendezvous")
             .field("generation", &self.generation)
             .field("need", &self.need)
             .field("request", &self.request)

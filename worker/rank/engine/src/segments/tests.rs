@@ -1,10 +1,10 @@
-//! The actions of a rank that gives a segment, of one that takes it, and of others, in their order.
+//! Tests of the order of segment actions on senders, receivers and other ranks.
 
 use super::*;
 use crate::machine::{Cause, RankPlan, Rules};
 
-/// Three ranks: 0 keeps the first half of all segments, 1 the second; segment 3 goes from 2 to 0,
-/// and segment 20 from 0 to 1.
+/// Creates an assignment for three ranks. Rank 0 keeps the first half of the segments and rank 1
+/// the second. Segment 3 moves from rank 2 to 0, and segment 20 from rank 0 to 1.
 fn assignment(rank: u32, gather: bool) -> v1::Assignment {
     let moves = [(3, 2, 0), (20, 0, 1)];
     let moves = moves.map(|(segment, from, to)| v1::SegmentMove { segment, from, to });
@@ -48,14 +48,14 @@ fn kept(runs: &[(u32, u32)]) -> Action {
     Action::Notify(Notice::Kept(runs.collect()))
 }
 
-/// The actions behind a step, where nothing is to be given up.
+/// Returns the actions after a step when no segment is released.
 fn gathering() -> [Action; 2] {
     let tellers = vec![(0..16).collect(), (16..32).collect(), Vec::new()];
     [Action::Gather { tellers }, Action::Notify(Notice::Gathered)]
 }
 
 #[test]
-fn what_is_copied_is_given_up_behind_the_first_step_and_not_before() {
+fn copied_segments_are_released_only_after_the_first_step() {
     let here = set((0..16).filter(|segment| *segment != 3).chain([20, 25]));
     let rank = plan(0);
     let all_but = set((0..16).chain([20]));
@@ -74,30 +74,34 @@ fn what_is_copied_is_given_up_behind_the_first_step_and_not_before() {
     ];
     assert_eq!(rank.begin(&here), begin);
     let here = set((0..16).chain([20]));
-    let [gather, said] = gathering();
+    let [gather, notify] = gathering();
     let all_but = set(0..16);
-    let behind = [gather, said, left(&[(0, 16)]), Action::Free { all_but }];
-    assert_eq!(rank.behind_step(&here), behind);
-    assert_eq!(rank.behind_step(&set(0..16)), gathering(), "once");
+    let after_step = [gather, notify, left(&[(0, 16)]), Action::Free { all_but }];
+    assert_eq!(rank.behind_step(&here), after_step);
+    assert_eq!(
+        rank.behind_step(&set(0..16)),
+        gathering(),
+        "segments are released once"
+    );
 }
 
 #[test]
-fn who_leaves_gives_and_keeps_what_it_gave_until_the_first_step_is_made() {
+fn departing_holder_keeps_sent_segments_until_the_first_step() {
     let give = Action::Give {
         segment: 3,
         to: RankId(0),
     };
     assert_eq!(plan(2).begin(&set([3])), [give]);
-    let [gather, said] = gathering();
+    let [gather, notify] = gathering();
     let all_but = BTreeSet::new();
-    let behind = [gather, said, left(&[]), Action::Free { all_but }];
-    assert_eq!(plan(2).behind_step(&set([3])), behind);
+    let after_step = [gather, notify, left(&[]), Action::Free { all_but }];
+    assert_eq!(plan(2).behind_step(&set([3])), after_step);
 }
 
 #[test]
-fn parameters_are_gathered_behind_the_copies_where_somebody_lacks_them() {
+fn missing_parameters_are_gathered_after_the_copies() {
     let rank = SegmentPlan::of(&assignment(1, true)).unwrap().unwrap();
-    let [gather, said] = gathering();
+    let [gather, notify] = gathering();
     let begin = [
         Action::Take {
             segment: 20,
@@ -105,7 +109,7 @@ fn parameters_are_gathered_behind_the_copies_where_somebody_lacks_them() {
         },
         kept(&[(16, 32)]),
         gather,
-        said,
+        notify,
     ];
     let here = set((16..32).filter(|segment| *segment != 20));
     assert_eq!(rank.begin(&here), begin);
@@ -113,7 +117,7 @@ fn parameters_are_gathered_behind_the_copies_where_somebody_lacks_them() {
 }
 
 #[test]
-fn segments_of_no_rank_are_refused() {
+fn segments_without_a_valid_holder_are_rejected() {
     assert_eq!(SegmentPlan::of(&v1::Assignment::default()), Ok(None));
     let mut holders = assignment(0, false);
     holders.state_segments[7].shadow = Some(3);
@@ -127,7 +131,7 @@ fn segments_of_no_rank_are_refused() {
 }
 
 #[test]
-fn nothing_is_given_up_of_a_world_that_is_closed() {
+fn no_segment_is_released_in_a_closed_world() {
     let rules = Rules {
         total_steps: 5,
         checkpoint_every: 2,
@@ -151,7 +155,7 @@ fn nothing_is_given_up_of_a_world_that_is_closed() {
 }
 
 #[test]
-fn rounds_are_as_long_as_they_may_be() {
+fn rounds_are_filled_up_to_the_limit() {
     let tellers = [vec![0, 1, 2, 3], vec![], vec![4]];
     let len = |segment: u32| [2, 2, 0, 9, 1][segment as usize];
     let expected = vec![

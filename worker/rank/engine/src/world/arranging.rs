@@ -1,5 +1,6 @@
-//! How the ranks of a divided model agree on who computes what (ADR 25): they tell each other what they have, measure
-//! what nobody knows yet, and each asks the planner the same question.
+//! Agreement on an arrangement, which assigns the work of a partitioned model to ranks (ADR 25).
+//! The ranks exchange their resources, profile whatever is unknown, and each runs the planner on
+//! the same input.
 
 use std::cmp::Reverse;
 
@@ -12,34 +13,37 @@ use v1::rank_report::Report;
 
 use super::assignment::WorldPlan;
 use crate::control::Doing;
+use crate::error::{Trouble, trouble};
 use crate::machine::{Cause, RankMachine};
 use crate::offer::{self, Offer};
 use crate::process::Process;
 use crate::routes::Routes;
 use crate::segments::SegmentPlan;
-use crate::trouble::{Trouble, trouble};
 use crate::work::Work;
 
-/// A rank that fills more of its room gives freed memory back at once, and takes the time to get it anew.
+/// A rank that uses more than this fraction of its memory returns freed memory to the system
+/// immediately, at the cost of allocating it again.
 const TIGHT: f64 = 0.6;
 
-/// What the ranks of a world have agreed on, as one of them carries it out.
+/// The agreed arrangement, from the point of view of one rank.
 #[derive(Debug)]
 pub(super) struct Arranged {
     pub(super) segments: SegmentPlan,
     pub(super) arrangement: Arrangement,
     pub(super) routes: Routes,
-    /// This rank's part of a shard's time in the whole model.
+    /// This rank's fraction of the time that one shard takes in the whole model.
     pub(super) share: f64,
     pub(super) waits_for_checkpoints: bool,
-    /// This rank has no room for what an allocator keeps of one part of a step during the next.
+    /// Whether memory is too short for the allocator to retain freed buffers between the phases of
+    /// a step.
     pub(super) is_tight: bool,
-    /// Some ranks keep segments that they give up behind the first step: then there is more room.
+    /// Whether some ranks hold segments that they release after the first step, which frees memory.
     pub(super) is_for_one_step: bool,
 }
 
 impl<P: Process> Work<P> {
-    /// Agrees with the others; `None` where the model is not divided.
+    /// Agrees on an arrangement with the other ranks. Returns `None` if the model is not
+    /// partitioned.
     pub(super) async fn arrange(
         &mut self,
         links: &mut P::Links,
@@ -57,18 +61,18 @@ impl<P: Process> Work<P> {
             link: Link::FREE,
         };
         let fewest = self.fewest_ranks(&model, &setting, &offers);
-        // A world that has steps to lose tries with what there is.
+        // A recovered world has steps to lose, so it tries to run with the available memory.
         if world.plan.healed.is_none()
             && let Some(why) = partition::shortage(&model, &setting, &self.spec.workers)
         {
-            return Err(self.lacks_room(world, fewest, why));
+            return Err(self.out_of_memory(world, fewest, why));
         }
         let timings = self.timings(links, &segments, &offers, &model).await?;
         if world.plan.size > 1 {
             let known: Option<Vec<Link>> = offers.iter().map(|offer| offer.link).collect();
             setting.link = match known {
                 Some(known) => known[0],
-                None => self.try_links(links, world).await?,
+                None => self.probe_links(links, world).await?,
             };
             self.measurements.link = Some(setting.link);
         }
@@ -86,10 +90,11 @@ impl<P: Process> Work<P> {
             }
             let later = partition::choose(&model, &timings, &settled, partition);
             if world.plan.size == fewest
-                || !self.turns_away(&model, &later, &settled, &offers, world)?
+                || !self.rejects_joiners(&model, &later, &settled, &offers, world)?
             {
-                // The offers prove that all copies have arrived, and there is no room to keep a third for a step.
-                self.carry_out(links, segments.behind_step(&self.segments_here()))
+                // The offers prove that all copies have arrived, and there is no memory to keep a
+                // third copy for one step.
+                self.run_actions(links, segments.behind_step(&self.local_segments()))
                     .await?;
                 for (rank, offer) in segments.ranks().zip(&mut offers) {
                     offer
@@ -100,14 +105,14 @@ impl<P: Process> Work<P> {
             }
         }
         if !choice.best.fits() && offers.iter().any(|offer| offer.is_stopped) {
-            // A checkpoint may fit where a step does not.
+            // A checkpoint may fit in memory even if a step does not.
             self.machine(RankMachine::stop);
         }
-        let told = match world.plan.rank {
+        let reported = match world.plan.rank {
             0 => message(&choice, &model, &timings, &setting, fewest),
             _ => needing(fewest),
         };
-        report(&self.process, world.plan.generation, told);
+        report(&self.process, world.plan.generation, reported);
 
         let (best, own) = (choice.best, segments.rank());
         let chain = self.trainer.chain().map_err(|error| trouble(&error))?;
@@ -134,25 +139,27 @@ impl<P: Process> Work<P> {
     }
 
     async fn offers(&self, links: &mut P::Links) -> Result<Vec<Offer>, Trouble> {
-        // Segments that a rank takes in a closed world are in no report, so it must not offer them.
+        // Segments received in a closed world were never reported, so they must not be offered.
         self.process.tell(|control| control.check())?;
         let mine = Offer {
             resources: self.process.resources(),
-            kept: self.segments_here(),
+            kept: self.local_segments(),
             is_stopped: self.process.tell(|control| control.is_stopped()),
             has_timings: self.measurements.timings.is_some(),
             link: self.measurements.link,
         };
-        let all = self.tell_all(links, &mine.encode()).await?;
+        let all = self.all_gather_words(links, &mine.encode()).await?;
         let offers = (0u32..).map(RankId).zip(&all);
         offers
             .map(|(rank, words)| {
-                Offer::decode(words).ok_or_else(|| self.broke_a_rule(rank, "no offer"))
+                Offer::decode(words)
+                    .ok_or_else(|| self.protocol_error(rank, "it sent an invalid resource offer"))
             })
             .collect()
     }
 
-    /// The fewest of these ranks that have room for the model, the largest first; and of more like the smallest.
+    /// Returns the minimum number of ranks with enough memory for the model. Uses the largest ranks
+    /// first, and assumes that additional ones are like the smallest.
     fn fewest_ranks(&self, model: &Model, setting: &Setting, offers: &[Offer]) -> Option<u32> {
         let mut rooms: Vec<Room> = setting.ranks.iter().map(|rank| rank.room).collect();
         rooms.sort_by_key(|room| Reverse((room.device_bytes, room.host_bytes)));
@@ -163,7 +170,8 @@ impl<P: Process> Work<P> {
             let num_here = rooms.len().min(size as usize);
             let mut room = rooms[num_here - 1];
             if is_one_pool {
-                // A rank that goes leaves its memory to the others; one that comes is hoped to bring its own.
+                // A removed rank leaves its memory to the others; an added rank is assumed to bring
+                // its own.
                 room.host_bytes =
                     room.host_bytes.saturating_mul(rooms.len() as u64) / num_here as u64;
             }
@@ -171,9 +179,9 @@ impl<P: Process> Work<P> {
         })
     }
 
-    /// Whether some ranks that have just entered have no room for their fields. These end here, while the others still
-    /// have all that they gave them.
-    fn turns_away(
+    /// Whether some newly joined ranks have too little memory for their fields. Those ranks fail
+    /// here, while the others still hold everything that they sent them.
+    fn rejects_joiners(
         &self,
         model: &Model,
         choice: &Choice,
@@ -190,14 +198,15 @@ impl<P: Process> Work<P> {
         if is_too_small(world.plan.rank as usize) {
             let why = partition::shortage(model, setting, &self.spec.workers);
             return Err(Trouble::Fault(why.unwrap_or_else(|| {
-                "this rank has no room for its part of the model".to_owned()
+                "this rank does not have enough memory for its part of the model".to_owned()
             })));
         }
         Ok((0..offers.len()).any(is_too_small))
     }
 
-    /// Ends a new world that is too small: the job waits for more ranks where it may have them, and else fails.
-    fn lacks_room(&self, world: &WorldPlan, fewest: Option<u32>, reason: String) -> Trouble {
+    /// Ends a new world that has too little memory. The job waits for more ranks if it is allowed
+    /// to have them, and fails otherwise.
+    fn out_of_memory(&self, world: &WorldPlan, fewest: Option<u32>, reason: String) -> Trouble {
         let fewest = match fewest {
             Some(fewest) if fewest < world.plan.size => {
                 let advice =
@@ -208,7 +217,8 @@ impl<P: Process> Work<P> {
             _ => return Trouble::Failed(reason),
         };
         report(&self.process, world.plan.generation, needing(fewest));
-        // All ranks come to this by themselves, and none is to be told to close before it has.
+        // Every rank reaches this decision independently, and none may be ordered to close before
+        // it has.
         let cause = Cause {
             reason,
             paused: true,
@@ -219,7 +229,7 @@ impl<P: Process> Work<P> {
     }
 }
 
-/// Tells the coordinator, unless that has made another world since.
+/// Reports an arrangement to the coordinator, unless a newer world has been assigned.
 pub(crate) fn report<P: Process>(process: &P, generation: u64, arrangement: v1::Arrangement) {
     process.tell(|control| {
         if control.key().generation == generation {
@@ -228,7 +238,7 @@ pub(crate) fn report<P: Process>(process: &P, generation: u64, arrangement: v1::
     });
 }
 
-/// What every rank tells, since any may be the one that is left.
+/// Builds the minimal report that every rank sends, since any of them may be the only survivor.
 pub(crate) fn needing(fewest_ranks: u32) -> v1::Arrangement {
     v1::Arrangement {
         fewest_ranks,

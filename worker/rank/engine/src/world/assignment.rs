@@ -1,30 +1,30 @@
-//! What an assignment says of a world, checked.
+//! Validates an assignment and converts it into the plan for a world.
 
 use muster_cluster::tree::{self, Run};
 use muster_proto::{convert, v1};
 
 use super::arranging::Arranged;
+use crate::error::{Trouble, failed};
 use crate::machine::RankPlan;
 use crate::process::Process;
 use crate::segments::SegmentPlan;
-use crate::trouble::{Trouble, failed};
 use crate::work::Work;
 
-/// An assignment to a world, as this rank carries it out.
+/// This rank's plan for one world.
 pub(super) struct WorldPlan {
     pub(super) plan: RankPlan,
-    /// By rank: the shards whose contributions it brings into the first step, and into every later one.
+    /// The shards that each rank contributes to the first step and to all later steps.
     pub(super) first: Vec<Vec<Run>>,
     pub(super) then: Vec<Vec<Run>>,
-    /// Which ranks keep which segments of the optimizer's state; `None` where every rank keeps all of it.
+    /// The placement of optimizer state segments, or `None` if every rank keeps all of them.
     pub(super) segments: Option<SegmentPlan>,
-    /// Which rank computes what of a divided model, once they have agreed.
+    /// The arrangement of a partitioned model, once the ranks have agreed on it.
     pub(super) arranged: Option<Arranged>,
 }
 
 impl WorldPlan {
-    /// By rank: the shards whose contributions it brings into a step.
-    pub(super) fn brings(&self, step: u64) -> &[Vec<Run>] {
+    /// Returns the shards that each rank contributes to `step`.
+    pub(super) fn shards_by_rank(&self, step: u64) -> &[Vec<Run>] {
         if step == self.plan.first_step {
             &self.first
         } else {
@@ -40,7 +40,8 @@ impl<P: Process> Work<P> {
         let size = u32::try_from(runs.len()).unwrap_or(u32::MAX);
         if !tree::is_division(num_shards, &runs) || assignment.rank >= size {
             return Err(Trouble::Failed(format!(
-                "{num_shards} shards cannot be divided over {size} ranks as assigned"
+                "the assignment does not split {num_shards} shards correctly across {size} \
+                 ranks"
             )));
         }
         let then: Vec<Vec<Run>> = runs.into_iter().map(|run| vec![run]).collect();

@@ -1,36 +1,36 @@
-//! The audit of a step, as `train.audit_every` asks for it: one shard is computed a second time, by
-//! another rank, and the step is applied only when both results have the same hash. Who computes what,
-//! and who is wrong, is decided in [`crate::audit`].
+//! Runs the audits requested by `train.audit_every`: another rank recomputes one shard, and the
+//! step is applied only if both results have the same hash. [`crate::audit`] chooses the ranks and
+//! identifies the faulty ones.
 //!
-//! A wrong rank is named in the report that closes the world: its contributions are thrown away with
-//! it, and the next world computes them again.
+//! A faulty rank is named in the report that closes the world. Its contributions are discarded with
+//! it, and the next world recomputes them.
 
 use muster_cluster::ids::ShardId;
 use muster_trainer::Vector;
 
 use super::assignment::WorldPlan;
 use crate::audit::{self, Audit, Hash, Verdict, Vote};
+use crate::error::{Trouble, failed};
 use crate::machine::Cause;
 use crate::process::{Links as _, Process};
-use crate::trouble::{Trouble, failed};
 use crate::work::Work;
 
 impl<P: Process> Work<P> {
-    /// The shard of the step that comes next which is audited, if one is.
+    /// Returns the audited shard of the next step, if any.
     pub(super) fn audited_shard(&self) -> Option<u32> {
         let train = &self.train;
         let step = self.trainer.step().0;
         audit::shard(train.seed, step, train.audit_every, self.spec.num_shards)
     }
 
-    /// The audit of the step that comes next.
+    /// Returns the audit of the next step, if any.
     pub(super) fn audit(&self, world: &WorldPlan) -> Option<Audit> {
         let step = self.trainer.step().0;
         let shard = self.audited_shard()?;
-        Audit::new(self.train.seed, step, shard, world.brings(step))
+        Audit::new(self.train.seed, step, shard, world.shards_by_rank(step))
     }
 
-    /// Computes a shard's contribution, and gives its hash alone.
+    /// Computes a shard's contribution and returns only its hash.
     pub(super) fn hash_again(&mut self, shard: u32) -> Result<Hash, Trouble> {
         self.process.tell(|control| control.check())?;
         let (values, note) = self.compute(ShardId(shard), None)?;
@@ -41,8 +41,7 @@ impl<P: Process> Work<P> {
         Ok(hash)
     }
 
-    /// Compares what the two ranks of an audit told all others. Where they differ, nothing of the step
-    /// is applied in this world.
+    /// Compares the two hashes of an audit. If they differ, the step is not applied in this world.
     pub(super) async fn settle(
         &mut self,
         audit: Audit,
@@ -52,7 +51,7 @@ impl<P: Process> Work<P> {
     ) -> Result<(), Trouble> {
         let [Some(brought), Some(audited)] = hashes else {
             return Err(Trouble::Failed(format!(
-                "a rank says nothing of the audit of shard {}",
+                "a rank sent no hash for the audit of shard {}",
                 audit.shard
             )));
         };
@@ -77,9 +76,9 @@ impl<P: Process> Work<P> {
                 ranks.dedup();
                 let names: Vec<String> = ranks.iter().map(|rank| format!("rank {rank}")).collect();
                 let message = format!(
-                    "step {step} was not applied: {} computed shard {shard} with different results, \
-                     and too few others agree on one; a device gives wrong numbers, or those of the \
-                     model depend on more than its samples",
+                    "step {step} was not applied: {} computed shard {shard} with different \
+                     results, and no majority agrees on one; either a device is faulty or \
+                     the model's results depend on more than its samples",
                     names.join(" and "),
                 );
                 return Err(Trouble::Undecided { message, ranks });
@@ -87,7 +86,8 @@ impl<P: Process> Work<P> {
         };
         let names: Vec<String> = suspects.iter().map(u32::to_string).collect();
         let reason = format!(
-            "what rank {} computes of shard {shard} of step {step} is not what the others do",
+            "the result of rank {} for shard {shard} of step {step} differs from that of \
+             the other ranks",
             names.join(" and rank ")
         );
         let cause = Cause {

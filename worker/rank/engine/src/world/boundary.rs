@@ -1,4 +1,4 @@
-//! What a rank does at a step boundary beside the next step: evaluations, checkpoints, the end.
+//! The actions between steps: evaluation, checkpointing and finishing the job.
 
 use std::collections::BTreeMap;
 
@@ -10,14 +10,14 @@ use v1::step_record::Record;
 
 use super::assignment::WorldPlan;
 use crate::control::Doing;
+use crate::error::{Trouble, failed, trouble};
 use crate::machine::RankMachine;
 use crate::process::task::Purpose;
 use crate::process::{Links as _, Place, Process};
-use crate::trouble::{Trouble, failed, trouble};
 use crate::work::Work;
 
 impl<P: Process> Work<P> {
-    /// Has this rank's files of a checkpoint written, beside the steps that follow.
+    /// Starts writing this rank's checkpoint files concurrently with the following steps.
     pub(super) async fn checkpoint(
         &mut self,
         links: &mut P::Links,
@@ -28,11 +28,11 @@ impl<P: Process> Work<P> {
             true => Purpose::Last,
             false => Purpose::Fallback,
         };
-        self.make_room(world.arranged.as_ref()).await?;
+        self.free_memory(world.arranged.as_ref()).await?;
         let begun = self.process.now();
         let files = self.files(world);
         let arena_hash = match &world.arranged {
-            Some(arranged) => Some(self.divided_hash(links, &arranged.segments).await?),
+            Some(arranged) => Some(self.partitioned_hash(links, &arranged.segments).await?),
             None => None,
         };
         self.begin(Doing::Saves);
@@ -52,7 +52,7 @@ impl<P: Process> Work<P> {
         Ok(())
     }
 
-    /// The files of a checkpoint that this rank writes.
+    /// Returns the checkpoint files that this rank writes.
     fn files(&self, world: &WorldPlan) -> Vec<Content> {
         if let Some(plan) = &world.segments {
             let (first, of_segment): (_, fn(u32) -> Content) = match plan.is_divided() {
@@ -74,20 +74,20 @@ impl<P: Process> Work<P> {
             .collect()
     }
 
-    /// Evaluates this rank's chunks and adds up everybody's, in the order of the chunks.
+    /// Evaluates this rank's chunks, then sums the metrics of all ranks in chunk order.
     pub(super) async fn evaluate(
         &mut self,
         links: &mut P::Links,
         world: &WorldPlan,
     ) -> Result<(), Trouble> {
-        self.make_room(world.arranged.as_ref()).await?;
+        self.free_memory(world.arranged.as_ref()).await?;
         let begun = self.process.now();
         self.begin(Doing::Evaluates);
         let plan = world.plan;
         let num_chunks = self.trainer.num_eval_chunks();
         let mut mine = Vec::new();
         if let Some(arranged) = &world.arranged {
-            let measured = self.measure_divided(links, arranged).await?;
+            let measured = self.evaluate_partitioned(links, arranged).await?;
             measured
                 .iter()
                 .for_each(|metrics| metrics.encode(&mut mine));
@@ -108,11 +108,11 @@ impl<P: Process> Work<P> {
         let mut chunks = BTreeMap::new();
         for (rank, bytes) in (0u32..).zip(&all) {
             let mut bytes = &bytes[..];
-            let told = match &world.arranged {
+            let reported = match &world.arranged {
                 Some(arranged) => arranged.measured_chunks(RankId(rank), num_chunks),
                 None => plan.chunks(rank, num_chunks).collect(),
             };
-            for chunk in told {
+            for chunk in reported {
                 let metrics = Metrics::decode(&mut bytes).map_err(|error| failed(&error))?;
                 chunks.insert(chunk, metrics);
             }
@@ -142,7 +142,7 @@ impl<P: Process> Work<P> {
         Ok(())
     }
 
-    /// Reports the end, which goes out when the last checkpoint counts.
+    /// Queues the completion report, which is sent once the final checkpoint is committed.
     pub(super) async fn end(
         &self,
         links: &mut P::Links,
@@ -154,12 +154,12 @@ impl<P: Process> Work<P> {
             None => {
                 let hash = self.trainer.optimizer_hash();
                 hash.map_err(|error| failed(&error))?.ok_or_else(|| {
-                    Trouble::Failed("not all of the optimizer's state is here".to_owned())
+                    Trouble::Failed("the optimizer state on this rank is incomplete".to_owned())
                 })?
             }
         };
         let arena_hash = match &world.arranged {
-            Some(arranged) => self.divided_hash(links, &arranged.segments).await?,
+            Some(arranged) => self.partitioned_hash(links, &arranged.segments).await?,
             None => self.trainer.arena_hash().map_err(|error| failed(&error))?,
         };
         let standing = self.trainer.standing();

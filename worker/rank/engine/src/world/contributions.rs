@@ -1,4 +1,4 @@
-//! What a rank brings into a step: the contributions of its shards.
+//! Computes the contributions of a rank's shards to a step.
 
 use std::ops::Range;
 
@@ -9,32 +9,32 @@ use muster_trainer::{ShardNote, Vector};
 use super::assignment::WorldPlan;
 use crate::audit;
 use crate::control::Doing;
+use crate::error::{Trouble, failed, trouble};
 use crate::machine::RankMachine;
 use crate::process::{Links as _, Place, Process, Seam};
-use crate::trouble::{Trouble, failed, trouble};
 use crate::work::Work;
 
 impl<P: Process> Work<P> {
-    /// Computes those of these shards' contributions to the step that comes next that are not here yet.
-    /// Between two shards it gives the meeting with the others, where one goes on, the part of the state that
-    /// this wants. In a world that has met, the sum of the step may begin `ahead`, during the last shard.
+    /// Computes the missing contributions of these shards to the next step. Between shards, it
+    /// serves state requests from a rendezvous in progress. After the rendezvous, `ahead` lets the
+    /// all-reduce start during the last shard.
     pub(super) async fn contribute(
         &mut self,
-        brings: &[Run],
+        assigned: &[Run],
         mut ahead: Option<(&mut P::Links, &WorldPlan)>,
     ) -> Result<(), Trouble> {
         if self.trainer.step().0 >= self.rules.total_steps {
             return Ok(());
         }
         let held = self.held.shards();
-        if !tree::difference(&held, brings).is_empty() {
-            // Other ranks bring some of the held contributions now, and a sum cannot be taken apart again.
+        if !tree::difference(&held, assigned).is_empty() {
+            // Some held shards were reassigned to other ranks, and a sum cannot be split again.
             self.forget();
             self.machine(RankMachine::drop_contributions);
         }
         let begun = self.process.now();
-        let missing = tree::difference(brings, &self.held.shards());
-        // Of an audited shard the very values that are hashed must be summed.
+        let missing = tree::difference(assigned, &self.held.shards());
+        // For an audited shard, exactly the hashed values must be summed.
         let last = missing
             .last()
             .map(|run| run.end - 1)
@@ -49,7 +49,7 @@ impl<P: Process> Work<P> {
                 return Err(Trouble::Closed);
             }
             if let Some(range) = wanted {
-                self.give_state(range)?;
+                self.provide_state(range)?;
             }
             self.process.at(Place::Compute(shard)).await;
             let links = ahead
@@ -60,7 +60,7 @@ impl<P: Process> Work<P> {
                 });
             let (values, note) = self.compute(ShardId(shard), links)?;
             if self.audited_shard() == Some(shard) {
-                // Hashed here, before the contribution is added to a sum.
+                // Hash the contribution before it is added to a sum.
                 let hash = audit::hash(&values, &note).map_err(|error| failed(&error))?;
                 self.audited = Some(hash);
             }
@@ -74,21 +74,21 @@ impl<P: Process> Work<P> {
         Ok(())
     }
 
-    /// Computes a shard's contribution to the step that comes next.
+    /// Computes a shard's contribution to the next step.
     pub(super) fn compute(
         &mut self,
         shard: ShardId,
         mut ahead: Option<&mut P::Links>,
     ) -> Result<(Vector, ShardNote), Trouble> {
         let mut values = self.held.buffer();
-        let mut tell = |at, part: &[f32]| {
+        let mut on_gradient = |at, part: &[f32]| {
             if let Some(links) = &mut ahead {
                 links.bring_ahead(&self.held, at, part);
             }
         };
         let note = self
             .trainer
-            .contribute_telling(shard, &mut values, &mut tell)
+            .contribute_telling(shard, &mut values, &mut on_gradient)
             .map_err(|error| trouble(&error))?;
         self.process.interfere(Seam::Contribution {
             step: self.trainer.step().0,
@@ -98,15 +98,15 @@ impl<P: Process> Work<P> {
         Ok((values, note))
     }
 
-    /// Gives up the contributions to the step that comes next.
+    /// Discards the contributions to the next step.
     pub(super) fn forget(&mut self) {
         self.held.clear();
         self.notes.clear();
         self.audited = None;
     }
 
-    /// Gives the meeting with the others the part of the state that it wants.
-    pub(super) fn give_state(&self, range: Range<usize>) -> Result<(), Trouble> {
+    /// Provides the requested part of the state to the rendezvous task.
+    pub(super) fn provide_state(&self, range: Range<usize>) -> Result<(), Trouble> {
         let values = self.trainer.values(range).map_err(|error| failed(&error))?;
         let head = self.trainer.head();
         self.process.tell(|control| control.give(head, values));

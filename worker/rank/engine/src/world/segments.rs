@@ -1,12 +1,12 @@
-//! Carries out what a rank does about its segments of the optimizer's state: it moves them when a world
-//! begins, and exchanges parameters with the other ranks behind each update. What is to be done when is
-//! decided in [`crate::segments`].
+//! Carries out the segment actions planned in [`crate::segments`]: moves segments of the optimizer
+//! state when a world starts, and exchanges parameters after each update.
 //!
 //! ```text
-//! move     = the segment's values, then its parameters, each a vector from the giver to the taker; all
-//!            moves in one order
-//! gather   = rounds of all-gathers: the parameters of the parts that a rank owns, in order, f32, little-endian
-//! digests  = of each segment that a rank owns: its number (u32), BLAKE3 (32 bytes)
+//! move    = the segment's values, then its parameters, each as a vector from sender to receiver;
+//!           all ranks process moves in the same order
+//! gather  = rounds of all-gathers: the parameters of a rank's own segments, in order, as
+//!           little-endian f32
+//! digests = for each segment that a rank owns: its index (u32) and BLAKE3 hash (32 bytes)
 //! ```
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,22 +15,23 @@ use muster_cluster::ids::RankId;
 use muster_cluster::segments::{NUM_SEGMENTS, optimizer_hash};
 use muster_collective::Error;
 
+use crate::error::{Trouble, failed};
 use crate::process::{Links as _, Place, Process, Seam};
 use crate::segments::{Action, SegmentPlan, rounds};
-use crate::trouble::{Trouble, failed};
 use crate::work::Work;
 
-/// The most parameters that a rank sends in one round of a gather, where no segment alone has more: 64 MiB.
+/// The maximum number of parameters that a rank sends per gather round (64 MiB), unless a single
+/// segment is larger.
 const ROUND_ELEMENTS: usize = (64 << 20) / size_of::<f32>();
 
 impl<P: Process> Work<P> {
-    /// The segments of the optimizer's state that are here.
-    pub(super) fn segments_here(&self) -> BTreeSet<u32> {
+    /// Returns the segments of the optimizer state that this rank holds.
+    pub(super) fn local_segments(&self) -> BTreeSet<u32> {
         self.trainer.kept().into_iter().collect()
     }
 
-    /// Carries the actions out in their order, and stops at the first that fails.
-    pub(super) async fn carry_out(
+    /// Runs the actions in order and stops at the first failure.
+    pub(super) async fn run_actions(
         &mut self,
         links: &mut P::Links,
         mut actions: Vec<Action>,
@@ -45,15 +46,17 @@ impl<P: Process> Work<P> {
                     }
                 }
                 Action::Free { all_but } => self.trainer.keep(&all_but),
-                Action::Give { segment, to } => self.give(links, segment, to).await?,
-                Action::Take { segment, from } => self.take(links, segment, from).await?,
+                Action::Give { segment, to } => self.send_segment(links, segment, to).await?,
+                Action::Take { segment, from } => {
+                    self.receive_segment(links, segment, from).await?;
+                }
                 Action::Gather { tellers } => self.gather(links, &tellers).await?,
             }
         }
         Ok(())
     }
 
-    /// The trouble that a failed exchange of this world leads to.
+    /// Handles a failed exchange in the current world and returns the resulting error.
     pub(super) fn closed(&self, error: &Error) -> Trouble {
         self.process.tell(|control| {
             let generation = control.machine().generation();
@@ -61,7 +64,12 @@ impl<P: Process> Work<P> {
         })
     }
 
-    async fn give(&self, links: &mut P::Links, segment: u32, to: RankId) -> Result<(), Trouble> {
+    async fn send_segment(
+        &self,
+        links: &mut P::Links,
+        segment: u32,
+        to: RankId,
+    ) -> Result<(), Trouble> {
         self.process.tell(|control| control.check())?;
         self.process.at(Place::Move).await;
         let values = self
@@ -70,8 +78,8 @@ impl<P: Process> Work<P> {
             .map_err(|error| failed(&error))?;
         let values = values.ok_or_else(|| {
             Trouble::Failed(format!(
-                "rank {to} is to be given segment {segment} of the optimizer's state, which is not \
-                 here"
+                "rank {to} needs segment {segment} of the optimizer state, but this rank \
+                 does not have it"
             ))
         })?;
         let parameters = self.trainer.parameters(segment);
@@ -83,7 +91,7 @@ impl<P: Process> Work<P> {
         Ok(())
     }
 
-    async fn take(
+    async fn receive_segment(
         &mut self,
         links: &mut P::Links,
         segment: u32,
@@ -104,8 +112,8 @@ impl<P: Process> Work<P> {
         Ok(())
     }
 
-    /// Takes over the parameters that other ranks have updated. It ends on no rank before every
-    /// rank has made its own updates.
+    /// Gathers the parameters that other ranks have updated. No rank finishes before every rank has
+    /// applied its own update.
     async fn gather(&mut self, links: &mut P::Links, tellers: &[Vec<u32>]) -> Result<(), Trouble> {
         self.process.at(Place::Gather).await;
         let num_elements = |segment| self.trainer.num_parameters(segment);
@@ -136,7 +144,7 @@ impl<P: Process> Work<P> {
                     .collect();
                 if bytes.len() != lens.iter().sum::<usize>() {
                     return Err(Trouble::Failed(format!(
-                        "rank {rank} told parameters of another length than its segments have"
+                        "rank {rank} sent parameters whose length does not match its segments"
                     )));
                 }
                 let mut rest = &bytes[..];
@@ -151,7 +159,8 @@ impl<P: Process> Work<P> {
         Ok(())
     }
 
-    /// The hash of the optimizer's state, of which each rank knows the segments that it owns.
+    /// Computes the hash of the sharded optimizer state from the digests of each rank's own
+    /// segments.
     pub(super) async fn shared_hash(
         &self,
         links: &mut P::Links,
@@ -161,33 +170,35 @@ impl<P: Process> Work<P> {
         for segment in plan.owned() {
             let digest = self.trainer.segment_digest(segment);
             let digest = digest.map_err(|error| failed(&error))?;
-            let digest = digest.ok_or_else(|| not_told(segment))?;
+            let digest = digest.ok_or_else(|| missing_digest(segment))?;
             mine.extend(segment.to_le_bytes());
             mine.extend(digest);
         }
         let all = links.all_gather(mine).await;
         let all = all.map_err(|error| self.closed(&error))?;
-        let mut told = BTreeMap::new();
+        let mut received = BTreeMap::new();
         for bytes in &all {
             let (digests, _) = bytes.as_chunks::<36>();
             for one in digests {
-                let (segment, digest) = one.split_first_chunk().expect("36 bytes are more than 4");
-                told.insert(u32::from_le_bytes(*segment), digest);
+                let (segment, digest) = one
+                    .split_first_chunk()
+                    .expect("a 36-byte chunk has a 4-byte prefix");
+                received.insert(u32::from_le_bytes(*segment), digest);
             }
         }
         let digest = |segment: u32| {
-            let digest = told
+            let digest = received
                 .get(&segment)
                 .and_then(|digest| (*digest).try_into().ok());
-            digest.ok_or_else(|| not_told(segment))
+            digest.ok_or_else(|| missing_digest(segment))
         };
         let digests = (0..NUM_SEGMENTS).map(digest);
         Ok(optimizer_hash(&digests.collect::<Result<Vec<_>, _>>()?))
     }
 }
 
-fn not_told(segment: u32) -> Trouble {
+fn missing_digest(segment: u32) -> Trouble {
     Trouble::Failed(format!(
-        "no rank has the digest of segment {segment} of the optimizer's state"
+        "no rank has the digest of segment {segment} of the optimizer state"
     ))
 }

@@ -1,5 +1,5 @@
-//! How the ranks of a divided model give each other values: parameters that holders lend, and whatever else both ends
-//! know the places of.
+//! Point-to-point transfers between the ranks of a partitioned model: parameters sent by their
+//! holders, and any other values whose layout both ends know.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
@@ -11,15 +11,16 @@ use muster_trainer::segments::Cut;
 use muster_trainer::{arena_hash, passage};
 
 use crate::control::Doing;
+use crate::error::{Trouble, failed};
 use crate::process::{Links as _, Place, Process};
 use crate::segments::SegmentPlan;
-use crate::trouble::{Trouble, failed};
 use crate::work::Work;
 
-/// The length of a message: what is copied for a peer at a time.
+/// The maximum message size, which bounds the data copied for a peer at a time.
 const MESSAGE_BYTES: usize = 2 << 20;
 
-/// What a rank sends and receives at one time. Between two ranks values go in the order in which they are named.
+/// A batch of sends and receives. Between two ranks, values are transferred in the order in which
+/// they were added.
 #[derive(Default)]
 pub(super) struct Transfers<'a> {
     outgoing: BTreeMap<RankId, VecDeque<&'a [u8]>>,
@@ -42,7 +43,7 @@ impl<'a> Transfers<'a> {
     }
 }
 
-/// The next message of these values.
+/// Builds the next message from the queued values.
 fn pack(parts: &mut VecDeque<&[u8]>) -> Vec<u8> {
     let (mut taken, mut room) = (Vec::new(), MESSAGE_BYTES);
     while room > 0
@@ -58,7 +59,7 @@ fn pack(parts: &mut VecDeque<&[u8]>) -> Vec<u8> {
     taken.concat()
 }
 
-/// Puts a message into its places; `None` where they are too few.
+/// Copies a message into the queued buffers. Returns `None` if it does not fit.
 fn unpack(mut message: &[u8], places: &mut VecDeque<&mut [u8]>) -> Option<()> {
     while !message.is_empty() {
         let place = places.pop_front()?;
@@ -72,7 +73,7 @@ fn unpack(mut message: &[u8], places: &mut VecDeque<&mut [u8]>) -> Option<()> {
 }
 
 impl<P: Process> Work<P> {
-    /// Sends and receives by turns, a message for each peer.
+    /// Alternates between sending and receiving one message per peer.
     pub(super) async fn transfer(
         &self,
         links: &mut P::Links,
@@ -92,8 +93,9 @@ impl<P: Process> Work<P> {
                     .recv(*from)
                     .await
                     .map_err(|error| self.closed(&error))?;
-                unpack(&message, places)
-                    .ok_or_else(|| self.broke_a_rule(*from, "more values than were due"))?;
+                unpack(&message, places).ok_or_else(|| {
+                    self.protocol_error(*from, "it sent more values than expected")
+                })?;
             }
             outgoing.retain(|_, parts| !parts.is_empty());
             incoming.retain(|_, places| !places.is_empty());
@@ -101,8 +103,8 @@ impl<P: Process> Work<P> {
         Ok(())
     }
 
-    /// Tells all ranks some numbers; returns those of all, by rank.
-    pub(super) async fn tell_all(
+    /// All-gathers 64-bit words. The result is indexed by rank.
+    pub(super) async fn all_gather_words(
         &self,
         links: &mut P::Links,
         mine: &[u64],
@@ -115,15 +117,16 @@ impl<P: Process> Work<P> {
             .collect())
     }
 
-    pub(super) fn broke_a_rule(&self, rank: RankId, what: &str) -> Trouble {
+    pub(super) fn protocol_error(&self, rank: RankId, what: &str) -> Trouble {
         self.closed(&Error::Protocol {
             rank,
             what: what.to_owned(),
         })
     }
 
-    /// The parameters of the sections that this rank wants, while it lends the others what they want.
-    pub(super) async fn borrow(
+    /// Gathers the parameters of the sections that this rank needs, while sending the other ranks
+    /// what they need.
+    pub(super) async fn gather_parameters(
         &self,
         links: &mut P::Links,
         plan: &SegmentPlan,
@@ -176,8 +179,8 @@ impl<P: Process> Work<P> {
         Ok(passage::parameters(chain, values))
     }
 
-    /// The hash of all parameters, of which each rank hashes those that it owns.
-    pub(super) async fn divided_hash(
+    /// Computes the hash of all parameters. Each rank hashes the segments that it owns.
+    pub(super) async fn partitioned_hash(
         &self,
         links: &mut P::Links,
         plan: &SegmentPlan,
@@ -195,13 +198,15 @@ impl<P: Process> Work<P> {
             .all_gather(mine)
             .await
             .map_err(|error| self.closed(&error))?;
-        let mut told: Vec<_> = all
+        let mut received: Vec<_> = all
             .iter()
             .map(|bytes| bytes.as_chunks().0.iter().copied())
             .collect();
         let hash = arena_hash::join(num_elements, |segment| {
-            told[plan.holders()[segment as usize].owner.0 as usize].next()
+            received[plan.holders()[segment as usize].owner.0 as usize].next()
         });
-        hash.ok_or_else(|| Trouble::Failed("a rank has not hashed all of its segments".to_owned()))
+        hash.ok_or_else(|| {
+            Trouble::Failed("a rank did not send the hashes of all its segments".to_owned())
+        })
     }
 }

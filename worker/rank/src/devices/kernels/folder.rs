@@ -1,4 +1,4 @@
-//! The files of what is known of kernels: whose they are, and that what is said of them is true.
+//! The files of the kernel cache: locking, integrity checks and cleanup.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -11,32 +11,34 @@ use std::time::{Duration, SystemTime};
 use muster_rank_engine::audit::Hash;
 use muster_trainer::device::store;
 
-/// How long another rank may find out; then this one does it for itself.
+/// The maximum time to wait for another rank's tuning before this rank tunes for itself.
 const LONGEST: Duration = Duration::from_mins(30);
 
-/// How long a folder stays that no process opens: those of builds and devices of the past add up.
+/// The time after which an unused directory is removed, so that caches of old builds and devices do
+/// not accumulate.
 const UNUSED: Duration = Duration::from_hours(60 * 24);
 
-/// A folder that this process has locked.
+/// A cache directory that this process has locked.
 #[derive(Debug)]
 pub(super) struct Folder {
     path: PathBuf,
-    /// The hash of a contribution of each job, by the job.
+    /// The hash of one contribution of each cached job.
     jobs: BTreeMap<String, Hash>,
     _lock: File,
 }
 
 impl Folder {
-    /// Waits for the lock, and opens what is known in a file of this process's own.
+    /// Waits for the lock, and opens a private copy of the cache.
     pub(super) fn open(path: PathBuf) -> io::Result<Self> {
         fs::create_dir_all(&path)?;
         let lock = locked(&path.join("lock"))?;
         sweep(&path);
         let own = path.join(own_name()?);
-        // Held as long as the process lives: a process that can lock it knows that its files are left behind.
-        let life = File::create(own.with_extension("lock"))?;
-        life.lock()?;
-        std::mem::forget(life);
+        // Held until this process exits. Another process that can acquire it knows that the files
+        // are stale.
+        let liveness = File::create(own.with_extension("lock"))?;
+        liveness.lock()?;
+        std::mem::forget(liveness);
         let own = own.with_extension("db");
         let mut jobs = known_jobs(&path).unwrap_or_default();
         if !jobs.is_empty() && fs::copy(path.join("known.db"), &own).is_err() {
@@ -44,7 +46,7 @@ impl Folder {
         }
         store::open(&own);
         if store::is_empty() {
-            // The file holds no kernels, whatever `known.jobs` says of it.
+            // The file holds no kernels, regardless of what `known.jobs` lists.
             jobs.clear();
         }
         Ok(Self {
@@ -54,24 +56,24 @@ impl Folder {
         })
     }
 
-    /// Where it is.
+    /// Returns the path of the directory.
     pub(super) fn path(&self) -> &Path {
         &self.path
     }
 
-    /// The hash of a job's contribution, if its kernels are known.
+    /// Returns the hash of a job's contribution if its kernels are cached.
     pub(super) fn hash_of(&self, job: &str) -> Option<Hash> {
         self.jobs.get(job).copied()
     }
 
-    /// Keeps what this process knows by now, which are the kernels of one more job.
+    /// Saves this process's copy as the shared cache, which then includes the kernels of `job`.
     pub(super) fn keep(&mut self, job: &str, hash: Hash) -> io::Result<()> {
         if store::is_empty() {
-            return Err(io::Error::other("nothing came of it"));
+            return Err(io::Error::other("tuning produced no kernels"));
         }
         let next = |name: &str| self.path.join(format!("next.{name}"));
         let [db, jobs] = ["known.db", "known.jobs"].map(next);
-        remove_if_there(&db)?;
+        remove_if_exists(&db)?;
         store::save(&db).map_err(io::Error::other)?;
         self.jobs.insert(job.to_owned(), hash);
         let mut text = format!("{}\n", digest(&db)?);
@@ -79,20 +81,20 @@ impl Folder {
             text += &format!("{} {job}\n", blake3::Hash::from(*hash));
         }
         fs::write(&jobs, text)?;
-        // Between the two the one does not fit the other, and nothing is known.
+        // Between the two renames the files do not match, so the cache reads as empty.
         fs::rename(&db, self.path.join("known.db"))?;
         fs::rename(&jobs, self.path.join("known.jobs"))
     }
 }
 
-/// Has this process keep what it finds out where nobody else looks.
-pub(super) fn open_nowhere() {
+/// Opens a temporary cache that no other process uses.
+pub(super) fn open_temporary() {
     let name = own_name().unwrap_or_else(|_| format!("run-{}", std::process::id()));
     let file = std::env::temp_dir().join(format!("muster-kernels-{name}.db"));
     store::open(&file);
 }
 
-/// Locks a file, until what is given is dropped.
+/// Locks a file until the returned handle is dropped.
 fn locked(path: &Path) -> io::Result<File> {
     let lock = File::options()
         .create(true)
@@ -102,22 +104,22 @@ fn locked(path: &Path) -> io::Result<File> {
     if lock.try_lock().is_ok() {
         return Ok(lock);
     }
-    tracing::info!("another rank of this machine compiles and tunes kernels");
+    tracing::info!("waiting for another rank on this machine to compile and tune kernels");
     let (sender, receiver) = channel();
     thread::Builder::new()
         .name("kernels".to_owned())
         .spawn(move || {
-            // Where nobody waits any more the lock is given back at once.
+            // If the waiter has timed out, the lock is released immediately.
             let _ = sender.send(lock.lock().map(|()| lock));
         })?;
     receiver.recv_timeout(LONGEST).unwrap_or_else(|_| {
         let minutes = LONGEST.as_secs() / 60;
-        let what = format!("another rank has not found out within {minutes} minutes");
+        let what = format!("another rank did not finish tuning within {minutes} minutes");
         Err(io::Error::new(io::ErrorKind::TimedOut, what))
     })
 }
 
-/// A name that no other process has.
+/// Returns a name that is unique to this process.
 fn own_name() -> io::Result<String> {
     let mut random = [0; 8];
     File::open("/dev/urandom")?.read_exact(&mut random)?;
@@ -125,8 +127,8 @@ fn own_name() -> io::Result<String> {
     Ok(format!("run-{}-{random:016x}", std::process::id()))
 }
 
-/// Removes the files of processes that have ended; says whether none lives. What cannot be removed is
-/// another user's, or another machine's that is not heard of, and harms nobody.
+/// Removes the files of processes that have exited, and returns whether all have. Files that cannot
+/// be removed are harmless: they belong to another user or an unreachable machine.
 fn sweep(folder: &Path) -> bool {
     let Ok(entries) = fs::read_dir(folder) else {
         return false;
@@ -138,8 +140,8 @@ fn sweep(folder: &Path) -> bool {
         let Some(stem) = name.strip_suffix(".lock") else {
             continue;
         };
-        let life = folder.join(name);
-        let has_ended = File::open(&life).is_ok_and(|life| life.try_lock().is_ok());
+        let liveness = folder.join(name);
+        let has_ended = File::open(&liveness).is_ok_and(|liveness| liveness.try_lock().is_ok());
         if has_ended {
             let files = names.iter().filter(|name| name.starts_with(stem));
             for file in files.filter(|file| *file != name).chain([name]) {
@@ -151,26 +153,28 @@ fn sweep(folder: &Path) -> bool {
     have_all_ended
 }
 
-/// Removes folders beside this one that no process has opened for long, and none that lives is in.
-pub(super) fn remove_unused(beside: &Path, now: SystemTime) {
-    let Some(entries) = beside.parent().and_then(|root| fs::read_dir(root).ok()) else {
+/// Removes sibling directories that have not been opened for a long time and that no running
+/// process uses.
+pub(super) fn remove_unused(current: &Path, now: SystemTime) {
+    let Some(entries) = current.parent().and_then(|root| fs::read_dir(root).ok()) else {
         return;
     };
     for path in entries.filter_map(|entry| Some(entry.ok()?.path())) {
-        if path != beside && is_unused(&path, now).unwrap_or(false) {
+        if path != current && is_unused(&path, now).unwrap_or(false) {
             let removed = fs::remove_dir_all(&path);
             let path = path.display();
             match removed {
-                Ok(()) => tracing::info!(%path, "removed kernels that nobody has used for long"),
+                Ok(()) => tracing::info!(%path, "removed an unused kernel cache"),
                 Err(error) => {
-                    tracing::warn!(%path, %error, "kernels that nobody has used for long stay");
+                    tracing::warn!(%path, %error, "cannot remove an unused kernel cache");
                 }
             }
         }
     }
 }
 
-/// Whether it is such a folder, and nobody has opened it for long: each process that does so makes files.
+/// Whether `path` is a cache directory that has not been opened for a long time. Opening one
+/// creates files, which updates its modification time.
 fn is_unused(path: &Path, now: SystemTime) -> io::Result<bool> {
     let opened = fs::metadata(path)?.modified()?;
     let is_old = now.duration_since(opened).is_ok_and(|age| age > UNUSED);
@@ -181,7 +185,8 @@ fn is_unused(path: &Path, now: SystemTime) -> io::Result<bool> {
     Ok(lock.try_lock().is_ok() && sweep(path))
 }
 
-/// The jobs of which `known.db` holds the kernels; `None` where it is not the file that they were said of.
+/// Returns the jobs whose kernels are in `known.db`, or `None` if `known.jobs` does not match that
+/// file.
 fn known_jobs(folder: &Path) -> Option<BTreeMap<String, Hash>> {
     let text = fs::read_to_string(folder.join("known.jobs")).ok()?;
     let mut lines = text.lines();
@@ -201,7 +206,7 @@ fn digest(file: &Path) -> io::Result<String> {
     Ok(hasher.finalize().to_hex().to_string())
 }
 
-fn remove_if_there(file: &Path) -> io::Result<()> {
+fn remove_if_exists(file: &Path) -> io::Result<()> {
     match fs::remove_file(file) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
         _ => Ok(()),

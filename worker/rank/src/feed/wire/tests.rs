@@ -1,4 +1,4 @@
-//! The recorded bytes of a feed, and what is refused of others.
+//! Tests of the feed protocol against recorded bytes and invalid input.
 
 use super::*;
 use muster_proto::v1;
@@ -69,11 +69,11 @@ fn frames() -> Vec<Frame> {
             notes: vec![note],
         }),
         Frame::Level { step: 71 },
-        Frame::Alive,
+        Frame::Heartbeat,
     ]
 }
 
-/// One of everything.
+/// Encodes a handshake and one frame of every kind.
 fn written() -> Vec<u8> {
     let mut bytes = HELLO.encode(TOKEN).to_vec();
     for frame in frames() {
@@ -84,7 +84,7 @@ fn written() -> Vec<u8> {
 }
 
 #[test]
-fn the_recorded_feed_of_version_2_is_read_and_written_as_ever() {
+fn recorded_version_2_feed_round_trips() {
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/testdata/feed-v2.bin");
     if std::env::var_os("UPDATE_EXPECT").is_some() {
         std::fs::write(path, written()).expect("write the fixture");
@@ -96,14 +96,14 @@ fn the_recorded_feed_of_version_2_is_read_and_written_as_ever() {
     for frame in frames() {
         assert_eq!(Frame::read(&mut rest, ProcessId(9)).unwrap(), frame);
     }
-    let mut heard = Vec::new();
-    let values = read_values(&mut rest, 3, |at| heard.push(at)).unwrap();
-    assert_eq!((values, heard), (vec![1.0, -2.5, 0.0], vec![3]));
+    let mut progress = Vec::new();
+    let values = read_values(&mut rest, 3, |at| progress.push(at)).unwrap();
+    assert_eq!((values, progress), (vec![1.0, -2.5, 0.0], vec![3]));
     assert!(rest.is_empty());
 }
 
 #[test]
-fn strangers_garbage_and_damage_are_refused() {
+fn unknown_peers_and_corrupt_bytes_are_rejected() {
     let bytes = HELLO.encode(TOKEN);
     let read = |bytes: &[u8], token| Handshake::read(&mut &bytes[..], token);
     assert!(read(&bytes, Token([0; 16])).is_err());

@@ -1,9 +1,9 @@
-//! What holds a rank's reports back.
+//! Tests of the conditions under which a rank's reports are held back.
 
 use super::*;
 
 #[test]
-fn a_part_is_reported_when_the_records_of_its_steps_are_durable() {
+fn checkpoint_file_is_reported_once_its_records_are_durable() {
     let mut machine = rank_at(0);
     for place in [(1, false), (2, false), (2, true)] {
         machine.record(record(place));
@@ -15,19 +15,19 @@ fn a_part_is_reported_when_the_records_of_its_steps_are_durable() {
     assert_eq!(machine.take_reports(), [], "its evaluation is not durable");
     machine.acked((2, true));
     assert_eq!(machine.take_reports(), [Report::CheckpointPart(part(2))]);
-    assert_eq!(machine.take_reports(), [], "each report goes out once");
+    assert_eq!(machine.take_reports(), [], "each report is sent once");
     assert_eq!(machine.num_unacked(), 1);
 }
 
 #[test]
-fn the_end_is_reported_when_its_checkpoint_counts() {
+fn completion_is_reported_once_the_final_checkpoint_is_committed() {
     let mut machine = rank_at(0);
     machine.ended(done(5));
     machine.committed(4);
     assert_eq!(machine.take_reports(), []);
     machine.committed(5);
     assert_eq!(machine.take_reports(), [Report::Done(done(5))]);
-    // A rank that resumed at the end has a committed checkpoint already.
+    // A rank that resumed at the last step already has a committed checkpoint.
     let mut machine = rank_at(5);
     machine.ended(done(5));
     machine.record(record((5, true)));
@@ -37,7 +37,7 @@ fn the_end_is_reported_when_its_checkpoint_counts() {
 }
 
 #[test]
-fn a_failure_is_reported_behind_the_records_of_all_steps_which_any_rank_sends() {
+fn failing_rank_sends_all_records_before_reporting_the_failure() {
     let failed = || v1::Failed {
         message: "the loss is not finite".to_owned(),
         ..v1::Failed::default()
@@ -57,7 +57,7 @@ fn a_failure_is_reported_behind_the_records_of_all_steps_which_any_rank_sends() 
     machine.acked((2, false));
     assert_eq!(machine.take_reports(), [Report::Failed(failed())]);
 
-    // One that has made no step says so at once.
+    // A rank that has run no step reports the failure immediately.
     let mut machine = RankMachine::new(1);
     machine.failed(failed());
     assert_eq!(machine.take_reports(), [Report::Failed(failed())]);

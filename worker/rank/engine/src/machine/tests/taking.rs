@@ -1,9 +1,9 @@
-//! What a process holds that it did not compute: states, segments and steps of other ranks.
+//! Tests of states, segments and steps that a process receives from other ranks.
 
 use super::*;
 
 #[test]
-fn a_state_that_is_taken_over_when_its_world_closes_is_reported() {
+fn state_adopted_during_a_close_is_reported() {
     let mut machine = RankMachine::new(0);
     machine.prepared(RULES, None);
     assert!(machine.enter(healed(2, 3, 0)));
@@ -16,7 +16,7 @@ fn a_state_that_is_taken_over_when_its_world_closes_is_reported() {
 }
 
 #[test]
-fn records_are_taken_over_with_the_state_they_led_to() {
+fn records_are_inherited_with_the_state() {
     let mut old = rank_at(0);
     for place in [(1, false), (2, false), (3, false)] {
         old.record(record(place));
@@ -39,7 +39,7 @@ fn records_are_taken_over_with_the_state_they_led_to() {
 }
 
 #[test]
-fn a_rank_of_a_shared_state_lacks_parameters_until_it_has_gathered_them() {
+fn sharded_state_is_partial_until_parameters_are_gathered() {
     let rules = Rules {
         is_shared: true,
         is_divided: false,
@@ -64,7 +64,7 @@ fn a_rank_of_a_shared_state_lacks_parameters_until_it_has_gathered_them() {
         (Some(2), true, kept)
     );
 
-    // The state of another rank comes without values: those of segments and parameters follow.
+    // Another rank's state arrives without values; the segments and parameters come later.
     machine.assigned(2);
     assert!(machine.enter(healed(2, 5, 0)));
     assert!(machine.begin_apply());
@@ -80,7 +80,7 @@ fn a_rank_of_a_shared_state_lacks_parameters_until_it_has_gathered_them() {
 }
 
 #[test]
-fn a_rank_gives_up_no_segment_that_it_has_reported() {
+fn rank_keeps_every_segment_that_it_has_reported() {
     let mut machine = RankMachine::new(1);
     machine.prepared(RULES, Some(0));
     machine.keeps(vec![Run::new(0, 32)]);
@@ -93,19 +93,23 @@ fn a_rank_gives_up_no_segment_that_it_has_reported() {
 }
 
 #[test]
-fn a_process_that_follows_reports_what_it_holds_and_holds_what_it_reported() {
+fn follower_holdings_match_its_report() {
     let mut machine = RankMachine::new(0);
     machine.prepared(RULES, None);
     assert!(machine.begin_follow());
     machine.received(4);
-    // The process is applying a step when it is assigned to a world, and told that this one is closed.
+    // While applying a step, the process is assigned to a world and then ordered to close it.
     assert!(machine.begin_follow());
     machine.assigned(2);
     machine.close(2, cause("rank 0 is gone"));
-    assert_eq!(machine.take_reports(), [], "not in the middle of a step");
+    assert_eq!(
+        machine.take_reports(),
+        [],
+        "the close is deferred during the step"
+    );
     machine.followed();
     assert_eq!(closed(&mut machine).step, Some(5));
-    // Another step arrives, and is too late.
+    // Another step arrives too late.
     assert!(!machine.begin_follow());
     assert_eq!(machine.state(), Some(5));
     assert!(!machine.enter(healed(2, 5, 0)), "that world is closed");
@@ -115,10 +119,6 @@ fn a_process_that_follows_reports_what_it_holds_and_holds_what_it_reported() {
     machine.close(3, cause("rank 1 is gone"));
     machine.assigned(4);
     machine.followed();
-    assert_eq!(
-        machine.take_reports(),
-        [],
-        "nobody asks for world 3 any more"
-    );
+    assert_eq!(machine.take_reports(), [], "world 3 has been superseded");
     assert!(machine.enter(healed(4, 6, 0)));
 }

@@ -1,14 +1,14 @@
-//! What is said of a file counts only for that file, and what ended processes left behind goes.
+//! Tests of the kernel cache's integrity check, locking and cleanup.
 
 use std::collections::BTreeSet;
 
 use super::*;
 
 #[test]
-fn jobs_are_known_of_the_file_that_they_were_said_of() {
+fn job_list_is_valid_only_for_the_matching_database() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path();
-    assert_eq!(known_jobs(path), None, "nothing is there");
+    assert_eq!(known_jobs(path), None, "the directory is empty");
     fs::write(path.join("known.db"), "kernels").unwrap();
     let digest = digest(&path.join("known.db")).unwrap();
     let hash = blake3::hash(b"a contribution");
@@ -25,11 +25,11 @@ fn jobs_are_known_of_the_file_that_they_were_said_of() {
     }
     fs::write(path.join("known.jobs"), &text).unwrap();
     fs::write(path.join("known.db"), "other kernels").unwrap();
-    assert_eq!(known_jobs(path), None, "another file");
+    assert_eq!(known_jobs(path), None, "the database has changed");
 }
 
 #[test]
-fn files_of_ended_processes_are_swept_and_those_of_living_ones_stay() {
+fn only_files_of_exited_processes_are_removed() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path();
     for file in [
@@ -42,21 +42,21 @@ fn files_of_ended_processes_are_swept_and_those_of_living_ones_stay() {
     ] {
         fs::write(path.join(file), "").unwrap();
     }
-    let life = File::open(path.join("run-2-b.lock")).unwrap();
-    life.lock().unwrap();
-    assert!(!sweep(path), "one lives");
+    let liveness = File::open(path.join("run-2-b.lock")).unwrap();
+    liveness.lock().unwrap();
+    assert!(!sweep(path), "one process is still running");
     let mut left: Vec<String> = fs::read_dir(path)
         .unwrap()
         .map(|entry| entry.unwrap().file_name().into_string().unwrap())
         .collect();
     left.sort();
     assert_eq!(left, ["known.db", "run-2-b.db", "run-2-b.lock"]);
-    drop(life);
+    drop(liveness);
     assert!(sweep(path));
 }
 
 #[test]
-fn a_lock_is_waited_for() {
+fn lock_waits_for_its_holder() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("lock");
     let first = locked(&path).unwrap();
@@ -68,7 +68,7 @@ fn a_lock_is_waited_for() {
 }
 
 #[test]
-fn folders_that_nobody_opens_for_long_go() {
+fn unused_directories_are_removed() {
     let root = tempfile::tempdir().unwrap();
     let old = SystemTime::now() - UNUSED - Duration::from_secs(1);
     let now = SystemTime::now();

@@ -1,49 +1,49 @@
-//! How a rank's work ends before its end.
+//! The errors that interrupt a rank's work.
 
 use muster_cluster::error_chain;
 use muster_trainer::Error as TrainerError;
 
-/// How a rank's work ends before its end.
+/// The reason why a rank's work was interrupted.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Trouble {
-    /// This world is closed: what comes next is another one.
+    /// This world is closed, and another one will follow.
     Closed,
-    /// The checkpoint to start from is not whole.
+    /// The checkpoint to start from is corrupt.
     Damaged {
         /// The history that the checkpoint belongs to.
         history: u64,
-        /// Its step.
+        /// The step of the checkpoint.
         step: u64,
-        /// What is wrong with it.
+        /// A description of the damage.
         reason: String,
     },
-    /// This process cannot go on; another one may, perhaps on another machine.
+    /// This process cannot continue, but a replacement might, possibly on another machine.
     Fault(String),
-    /// Neither this process nor another one on this machine can go on, until a person mends that.
+    /// No process on this machine can run the job until the user fixes the problem.
     Unable(String),
-    /// The job cannot go on anywhere.
+    /// The job cannot continue on any machine.
     Failed(String),
     /// The user's program failed. If a signal terminated it, only this process is lost; otherwise
     /// the job fails.
     Program {
-        /// How the program ended, with the last error in its log.
+        /// A description of the program's exit, with the last error in its log.
         message: String,
-        /// The exit code, or 128 plus the number of the signal.
+        /// The exit code, or 128 plus the signal number.
         exit_code: u8,
         /// Whether a signal terminated the program.
         was_killed: bool,
     },
-    /// The job cannot go on anywhere, since ranks have different results, and nobody can tell whose are
-    /// right.
+    /// The job cannot continue because ranks computed different results and the correct one cannot
+    /// be determined.
     Undecided {
-        /// What they differ in.
+        /// A description of the mismatch.
         message: String,
         /// The ranks whose results differ.
         ranks: Vec<u32>,
     },
 }
 
-/// The trouble that an error of the trainer leads to: where only this process is gone, the others go on.
+/// Classifies a trainer error. If only this process is affected, the other ranks continue.
 #[must_use]
 pub fn trouble(error: &TrainerError) -> Trouble {
     match error {
@@ -61,7 +61,7 @@ pub fn trouble(error: &TrainerError) -> Trouble {
     }
 }
 
-/// The trouble behind an error with which the job can go on nowhere.
+/// Converts an error that is fatal to the whole job.
 #[must_use]
 pub fn failed(error: &(dyn std::error::Error + 'static)) -> Trouble {
     let message = error_chain(error);

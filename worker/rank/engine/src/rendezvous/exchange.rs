@@ -1,4 +1,4 @@
-//! What crosses between two ranks in the meeting of a new world; see [`super`] for its bytes.
+//! The state transfer between ranks during a rendezvous. See [`super`] for the message format.
 
 use muster_cluster::ids::RankId;
 use muster_cluster::state::Heal;
@@ -8,13 +8,13 @@ use muster_trainer::Head;
 
 use crate::applied_step::AppliedStep;
 use crate::control::Received;
+use crate::error::{Trouble, failed};
 use crate::machine::Cause;
 use crate::process::task::{OutgoingTransfer, TransferRequest};
 use crate::process::{Links, Place, Process, part_range};
-use crate::trouble::{Trouble, failed};
 use crate::wire::{PartHeader, StepHeader, decode_records, encode_records};
 
-/// One rank's side of the state transfer, once all are connected.
+/// One rank's side of the state transfer, after all ranks are connected.
 pub(super) struct Exchange<'a, P> {
     pub(super) process: &'a P,
     pub(super) generation: u64,
@@ -25,7 +25,7 @@ pub(super) struct Exchange<'a, P> {
 }
 
 impl<P: Process> Exchange<'_, P> {
-    /// Sends what others lack, and receives what this rank does.
+    /// Sends the data that other ranks are missing, then receives what this rank is missing.
     pub(super) async fn run(
         &self,
         links: &mut P::Links,
@@ -157,12 +157,14 @@ impl<P: Process> Exchange<'_, P> {
                     self.send(links, to, message).await?;
                     return self.send_vector(links, to, &values).await;
                 }
-                None => return Err(self.broken(format!("rank {to} does not say what it lacks"))),
+                None => {
+                    return Err(self.broken(format!("rank {to} sent an invalid transfer request")));
+                }
             }
         }
     }
 
-    /// Asks the task that has the state for a part of it.
+    /// Requests a part of the state from the main task, which owns it.
     async fn part_of_state(&self, place: usize, count: usize) -> Result<(Head, Vec<f32>), Trouble> {
         let range = part_range(self.num_state_values, place, count);
         self.process
@@ -178,7 +180,7 @@ impl<P: Process> Exchange<'_, P> {
         mut request: TransferRequest,
     ) -> Result<Received, Trouble> {
         let Some(first) = from.first() else {
-            return Err(self.broken("nobody gives what is lacking".to_owned()));
+            return Err(self.broken("no rank is assigned to send the missing data".to_owned()));
         };
         if request == TransferRequest::Reduced {
             self.send(links, *first, vec![request as u8]).await?;
@@ -209,7 +211,8 @@ impl<P: Process> Exchange<'_, P> {
         from: RankId,
     ) -> Result<Vec<v1::StepRecord>, Trouble> {
         let bytes = self.recv(links, from).await?;
-        decode_records(&bytes).ok_or_else(|| self.broken(format!("rank {from} sent bad records")))
+        decode_records(&bytes)
+            .ok_or_else(|| self.broken(format!("rank {from} sent invalid records")))
     }
 
     async fn receive_state(
@@ -229,20 +232,23 @@ impl<P: Process> Exchange<'_, P> {
                 .strip_prefix(&hash(&values))
                 .and_then(PartHeader::decode);
             let sent = header.filter(|header| {
-                // All of them are at the same step of the same samples.
+                // All senders must be at the same step, with the same sample trace.
                 whole.is_none_or(|whole| whole == header.head)
             });
             let header = sent.ok_or_else(|| {
-                self.broken(format!("the state that rank {sender} sent is not whole"))
+                self.broken(format!(
+                    "the state sent by rank {sender} is corrupt or inconsistent"
+                ))
             })?;
             whole = Some(header.head);
-            // They have the same but for those that were acknowledged meanwhile.
+            // The senders' records differ only by those acknowledged in the meantime.
             if header.records.len() > records.len() {
                 records = header.records;
             }
             parts.push(values);
         }
-        let head = whole.ok_or_else(|| self.broken("nobody sends a state".to_owned()))?;
+        let head =
+            whole.ok_or_else(|| self.broken("no rank is assigned to send the state".to_owned()))?;
         Ok(Received::State {
             head,
             parts,
@@ -262,7 +268,7 @@ impl TransferRequest {
     }
 }
 
-/// BLAKE3 of values as they lie in memory, which is little-endian on every machine that we run on.
+/// Returns the BLAKE3 hash of the values' in-memory bytes. All supported targets are little-endian.
 fn hash(values: &[f32]) -> [u8; 32] {
     blake3::hash(bytemuck::cast_slice(values)).into()
 }

@@ -1,4 +1,4 @@
-//! Makes what a rank needs of this machine, and has its engine live with that.
+//! Sets up a rank's resources on this machine and runs the engine with them.
 
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
@@ -11,16 +11,16 @@ use muster_rank_engine::Trouble;
 
 use crate::devices::PreparedDevice;
 use crate::fault_injection::FaultInjector;
-use crate::feed::{Badge, FeedServer};
-use crate::prepare::{Build, Job, build_trainer, understood};
+use crate::feed::{FeedIdentity, FeedServer};
+use crate::prepare::{Build, Job, build_trainer, parse_job};
 use crate::program;
 use crate::rank_process::{Parts, RankProcess, run};
 use crate::resources::Heap;
 use crate::shared::Shared;
-use crate::traced;
+use crate::telemetry;
 use crate::transport::{cannot_listen, listen};
 
-/// Runs a rank to its dismissal.
+/// Runs a rank until it is dismissed.
 pub(crate) fn live(
     shared: &Arc<Shared>,
     assignment: &v1::Assignment,
@@ -28,8 +28,8 @@ pub(crate) fn live(
     class: &NumericsClass,
     host: IpAddr,
 ) -> Result<(), Trouble> {
-    traced::begin(assignment);
-    let (spec, job) = understood(assignment, class)?;
+    telemetry::begin(assignment);
+    let (spec, job) = parse_job(assignment, class)?;
     let job = match job {
         Job::Program(program) if program.num_shards.is_none() => {
             return program::live(shared, assignment, spec, program, host);
@@ -39,12 +39,12 @@ pub(crate) fn live(
     let device = PreparedDevice::new(assignment, build, class, host, (&spec, &job))?;
     let (train, trainer) = build_trainer(assignment, build, &spec, job)?;
     let listener = listen(host)?;
-    let badge = badge(assignment)?;
-    let feed = FeedServer::start(host, badge, trainer.num_elements());
-    let (feed, fed_from) = feed.map_err(|error| cannot_listen(host, &error))?;
+    let identity = identity(assignment)?;
+    let feed = FeedServer::start(host, identity, trainer.num_elements());
+    let (feed, feed_address) = feed.map_err(|error| cannot_listen(host, &error))?;
     let ready = v1::Ready {
         address: listener.addr().to_string(),
-        feed: fed_from.to_string(),
+        feed: feed_address.to_string(),
     };
     let process = RankProcess::new(Parts {
         shared: Arc::clone(shared),
@@ -53,7 +53,7 @@ pub(crate) fn live(
         heap,
         is_on_gpu: assignment.cuda.is_some(),
         feed,
-        badge,
+        identity,
         calls: Mutex::default(),
         fault_injector: Mutex::new(FaultInjector::of(assignment.process)),
     });
@@ -65,12 +65,13 @@ pub(crate) fn live(
     run(muster_rank_engine::live(process, job, assignment, ready))
 }
 
-/// What this process proves itself with to those that follow it, and to those that it follows.
-fn badge(assignment: &v1::Assignment) -> Result<Badge, Trouble> {
+/// Returns the identity that this process presents to its followers and to the processes it
+/// follows.
+fn identity(assignment: &v1::Assignment) -> Result<FeedIdentity, Trouble> {
     let token: [u8; 16] = assignment.feed_token[..]
         .try_into()
-        .map_err(|_| Trouble::Failed("the token of this job is not 16 bytes".to_owned()))?;
-    Ok(Badge {
+        .map_err(|_| Trouble::Failed("the job's token is not 16 bytes long".to_owned()))?;
+    Ok(FeedIdentity {
         token: Token(token),
         history: assignment.history,
         process: assignment.process,

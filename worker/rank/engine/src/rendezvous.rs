@@ -1,7 +1,7 @@
-//! The meeting of a new world's ranks: they connect, and those that are at the step transfer to the others
-//! what these lack. It goes on beside the computation of what is missing of the step.
+//! The rendezvous of a new world: the ranks connect, and those at the current step send the others
+//! what they are missing. It runs concurrently with computing the rest of the step.
 //!
-//! What crosses between two ranks, each a message:
+//! The messages between two ranks:
 //!
 //! ```text
 //! reduced = StepHeader, then the vector
@@ -9,10 +9,11 @@
 //! records = the records that are not known to be durable
 //! ```
 //!
-//! A rank that enters knows what it lacks, and asks all ranks that are to send it (a byte,
-//! [`TransferRequest`]). Where it lacks nothing, the first of them sends records. Where it lacks a step, it
-//! first asks that one alone, which answers 1, reduced and records, or 0 if it does not have the vector;
-//! then the rank asks for the state. A state comes from all, a part from each.
+//! A joining rank knows what it is missing, and sends a one-byte [`TransferRequest`] to each of its
+//! assigned senders. If it is up to date, the first sender sends only records. If it is one step
+//! behind, it first asks only that sender, which replies with 1, `reduced` and `records`, or with 0
+//! if it does not have the vector. After a 0, the rank requests the state. Each sender sends one
+//! part of the state.
 
 mod exchange;
 
@@ -20,20 +21,20 @@ use muster_cluster::ids::RankId;
 use muster_cluster::state::{Finish, Heal};
 use muster_proto::{convert, v1};
 
-use crate::control::Met;
-use crate::process::task::{Meeting, OutgoingTransfer, TransferRequest};
+use crate::control::RendezvousResult;
+use crate::error::{Trouble, failed};
+use crate::process::task::{OutgoingTransfer, Rendezvous, TransferRequest};
 use crate::process::{Connector, Links, Place, Process, wait_for};
-use crate::trouble::{Trouble, failed};
 use crate::work::Work;
 use exchange::Exchange;
 
 impl<P: Process> Work<P> {
-    /// What this rank is to send and to receive, by its assignment.
-    pub(crate) fn meeting(
+    /// Derives from the assignment what this rank must send and receive.
+    pub(crate) fn rendezvous(
         &self,
         assignment: &v1::Assignment,
         connector: P::Connector,
-    ) -> Result<Meeting<P>, Trouble> {
+    ) -> Result<Rendezvous<P>, Trouble> {
         let own = RankId(assignment.rank);
         let finish = assignment.finish.clone().map(Finish::try_from);
         let finish = finish.transpose().map_err(|error| failed(&error))?;
@@ -44,7 +45,7 @@ impl<P: Process> Work<P> {
             let records: Vec<_> = machine.unacked().cloned().collect();
             (machine.state(), records)
         });
-        // The values of a shared state go their own way.
+        // The values of a sharded state are transferred separately, as segments.
         let is_shared = self.rules.is_shared;
         let request = match at.and_then(|at| step.checked_sub(at)) {
             _ if is_shared => TransferRequest::State,
@@ -52,7 +53,7 @@ impl<P: Process> Work<P> {
             Some(1) => TransferRequest::Reduced,
             _ => TransferRequest::State,
         };
-        let mut meeting = Meeting {
+        let mut rendezvous = Rendezvous {
             generation: assignment.generation,
             connector,
             outgoing: Vec::new(),
@@ -73,33 +74,33 @@ impl<P: Process> Work<P> {
         let parts = finish.map(|finish| finish.parts).unwrap_or_default();
         for (rank, part) in (0u32..).map(RankId).zip(parts) {
             match &part.heal {
-                heal if rank == own => meeting.need = heal.clone(),
+                heal if rank == own => rendezvous.need = heal.clone(),
                 Some(Heal::Reduced { from }) if *from == own => {
-                    let last = meeting.last.clone().ok_or_else(|| {
+                    let last = rendezvous.last.clone().ok_or_else(|| {
                         Trouble::Failed(format!(
-                            "rank {rank} is to be given the reduced vector of the step before \
-                             step {step}, which is not here"
+                            "rank {rank} needs the reduced vector of the step before step \
+                             {step}, but this rank does not have it"
                         ))
                     })?;
                     let transfer = OutgoingTransfer::Reduced(last);
-                    meeting.outgoing.push((rank, transfer));
+                    rendezvous.outgoing.push((rank, transfer));
                 }
                 Some(Heal::State { from }) => {
                     if let Some(place) = from.iter().position(|from| *from == own) {
                         let count = from.len();
                         let transfer = OutgoingTransfer::OnRequest { place, count };
-                        meeting.outgoing.push((rank, transfer));
+                        rendezvous.outgoing.push((rank, transfer));
                     }
                 }
                 _ => {}
             }
         }
-        Ok(meeting)
+        Ok(rendezvous)
     }
 }
 
-impl<P: Process> Meeting<P> {
-    /// Whether this rank has to receive something before it can compute.
+impl<P: Process> Rendezvous<P> {
+    /// Whether this rank must receive data before it can compute.
     pub(crate) fn needs(&self) -> bool {
         match self.need {
             None => false,
@@ -110,14 +111,14 @@ impl<P: Process> Meeting<P> {
 
     pub(crate) async fn run(self, process: &P) {
         let generation = self.generation;
-        let met = self.meet(process).await;
-        let unwanted = process.tell(|control| control.end_meeting(generation, met));
+        let outcome = self.run_rendezvous(process).await;
+        let unwanted = process.tell(|control| control.end_rendezvous(generation, outcome));
         if let Some(Ok((links, _))) = unwanted {
             links.retire();
         }
     }
 
-    async fn meet(self, process: &P) -> Met<P::Links> {
+    async fn run_rendezvous(self, process: &P) -> RendezvousResult<P::Links> {
         let generation = self.generation;
         process.at(Place::Meet).await;
         let peers = wait_for(process, |control| control.peers(generation)).await?;

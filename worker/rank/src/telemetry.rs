@@ -1,4 +1,5 @@
-//! What a rank tells a collector of OpenTelemetry: how long it prepared, every step as a number, and a step a second as spans.
+//! A rank's OpenTelemetry output: a span for its preparation, a duration metric for every step, and
+//! spans for one step per second.
 
 use std::sync::{Mutex, OnceLock, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
@@ -7,16 +8,16 @@ use muster_proto::v1;
 use muster_telemetry::{Attribute, Part, Span, Trace, measure};
 use v1::step_record::Record;
 
-/// Between two steps that are told as spans.
+/// The minimum interval between steps that are exported as spans.
 const EVERY: Duration = Duration::from_secs(1);
 
-/// The submission that this process works for.
+/// The trace of the job submission that this process belongs to.
 static TRACE: OnceLock<Trace> = OnceLock::new();
 
-/// The process that prepares for it, and since when.
+/// The id of this process and the time at which it started preparing.
 static PREPARES: OnceLock<(u64, SystemTime)> = OnceLock::new();
 
-/// Remembers what this process is a part of, which begins to prepare.
+/// Stores the assignment's trace and marks the start of preparation.
 pub(crate) fn begin(assignment: &v1::Assignment) {
     if muster_telemetry::is_on()
         && let Some(trace) = Trace::of(&assignment.trace)
@@ -26,7 +27,7 @@ pub(crate) fn begin(assignment: &v1::Assignment) {
     }
 }
 
-/// Tells that the process is prepared.
+/// Exports the preparation span.
 pub(crate) fn prepared() {
     if let (Some(trace), Some((process, begin))) = (TRACE.get(), PREPARES.get()) {
         trace.tell(span(
@@ -53,7 +54,7 @@ fn span(
     }
 }
 
-/// Tells of a step that was applied just now.
+/// Exports the step that was just applied.
 pub(crate) fn applied(record: &v1::StepRecord) {
     let (Some(key), Some(Record::Applied(step))) = (&record.key, &record.record) else {
         return;
@@ -74,7 +75,7 @@ pub(crate) fn applied(record: &v1::StepRecord) {
     }
 }
 
-/// A step with its parts, which end one behind the other.
+/// Returns the spans of a step and its consecutive phases.
 fn spans(key: &v1::RankKey, step: &v1::StepApplied, time: f64) -> Vec<Span<'static>> {
     let ago = |ms: f64| {
         let since_epoch = (time - ms.max(0.0) / 1000.0).max(0.0);
@@ -110,7 +111,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_parts_of_a_step_lie_within_it_in_their_order() {
+    fn phase_spans_are_ordered_within_the_step_span() {
         let step = v1::StepApplied {
             step: 7,
             wall_ms: 100.0,
@@ -124,7 +125,7 @@ mod tests {
             let ms = |time: SystemTime| {
                 let since = time.duration_since(SystemTime::UNIX_EPOCH);
                 since
-                    .expect("it is later")
+                    .expect("the time is after the epoch")
                     .as_secs_f64()
                     .mul_add(1000.0, -999_900.0)
                     .round()

@@ -1,4 +1,5 @@
-//! What the ranks of a divided model measure before they arrange their work: the model's sections, and their links.
+//! Profiles the model's sections and the network links before the ranks of a partitioned model
+//! choose an arrangement.
 
 use std::time::Duration;
 
@@ -8,19 +9,20 @@ use muster_cluster::partition::{Link, Model, Timings};
 use super::assignment::WorldPlan;
 use super::transfers::Transfers;
 use crate::control::Doing;
+use crate::error::{Trouble, trouble};
 use crate::offer::{self, Offer};
 use crate::process::Process;
 use crate::segments::SegmentPlan;
-use crate::trouble::{Trouble, trouble};
 use crate::work::Work;
 
-/// A link is tried with ever more elements, until that takes this long or they are as many as the model has.
+/// A link is probed with increasing sizes, until a probe exceeds the time limit or reaches the size
+/// of the model.
 const PROBED_ELEMENTS: [usize; 4] = [1 << 15, 1 << 17, 1 << 19, 1 << 21];
 const LONG_ENOUGH_S: f64 = 0.03;
 
 impl<P: Process> Work<P> {
-    /// The times of the model's sections. One rank measures them, once in a job's life, while the others leave it the
-    /// processors: all are of one kind.
+    /// Returns the timings of the model's sections. All ranks use the same kind of device, so one
+    /// rank measures them once per job while the others stay idle.
     pub(super) async fn timings(
         &mut self,
         links: &mut P::Links,
@@ -32,9 +34,9 @@ impl<P: Process> Work<P> {
             .ranks()
             .zip(offers)
             .find(|(_, offer)| offer.has_timings);
-        let teller = knowing.map_or(RankId(0), |(rank, _)| rank);
+        let profiler = knowing.map_or(RankId(0), |(rank, _)| rank);
         let mine = match &self.measurements.timings {
-            _ if teller != plan.rank() => Vec::new(),
+            _ if profiler != plan.rank() => Vec::new(),
             Some(timings) => offer::encode_timings(timings),
             None => {
                 self.begin(Doing::Computes(0));
@@ -43,24 +45,25 @@ impl<P: Process> Work<P> {
                 offer::encode_timings(&trial.map_err(|error| trouble(&error))?.timings)
             }
         };
-        let all = self.tell_all(links, &mine).await?;
-        let timings = offer::decode_timings(&all[teller.0 as usize], model.sections.len());
-        let timings = timings.ok_or_else(|| self.broke_a_rule(teller, "no times of sections"))?;
+        let all = self.all_gather_words(links, &mine).await?;
+        let timings = offer::decode_timings(&all[profiler.0 as usize], model.sections.len());
+        let timings = timings
+            .ok_or_else(|| self.protocol_error(profiler, "it sent invalid section timings"))?;
         Ok(self.measurements.timings.insert(timings).clone())
     }
 
-    pub(super) async fn try_links(
+    pub(super) async fn probe_links(
         &self,
         links: &mut P::Links,
         world: &WorldPlan,
     ) -> Result<Link, Trouble> {
-        let latency_s = self.try_ring(links, world, 1).await?;
+        let latency_s = self.probe_ring(links, world, 1).await?;
         let mut link = Link {
             latency_s,
             ..Link::FREE
         };
         for len in PROBED_ELEMENTS.map(|len| len.min(self.trainer.num_elements())) {
-            let time_s = self.try_ring(links, world, len).await?;
+            let time_s = self.probe_ring(links, world, len).await?;
             link.bytes_per_s =
                 (len * size_of::<f32>()) as f64 / (time_s - latency_s).max(time_s / 2.0);
             if time_s > LONG_ENOUGH_S || len == self.trainer.num_elements() {
@@ -70,8 +73,9 @@ impl<P: Process> Work<P> {
         Ok(link)
     }
 
-    /// How long it takes until each rank has sent the next one so many elements: the better of two tries.
-    async fn try_ring(
+    /// Measures the time for every rank to send `len` elements to the next rank. Returns the best
+    /// of two attempts.
+    async fn probe_ring(
         &self,
         links: &mut P::Links,
         world: &WorldPlan,
@@ -87,7 +91,7 @@ impl<P: Process> Work<P> {
             let begun = self.process.now();
             self.transfer(links, transfers).await?;
             let own_ns = u64::try_from((self.process.now() - begun).as_nanos()).unwrap_or(u64::MAX);
-            let all = self.tell_all(links, &[own_ns]).await?;
+            let all = self.all_gather_words(links, &[own_ns]).await?;
             best_ns = best_ns.min(all.into_iter().flatten().fold(1, u64::max));
         }
         Ok(Duration::from_nanos(best_ns).as_secs_f64())

@@ -1,4 +1,4 @@
-//! What a rank measures of itself, and the records of steps that tell of it.
+//! A rank's timing measurements and the step records that report them.
 
 use std::time::Duration;
 
@@ -10,17 +10,17 @@ use crate::note::Pace;
 use crate::process::Process;
 use crate::work::{Spent, Work};
 
-/// When a step's contributions were computed and when they were reduced, for the record of the step.
+/// The times at which a step's contributions were computed and reduced, for the step record.
 pub(crate) struct Times {
     pub(super) contributed: Duration,
     pub(super) reduced: Duration,
-    /// What each rank measured of itself, by rank.
+    /// The timings of each rank, indexed by rank.
     pub(super) paces: Vec<Pace>,
 }
 
 impl Times {
-    /// The times of a step that other ranks computed: nothing of it was measured here.
-    pub(crate) fn of_nothing(now: Duration) -> Self {
+    /// Returns empty timings, for a step that other ranks computed.
+    pub(crate) fn empty(now: Duration) -> Self {
         Self {
             contributed: now,
             reduced: now,
@@ -28,14 +28,14 @@ impl Times {
         }
     }
 
-    /// Whether they were measured here.
+    /// Whether this rank measured the step.
     pub(super) fn is_own(&self) -> bool {
         !self.paces.is_empty()
     }
 }
 
 impl<P: Process> Work<P> {
-    /// What this rank measured of itself.
+    /// Returns this rank's timings for its step note.
     pub(super) fn pace(&mut self) -> Pace {
         let spent = &self.spent;
         let awaited = spent.awaited.unwrap_or_default();
@@ -52,7 +52,7 @@ impl<P: Process> Work<P> {
         }
     }
 
-    /// The record of a step that was applied just now, for what this process was then.
+    /// Builds the record of the step that was just applied, under the given key.
     pub(crate) fn record_of(
         &mut self,
         report: StepReport,

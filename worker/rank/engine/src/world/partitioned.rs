@@ -1,8 +1,9 @@
-//! Steps and evaluations of a model whose parameters are divided over the ranks, up to where a rank has the sums of its
-//! segments. The two ways to compute them are in `borrowed` and `staged`.
+//! Steps and evaluations of a partitioned model, up to the point where each rank has the sums of
+//! its segments. A rank computes its field, a range of sections and shards, with sharded parameters
+//! (`sharded`) or as a pipeline stage (`staged`).
 
-mod borrowed;
 mod delivery;
+mod sharded;
 mod staged;
 
 use std::time::Duration;
@@ -16,26 +17,27 @@ use muster_trainer::{Error, LearnerError, Metrics, ShardNote};
 
 use super::arranging::Arranged;
 use crate::control::Doing;
+use crate::error::{Trouble, trouble};
 use crate::process::{Place, Process, wait_for};
-use crate::trouble::{Trouble, trouble};
 use crate::work::Work;
 
-/// A rank at work on its field.
-struct AtField<'a, P: Process> {
+/// The context in which a rank computes its field.
+struct FieldRunner<'a, P: Process> {
     work: &'a Work<P>,
     links: &'a mut P::Links,
     arranged: &'a Arranged,
     chain: &'a dyn Chain,
     own: RankId,
     field: &'a Field,
-    /// Without what it waits for: else a slow rank would look like those that wait for it.
+    /// The compute time without waits, which would make a straggler look like the ranks waiting for
+    /// it.
     computing: Duration,
     notes: Vec<ShardNote>,
 }
 
 impl<P: Process> Work<P> {
-    /// Computes this rank's field of the next step, and keeps the sums of its segments.
-    pub(super) async fn sum_divided(
+    /// Computes this rank's field for the next step and stores the sums of its segments.
+    pub(super) async fn sum_partitioned(
         &mut self,
         links: &mut P::Links,
         arranged: &Arranged,
@@ -49,25 +51,25 @@ impl<P: Process> Work<P> {
         let samples = samples.map_err(|error| trouble(&error))?;
         let reading = self.process.now() - begun;
 
-        let mut at = AtField::new(self, links, arranged)?;
+        let mut at = FieldRunner::new(self, links, arranged)?;
         let passages = samples
             .iter()
             .map(|samples| Passage::new(at.chain, samples))
             .collect();
         let sums = match arranged.arrangement.way {
-            Way::Borrowed => at.sum_borrowed(passages).await?,
+            Way::Borrowed => at.sum_sharded(passages).await?,
             Way::Resident { lead } => {
                 let held = at.run_stage(passages, lead).await?;
-                self.tidy(Some(arranged));
+                self.release_if_tight(Some(arranged));
                 at.deliver(&held).await?
             }
         };
-        let AtField {
+        let FieldRunner {
             computing, notes, ..
         } = at;
-        let sums = sums
-            .finish()
-            .ok_or_else(|| Trouble::Failed("the ranks have not summed all of a step".to_owned()))?;
+        let sums = sums.finish().ok_or_else(|| {
+            Trouble::Failed("the ranks' sums for the step are incomplete".to_owned())
+        })?;
         self.sums = Some(sums);
         self.notes = notes;
         self.spent.num_contributed += f64::from(shards.num_shards()) * arranged.share;
@@ -75,34 +77,36 @@ impl<P: Process> Work<P> {
         Ok(())
     }
 
-    /// Evaluates with the others; returns the metrics of the chunks that end at this rank.
-    pub(super) async fn measure_divided(
+    /// Evaluates together with the other ranks. Returns the metrics of the chunks that end at this
+    /// rank.
+    pub(super) async fn evaluate_partitioned(
         &self,
         links: &mut P::Links,
         arranged: &Arranged,
     ) -> Result<Vec<Metrics>, Trouble> {
-        let mut at = AtField::new(self, links, arranged)?;
+        let mut at = FieldRunner::new(self, links, arranged)?;
         let chunks = arranged.chunks(at.own, self.trainer.num_eval_chunks());
         match arranged.arrangement.way {
-            Way::Borrowed => at.measure_borrowed(&chunks).await,
-            Way::Resident { .. } => at.measure_staged(&chunks).await,
+            Way::Borrowed => at.evaluate_sharded(&chunks).await,
+            Way::Resident { .. } => at.evaluate_staged(&chunks).await,
         }
     }
 
-    /// Waits until the copy of a checkpoint is written and gone, where there is no room to work beside it.
-    pub(super) async fn make_room(&mut self, arranged: Option<&Arranged>) -> Result<(), Trouble> {
+    /// Waits until the checkpoint snapshot is written and freed, if there is not enough memory to
+    /// compute while it exists.
+    pub(super) async fn free_memory(&mut self, arranged: Option<&Arranged>) -> Result<(), Trouble> {
         if arranged.is_some_and(|arranged| arranged.waits_for_checkpoints) {
             let begun = self.process.now();
             self.begin(Doing::Saves);
             wait_for(&self.process, |control| control.writes_nothing()).await?;
             self.spent.snapshot += self.process.now() - begun;
         }
-        self.tidy(arranged);
+        self.release_if_tight(arranged);
         Ok(())
     }
 
-    /// One part of the work has freed its vectors, and the next one has others.
-    pub(super) fn tidy(&self, arranged: Option<&Arranged>) {
+    /// Releases freed memory between two phases of work, if memory is short.
+    pub(super) fn release_if_tight(&self, arranged: Option<&Arranged>) {
         if arranged.is_some_and(|arranged| arranged.is_tight) {
             self.process.release_memory();
         }
@@ -110,7 +114,7 @@ impl<P: Process> Work<P> {
 }
 
 impl Arranged {
-    /// The chunks of an evaluation that go through a rank's pipeline.
+    /// Returns the evaluation chunks that pass through a rank's pipeline.
     fn chunks(&self, rank: RankId, num_chunks: u32) -> Vec<u32> {
         let pipelines = self.arrangement.pipelines.iter().cycle();
         let own = (0..num_chunks)
@@ -119,7 +123,7 @@ impl Arranged {
         own.map(|(chunk, _)| chunk).collect()
     }
 
-    /// The chunks of an evaluation whose metrics a rank has.
+    /// Returns the evaluation chunks whose metrics a rank holds.
     pub(super) fn measured_chunks(&self, rank: RankId, num_chunks: u32) -> Vec<u32> {
         match self.arrangement.stage_of(rank) {
             (ranks, stage) if stage + 1 == ranks.len() => self.chunks(rank, num_chunks),
@@ -128,7 +132,7 @@ impl Arranged {
     }
 }
 
-impl<'a, P: Process> AtField<'a, P> {
+impl<'a, P: Process> FieldRunner<'a, P> {
     fn new(
         work: &'a Work<P>,
         links: &'a mut P::Links,
@@ -155,7 +159,7 @@ impl<'a, P: Process> AtField<'a, P> {
         )
     }
 
-    /// Computes something of a shard, unless the world is closed.
+    /// Runs and times a computation for a shard, unless the world is closed.
     fn compute<T>(
         &mut self,
         shard: ShardId,
@@ -186,7 +190,7 @@ impl<'a, P: Process> AtField<'a, P> {
         Ok(InEvaluation::new(batch))
     }
 
-    /// Computes something of an evaluation's chunk, unless the world is closed.
+    /// Runs a computation for an evaluation chunk, unless the world is closed.
     fn evaluate<T>(
         &self,
         chunk: u32,

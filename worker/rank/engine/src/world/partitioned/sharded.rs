@@ -1,7 +1,8 @@
-//! Every rank takes its shards through all sections, and has the parameters of one at a time.
+//! Sharded parameters (as in ZeRO-3): every rank runs its shards through all sections, and gathers
+//! the parameters of one section at a time.
 //!
 //! ```text
-//! step = forward through each section: borrow, compute; and back: borrow, compute, sum
+//! step = forward through each section (gather, compute), then backward (gather, compute, sum)
 //! ```
 
 use std::collections::BTreeSet;
@@ -13,14 +14,14 @@ use muster_trainer::passage::{self, CHUNKS_AT_ONCE, Passage};
 use muster_trainer::sums::IncomingSums;
 use muster_trainer::{Metrics, Vector};
 
-use super::AtField;
+use super::FieldRunner;
 use crate::control::Doing;
+use crate::error::{Trouble, failed};
 use crate::held::Held;
 use crate::process::{Links as _, Place, Process, StepSum};
-use crate::trouble::{Trouble, failed};
 
-impl<P: Process> AtField<'_, P> {
-    pub(super) async fn sum_borrowed(
+impl<P: Process> FieldRunner<'_, P> {
+    pub(super) async fn sum_sharded(
         &mut self,
         mut passages: Vec<Passage<'_>>,
     ) -> Result<IncomingSums, Trouble> {
@@ -32,7 +33,7 @@ impl<P: Process> AtField<'_, P> {
                 .await;
         }
         for section in 0..last {
-            let parameters = self.borrow_in_step(section).await?;
+            let parameters = self.gather_after_barrier(section).await?;
             for passage in &mut passages {
                 self.compute(passage.shard(), || {
                     passage.forward(section..section + 1, &parameters)
@@ -41,14 +42,14 @@ impl<P: Process> AtField<'_, P> {
         }
         let (mut sums, tied) = (self.no_sums(), passage::tied_entries(chain));
         for section in (0..=last).rev() {
-            let parameters = self.borrow_section(section).await?;
+            let parameters = self.gather_section(section).await?;
             let mut entries = passage::entries(chain, section..section + 1);
             entries.retain(|entry| section == 0 || !tied.contains(entry));
             let len = entries
                 .iter()
                 .map(|entry| chain.layout().entries()[*entry].len())
                 .sum();
-            // Each section has another length, so that no vector is kept for the next.
+            // Sections differ in length, so vectors are not kept for reuse.
             let mut held = Held::new(
                 self.work.spec.num_shards,
                 len,
@@ -78,8 +79,8 @@ impl<P: Process> AtField<'_, P> {
         Ok(sums)
     }
 
-    /// Sums what all ranks hold of these entries. Every rank adds a part and sees all: a section has few holders, whose
-    /// links alone would be slower.
+    /// All-reduces these entries. Every rank sums a part and receives the whole result, because a
+    /// section has few holders and using only their links would be slower.
     async fn sum_section(
         &mut self,
         held: &Held,
@@ -120,8 +121,9 @@ impl<P: Process> AtField<'_, P> {
         Ok(())
     }
 
-    /// All ranks go through all sections equally often, also one that has no chunk left.
-    pub(super) async fn measure_borrowed(
+    /// Evaluates `chunks`. All ranks make the same number of passes over the sections, even if they
+    /// have no chunks left.
+    pub(super) async fn evaluate_sharded(
         &mut self,
         chunks: &[u32],
     ) -> Result<Vec<Metrics>, Trouble> {
@@ -134,7 +136,7 @@ impl<P: Process> AtField<'_, P> {
                 wave.push((chunk, self.read_chunk(chunk).await?));
             }
             for section in self.field.sections.clone() {
-                let parameters = self.borrow_in_step(section).await?;
+                let parameters = self.gather_after_barrier(section).await?;
                 for (chunk, samples) in &mut wave {
                     measured.extend(self.evaluate(*chunk, || {
                         samples.forward(self.chain, section..section + 1, &parameters)
@@ -145,18 +147,19 @@ impl<P: Process> AtField<'_, P> {
         Ok(measured)
     }
 
-    async fn borrow_section(&mut self, section: usize) -> Result<Parameters, Trouble> {
+    async fn gather_section(&mut self, section: usize) -> Result<Parameters, Trouble> {
         self.work
-            .borrow(self.links, &self.arranged.segments, self.chain, |_| {
+            .gather_parameters(self.links, &self.arranged.segments, self.chain, |_| {
                 section..section + 1
             })
             .await
     }
 
-    /// Borrows a section once all ranks have come to it: a fast holder would fill the memory of a slow rank.
-    async fn borrow_in_step(&mut self, section: usize) -> Result<Parameters, Trouble> {
+    /// Gathers a section after a barrier. Without it, a fast holder could fill the memory of a slow
+    /// rank.
+    async fn gather_after_barrier(&mut self, section: usize) -> Result<Parameters, Trouble> {
         self.work.begin(Doing::Passes);
-        self.work.tell_all(self.links, &[]).await?;
-        self.borrow_section(section).await
+        self.work.all_gather_words(self.links, &[]).await?;
+        self.gather_section(section).await
     }
 }

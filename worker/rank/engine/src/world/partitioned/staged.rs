@@ -1,5 +1,5 @@
-//! A rank as a stage of a pipeline: it has the parameters of its sections for a whole step, and does what
-//! [`partition::order`] says. All that it has is a copy, or can be computed again.
+//! Pipeline parallelism: a stage holds the parameters of its sections for a whole step, and follows
+//! the schedule from [`partition::order`]. All of its data is a copy or can be recomputed.
 
 use std::collections::BTreeMap;
 
@@ -10,20 +10,20 @@ use muster_trainer::Metrics;
 use muster_trainer::chain::Parameters;
 use muster_trainer::passage::{self, Passage, Rows};
 
-use super::AtField;
+use super::FieldRunner;
 use crate::control::Doing;
+use crate::error::{Trouble, failed};
 use crate::process::{Links as _, Place, Process};
 use crate::routes::summed_entries;
-use crate::trouble::{Trouble, failed};
 
-/// By entry: the sums of a stage's shards.
+/// The sums over a stage's shards, keyed by entry.
 pub(super) type StageSums = BTreeMap<usize, Accumulator>;
 
-/// Another stage, and the section in front of which the cut to it lies.
+/// An adjacent stage, and the index of the first section after the boundary with it.
 type Neighbour = Option<(RankId, usize)>;
 
-impl<P: Process> AtField<'_, P> {
-    /// Takes the shards of a step forward and back.
+impl<P: Process> FieldRunner<'_, P> {
+    /// Runs the forward and backward passes of a step's shards.
     pub(super) async fn run_stage(
         &mut self,
         passages: Vec<Passage<'_>>,
@@ -37,7 +37,7 @@ impl<P: Process> AtField<'_, P> {
         let mut passages: BTreeMap<ShardId, _> =
             passages.into_iter().map(|one| (one.shard(), one)).collect();
         let mut sums = self.no_stage_sums();
-        let parameters = self.borrow_stage().await?;
+        let parameters = self.gather_stage().await?;
         let begun = process.now();
         for op in partition::order(
             stage,
@@ -49,7 +49,7 @@ impl<P: Process> AtField<'_, P> {
             let (Op::Forward(shard) | Op::Backward(shard) | Op::Tie(shard)) = op;
             let passage = passages
                 .get_mut(&shard)
-                .expect("invariant: an order is of the field's shards");
+                .expect("invariant: the schedule contains only the field's shards");
             match op {
                 Op::Forward(_) => self.forward(passage, &parameters).await?,
                 Op::Backward(_) if self.own == last => {
@@ -80,13 +80,13 @@ impl<P: Process> AtField<'_, P> {
             stage,
             busy_us,
             span_us,
-            "a stage is through"
+            "pipeline stage finished"
         );
         self.notes = passages.into_values().map(Passage::note).collect();
         Ok(sums)
     }
 
-    /// In the last stage this is both passes, and a gradient goes back.
+    /// Runs the forward pass. The last stage runs both passes and sends a gradient back.
     async fn forward(
         &mut self,
         passage: &mut Passage<'_>,
@@ -124,7 +124,7 @@ impl<P: Process> AtField<'_, P> {
     }
 
     fn no_stage_sums(&self) -> StageSums {
-        // Gradients come in the model's own vectors, and none is taken from a pool.
+        // The model allocates the gradient vectors, so none are taken from the pool.
         let (num_shards, pool) = (self.work.spec.num_shards, Pool::without_spares());
         let sums = |entry: usize| {
             Accumulator::new(
@@ -156,11 +156,14 @@ impl<P: Process> AtField<'_, P> {
         pushed.map_err(|error| failed(&error))
     }
 
-    /// Takes chunks of an evaluation through the stage. A stage asks for each, so that they do not pile up in front of a
-    /// slow one.
-    pub(super) async fn measure_staged(&mut self, chunks: &[u32]) -> Result<Vec<Metrics>, Trouble> {
+    /// Runs evaluation chunks through the stage. Each stage requests its chunks one at a time, so
+    /// that they do not pile up at a slow stage.
+    pub(super) async fn evaluate_staged(
+        &mut self,
+        chunks: &[u32],
+    ) -> Result<Vec<Metrics>, Trouble> {
         let ([before, next], mut measured) = (self.neighbours(), Vec::new());
-        let parameters = self.borrow_stage().await?;
+        let parameters = self.gather_stage().await?;
         for &chunk in chunks {
             if let Some((before, _)) = before {
                 self.send(before, vec![1]).await?;
@@ -183,14 +186,14 @@ impl<P: Process> AtField<'_, P> {
         Ok(measured)
     }
 
-    async fn borrow_stage(&mut self) -> Result<Parameters, Trouble> {
+    async fn gather_stage(&mut self) -> Result<Parameters, Trouble> {
         let wants = |rank| self.arranged.arrangement.field(rank).sections.clone();
         self.work
-            .borrow(self.links, &self.arranged.segments, self.chain, wants)
+            .gather_parameters(self.links, &self.arranged.segments, self.chain, wants)
             .await
     }
 
-    /// The stage before this one, and the next.
+    /// Returns the previous and the next stage.
     fn neighbours(&self) -> [Neighbour; 2] {
         let (ranks, stage) = self.arranged.arrangement.stage_of(self.own);
         let before = stage

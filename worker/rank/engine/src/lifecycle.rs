@@ -1,5 +1,5 @@
-//! A rank's life from its first assignment to its dismissal: perhaps a time in which it only follows,
-//! then one world after another, with one trainer through all of them.
+//! A rank's lifecycle from its first assignment to dismissal: an optional standby phase, then a
+//! sequence of worlds that all use the same trainer.
 
 use std::sync::Arc;
 
@@ -14,30 +14,31 @@ use muster_trainer::recipe::TrainSpec;
 use v1::rank_report::Report;
 
 use crate::control::Outside;
+use crate::error::Trouble;
 use crate::follow::follow;
 use crate::held::Held;
 use crate::machine::{RankMachine, Rules};
 use crate::process::task::{Destination, Purpose};
 use crate::process::{Place, Process, Task, wait_for};
 use crate::restore::restore;
-use crate::trouble::Trouble;
 use crate::work::{Measurements, Spent, Work};
 
-/// The work of a rank.
+/// The job that a rank runs.
 #[derive(Debug)]
 pub struct Job {
-    /// What all know of it.
+    /// The job's specification, as the control plane sees it.
     pub spec: JobSpec,
-    /// How its steps are made.
+    /// The training settings.
     pub train: TrainSpec,
-    /// What makes them, as it is before the first.
+    /// The trainer, in its state before the first step.
     pub trainer: Box<dyn Training>,
 }
 
-/// Lives from a process's first assignment to its dismissal. `ready` is what others have to know of it.
+/// Runs a rank from its first assignment to dismissal. `ready` holds the addresses that other
+/// processes need.
 ///
 /// # Errors
-/// How its work ends before.
+/// Returns an error if the rank's work ends before it is dismissed.
 pub async fn live<P: Process>(
     process: P,
     job: Job,
@@ -69,7 +70,7 @@ impl<P: Process> Task<P> {
     /// Runs the background task to completion.
     pub async fn run(self, process: P) {
         match self {
-            Task::Meet(meeting) => meeting.run(&process).await,
+            Task::Meet(rendezvous) => rendezvous.run(&process).await,
             Task::Write(writing) => writing.run(&process).await,
         }
     }
@@ -154,14 +155,15 @@ async fn prepare<P: Process>(
     })
 }
 
-/// Whether a world begins from a checkpoint that another log has committed: it has the history 0 in this one.
+/// Whether the world starts from a checkpoint committed by another cluster's log, which is marked
+/// by history 0.
 fn rests_on_another_log(assignment: &v1::Assignment) -> bool {
     let source = assignment.source.as_ref();
     source.is_some_and(|source| source.history == 0)
 }
 
-/// Waits for the next world, or for the dismissal (`None`). A process that is to end meanwhile saves what it
-/// may alone have.
+/// Waits for the next world, or returns `None` on dismissal. If the process is asked to exit in the
+/// meantime, it saves any state that it may be the only one to hold.
 async fn outside<P: Process>(work: &Work<P>) -> Result<Option<v1::Assignment>, Trouble> {
     loop {
         match wait_for(&work.process, |control| control.outside().map(Ok)).await? {
@@ -170,13 +172,14 @@ async fn outside<P: Process>(work: &Work<P>) -> Result<Option<v1::Assignment>, T
             Outside::Saves => {
                 tracing::info!(
                     step = work.trainer.step().0,
-                    "saves its state before it leaves"
+                    "saving the state before exiting"
                 );
                 work.machine(RankMachine::save);
                 let snapshot = || work.trainer.snapshot();
                 let files = Content::all(false);
                 match work.write(snapshot, files, Purpose::Alone).await {
-                    // An earlier try failed only now, and counted as this one.
+                    // An earlier attempt has only just failed, and its failure was attributed to
+                    // this one.
                     Err(Trouble::Closed) => {}
                     saved => saved?,
                 }

@@ -1,4 +1,5 @@
-//! Brings the sums of stages to the ranks that keep their segments, as [`crate::routes`] says.
+//! Delivers the sums of pipeline stages to the ranks that keep their segments, along
+//! [`crate::routes`].
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -7,12 +8,12 @@ use std::sync::Arc;
 use muster_cluster::tree::{self, Run};
 use muster_trainer::sums::{self, IncomingSums};
 
-use super::AtField;
+use super::FieldRunner;
 use super::staged::StageSums;
 use crate::control::Doing;
+use crate::error::Trouble;
 use crate::process::{Place, Process};
 use crate::routes::Piece;
-use crate::trouble::Trouble;
 use crate::world::transfers::Transfers;
 
 /// A stage's sums, by entry and subtree.
@@ -26,7 +27,7 @@ impl Own {
 
 type Totals<'a> = Vec<(&'a Piece, Cow<'a, [f32]>)>;
 
-impl<P: Process> AtField<'_, P> {
+impl<P: Process> FieldRunner<'_, P> {
     pub(super) async fn deliver(&mut self, held: &StageSums) -> Result<IncomingSums, Trouble> {
         let subtrees = held.iter().flat_map(|(entry, sums)| {
             sums.subtrees()
@@ -46,7 +47,7 @@ impl<P: Process> AtField<'_, P> {
             for piece in round.iter().filter(|piece| piece.adder != self.own) {
                 if routes.has_total(piece, self.own) {
                     sums.keep(piece.start, own.of(piece, all));
-                } else if routes.takers(piece).any(|rank| rank == self.own) {
+                } else if routes.receivers(piece).any(|rank| rank == self.own) {
                     taken.push((piece, vec![0.0; piece.inside.len()]));
                 }
             }
@@ -55,7 +56,7 @@ impl<P: Process> AtField<'_, P> {
                 sums.keep(piece.start, total);
                 sums.count(piece.start, total);
                 routes
-                    .takers(piece)
+                    .receivers(piece)
                     .for_each(|to| transfers.send(to, total));
             }
             for (piece, total) in &mut taken {
@@ -66,13 +67,17 @@ impl<P: Process> AtField<'_, P> {
                 sums.keep(piece.start, total);
             }
         }
-        for counted in self.work.tell_all(self.links, &sums.counted()).await? {
+        for counted in self
+            .work
+            .all_gather_words(self.links, &sums.counted())
+            .await?
+        {
             sums.learn(&counted);
         }
         Ok(sums)
     }
 
-    /// Sends adders the sums of a round; returns the totals of the pieces that this rank adds.
+    /// Sends a round's sums to their adders. Returns the totals of the pieces that this rank adds.
     async fn add_up<'a>(
         &mut self,
         round: &'a [Piece],
@@ -117,7 +122,7 @@ impl<P: Process> AtField<'_, P> {
                 );
                 (
                     piece,
-                    total.expect("invariant: the pipelines have each shard once"),
+                    total.expect("invariant: the pipelines cover each shard exactly once"),
                 )
             });
         Ok(totals.collect())

@@ -1,0 +1,124 @@
+//! The handoff between a rank's main task and its rendezvous task. The rendezvous requests parts of
+//! the state to send to ranks that need them, and finally returns the connections.
+
+use std::ops::Range;
+
+use muster_proto::v1;
+use muster_trainer::Head;
+
+use super::Control;
+use crate::applied_step::AppliedStep;
+use crate::error::Trouble;
+
+/// The data that a rank received during the rendezvous.
+#[derive(Debug)]
+pub(crate) enum Received {
+    /// The reduced vector of the step that the rank missed.
+    Reduced {
+        last: AppliedStep,
+        /// The records up to that step that are not known to be durable.
+        records: Vec<v1::StepRecord>,
+    },
+    /// A complete state, in one part per sender.
+    State {
+        head: Head,
+        parts: Vec<Vec<f32>>,
+        records: Vec<v1::StepRecord>,
+    },
+    /// Only records: the rank was a follower and is already at the current step.
+    Records(Vec<v1::StepRecord>),
+}
+
+/// The result of a rendezvous: the connections and any data that this rank received.
+pub(crate) type RendezvousResult<L> = Result<(L, Option<Received>), Trouble>;
+
+/// A message from the rendezvous task to the main task.
+#[derive(Debug)]
+pub(crate) enum Next<L> {
+    /// A request for this range of the state.
+    StateRequest(Range<usize>),
+    Ended(RendezvousResult<L>),
+}
+
+#[derive(Debug)]
+pub(super) struct Handoff<L> {
+    /// The generation of the rendezvous in progress, or 0 if there is none.
+    generation: u64,
+    wanted: Option<Range<usize>>,
+    given: Option<(Head, Vec<f32>)>,
+    outcome: Option<RendezvousResult<L>>,
+}
+
+impl<L> Default for Handoff<L> {
+    fn default() -> Self {
+        Self {
+            generation: 0,
+            wanted: None,
+            given: None,
+            outcome: None,
+        }
+    }
+}
+
+impl<L> Control<L> {
+    /// Starts the rendezvous of a world.
+    pub(crate) fn begin_rendezvous(&mut self, generation: u64) {
+        self.handoff = Handoff {
+            generation,
+            ..Handoff::default()
+        };
+    }
+
+    /// Asks the main task for a range of the state.
+    pub(crate) fn want(&mut self, generation: u64, range: Range<usize>) {
+        if self.handoff.generation == generation {
+            self.handoff.wanted = Some(range);
+        }
+    }
+
+    /// Takes the requested part once it is ready. Returns `Some(None)` if it will never be
+    /// provided.
+    pub(crate) fn given(&mut self, generation: u64) -> Option<Option<(Head, Vec<f32>)>> {
+        if self.handoff.generation != generation || self.check().is_err() {
+            return Some(None);
+        }
+        self.handoff.given.take().map(Some)
+    }
+
+    /// Takes the rendezvous task's pending request, if any.
+    pub(crate) fn wanted(&mut self) -> Option<Range<usize>> {
+        self.handoff.wanted.take()
+    }
+
+    /// Provides the requested part to the rendezvous task.
+    pub(crate) fn give(&mut self, head: Head, values: Vec<f32>) {
+        self.handoff.given = Some((head, values));
+    }
+
+    /// Stores the result of a rendezvous, or returns it if the main task has stopped waiting.
+    pub(crate) fn end_rendezvous(
+        &mut self,
+        generation: u64,
+        outcome: RendezvousResult<L>,
+    ) -> Option<RendezvousResult<L>> {
+        if self.handoff.generation != generation {
+            return Some(outcome);
+        }
+        self.handoff.outcome = Some(outcome);
+        None
+    }
+
+    /// Takes the next message for the main task.
+    pub(crate) fn next_rendezvous_event(&mut self) -> Option<Next<L>> {
+        if let Some(outcome) = self.handoff.outcome.take() {
+            self.handoff.generation = 0;
+            return Some(Next::Ended(outcome));
+        }
+        self.wanted().map(Next::StateRequest)
+    }
+
+    /// Stops waiting for the rendezvous. Returns its result if it has already finished.
+    pub(crate) fn abandon_rendezvous(&mut self) -> Option<RendezvousResult<L>> {
+        std::mem::take(&mut self.handoff).outcome
+    }
+}
