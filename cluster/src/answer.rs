@@ -1,160 +1,163 @@
-//! The answers to commands: an effect, or a refusal that says what to do.
+//! The results of commands: an effect, or a refusal whose message explains what to do.
 
 use crate::ids::{Generation, History, JobName, Step, WorkerName};
 use crate::job::Change;
 
-/// The answer to a command.
+/// The result of applying a command.
 pub type Answer = Result<Effect, Refusal>;
 
 /// The change that a command made.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Effect {
-    /// A job is queued.
+    /// A job was queued.
     Queued {
-        /// The job's name, as its file has it.
+        /// The job's name, as given in its job file.
         job: JobName,
         /// The step that its first world starts from: that of its newest checkpoint, or 0.
         from: Step,
     },
-    /// The job ran to its end before; nothing was changed.
+    /// The job had already completed. Nothing changed.
     AlreadyFinished {
         /// The job that was submitted again.
         job: JobName,
-        /// The number of steps that it ran.
+        /// The number of steps that the job ran.
         step: Step,
     },
-    /// The job runs now; nothing was changed but the range of its workers, which counts from its
-    /// next world on.
+    /// The job is already running. Only its worker range was updated, which takes effect with its
+    /// next world.
     AlreadyRunning {
         /// The job that was submitted again.
         job: JobName,
     },
-    /// The job ends at the next step boundary.
+    /// The job will stop at the next step boundary.
     Stopping {
-        /// The job that is to stop.
+        /// The job that is stopping.
         job: JobName,
-        /// Whether the job rests already, since it had no world.
+        /// Whether the job has already stopped, because it had no world.
         at_rest: bool,
     },
-    /// A worker is known.
+    /// A worker was registered.
     Registered,
     /// A job has a new world.
     WorldStarted {
-        /// The job whose newest world it is.
+        /// The job that the world belongs to.
         job: JobName,
     },
-    /// A job has another process, which waits to enter a world.
+    /// A job has a new standby process, which waits to join a world.
     StandbyStarted,
-    /// A process of a job is forgotten.
+    /// A standby process was removed from its job.
     StandbyEnded,
-    /// A job's next worlds have another size.
+    /// A job's maximum number of ranks changed.
     Scaled {
-        /// The job, which may run or not.
+        /// The job, which need not be running.
         job: JobName,
-        /// The most ranks of its next worlds.
+        /// The maximum number of ranks in its future worlds.
         max: u32,
     },
-    /// A node is to be free, or is given back.
+    /// A node started or stopped draining.
     Drained {
-        /// The worker of the node.
+        /// The node's worker.
         worker: WorkerName,
-        /// Whether its ranks leave; `false` where the node is given back.
+        /// Whether the node is draining; `false` if it returned to service.
         drains: bool,
     },
-    /// A job uses a worker no more.
+    /// A job excluded a worker that computes incorrect results.
     Distrusted {
-        /// The job whose ranks found the worker out.
+        /// The job whose ranks detected the incorrect results.
         job: JobName,
-        /// The worker, which other jobs may go on using.
+        /// The worker, which other jobs may continue to use.
         worker: WorkerName,
     },
-    /// A job no longer waits for the state that missed ranks of its world hold.
+    /// A job stopped waiting for the state held by its unreachable ranks.
     StateAbandoned {
-        /// The job, which falls back where nobody else has the state.
+        /// The job, which falls back to a checkpoint if no other rank has the state.
         job: JobName,
     },
-    /// A checkpoint counts: the job may go on from it.
+    /// A checkpoint was committed, so the job can resume from it.
     ManifestCommitted {
         /// The job that wrote the checkpoint.
         job: JobName,
-        /// The number of steps that the checkpoint has seen.
+        /// The step of the checkpoint.
         step: Step,
     },
-    /// A damaged checkpoint counts no more.
+    /// A corrupt checkpoint was discarded.
     ManifestRejected {
         /// The job that wrote the checkpoint.
         job: JobName,
-        /// The number of steps that the checkpoint has seen.
+        /// The step of the checkpoint.
         step: Step,
     },
-    /// A job is over.
+    /// A job ended.
     Finished {
-        /// The job, which holds no device any more.
+        /// The job, which has released its devices.
         job: JobName,
     },
 }
 
-/// Why a command changed nothing.
+/// The reason why a command changed nothing.
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
 pub enum Refusal {
-    /// The same request was refused before, in these words.
+    /// The same request was refused earlier, with this message.
     #[error("{0}")]
     Earlier(String),
     /// No job has this name.
-    #[error("no job is named {0:?}; `muster ps` lists the jobs")]
+    #[error("no job named {0:?}; run `muster ps` to list jobs")]
     UnknownJob(String),
-    /// The submission makes no job; the text says why.
+    /// The submission is not a valid job. The string explains why.
     #[error("{0}")]
     BadJob(String),
-    /// The name is taken by a job with other bits.
+    /// The name belongs to an existing job whose state is incompatible with the submission.
     #[error(
-        "job {job} exists and differs: {}; submit under another name, or start over with --fresh",
+        "job {job} already exists with different settings: {}; submit under another name, \
+         or start over with --fresh",
         list(changes)
     )]
     OtherIdentity {
-        /// The job that has the name.
+        /// The existing job.
         job: JobName,
-        /// The settings that would change the meaning of its state.
+        /// The changed settings that are incompatible with its state.
         changes: Vec<Change>,
     },
-    /// Other settings were asked for while the job runs.
+    /// A running job was submitted again with different settings.
     #[error(
-        "job {job} runs with other settings: {}; `muster cancel {job}`, and submit it again when it has \
-         ended: it goes on from its last step with the new ones",
+        "job {job} is running with different settings: {}; run `muster cancel {job}` and \
+         submit it again once it has stopped, to resume from its last step with the new \
+         settings",
         list(changes)
     )]
     OtherSettings {
-        /// The job that runs.
+        /// The running job.
         job: JobName,
-        /// The settings that differ from those that it runs with.
+        /// The settings that differ from its current ones.
         changes: Vec<Change>,
     },
-    /// `--fresh` was asked for while the job runs.
+    /// `--fresh` was requested for a running job.
     #[error("job {0} is running; cancel it before starting over with --fresh")]
     StillRunning(JobName),
-    /// The job is over.
-    #[error("job {job} has ended ({how}); there is nothing to stop")]
+    /// The job has already ended.
+    #[error("job {job} has already ended ({how}); there is nothing to stop")]
     AlreadyEnded {
-        /// The job that was to stop.
+        /// The job to stop.
         job: JobName,
-        /// The word for its outcome, such as `completed`.
+        /// The name of its outcome, such as `completed`.
         how: &'static str,
     },
-    /// The command is meant for a world that is not the job's newest one any more.
-    #[error("{what} of generation {got} is refused: job {job} is at generation {current}")]
+    /// The command refers to a world other than the job's newest one.
+    #[error("rejected {what} for generation {got}: job {job} is at generation {current}")]
     Stale {
-        /// The job that the command names.
+        /// The job that the command refers to.
         job: JobName,
-        /// The refused thing, as the message calls it.
+        /// A description of the rejected command, for the message.
         what: &'static str,
-        /// The generation that the command was made for.
+        /// The generation that the command was created for.
         got: Generation,
-        /// The job's generation.
+        /// The job's current generation.
         current: Generation,
     },
-    /// The manifest belongs to another line of steps, or is not above the last committed step.
+    /// The manifest belongs to another history, or is not newer than the last committed step.
     #[error(
-        "the manifest of step {step} in history {history} is refused: job {job} is at step {committed} of history {current}"
+        "rejected the manifest for step {step} of history {history}: job {job} is at step \
+         {committed} of history {current}"
     )]
     StaleManifest {
         /// The job that wrote the checkpoint.
@@ -163,54 +166,58 @@ pub enum Refusal {
         history: History,
         /// The manifest's step.
         step: Step,
-        /// The job's history.
+        /// The job's current history.
         current: History,
         /// The job's last committed step.
         committed: Step,
     },
-    /// The checkpoint is all that a job has of its past.
+    /// The checkpoint cannot be discarded, because it is the job's only one.
     #[error(
-        "the checkpoint of step {step} is the only one of job {job}, and is not given up; --fresh starts over"
+        "cannot discard the checkpoint at step {step}: job {job} has no other; use --fresh \
+         to start over"
     )]
     OnlyCheckpoint {
-        /// The job that would begin anew without it.
+        /// The job that would have to start over without the checkpoint.
         job: JobName,
         /// The checkpoint's step.
         step: Step,
     },
-    /// A job cannot have so many workers.
+    /// The requested number of workers is out of range.
     #[error(
-        "job {job} cannot have {max} workers: expected {min} to {shards}, its workers.min and its logical_shards"
+        "cannot scale job {job} to {max} workers: expected {min} (workers.min) to {shards} \
+         (logical_shards)"
     )]
     BadScale {
-        /// The job that was to be scaled.
+        /// The job to scale.
         job: JobName,
-        /// The number that was asked for.
+        /// The requested number.
         max: u32,
-        /// The least number: the job's `workers.min`.
+        /// The lower bound: the job's `workers.min`.
         min: u32,
-        /// The greatest number: the job's shards.
+        /// The upper bound: the job's number of logical shards.
         shards: u32,
     },
-    /// The job has no world, so it waits for no rank's state.
+    /// The job has no world, so it is not waiting for any rank's state.
     #[error(
-        "job {0} waits for no rank that is missed, so there is no state to abandon; `muster show {0}` says what it does"
+        "job {0} is not waiting for an unreachable rank, so there is no state to abandon; \
+         run `muster show {0}` to see its status"
     )]
     NothingToAbandon(JobName),
     /// No worker has this name.
-    #[error("no worker is named {0}; `muster nodes` lists them")]
+    #[error("no worker named {0}; run `muster nodes` to list workers")]
     UnknownWorker(WorkerName),
-    /// An older life of a worker registers.
+    /// An older incarnation of a worker tried to register.
     #[error(
-        "worker {worker} is registered by a newer process; stop one of the two, or name them differently with --name"
+        "a newer process is already registered as worker {worker}; stop one of the two, or \
+         give them different names with --name"
     )]
     OlderIncarnation {
-        /// The name that both lives register under.
+        /// The name that both incarnations use.
         worker: String,
     },
 }
 
-/// Changes as a part of a sentence.
+/// Formats changes as a comma-separated list.
 fn list(changes: &[Change]) -> String {
     changes
         .iter()

@@ -1,5 +1,5 @@
-//! The answers to the requests of clients, remembered so that a request which is made again, after a
-//! lost answer or the loss of a leader, gets the first answer and is not done twice.
+//! A cache of the answers to client requests. A request that is retried after a lost reply or a
+//! leader failover gets its original answer and is not applied twice.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, VecDeque};
@@ -7,29 +7,30 @@ use std::collections::{BTreeMap, VecDeque};
 use crate::answer::{Answer, Effect, Refusal};
 use crate::ids::RequestId;
 
-/// So many answers are remembered in any case, and so many at most.
+/// The lower and upper bounds on the number of answers that eviction leaves in the cache.
 const MIN_ANSWERED: usize = 4096;
 const MAX_ANSWERED: usize = 1 << 16;
 
-/// How long an answer is remembered, by the stamps of the log: far longer than a client asks again.
-const REMEMBERED_MS: u64 = 120_000;
+/// The time for which an answer is kept, measured by log timestamps. Clients stop retrying long
+/// before it expires.
+const RETENTION_MS: u64 = 120_000;
 
-/// An answer as it is remembered: a refusal is kept as its text.
+/// A cached answer. A refusal is stored as its message.
 pub type Remembered = Result<Effect, String>;
 
-/// The answers, oldest first.
+/// The cached answers, oldest first.
 #[derive(Clone, Debug, Default)]
 pub struct Answered {
     answers: VecDeque<(u64, RequestId, Remembered)>,
-    /// How many answers are forgotten: all that came before the oldest of `answers`.
+    /// The number of evicted answers, all of which are older than the front of `answers`.
     num_forgotten: u64,
-    /// The place of each answer, counted from the first that ever came. The key is the request's id
-    /// as a number: ids are drawn by chance, and numbers are compared at once.
+    /// The position of each answer, counted from the first answer ever cached. The key is the
+    /// request id as an integer, because ids are random and integers compare quickly.
     places: BTreeMap<u128, u64>,
 }
 
 impl Answered {
-    /// The answer that a request got, if it is remembered.
+    /// Returns the cached answer to a request, if any.
     #[must_use]
     pub fn answer_to(&self, request: RequestId) -> Option<Answer> {
         let place = self.places.get(&number(request))? - self.num_forgotten;
@@ -37,13 +38,13 @@ impl Answered {
         Some(answer.clone().map_err(Refusal::Earlier))
     }
 
-    /// Remembers the answer of an entry with this stamp, and forgets what is long past.
+    /// Caches the answer to a log entry with the given timestamp, and evicts expired answers.
     pub fn remember(&mut self, request: RequestId, answer: &Answer, stamp_ms: u64) {
         let answer = answer.clone().map_err(|refusal| refusal.to_string());
         self.restore(stamp_ms, request, answer);
         while let Some((stamp, oldest, _)) = self.answers.front()
             && self.answers.len() > MIN_ANSWERED
-            && (self.answers.len() > MAX_ANSWERED || stamp.saturating_add(REMEMBERED_MS) < stamp_ms)
+            && (self.answers.len() > MAX_ANSWERED || stamp.saturating_add(RETENTION_MS) < stamp_ms)
         {
             self.places.remove(&number(*oldest));
             self.answers.pop_front();
@@ -51,7 +52,7 @@ impl Answered {
         }
     }
 
-    /// Puts an answer behind the others, as a snapshot has it.
+    /// Appends an answer without evicting any, as when restoring a snapshot.
     pub fn restore(&mut self, stamp_ms: u64, request: RequestId, answer: Remembered) {
         let place = self.num_forgotten + self.answers.len() as u64;
         match self.places.entry(number(request)) {
@@ -63,7 +64,7 @@ impl Answered {
         }
     }
 
-    /// All of them, oldest first, each with the stamp of its entry.
+    /// Iterates over the answers, oldest first, each with the timestamp of its log entry.
     pub fn iter(&self) -> impl Iterator<Item = (u64, RequestId, &Remembered)> {
         let answers = self.answers.iter();
         answers.map(|(stamp, request, answer)| (*stamp, *request, answer))
@@ -83,27 +84,27 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_is_forgotten_when_it_is_old_and_many_followed() {
+    fn old_answer_is_evicted_once_enough_newer_ones_exist() {
         let mut answered = Answered::default();
         let refusal = Refusal::UnknownJob("a".to_owned());
         answered.remember(request(0), &Err(refusal.clone()), 0);
         let again = answered.answer_to(request(0)).unwrap().unwrap_err();
         assert_eq!(again.to_string(), refusal.to_string());
         for number in 1..=MIN_ANSWERED as u64 {
-            answered.remember(request(number), &Ok(Effect::Registered), REMEMBERED_MS);
+            answered.remember(request(number), &Ok(Effect::Registered), RETENTION_MS);
         }
         assert!(
             answered.answer_to(request(0)).is_some(),
-            "it is not old yet"
+            "the answer has not expired yet"
         );
-        answered.remember(request(9999), &Ok(Effect::Registered), REMEMBERED_MS + 1);
+        answered.remember(request(9999), &Ok(Effect::Registered), RETENTION_MS + 1);
         assert!(answered.answer_to(request(0)).is_none());
         assert_eq!(answered.answer_to(request(1)), Some(Ok(Effect::Registered)));
         assert_eq!(answered.iter().count(), answered.places.len());
     }
 
     #[test]
-    fn answers_are_forgotten_when_there_are_too_many() {
+    fn oldest_answer_is_evicted_when_the_cache_is_full() {
         let mut answered = Answered::default();
         for number in 0..=MAX_ANSWERED as u64 {
             answered.remember(request(number), &Ok(Effect::Registered), 0);

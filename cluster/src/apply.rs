@@ -1,5 +1,5 @@
-//! How a command changes the state. Total and deterministic: the same commands in the same order
-//! give the same state on every replica, and a refusal is an answer, not an error.
+//! Applies commands to the replicated state. This is total and deterministic: the same commands in
+//! the same order produce the same state on every replica, and a refusal is a normal result.
 
 mod stored_text;
 mod submit;
@@ -18,8 +18,8 @@ use crate::state::{
 pub use crate::answer::{Answer, Effect, Refusal};
 
 impl ClusterState {
-    /// Applies one command. Commands that carry a request already answered give the same answer
-    /// again and change nothing.
+    /// Applies one command. If its request was already answered, returns the same answer and
+    /// changes nothing.
     pub fn apply(&mut self, stamped: Stamped) -> Answer {
         self.pass(stamped.stamp_ms);
         if let Some(request) = stamped.request
@@ -34,30 +34,30 @@ impl ClusterState {
         answer
     }
 
-    /// Moves the state's time on to the stamp of an entry, never back.
+    /// Advances the state's clock to the timestamp of a log entry. The clock never moves backwards.
     pub fn pass(&mut self, stamp_ms: u64) {
         self.stamp_ms = self.stamp_ms.max(stamp_ms);
     }
 
-    /// The answer that a request got, if it is remembered.
+    /// Returns the cached answer to a request, if any.
     #[must_use]
     pub fn answer_to(&self, request: RequestId) -> Option<Answer> {
         self.answered.answer_to(request)
     }
 
-    /// The jobs that have not ended, by name.
+    /// Iterates over the jobs that have not ended, ordered by name.
     pub fn open_jobs(&self) -> impl Iterator<Item = (&JobName, &Arc<Job>)> {
         let open = self.open.iter();
         open.filter_map(|name| self.jobs.get_key_value(name))
     }
 
-    /// How many jobs have not ended.
+    /// Returns the number of jobs that have not ended.
     #[must_use]
     pub fn num_open_jobs(&self) -> usize {
         self.open.len()
     }
 
-    /// Puts a job into the state as it is, as a snapshot has it.
+    /// Inserts a job unchanged, as when restoring a snapshot.
     pub fn restore_job(&mut self, name: JobName, job: Job) {
         if !job.is_over() {
             self.open.insert(name.clone());
@@ -65,7 +65,7 @@ impl ClusterState {
         self.jobs.insert(name, Arc::new(job));
     }
 
-    /// Takes out a job that is over; `None` where the job goes on, or is not there.
+    /// Removes a job that has ended. Returns `None` if the job is still active or does not exist.
     pub fn take_ended(&mut self, name: &JobName) -> Option<Arc<Job>> {
         if self.jobs.get(name)?.is_over() {
             self.jobs.remove(name)
@@ -132,7 +132,7 @@ impl ClusterState {
             } => {
                 let known = self.job_mut(&job)?;
                 let is_it = |known: &Manifest| (known.history, known.step) == (history, step);
-                // Without it the job would begin anew, which nobody has asked for.
+                // Without this checkpoint the job would start over, which the user did not request.
                 if matches!(&known.manifests[..], [only] if is_it(only)) {
                     return Err(Refusal::OnlyCheckpoint { job, step });
                 }
@@ -191,8 +191,8 @@ impl ClusterState {
         let stamp_ms = self.stamp_ms;
         let class = self.class_of(&world).cloned();
         let job = self.job_mut(name)?;
-        // The state may have moved on since the planner looked: a job that was ended and submitted
-        // again is in a later history, which an older plan must not take back.
+        // The state may have changed since the plan was made. A job that ended and was submitted
+        // again is in a later history, which a stale plan must not revert.
         let follows = if world.finish.is_some() {
             job.is_healed_by(&world)
         } else {
@@ -201,23 +201,24 @@ impl ClusterState {
         if !follows || world.generation != job.generation.next() || job.is_over() {
             return Err(Refusal::Stale {
                 job: name.clone(),
-                what: "a world",
+                what: "a new world",
                 got: world.generation,
                 current: job.generation,
             });
         }
-        // A lost rank may be why no step was applied: such a world is counted as poison instead.
-        let all_go_on = job.world.as_ref().is_some_and(|old| {
+        // A lost rank may explain the lack of progress. Such a world counts towards `poison`
+        // instead.
+        let all_continue = job.world.as_ref().is_some_and(|old| {
             let mut ranks = old.ranks.iter();
             world.finish.is_none() || ranks.all(|rank| world.has(rank.process))
         });
         if progressed || job.world.is_none() {
             job.num_fruitless_worlds = 0;
-        } else if all_go_on {
+        } else if all_continue {
             job.num_fruitless_worlds = job.num_fruitless_worlds.saturating_add(1);
         }
         if world.finish.is_none() {
-            // A world of new processes has nothing to do with those that wait to heal the old one.
+            // A world of new processes does not use the standbys of the old world.
             job.standbys.clear();
         }
         job.poison = poison;
@@ -256,7 +257,7 @@ impl ClusterState {
         if !job.has_world() || process != job.newest_process.next() {
             return Err(Refusal::Stale {
                 job: name.clone(),
-                what: "a process",
+                what: "a new standby",
                 got: job.generation,
                 current: job.generation,
             });
@@ -292,7 +293,7 @@ impl ClusterState {
         if generation != job.generation || !job.has_world() {
             return Err(Refusal::Stale {
                 job: name,
-                what: "a distrust",
+                what: "a worker exclusion",
                 got: generation,
                 current: job.generation,
             });
@@ -316,7 +317,7 @@ impl ClusterState {
         }
         let step = manifest.step;
         job.manifests.push(manifest);
-        // A fresh start has a checkpoint of its own now.
+        // After a fresh start, the first new checkpoint replaces those that were set aside.
         job.aside = None;
         let excess = job
             .manifests
@@ -331,12 +332,12 @@ impl ClusterState {
 
     fn finish(&mut self, name: &JobName, generation: Generation, outcome: Outcome) -> Answer {
         let job = self.job_mut(name)?;
-        // Only a world ends a job. A job that was submitted again keeps its generation until it
-        // gets a new world, and a repeated report of the last world's end must not end it.
+        // Only a running world can end a job. A resubmitted job keeps its generation until it gets
+        // a new world, and a duplicate outcome from the previous world must not end it.
         if generation != job.generation || !job.has_world() {
             return Err(Refusal::Stale {
                 job: name.clone(),
-                what: "the end",
+                what: "an outcome",
                 got: generation,
                 current: job.generation,
             });
@@ -346,7 +347,7 @@ impl ClusterState {
         Ok(Effect::Finished { job: name.clone() })
     }
 
-    /// How many processes of jobs are on the processors of each worker now.
+    /// Returns the number of job processes that occupy CPU slots on each worker.
     #[must_use]
     pub fn busy_slots(&self) -> BTreeMap<&WorkerName, u32> {
         let mut busy = BTreeMap::new();
@@ -358,7 +359,7 @@ impl ClusterState {
         busy
     }
 
-    /// The job that has each busy GPU now, by worker and index.
+    /// Returns the job that occupies each busy GPU, keyed by worker and GPU index.
     #[must_use]
     pub fn busy_gpus(&self) -> BTreeMap<(&WorkerName, u32), &JobName> {
         let mut busy = BTreeMap::new();
@@ -370,7 +371,7 @@ impl ClusterState {
         busy
     }
 
-    /// The numerics class that a job's world runs in.
+    /// Returns the numerics class that a world runs in.
     #[must_use]
     pub fn class_of(&self, world: &World) -> Option<&NumericsClass> {
         let first = world.ranks.first()?;

@@ -1,9 +1,9 @@
-//! An error as one sentence: itself, and its causes.
+//! Formats an error and its causes as one line.
 
 use std::error::Error;
 
-/// An error with its causes, outermost first. A cause whose text its error contains already is left
-/// out.
+/// Formats an error with its causes, outermost first. Omits a cause whose message is already
+/// included.
 #[must_use]
 pub fn chain(error: &dyn Error) -> String {
     let mut text = error.to_string();
@@ -24,17 +24,17 @@ mod tests {
 
     #[derive(Debug, thiserror::Error)]
     #[error("{0}")]
-    struct Told(&'static str, #[source] Option<Box<Told>>);
+    struct Layer(&'static str, #[source] Option<Box<Layer>>);
 
     #[test]
-    fn causes_follow_and_none_is_told_twice() {
-        let error = Told(
-            "cannot open a: it is gone",
-            Some(Box::new(Told(
-                "it is gone",
-                Some(Box::new(Told("why", None))),
+    fn causes_are_appended_without_duplicates() {
+        let error = Layer(
+            "cannot open a: not found",
+            Some(Box::new(Layer(
+                "not found",
+                Some(Box::new(Layer("why", None))),
             ))),
         );
-        assert_eq!(chain(&error), "cannot open a: it is gone: why");
+        assert_eq!(chain(&error), "cannot open a: not found: why");
     }
 }

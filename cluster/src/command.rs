@@ -1,5 +1,5 @@
-//! The commands that change the replicated state. Each is one entry of the log, stamped by the
-//! leader that proposed it.
+//! The commands that change the replicated state. Each is one log entry, timestamped by the leader
+//! that proposed it.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -12,145 +12,147 @@ pub use crate::device::NumericsClass;
 pub use crate::ids::RequestId;
 pub use crate::state::{Found, Node, Outcome, OutcomeKind, StopWhy};
 
-/// A command with its time, and the request that it came with.
+/// A command with its timestamp and request id.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Stamped {
     /// Milliseconds since the epoch on the proposing leader's clock.
     pub stamp_ms: u64,
     /// Chosen by a client, so that a retry is applied once; `None` for the leader's own commands.
     pub request: Option<RequestId>,
-    /// The change itself.
+    /// The command to apply.
     pub command: Command,
 }
 
-/// A change of the replicated state.
+/// A change to the replicated state.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Command {
-    /// A user wants a job to run, or to go on.
+    /// Starts or resumes a job.
     Submit {
         /// The job as submitted.
         submission: Submission,
-        /// The job as it was understood once for all replicas, whatever their builds would read in the text.
-        /// `None` from a client, and in entries of older builds: a coordinator has it understood before it
-        /// proposes or applies the command.
+        /// The job, parsed once for all replicas so that different builds cannot interpret the text
+        /// differently. `None` in a client's request and in entries from older builds: a
+        /// coordinator then parses the job before it proposes or applies the command.
         spec: Option<Box<JobSpec>>,
     },
-    /// A user wants a job to end at the next step boundary, behind a checkpoint.
+    /// Stops a job at the next step boundary, after a checkpoint.
     Stop {
-        /// A job that has not ended; of others the command is refused.
+        /// The job. The command is refused if the job has already ended.
         job: JobName,
-        /// Decides whether the job ends as interrupted or as cancelled.
+        /// Determines whether the outcome is interrupted or cancelled.
         why: StopWhy,
     },
-    /// A worker is there, with these devices.
+    /// Registers a worker and its devices.
     RegisterWorker {
-        /// The name that the worker calls itself; an older life of that name is refused.
+        /// The name that the worker chose. An older incarnation with that name is refused.
         worker: WorkerName,
         /// The worker's devices, numerics class and address.
         node: Node,
     },
-    /// A job gets a new world.
+    /// Starts a new world for a job.
     StartWorld {
         /// A job that has not ended.
         job: JobName,
-        /// The world; its generation is one above the job's.
+        /// The world. Its generation is one greater than the job's.
         world: World,
-        /// Why the job gets this world, in one sentence. The job's ledger keeps it.
+        /// The reason for the new world, in one sentence. It is stored in the job's ledger.
         reason: String,
-        /// Whether the world before this one applied a step, or was closed on purpose.
+        /// Whether the previous world applied a step or was closed deliberately.
         predecessor_progressed: bool,
-        /// The shards that are suspected by now to kill ranks again and again, if any are.
+        /// The shards currently suspected of crashing ranks repeatedly, if any.
         poison: Option<Poison>,
     },
-    /// A job gets a process that is to enter a later world.
+    /// Starts a standby: a process that will join a later world.
     StartStandby {
         /// A job that has a world.
         job: JobName,
-        /// The process; its number is one above the job's newest.
+        /// The process. Its number is one greater than that of the job's newest process.
         process: ProcessId,
         /// The worker and the device that the process runs on.
         seat: Seat,
     },
-    /// A process that has not entered a world is no more, or not wanted any longer.
+    /// Removes a standby that has exited or is not needed.
     EndStandby {
         /// The job that the process was started for.
         job: JobName,
-        /// The process; nothing changes where it does not wait any more.
+        /// The process. Nothing changes if it is not a standby.
         process: ProcessId,
-        /// Why the process ends, in one sentence.
+        /// The reason for removing the process, in one sentence.
         reason: String,
     },
-    /// A user wants a job to run with another number of workers.
+    /// Changes a job's maximum number of ranks.
     Scale {
-        /// The job; its present world is closed behind a step where that has more ranks.
+        /// The job. If its current world has more ranks, that world closes after a step.
         job: JobName,
-        /// The most ranks of its next worlds, from `workers.min` to the number of shards.
+        /// The maximum number of ranks in future worlds, from `workers.min` to the number of
+        /// shards.
         max: u32,
     },
-    /// An operator wants a node free, or gives it back.
+    /// Drains a node, or returns it to service.
     Drain {
-        /// A worker that has registered, now or earlier.
+        /// A worker that has registered at some point.
         worker: WorkerName,
-        /// Whether its ranks leave; `false` gives the node back.
+        /// Whether the node's ranks must leave; `false` returns it to service.
         drains: bool,
     },
-    /// A worker computes wrongly, and the job uses it no more.
+    /// Excludes a worker from a job because it computes incorrect results.
     Distrust {
-        /// The job whose ranks found that out; other jobs go on using the worker.
+        /// The job whose ranks detected the problem. Other jobs continue to use the worker.
         job: JobName,
-        /// The generation that found it out; of an older one the command is refused.
+        /// The generation that detected the problem. The command is refused for an older one.
         generation: Generation,
         /// The worker, with all of its devices.
         worker: WorkerName,
-        /// How the ranks know that it computes wrongly, in one sentence.
+        /// The evidence of incorrect results, in one sentence.
         reason: String,
     },
-    /// An operator says that the missed ranks of a job's world will not come back, nor the state
-    /// that they hold.
+    /// Declares, on behalf of an operator, that the unreachable ranks of a job's world and their
+    /// state are permanently lost.
     AbandonState {
-        /// A job that has a world; of others there is no state to abandon.
+        /// A job that has a world. Other jobs have no state to abandon.
         job: JobName,
     },
-    /// Every file of a checkpoint is durable.
+    /// Commits a checkpoint whose files are all durable.
     CommitManifest {
         /// The job whose ranks wrote the files.
         job: JobName,
-        /// The checkpoint's files and hashes. Refused where its history is not the job's, or its
-        /// step not above the last committed one.
+        /// The checkpoint's files and hashes. Refused if its history is not the job's, or if its
+        /// step is not greater than the last committed one.
         manifest: Manifest,
     },
-    /// A committed checkpoint turned out to be damaged. The only one that a job has stays.
+    /// Discards a committed checkpoint that turned out to be corrupt, unless it is the job's only
+    /// one.
     RejectManifest {
-        /// The job whose checkpoint it is.
+        /// The job that the checkpoint belongs to.
         job: JobName,
         /// The manifest's history.
         history: History,
         /// The manifest's step.
         step: Step,
-        /// Which file is damaged, and what is wrong with it.
+        /// A description of the corrupt file and its defect.
         reason: String,
     },
-    /// A job is over.
+    /// Ends a job.
     Finish {
         /// A job that has a world.
         job: JobName,
-        /// The generation that ended the job; an older one is refused.
+        /// The generation that ended the job. The command is refused for an older one.
         generation: Generation,
-        /// The result, as the ranks report it or the leader decides it.
+        /// The result, as reported by the ranks or decided by the leader.
         outcome: Outcome,
     },
 }
 
 impl Command {
-    /// A submission as a client sends it: the coordinator adds the spec.
+    /// Creates a submit command as a client sends it. The coordinator adds the spec.
     #[must_use]
     pub fn submit(submission: Submission) -> Self {
         let spec = None;
         Command::Submit { submission, spec }
     }
 
-    /// The job that the command names; `None` where it concerns no job, or one that was not
-    /// understood yet.
+    /// Returns the job that the command refers to, or `None` for worker commands and for
+    /// submissions that are not parsed yet.
     #[must_use]
     pub fn job(&self) -> Option<JobName> {
         match self {
@@ -170,34 +172,35 @@ impl Command {
     }
 }
 
-/// The version of the rules that submissions are judged by now. Each entry of a log keeps the
-/// version that it was proposed with, so that the log leads to the same state in every later build.
+/// The current version of the submission rules. Each log entry records the version that it was
+/// proposed with, so that the log replays to the same state in every later build.
 pub const RULES: u32 = 2;
 
 /// A job as a client submits it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Submission {
-    /// The canonical text of the draft. Empty in the log, where the spec stands beside the submission; so are the
-    /// next three.
+    /// The canonical text of the draft. This field and the next three are empty in the log, which
+    /// stores the spec instead.
     pub draft: String,
-    /// The folder that relative paths in the draft refer to.
+    /// The folder against which relative paths in the draft are resolved.
     pub base_dir: PathBuf,
     /// BLAKE3 of the data source, in hex.
     pub data_digest: String,
-    /// Who submits the job, by the name of the user; empty where that is not known.
+    /// The name of the submitting user; empty if unknown.
     pub owner: String,
-    /// The job is to start over, whatever was there under this name.
+    /// Whether to start over, replacing any earlier job with this name.
     pub fresh: bool,
-    /// The submitter knows that no process of the job lives.
+    /// Whether the submitter knows that no process of the job is alive.
     pub alone: bool,
-    /// Checkpoints that lie in the job's folder, for a state that knows none.
+    /// Checkpoints found in the job's folder, used if the replicated state lists none.
     pub found: Option<Box<Found>>,
-    /// The version of the rules that judge the submission: [`RULES`], or 0 for those of the first
-    /// released build.
+    /// The version of the rules that apply to the submission: [`RULES`], or 0 for those of the
+    /// first released build.
     pub rules: u32,
 }
 
-/// Understands a submission: the control plane knows no model and no form of data, and is given the function that
-/// does. The second argument is the job of that name that is there, if one is.
+/// A function that parses a submission into a spec. It is injected because the control plane knows
+/// nothing about models or data formats. The second argument is the existing job with that name, if
+/// any.
 pub type Understand =
     Arc<dyn Fn(&Submission, Option<&JobSpec>) -> Result<JobSpec, Error> + Send + Sync>;

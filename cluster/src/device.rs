@@ -1,6 +1,6 @@
-//! The devices that ranks compute on: as a job asks for them, as one rank is told its own, and as a
-//! worker registers them, with what decides the bits of their results. Workers find their devices;
-//! [`crate::plan`] decides which one a rank gets.
+//! Compute devices: as a job requests them, as a rank is assigned one, and as a worker registers
+//! them, with the properties that affect numerical results. Workers discover their devices, and
+//! [`crate::plan`] assigns them to ranks.
 
 use std::fmt;
 use std::str::FromStr;
@@ -8,15 +8,15 @@ use std::str::FromStr;
 /// The device of one rank.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Device {
-    /// A slot of a worker's processors.
+    /// One of a worker's CPU slots.
     #[default]
     Cpu,
-    /// The GPU of this index, among those that its worker sees.
+    /// The GPU with this index among those visible to the worker.
     Cuda(u32),
 }
 
 impl Device {
-    /// The index of the GPU; `None` for a slot of the processors.
+    /// Returns the GPU index, or `None` for a CPU slot.
     #[must_use]
     pub fn cuda(self) -> Option<u32> {
         match self {
@@ -25,7 +25,7 @@ impl Device {
         }
     }
 
-    /// The device whose GPU has this index; a slot of the processors for `None`.
+    /// Returns the GPU with this index, or a CPU slot for `None`.
     #[must_use]
     pub fn of(cuda: Option<u32>) -> Self {
         cuda.map_or(Device::Cpu, Device::Cuda)
@@ -41,19 +41,19 @@ impl fmt::Display for Device {
     }
 }
 
-/// A text that names no device.
+/// The error for a string that is not a valid device name.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{text:?} is no device; expected {expected}")]
-pub struct NoDevice {
+#[error("invalid device {text:?}; expected {expected}")]
+pub struct InvalidDevice {
     text: String,
     expected: &'static str,
 }
 
 impl FromStr for Device {
-    type Err = NoDevice;
+    type Err = InvalidDevice;
 
-    fn from_str(text: &str) -> Result<Self, NoDevice> {
-        let none = || NoDevice {
+    fn from_str(text: &str) -> Result<Self, InvalidDevice> {
+        let none = || InvalidDevice {
             text: text.to_owned(),
             expected: "\"cpu\" or \"cuda:N\"",
         };
@@ -64,22 +64,22 @@ impl FromStr for Device {
     }
 }
 
-/// The devices that the ranks of a job run on, as its file asks for them.
+/// The devices that a job file requests for its ranks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DeviceSpec {
-    /// Processors, through Burn's `flex` backend.
+    /// CPUs, through Burn's `flex` backend.
     Cpu,
-    /// GPUs: any, or on each worker only the one of this index.
+    /// Any GPUs, or only the GPU with this index on each worker.
     Cuda(Option<u32>),
-    /// GPUs where the cluster has enough of one class, else processors.
+    /// GPUs if the cluster has enough in one numerics class, and CPUs otherwise.
     Auto,
 }
 
 impl DeviceSpec {
-    /// The devices that a job file may write, as its messages list them.
+    /// The values that a job file accepts, as listed in error messages.
     pub const NAMES: [&'static str; 4] = ["auto", "cpu", "cuda", "cuda:N"];
 
-    /// Whether ranks never run on a GPU.
+    /// Returns whether ranks never run on a GPU.
     #[must_use]
     pub fn is_cpu(self) -> bool {
         self == DeviceSpec::Cpu
@@ -98,10 +98,10 @@ impl fmt::Display for DeviceSpec {
 }
 
 impl FromStr for DeviceSpec {
-    type Err = NoDevice;
+    type Err = InvalidDevice;
 
-    fn from_str(text: &str) -> Result<Self, NoDevice> {
-        let none = || NoDevice {
+    fn from_str(text: &str) -> Result<Self, InvalidDevice> {
+        let none = || InvalidDevice {
             text: text.to_owned(),
             expected: "\"cpu\", \"cuda\", \"cuda:N\" or \"auto\"",
         };
@@ -116,60 +116,60 @@ impl FromStr for DeviceSpec {
     }
 }
 
-/// The number in `cuda:N`, written as it would be again.
+/// Parses the number in `cuda:N`, accepting only its canonical spelling.
 fn index(text: &str) -> Option<u32> {
     let digits = text.strip_prefix("cuda:")?;
     let index: u32 = digits.parse().ok()?;
     (index.to_string() == digits).then_some(index)
 }
 
-/// A GPU that a worker lends, as it registered it.
+/// A GPU, as registered by its worker.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Gpu {
-    /// The GPU's index among those that the worker sees, in CUDA's order.
+    /// The GPU's index among those visible to the worker, in CUDA's order.
     pub index: u32,
-    /// The model, as the driver names it: "NVIDIA H200".
+    /// The model name that the driver reports, such as "NVIDIA H200".
     pub name: String,
-    /// All of its memory, free or not.
+    /// The total memory, including memory in use.
     pub memory_bytes: u64,
-    /// The id that the maker gave this one GPU; no other has it.
+    /// The unique id assigned by the manufacturer.
     pub uuid: String,
-    /// The numerics class of what it computes.
+    /// The GPU's numerics class.
     pub class: NumericsClass,
 }
 
-/// All that decides the bits of a computation beside the job: other processors, libraries or builds
-/// may round differently, so a canonical job runs in one class.
+/// Everything other than the job that affects the results of a computation. Different CPUs,
+/// libraries or builds may round differently, so a reproducible job runs in a single class.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct NumericsClass {
-    /// What no other build of the program has: BLAKE3 of its linker's id, or of its file, in hex.
+    /// A unique id of the build: BLAKE3 of the linker's build id or of the executable, in hex.
     pub build: String,
     /// BLAKE3 of the results of a fixed computation, in hex.
     pub canary: String,
     /// The C and maths libraries.
     pub libc: String,
-    /// The processor's features.
+    /// The CPU features.
     pub cpu: String,
-    /// The GPU's model, driver and compute capability; empty for processors.
+    /// The GPU's model, driver and compute capability; empty for CPUs.
     pub gpu: String,
 }
 
 impl NumericsClass {
-    /// The first part in which two classes differ, in words.
+    /// Describes the first property in which two classes differ.
     #[must_use]
     pub fn difference(&self, other: &Self) -> Option<&'static str> {
         if self.build != other.build {
-            Some("another build of the program")
+            Some("a different build")
         } else if self.gpu.is_empty() != other.gpu.is_empty() {
-            Some("another kind of device")
+            Some("a different kind of device")
         } else if self.gpu != other.gpu {
-            Some("another GPU or driver")
+            Some("a different GPU or driver")
         } else if self.cpu != other.cpu {
-            Some("other processor features")
+            Some("different CPU features")
         } else if self.libc != other.libc {
-            Some("another C library")
+            Some("a different C library")
         } else if self.canary != other.canary {
-            Some("other results of the canary computation")
+            Some("different results in the canary computation")
         } else {
             None
         }
@@ -181,7 +181,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_device_is_read_as_it_is_written() {
+    fn device_names_round_trip() {
         for device in [Device::Cpu, Device::Cuda(0), Device::Cuda(17)] {
             assert_eq!(device.to_string().parse(), Ok(device));
             assert_eq!(Device::of(device.cuda()), device);
@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_device_is_refused() {
+    fn invalid_device_names_are_rejected() {
         for text in [
             "",
             "gpu",
@@ -217,7 +217,7 @@ mod tests {
         let error = "auto".parse::<Device>().unwrap_err();
         assert_eq!(
             error.to_string(),
-            "\"auto\" is no device; expected \"cpu\" or \"cuda:N\""
+            "invalid device \"auto\"; expected \"cpu\" or \"cuda:N\""
         );
     }
 }

@@ -1,4 +1,4 @@
-//! One type per number or name that must not be mistaken for another.
+//! Newtypes for numbers and names that must not be confused with each other.
 
 use std::fmt;
 use std::sync::Arc;
@@ -10,7 +10,7 @@ macro_rules! number {
         pub struct $name(pub $inner);
 
         impl $name {
-            /// The next one.
+            /// Returns the next number.
             #[must_use]
             pub fn next(self) -> Self {
                 Self(self.0 + 1)
@@ -26,11 +26,12 @@ macro_rules! number {
 }
 
 number!(
-    /// The number of a job's line of committed steps; raised only when a job falls back.
+    /// The number of a job's line of committed steps. It increases when the job falls back to a
+    /// checkpoint or is submitted again.
     History(u64), "h"
 );
 number!(
-    /// The number of a world; it fences everything older.
+    /// The number of a world, used as a fencing token against older worlds.
     Generation(u64), "g"
 );
 number!(
@@ -38,29 +39,32 @@ number!(
     Step(u64), ""
 );
 number!(
-    /// A rank's place in its world, from 0.
+    /// A rank's index in its world, from 0.
     RankId(u32), ""
 );
 number!(
-    /// A process of a job, numbered from 1 through the job's life: it may be a rank of many worlds.
+    /// A process of a job, numbered from 1 over the job's lifetime. One process can be a rank in
+    /// many worlds.
     ProcessId(u64), "p"
 );
 number!(
-    /// The number of a shard, which is a fixed slice of a step's global batch; from 0.
+    /// The index of a logical shard (a fixed slice of a step's global batch), from 0.
     ShardId(u32), ""
 );
 number!(
-    /// One life of a worker daemon: a restarted daemon has another, larger one.
+    /// One lifetime of a worker daemon. A later lifetime has a larger number.
     Incarnation(u64), "i"
 );
 
-/// Chosen by a client for a request, so that a retry is answered as the first try was: sixteen random bytes.
+/// Sixteen random bytes that a client chooses per request, so that a retry gets the original
+/// answer.
 pub type RequestId = [u8; 16];
 
-/// Why a name is not one; the text names the rule.
+/// The error for an invalid name. Its message states the rule.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "{name:?} is no name: expected 1 to 63 letters, digits, '-', '_' or '.', starting with a letter or digit"
+    "invalid name {name:?}: expected 1 to 63 letters, digits, '-', '_' or '.', starting \
+     with a letter or digit"
 )]
 pub struct BadName {
     name: String,
@@ -74,7 +78,7 @@ fn is_name(text: &str) -> bool {
     first_is_plain && all_are_safe && text.len() <= 63
 }
 
-// A name is kept in many places: copies share its text.
+// Names are stored in many places, so clones share the string.
 macro_rules! name {
     ($(#[$doc:meta])* $name:ident) => {
         $(#[$doc])*
@@ -86,12 +90,12 @@ macro_rules! name {
             /// so that a name is always safe in a path and in a terminal.
             ///
             /// # Errors
-            /// [`BadName`], which repeats the text and states the rule.
+            /// Returns [`BadName`] if `text` breaks this rule.
             pub fn new(text: &str) -> Result<Self, BadName> {
                 if is_name(text) { Ok(Self(text.into())) } else { Err(BadName { name: text.to_owned() }) }
             }
 
-            /// The name as text.
+            /// Returns the name as a string.
             #[must_use]
             pub fn as_str(&self) -> &str {
                 &self.0
@@ -107,11 +111,11 @@ macro_rules! name {
 }
 
 name!(
-    /// What a user calls a job; unique in a cluster.
+    /// The name that a user gives a job; unique in a cluster.
     JobName
 );
 name!(
-    /// What a worker calls itself; unique in a cluster.
+    /// The name that a worker registers under; unique in a cluster.
     WorkerName
 );
 

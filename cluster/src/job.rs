@@ -1,16 +1,16 @@
-//! A job: as a person wrote it ([`draft`]), with every default ([`resolve`]), and as the control plane keeps it
-//! ([`spec`]).
+//! Job configuration: as the user wrote it ([`draft`]), with defaults filled in ([`resolve`]), and
+//! as the control plane stores it ([`spec`]).
 //!
 //! ```text
 //! job.toml + --set  --JobDraft::parse-->  JobDraft  --resolve-->  Table  --JobSpec::new-->  JobSpec
-//!                                          |   ^                    ^ those who understand the work judge it
+//!                                          |   ^                    ^ validated by the caller
 //!                                  to_toml v   | parse
 //!                              the text that a client submits
 //! ```
 //!
-//! What a job file may say is a [`schema`] of [`key`]s, which each part of Muster lists for itself. Here are
-//! only those of the control plane: no model, no optimizer and no form of data is known in this crate.
-//! No file is opened here, either: the caller reads the text.
+//! The contents of a job file are defined by a [`schema`] of [`key`]s, to which each part of Muster
+//! contributes its own. This crate defines only the control plane's keys and knows nothing about
+//! models, optimizers or data formats. It opens no files: the caller supplies the text.
 
 pub mod draft;
 mod error;

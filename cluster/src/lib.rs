@@ -1,25 +1,26 @@
-//! The vocabulary and the decisions of Muster, as plain values and functions.
+//! Muster's core types and scheduling decisions, as plain values and pure functions.
 //!
-//! Nothing here knows the time, draws a random number, opens a file or a socket: `now` and seeds
-//! are arguments. Nor does anything know a model, an optimizer or a form of data. Read in this order; each module
-//! imports only those before it:
+//! This crate reads no clock, generates no random numbers and opens no files or sockets: the time
+//! and seeds are arguments. It knows nothing about models, optimizers or data formats. Read the
+//! modules in this order; each imports only earlier ones:
 //!
-//! 1. [`ids`]: one type per number that must not be mistaken for another.
-//! 2. [`tree`]: the canonical reduction tree over logical shards; [`segments`]: which ranks keep which part of an
-//!    optimizer's state.
-//! 3. [`device`]: what a rank runs on, and what of it decides bits.
-//! 4. [`job`]: a job as written (`JobDraft`), with every default, and as the control plane keeps it (`JobSpec`).
-//! 5. [`answer`]: what a command is answered; [`answered`]: what retries are answered.
-//! 6. [`state`]: what Raft replicates; [`command`]: what can be asked of it; [`apply`]: how a
-//!    command changes it.
-//! 7. [`plan`]: what the leader decides, from the state, what it observed, and the time.
-//! 8. [`partition`]: which rank of a world computes what of a model that is divided.
+//! 1. [`ids`]: newtypes for numbers and names.
+//! 2. [`tree`]: the canonical reduction tree over logical shards; [`segments`]: the sharding of
+//!    optimizer state across ranks.
+//! 3. [`device`]: compute devices and their numerics classes.
+//! 4. [`job`]: job configuration, from the user's file (`JobDraft`) to the validated form that the
+//!    control plane stores (`JobSpec`).
+//! 5. [`answer`]: the results of commands; [`answered`]: the cache of results for retries.
+//! 6. [`state`]: the state that Raft replicates; [`command`]: the commands that change it;
+//!    [`apply`]: their implementation.
+//! 7. [`plan`]: the leader's decisions, computed from the state, its observations and the time.
+//! 8. [`partition`]: the assignment of a partitioned model's work to ranks.
 //!
-//! Promises:
+//! Guarantees:
 //!
-//! - No clock, chance or IO (clippy bans them).
-//! - `apply` is total: a refusal is an answer.
-//! - The same commands give the same state everywhere.
+//! - No clock, randomness or IO (enforced by clippy).
+//! - `apply` is total: an invalid command returns a refusal.
+//! - The same commands produce the same state on every replica.
 
 pub mod answer;
 pub mod answered;

@@ -1,17 +1,21 @@
-//! How the work of a step is cut over the ranks of a world whose model is divided. A step is a grid of logical shards
-//! by sections of the model, and each rank computes one rectangle of it, its [`Field`].
+//! Distributes the work of a step over the ranks of a partitioned model (sharded parameters or
+//! pipeline parallelism). A step is a grid of logical shards by model sections, and each rank
+//! computes one rectangle of that grid, its [`Field`].
 //!
 //! ```text
 //!                 sections 0..3     3..7     7..9
 //!   shards 0..5   rank 0 -------> rank 2 -> rank 4      a pipeline of three stages
 //!   shards 5..8   rank 1 ------------> rank 3           and one of two
 //! ```
-//! The state is not cut here: it lies in [segments](crate::segments), whoever computes with it. So no bit depends on
-//! an arrangement, and nothing of one has to outlive its world (ADR 25).
+//! The training state is sharded separately, into [segments](crate::segments), regardless of which
+//! rank computes with it. The results therefore do not depend on the arrangement, and an
+//! arrangement need not outlive its world (ADR 25).
 //!
-//! 1. [`Model`], [`Timings`] and [`Setting`]: what is known. [`choose`]: the [`Arrangement`] that follows from it.
-//! 2. [`order()`]: what a stage does, one thing after the other. [`judge()`]: whether that ends, and when.
-//! 3. `pipelines`: which rank gets which field. `memory` and `time`: what that costs.
+//! 1. [`Model`], [`Timings`] and [`Setting`] are the inputs from which [`choose`] selects an
+//!    [`Arrangement`].
+//! 2. [`order()`] builds a stage's schedule. [`judge()`] simulates it to check that it terminates
+//!    and to estimate its duration.
+//! 3. `pipelines` assigns fields to ranks. `memory` and `time` estimate the cost.
 
 mod choice;
 mod judge;
@@ -26,7 +30,7 @@ use std::fmt;
 use std::ops::Range;
 
 pub use choice::{Candidate, Choice, bytes, choose, seconds, shortage};
-pub use judge::{StageCost, Unsound, Verdict, judge};
+pub use judge::{ScheduleError, StageCost, Verdict, judge};
 pub use memory::Need;
 pub use order::{Op, order};
 
@@ -39,139 +43,145 @@ use crate::tree::{self, Run};
 /// The sizes of a job's model.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Model {
-    /// In their order, which is that of their parameters in the arena; one at least.
+    /// The sections in execution order, which is also the order of their parameters in the arena.
+    /// Never empty.
     pub sections: Vec<SectionSize>,
-    /// The first parameters of the first section, as far as the last one computes with them, too.
+    /// The size of the leading parameters of the first section that the last section also uses
+    /// (tied weights).
     pub tied_bytes: u64,
-    /// How many vectors the optimizer keeps.
+    /// The number of state vectors that the optimizer keeps.
     pub num_vectors: u64,
-    /// How many logical shards a step has.
+    /// The number of logical shards per step.
     pub num_shards: u32,
 }
 
-/// The sizes of a section; those of activations are for one shard.
+/// The sizes of one section of a model. Activation sizes are per shard.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SectionSize {
-    /// Its name, for people.
+    /// The section's display name.
     pub name: String,
-    /// Its parameters, without those of an earlier section.
+    /// The size of its parameters, excluding those tied to an earlier section.
     pub parameter_bytes: u64,
-    /// The activations that come in.
+    /// The size of its input activations.
     pub input_bytes: u64,
-    /// What stays from its forward to its backward pass.
+    /// The memory saved from its forward pass for its backward pass.
     pub kept_bytes: u64,
-    /// What it has beside that while the backward pass of its stage runs.
+    /// The additional memory that it holds during the backward pass of its stage.
     pub recorded_bytes: u64,
-    /// What it has beside both while it is computed itself.
+    /// The temporary memory, on top of both, while this section is being computed.
     pub passing_bytes: u64,
-    /// What it has while it evaluates a chunk of samples.
+    /// The memory needed to evaluate one chunk of samples.
     pub evaluation_bytes: u64,
 }
 
-/// How long a rank of the usual speed takes, in seconds.
+/// The compute times of a rank of average speed, in seconds.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Timings {
-    /// For one shard, by section.
+    /// The time for one shard, by section.
     pub sections: Vec<SectionTime>,
-    /// To update all parameters.
+    /// The time to update all parameters.
     pub update_s: f64,
-    /// To copy them once.
+    /// The time to copy all parameters once.
     pub copy_s: f64,
 }
 
-/// How long a shard takes in a section, in seconds.
+/// The time for one shard in one section, in seconds.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct SectionTime {
     /// The forward pass.
     pub forward_s: f64,
-    /// The backward pass, and adding its gradients to those of other shards.
+    /// The backward pass, including accumulating its gradients with those of other shards.
     pub backward_s: f64,
-    /// Both passes in a stage that ends in the loss, where they are one.
+    /// Both passes in the last stage, which computes the loss and runs them together.
     pub both_s: f64,
 }
 
-/// The ranks of a world, and what connects them.
+/// The ranks of a world and the network between them.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Setting {
-    /// By rank; one at least.
+    /// The ranks in order. Never empty.
     pub ranks: Vec<Rank>,
-    /// By segment.
+    /// The holders of each segment.
     pub holders: Vec<Holders>,
-    /// The slowest link between two of them.
+    /// The slowest link between any two ranks.
     pub link: Link,
 }
 
-/// What a rank has.
+/// The resources of a rank.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Rank {
-    /// The memory that it may use.
+    /// The memory that the rank may use.
     pub room: Room,
-    /// The shards that it would compute of a whole model: a faster rank has more.
+    /// The shards that the rank would compute for an unpartitioned model. A faster rank has more.
     pub shards: Run,
-    /// How many segments it keeps now, those that it is about to give up among them.
+    /// The number of segments that the rank currently holds, including those it is about to
+    /// release.
     pub num_kept: u32,
-    /// How many ranks of the world take turns on the processors that it needs: 1, or more.
+    /// The oversubscription factor: the number of ranks of the world that share this rank's CPU
+    /// cores. At least 1.
     pub crowd: f64,
 }
 
 /// The memory that a rank may use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Room {
-    /// That of its machine.
+    /// The host memory.
     pub host_bytes: u64,
-    /// That of its GPU, where it computes on one.
+    /// The GPU memory, if the rank computes on a GPU.
     pub device_bytes: Option<u64>,
 }
 
-/// A link between two ranks, while all ranks send.
+/// A link between two ranks, measured while all ranks are sending.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Link {
-    /// How long an empty message takes.
+    /// The transfer time of an empty message.
     pub latency_s: f64,
-    /// How fast a long one goes.
+    /// The bandwidth for large messages.
     pub bytes_per_s: f64,
 }
 
 /// The work of a rank in each step.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Field {
-    /// The sections that it computes.
+    /// The sections that the rank computes.
     pub sections: Range<usize>,
-    /// The shards that it takes through them.
+    /// The shards that the rank passes through those sections.
     pub shards: Run,
 }
 
-/// How ranks come by the parameters of their fields.
+/// The strategy by which ranks fetch the parameters of their fields.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Way {
-    /// One section at a time, forward and again backward. Every field has all sections.
+    /// Fetch one section at a time, for the forward pass and again for the backward pass. Every
+    /// field covers all sections.
     Borrowed,
-    /// All of them at the beginning of a step.
+    /// Fetch all parameters at the start of a step.
     Resident {
-        /// A stage is so many shards ahead of the next one. With 2 it need not wait for a link.
+        /// The number of shards by which a stage runs ahead of the next. A lead of 2 hides the
+        /// link's transfer time.
         lead: u32,
     },
 }
 
-/// Which rank computes what.
+/// The assignment of work to the ranks of a world.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Arrangement {
-    /// How ranks come by parameters.
+    /// The strategy for fetching parameters.
     pub way: Way,
-    /// By rank.
+    /// The field of each rank.
     pub fields: Vec<Field>,
-    /// The ranks that have the same shards, each in the order of its sections.
+    /// The pipelines: groups of ranks that process the same shards, each ordered by section.
     pub pipelines: Vec<Vec<RankId>>,
 }
 
 impl Model {
-    /// The size of all parameters.
+    /// Returns the total size of the parameters.
     #[must_use]
     pub fn parameter_bytes(&self) -> u64 {
         self.sections.iter().map(|one| one.parameter_bytes).sum()
     }
 
-    /// A run of sections in words, such as `embedding to h3`.
+    /// Describes a range of sections, such as `embedding to h3`.
     #[must_use]
     pub fn names(&self, sections: &Range<usize>) -> String {
         match &self.sections[sections.clone()] {
@@ -181,7 +191,8 @@ impl Model {
         }
     }
 
-    /// The tied parameters that a run of sections has beside its own.
+    /// Returns the size of the tied parameters that a range of sections needs in addition to its
+    /// own.
     fn tied_bytes_of(&self, sections: &Range<usize>) -> u64 {
         let has_them = sections.start > 0 && sections.end == self.sections.len();
         self.tied_bytes * u64::from(has_them)
@@ -189,8 +200,9 @@ impl Model {
 }
 
 impl Timings {
-    /// Where nothing was measured: each section takes as long as it has parameters. That is good enough to cut a
-    /// model, and says nothing of how long a step takes.
+    /// Estimates timings in proportion to each section's parameter count, for use without
+    /// measurements. The result is good enough to split a model, but does not predict the step
+    /// time.
     #[must_use]
     pub fn by_size(model: &Model) -> Self {
         let time = |section: &SectionSize| {
@@ -207,7 +219,7 @@ impl Timings {
         }
     }
 
-    /// How long a shard takes forward and backward in a stage of these sections.
+    /// Returns the forward and backward time of one shard in a stage with these sections.
     fn of_stage(&self, sections: &Range<usize>) -> [f64; 2] {
         let sum =
             |part: fn(&SectionTime) -> f64| self.sections[sections.clone()].iter().map(part).sum();
@@ -218,7 +230,8 @@ impl Timings {
         }
     }
 
-    /// The time of a shard in a stage of these sections, as a part of its time in the whole model.
+    /// Returns the time of one shard in a stage with these sections, as a fraction of its time in
+    /// the whole model.
     #[must_use]
     pub fn share(&self, sections: &Range<usize>) -> f64 {
         let time = |sections| self.of_stage(sections).iter().sum::<f64>();
@@ -228,7 +241,8 @@ impl Timings {
 }
 
 impl Setting {
-    /// A new world of so many equal ranks; `None` where a step has fewer shards.
+    /// Describes a new world of `num_ranks` identical ranks. Returns `None` if there are fewer
+    /// shards than ranks.
     #[must_use]
     pub fn of_equals(
         num_ranks: u32,
@@ -251,7 +265,7 @@ impl Setting {
         })
     }
 
-    /// The room that every rank has.
+    /// Returns the minimum memory over all ranks.
     #[must_use]
     pub fn least_room(&self) -> Room {
         let rooms = || self.ranks.iter().map(|rank| rank.room);
@@ -264,7 +278,8 @@ impl Setting {
         }
     }
 
-    /// The speed of each rank beside the mean of all. Shards that do not divide evenly say nothing of speeds.
+    /// Returns each rank's speed relative to the mean. Shard counts that differ by only one are
+    /// rounding, not a speed difference.
     fn speeds(&self) -> Vec<f64> {
         let counts = || self.ranks.iter().map(|rank| rank.shards.num_shards());
         let is_even = counts().max() <= counts().min().map(|least| least + 1);
@@ -281,7 +296,7 @@ impl Setting {
 }
 
 impl Link {
-    /// One that takes no time, as in a world of one rank.
+    /// A link with zero transfer time, as in a single-rank world.
     pub const FREE: Self = Self {
         latency_s: 0.0,
         bytes_per_s: f64::INFINITY,
@@ -289,16 +304,16 @@ impl Link {
 }
 
 impl Arrangement {
-    /// The field of a rank.
+    /// Returns the field of a rank.
     #[must_use]
     pub fn field(&self, rank: RankId) -> &Field {
         &self.fields[rank.0 as usize]
     }
 
-    /// The pipeline of a rank, and which of its stages the rank is.
+    /// Returns a rank's pipeline and its stage index in that pipeline.
     ///
     /// # Panics
-    /// When the world has no such rank.
+    /// Panics if the world has no such rank.
     #[must_use]
     pub fn stage_of(&self, rank: RankId) -> (&[RankId], usize) {
         let found = self.pipelines.iter().find_map(|ranks| {

@@ -1,5 +1,5 @@
-//! The leader's decisions: which job gets which world, and why a job waits. A pure function of the
-//! replicated state, of the leader's observations, and of the time.
+//! The leader's planner: decides which world each job gets, and why a job waits. It is a pure
+//! function of the replicated state, the leader's observations and the time.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,6 +24,7 @@ mod segments;
 mod standby;
 mod timeouts;
 mod verdict;
+mod world_reason;
 
 pub use observed::Observed;
 pub use observed_world::{Closed, Failures, ObservedWorld, Standby, Suspect};
@@ -40,31 +41,31 @@ use rank_status::RunningJob;
 use reservations::Reservations;
 use verdict::Verdict;
 
-/// Worlds in a row that may end without having applied a step.
-pub const MAX_FRUITLESS_WORLDS: u32 = 5;
+/// A job fails after this many consecutive worlds have ended without applying a step.
+pub const MAX_WORLDS_WITHOUT_PROGRESS: u32 = 5;
 
 /// The leader's decisions for all jobs.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Plan {
     /// The commands to propose.
     pub commands: Vec<Command>,
-    /// Why each job that waits does so.
+    /// The reason why each waiting job waits.
     pub waits: BTreeMap<JobName, Wait>,
-    /// Worlds to be closed, and how soon.
+    /// The worlds to close.
     pub closing: BTreeMap<JobName, Closing>,
-    /// Processes that do not answer and that a job cannot go on without: their workers are to end
-    /// them, so that others can take their places.
+    /// Unresponsive processes that block a job. Their workers must kill them, so that replacements
+    /// can use their devices.
     pub stuck: BTreeMap<JobName, BTreeSet<ProcessId>>,
-    /// The jobs whose shards should be divided otherwise, if that stays so.
+    /// The jobs whose shards should be rebalanced if the imbalance persists.
     pub uneven: BTreeSet<JobName>,
 }
 
-/// Decides for every job.
+/// Computes the decisions for every job.
 #[must_use]
 pub fn plan(state: &ClusterState, observed: &Observed, timeouts: Timeouts, now_ms: u64) -> Plan {
     let mut plan = Plan::default();
     let mut reservations = Reservations::new(state, observed, (timeouts, now_ms));
-    // Jobs are served in the order of their submission; the name settles ties.
+    // Jobs are served in submission order, with ties broken by name.
     let open = state.open_jobs().map(|(name, job)| (name, job.as_ref()));
     let mut order: Vec<(&JobName, &Job)> = open.collect();
     order.sort_by_key(|(name, job)| (job.submitted_ms, *name));
@@ -76,22 +77,22 @@ pub fn plan(state: &ClusterState, observed: &Observed, timeouts: Timeouts, now_m
         let (why, since, poison) = match &job.phase {
             Phase::Ended(_) => continue,
             Phase::Queued if !reservations.unreserved().serve(job.spec.workers.device) => {
-                // Nothing is free that the job could have: no need to look for a place.
+                // No suitable device is free, so skip the search for a placement.
                 let (kind, why) = devices::kind(state, observed, job, None, (timeouts, now_ms));
-                let is_kept = reservations.free().serve(job.spec.workers.device);
+                let is_reserved = reservations.free().serve(job.spec.workers.device);
                 let (why, position) = (why.as_deref(), reservations.position(job, kind));
-                let wait = place::nothing_is_free(state, job, kind, why, position, is_kept);
+                let wait = place::nothing_is_free(state, job, kind, why, position, is_reserved);
                 plan.waits.insert(name.clone(), wait);
                 continue;
             }
             Phase::Queued => {
                 let why = match job.committed_step() {
-                    Step(0) => "first world".to_owned(),
-                    step => format!("resumes from step {step}"),
+                    Step(0) => "job started".to_owned(),
+                    step => format!("resuming from the checkpoint at step {step}"),
                 };
-                // The job has no world yet whose generation could be compared.
+                // A queued job has no world, so there is no generation to compare.
                 let observed_world = observed.worlds.get(name);
-                let since = observed_world.and_then(|seen| seen.wanting_since_ms);
+                let since = observed_world.and_then(|seen| seen.gathering_since_ms);
                 (why, since, None)
             }
             Phase::Running | Phase::Stopping(_) => {
@@ -105,11 +106,11 @@ pub fn plan(state: &ClusterState, observed: &Observed, timeouts: Timeouts, now_m
                     now_ms,
                 };
                 if let Some(command) = distrust::next(&running) {
-                    // The job's world is judged once the state holds the distrust.
+                    // Decide on the job's world only after the exclusion is committed.
                     plan.commands.push(command);
                     continue;
                 }
-                let verdict = heal::judge(&running);
+                let verdict = heal::decide(&running);
                 let Verdict::FallBack(why, poison) = verdict else {
                     plan.keep_running(&running, verdict, &mut reservations);
                     continue;
@@ -125,14 +126,14 @@ pub fn plan(state: &ClusterState, observed: &Observed, timeouts: Timeouts, now_m
                     });
                     continue;
                 }
-                // A step behind the checkpoint is not run again.
+                // A step before the checkpoint will not run again, so its shards need no tracking.
                 let poison = poison.filter(|poison| poison.step >= job.committed_step());
-                let since = observed_world.and_then(|seen| seen.wanting_since_ms);
+                let since = observed_world.and_then(|seen| seen.gathering_since_ms);
                 (why, since, poison)
             }
         };
-        // A lost world holds its devices until the state has the next one: jobs further down the
-        // line must not get them.
+        // A lost world keeps its devices until its successor is committed. Later jobs in the queue
+        // must not get them.
         let is_new = matches!(job.phase, Phase::Queued);
         let mut offered = if is_new {
             reservations.unreserved()
@@ -140,7 +141,7 @@ pub fn plan(state: &ClusterState, observed: &Observed, timeouts: Timeouts, now_m
             reservations.free()
         }
         .clone();
-        offered.give_back(state, job);
+        offered.release(state, job);
         let last_class = place::class_of_checkpoint(job);
         let (kind, chosen) = devices::kind(state, observed, job, last_class, (timeouts, now_ms));
         let request = WorldRequest {
@@ -173,7 +174,7 @@ pub fn plan(state: &ClusterState, observed: &Observed, timeouts: Timeouts, now_m
 }
 
 impl Plan {
-    /// Notes in the observations of a job's world since when each decision for the job holds.
+    /// Records in `observed_world` the time since which each decision for the job has held.
     pub fn note_in(&self, observed_world: &mut ObservedWorld, job: &JobName, now_ms: u64) {
         if let Some(Closing::Now(_)) = self.closing.get(job) {
             observed_world.closing_since_ms.get_or_insert(now_ms);
@@ -182,14 +183,14 @@ impl Plan {
             *since = holds.then(|| since.unwrap_or(now_ms));
         };
         let gathers = self.waits.get(job).is_some_and(|wait| wait.gathers);
-        keep(gathers, &mut observed_world.wanting_since_ms);
+        keep(gathers, &mut observed_world.gathering_since_ms);
         keep(
             self.uneven.contains(job),
             &mut observed_world.speed.uneven_since_ms,
         );
     }
 
-    /// Adds the decisions for a job whose ranks go on, or may.
+    /// Adds the decisions for a job whose ranks continue or may continue.
     fn keep_running(
         &mut self,
         running: &RunningJob<'_>,
@@ -198,14 +199,14 @@ impl Plan {
     ) {
         let is_quiet = matches!(
             verdict,
-            Verdict::Lives | Verdict::Close(Closing::BehindStep(_), None)
+            Verdict::Healthy | Verdict::Close(Closing::BehindStep(_), None)
         );
         if is_quiet && balance::uneven(running).is_some() {
             self.uneven.insert(running.name.clone());
         }
         match verdict {
             Verdict::Heal(command) => {
-                // Processes beside the new world are decided on when it is there.
+                // Standbys are planned once the new world exists.
                 self.commands.push(command);
                 return;
             }
@@ -229,7 +230,7 @@ impl Plan {
                     self.stuck.insert(name.clone(), stuck);
                 }
             }
-            Verdict::Lives | Verdict::FallBack(..) => {}
+            Verdict::Healthy | Verdict::FallBack(..) => {}
         }
         let is_short = || standby::is_short(running);
         let next = reservations.choose_standby(is_short, |free| standby::next(running, free));
@@ -237,23 +238,26 @@ impl Plan {
     }
 }
 
-/// The outcome of a job whose world is lost, or `None` where the job is to get another one.
+/// Returns the outcome of a job whose world is lost, or `None` if the job gets another world.
 fn end_of(job: &Job, observed_world: Option<&ObservedWorld>, why: &str) -> Option<Outcome> {
     if let Phase::Stopping(stop) = job.phase {
-        let reason = format!("its world broke before it could write another checkpoint: {why}");
+        let reason =
+            format!("the job lost its ranks before it could write another checkpoint: {why}");
         return Some(job.rest(stop.into(), reason));
     }
     let progressed = observed_world.is_some_and(|seen| seen.progressed);
-    let num_fruitless = job.num_fruitless_worlds.saturating_add(1);
+    let num_without_progress = job.num_fruitless_worlds.saturating_add(1);
     let most = job
         .spec
         .restarts
-        .map_or(MAX_FRUITLESS_WORLDS, |most| most.saturating_add(1));
-    let is_fruitless = !progressed && num_fruitless >= most;
-    is_fruitless.then(|| {
+        .map_or(MAX_WORLDS_WITHOUT_PROGRESS, |most| most.saturating_add(1));
+    let is_exhausted = !progressed && num_without_progress >= most;
+    is_exhausted.then(|| {
         let reason = match job.spec.restarts {
-            Some(_) => last_failure(why, num_fruitless),
-            None => format!("{num_fruitless} worlds in a row applied no step; the last: {why}"),
+            Some(_) => last_failure(why, num_without_progress),
+            None => format!(
+                "{num_without_progress} consecutive attempts completed no step; last failure: {why}"
+            ),
         };
         job.failed(reason, observed_world.and_then(|seen| seen.program_failure))
     })

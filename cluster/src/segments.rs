@@ -1,31 +1,32 @@
-//! The segments of an optimizer's state, where not every rank keeps all of it: how many there are,
-//! which ranks keep which, and how they move. The trainer decides which elements are in which
-//! segment.
+//! Segments of a sharded optimizer state: their number, the ranks that hold them, and their
+//! transfers between ranks. The trainer decides which elements belong to which segment.
 
 use crate::ids::RankId;
 use crate::tree::{self, Run};
 
-/// How many segments an optimizer's state has, whatever the model and the world. Fixed for good:
-/// checkpoints of shared state have a file per segment.
+/// The number of segments of an optimizer state, for every model and world size. It must never
+/// change, because sharded checkpoints have one file per segment.
 pub const NUM_SEGMENTS: u32 = 32;
 
 /// The ranks of a world that keep one segment up to date.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Holders {
-    /// Sends the segment's parameters to the others, and writes the segment into checkpoints.
+    /// The rank that sends the segment's parameters to the others and writes the segment to
+    /// checkpoints.
     pub owner: RankId,
-    /// Keeps a second copy; `None` where a segment has one copy only.
+    /// The rank that holds a replica; `None` if the segment has only one copy.
     pub shadow: Option<RankId>,
 }
 
 impl Holders {
-    /// Whether a rank keeps the segment.
+    /// Returns whether `rank` holds the segment.
     #[must_use]
     pub fn has(&self, rank: RankId) -> bool {
         self.owner == rank || self.shadow == Some(rank)
     }
 
-    /// The holder from which a rank gets the segment's parameters: itself, or the two by turns.
+    /// Returns the holder from which rank `to` gets the segment's parameters: itself if it is a
+    /// holder, and otherwise the owner for even ranks and the shadow for odd ones.
     #[must_use]
     pub fn lender(&self, to: RankId) -> RankId {
         match self.shadow {
@@ -36,20 +37,20 @@ impl Holders {
     }
 }
 
-/// A copy of a segment, and of the parameters that belong to it, that is made when a world begins.
-/// The giver keeps its own copy until all ranks have made the first step: if the world closes
-/// before that, the next one is planned from the ranks' reports of what they have.
+/// A transfer of a segment and its parameters at the start of a world. The sender keeps its copy
+/// until all ranks have run the first step. If the world closes earlier, the next one is planned
+/// from the segments that the ranks report.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Move {
     /// The segment's number, below [`NUM_SEGMENTS`].
     pub segment: u32,
-    /// The rank that has the segment.
+    /// The sending rank.
     pub from: RankId,
-    /// The rank that is to keep it, and lacks it.
+    /// The receiving rank, which will hold the segment.
     pub to: RankId,
 }
 
-/// Segments as the fewest runs of neighbouring numbers, in order.
+/// Merges segment numbers into the fewest contiguous runs, in order.
 #[must_use]
 pub fn runs(segments: impl IntoIterator<Item = u32>) -> Vec<Run> {
     let runs = segments
@@ -58,8 +59,8 @@ pub fn runs(segments: impl IntoIterator<Item = u32>) -> Vec<Run> {
     tree::union(&runs.collect::<Vec<_>>())
 }
 
-/// BLAKE3, in hex, over the digests of all segments in their order: the hash of an optimizer's
-/// state.
+/// Returns the hash of an optimizer state: BLAKE3, in hex, over the digests of all segments in
+/// order.
 #[must_use]
 pub fn optimizer_hash(digests: &[[u8; 32]]) -> String {
     let mut hasher = blake3::Hasher::new();

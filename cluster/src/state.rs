@@ -1,5 +1,5 @@
-//! The state that Raft replicates: jobs, worlds, manifests and nodes. Heartbeats, ranks' progress
-//! and metrics are not here: the leader observes them.
+//! The state that Raft replicates: jobs, worlds, manifests and nodes. Heartbeats, rank progress and
+//! metrics are not replicated; the leader observes them.
 
 mod hash;
 mod ledger;
@@ -21,43 +21,42 @@ pub use manifest::{FileRef, Found, Manifest};
 pub use outcome::{Outcome, OutcomeKind, ProgramFailure, StopWhy};
 pub use world::{Finish, Heal, Part, Placement, Poison, Seat, World};
 
-/// Everything that survives the loss of a coordinator.
+/// The cluster state that survives the loss of a coordinator.
 #[derive(Clone, Debug, Default)]
 pub struct ClusterState {
-    /// The jobs by name. A copy of the state shares those that have not changed since. The owner of
-    /// a state may take out jobs that are over, and puts one back before a command that names it.
+    /// The jobs by name. Clones of the state share unchanged jobs. The state's owner may remove
+    /// ended jobs, but must restore one before applying a command that refers to it.
     pub jobs: BTreeMap<JobName, Arc<Job>>,
     /// The jobs that have not ended.
     pub(crate) open: BTreeSet<JobName>,
     /// Every worker that ever registered, by name.
     pub nodes: BTreeMap<WorkerName, Node>,
-    /// The workers that an operator wants free: they get no ranks, and those they have leave at a
-    /// step boundary.
+    /// The workers that an operator is draining. They get no new ranks, and their current ranks
+    /// leave at a step boundary.
     pub draining: BTreeSet<WorkerName>,
-    /// The latest stamp of an entry, in milliseconds since the epoch; it never goes back.
+    /// The latest timestamp of a log entry, in milliseconds since the epoch. It never decreases.
     pub stamp_ms: u64,
-    /// The answers to the last requests, so that a retry gets the first answer.
+    /// The answers to recent requests, so that a retry gets the original answer.
     pub answered: Answered,
 }
 
-/// A machine's worker, as it registered.
+/// A machine, as registered by its worker.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Node {
-    /// The worker's present life.
+    /// The worker's current incarnation.
     pub incarnation: Incarnation,
-    /// How many ranks the worker can hold at once on its processors.
+    /// The number of ranks that the worker can run concurrently on its CPUs.
     pub num_devices: u32,
-    /// Its GPUs, by index; each holds one rank at once.
+    /// The worker's GPUs, ordered by index. Each runs one rank at a time.
     pub gpus: Vec<Gpu>,
-    /// The numerics class of its processors.
+    /// The numerics class of the worker's CPUs.
     pub class: NumericsClass,
-    /// The host, without a port, by which other ranks reach its ranks.
+    /// The host name or address, without a port, at which peers reach this worker's ranks.
     pub host: String,
 }
 
 impl Node {
-    /// The numerics class of a rank on one of the worker's devices; `None` where it has no such
-    /// GPU.
+    /// Returns the numerics class of one of the worker's devices, or `None` if it has no such GPU.
     #[must_use]
     pub fn class_on(&self, device: Device) -> Option<&NumericsClass> {
         match device {
@@ -70,42 +69,44 @@ impl Node {
     }
 }
 
-/// One job.
+/// The replicated state of one job.
 #[derive(Clone, Debug)]
 pub struct Job {
-    /// The job as its last submission was understood, with later changes of its `workers`.
+    /// The spec from the latest submission, with any later changes to `workers`.
     pub spec: JobSpec,
-    /// Whether it waits, runs, stops or has ended.
+    /// The job's lifecycle phase.
     pub phase: Phase,
-    /// The number of its line of committed steps; raised when it falls back or is submitted again.
+    /// The number of the job's line of committed steps. It increases on a fallback or a
+    /// resubmission.
     pub history: History,
-    /// The number of its newest world; 0 before the first.
+    /// The generation of the newest world; 0 before the first.
     pub generation: Generation,
-    /// Its newest world, while the job runs.
+    /// The newest world, while the job is running.
     pub world: Option<World>,
-    /// Processes that are to enter a later world: joiners and hot spares.
+    /// The processes that wait to join a later world: new ranks and hot spares.
     pub standbys: BTreeMap<ProcessId, Seat>,
-    /// The number of its newest process; 0 before the first.
+    /// The number of the newest process; 0 before the first.
     pub newest_process: ProcessId,
-    /// The workers that the job does not use until it is submitted again, each with the reason.
+    /// The workers that are excluded until the job is submitted again, each with the reason.
     pub distrusted: BTreeMap<WorkerName, String>,
-    /// The shards that are suspected to kill ranks at one step again and again, if any are.
+    /// The shards suspected of repeatedly crashing ranks at one step, if any.
     pub poison: Option<Poison>,
-    /// The world whose missed ranks an operator has given up, with the state that they hold.
+    /// The world whose unreachable ranks an operator has abandoned, together with their state.
     pub abandoned: Option<Generation>,
     /// Committed checkpoints, oldest first, at most `checkpoint.keep`.
     pub manifests: Vec<Manifest>,
-    /// The checkpoints that a fresh start replaces as soon as it has one of its own.
+    /// The checkpoints from before a fresh start, kept until the job commits a new one.
     pub aside: Option<Found>,
-    /// The settings of its last world, as [`Table::settings`] has them, where they were changed since.
+    /// The settings of the last world, as returned by [`Table::settings`], if they have changed
+    /// since.
     pub ran_with: Option<Table>,
     /// Every world of the job, oldest first.
     pub ledger: Vec<LedgerEntry>,
-    /// Worlds in a row that applied no step.
+    /// The number of consecutive worlds that applied no step.
     pub num_fruitless_worlds: u32,
-    /// How many times the job was submitted, resumptions included.
+    /// The number of times that the job was submitted, including resumptions.
     pub num_submissions: u64,
-    /// When the job was last submitted, in milliseconds since the epoch.
+    /// The time of the latest submission, in milliseconds since the epoch.
     pub submitted_ms: u64,
 }
 
@@ -120,18 +121,18 @@ pub struct Job {
 /// ```
 #[derive(Clone, Debug, PartialEq)]
 pub enum Phase {
-    /// The job waits for a world.
+    /// The job is waiting for a world.
     Queued,
     /// The job has a world.
     Running,
-    /// The job has a world that is to end at the next step boundary.
+    /// The job has a world that will stop at the next step boundary.
     Stopping(StopWhy),
-    /// The job is over, or rests until it is submitted again.
+    /// The job has ended, or is stopped until it is submitted again.
     Ended(Outcome),
 }
 
 impl Phase {
-    /// The word for people and scripts.
+    /// Returns the name shown to users and scripts.
     #[must_use]
     pub fn as_str(&self) -> &'static str {
         match self {
@@ -144,21 +145,21 @@ impl Phase {
 }
 
 impl Job {
-    /// The newest checkpoint; a world without one starts from initial values.
+    /// Returns the newest checkpoint. Without one, a world starts from the initial parameters.
     #[must_use]
     pub fn latest_manifest(&self) -> Option<&Manifest> {
         self.manifests.last()
     }
 
-    /// The step of the newest checkpoint, from which a world of new processes starts; 0 without
-    /// one.
+    /// Returns the step of the newest checkpoint, from which a world of new processes starts, or 0
+    /// if there is none.
     #[must_use]
     pub fn committed_step(&self) -> Step {
         self.latest_manifest()
             .map_or(Step(0), |manifest| manifest.step)
     }
 
-    /// The outcome of a job of which nothing is left but its last checkpoint.
+    /// Returns the outcome of a job whose only remaining state is its last checkpoint.
     #[must_use]
     pub fn rest(&self, kind: OutcomeKind, reason: String) -> Outcome {
         let manifest = self.latest_manifest();
@@ -185,42 +186,43 @@ impl Job {
         }
     }
 
-    /// Whether the job has a world, and so holds devices.
+    /// Returns whether the job has a world, and therefore occupies devices.
     #[must_use]
     pub fn has_world(&self) -> bool {
         self.world.is_some()
     }
 
-    /// Whether the job has ended, or rests until it is submitted again.
+    /// Returns whether the job has ended or is stopped until it is submitted again.
     #[must_use]
     pub fn is_over(&self) -> bool {
         matches!(self.phase, Phase::Ended(_))
     }
 
-    /// The worker and the device of each of its processes. A process that replaces one which has
-    /// ended is listed with the same device as that one, until the next world.
+    /// Iterates over the worker and device of each of the job's processes. Until the next world, a
+    /// replacement process is listed with the same device as the process that exited.
     pub fn held(&self) -> impl Iterator<Item = (&WorkerName, Device)> {
         let ranks = self.world.iter().flat_map(|world| &world.ranks);
         let seats = ranks.map(|rank| &rank.seat).chain(self.standbys.values());
         seats.map(|seat| (&seat.worker, seat.device))
     }
 
-    /// Whether a process is part of the job's world, or waits to enter one.
+    /// Returns whether a process is a rank or a standby of the job.
     #[must_use]
     pub fn has_process(&self, process: ProcessId) -> bool {
         let is_rank = |world: &World| world.has(process);
         self.standbys.contains_key(&process) || self.world.as_ref().is_some_and(is_rank)
     }
 
-    /// Ends the job, for good or until it is submitted again.
+    /// Ends the job, permanently or until it is submitted again.
     pub(crate) fn end(&mut self, outcome: Outcome) {
         self.phase = Phase::Ended(outcome);
         self.world = None;
         self.standbys.clear();
     }
 
-    /// Whether `world` goes on from the last checkpoint, with processes of its own. One that
-    /// replaces another world falls back, so each history has one world of this kind.
+    /// Returns whether `world` validly starts from the last checkpoint with new processes. If it
+    /// replaces another world, the job falls back to a new history, so each history has exactly one
+    /// such world.
     pub(crate) fn is_followed_by(&self, world: &World) -> bool {
         let history = if self.has_world() {
             self.history.next()
@@ -237,7 +239,7 @@ impl Job {
             })
     }
 
-    /// Whether every segment of the optimizer's state has its holders in `world`.
+    /// Returns whether `world` has valid holders for every segment of the optimizer state.
     fn is_kept_in(&self, world: &World) -> bool {
         let size = world.ranks.len();
         let is_rank = |rank: RankId| (rank.0 as usize) < size;
@@ -254,9 +256,9 @@ impl Job {
             })
     }
 
-    /// Whether `world` goes on with the state of the job's world: its ranks are of that world, or
-    /// waited to enter it, and each has its part. Its first step may be one that the last world was
-    /// past, where those who had applied it are gone; applied again it gives the same bits.
+    /// Returns whether `world` validly continues from the in-memory state of the current world: its
+    /// ranks are current ranks or standbys, and each has a [`Part`]. Its first step may be one that
+    /// only failed ranks had applied, because repeating a step gives bitwise-identical results.
     pub(crate) fn is_healed_by(&self, world: &World) -> bool {
         let mut members = BTreeSet::new();
         let is_whole = |finish: &Finish| finish.parts.len() == world.ranks.len();

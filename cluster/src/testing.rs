@@ -1,4 +1,4 @@
-//! Jobs, workers and checkpoints for the tests of `apply` and `plan`. No test is here.
+//! Fixtures for the tests of `apply` and `plan`: jobs, workers and checkpoints.
 
 use std::collections::BTreeMap;
 
@@ -11,8 +11,8 @@ use crate::job::{Decides, JobSpec, Table, Work};
 use crate::state::{Manifest, Node, Outcome, OutcomeKind, Placement, Seat};
 use crate::tree::Run;
 
-/// A small job of eight shards; `set` holds other values, such as `workers.max=2`. Any key may be one of its
-/// work's, since the control plane knows none of them.
+/// Returns a small job with eight shards. `set` holds overrides, such as `workers.max=2`. Unknown
+/// keys go into the work table, which is opaque to the control plane.
 pub(crate) fn spec(name: &str, set: &[&str]) -> JobSpec {
     let mut spec = JobSpec {
         name: job(name),
@@ -64,7 +64,7 @@ pub(crate) fn spec(name: &str, set: &[&str]) -> JobSpec {
     spec
 }
 
-/// Where a job stops decides no bit of a step.
+/// Hashes the table without the stop condition, which does not affect the result of any step.
 fn identity_of(table: &Table) -> String {
     let keys = table.iter();
     let keys = keys.filter(|(_, entry)| entry.decides != Decides::Course);
@@ -72,12 +72,12 @@ fn identity_of(table: &Table) -> String {
     identity(&texts.collect())
 }
 
-/// The command that submits a small job.
+/// Returns the command that submits a small job.
 pub(crate) fn submit(name: &str, set: &[&str]) -> Command {
     submit_with(name, set, |_| {})
 }
 
-/// The same; `change` says more of the submission.
+/// Like [`submit`], but lets `change` modify the submission.
 pub(crate) fn submit_with(
     name: &str,
     set: &[&str],
@@ -100,7 +100,7 @@ pub(crate) fn worker(name: &str) -> WorkerName {
     WorkerName::new(name).unwrap()
 }
 
-/// A rank on the processors of a worker's first life.
+/// Returns a rank on a CPU slot of a worker's first incarnation.
 pub(crate) fn placement(process: ProcessId, on: &str, shards: Run) -> Placement {
     Placement {
         process,
@@ -109,7 +109,7 @@ pub(crate) fn placement(process: ProcessId, on: &str, shards: Run) -> Placement 
     }
 }
 
-/// The processors of a worker in its first life.
+/// Returns a CPU slot of a worker's first incarnation.
 pub(crate) fn seat(on: &str) -> Seat {
     Seat {
         worker: worker(on),
@@ -118,7 +118,7 @@ pub(crate) fn seat(on: &str) -> Seat {
     }
 }
 
-/// A worker whose class differs from others' by `build`.
+/// Returns a worker whose numerics class is determined by `build`.
 pub(crate) fn node(incarnation: u64, num_devices: u32, build: &str) -> Node {
     Node {
         incarnation: Incarnation(incarnation),
@@ -132,7 +132,7 @@ pub(crate) fn node(incarnation: u64, num_devices: u32, build: &str) -> Node {
     }
 }
 
-/// The GPUs of a worker, from index 0 on; those of one `model` are of one class in one build.
+/// Returns GPUs indexed from 0. GPUs with the same `model` and `build` share a numerics class.
 pub(crate) fn gpus(number: u32, model: &str, build: &str) -> Vec<Gpu> {
     let gpu = |index| Gpu {
         index,

@@ -1,4 +1,4 @@
-//! The canonical reduction tree: in which order the contributions of a step are summed.
+//! The canonical reduction tree, which fixes the order in which the gradients of a step are summed.
 //!
 //! The tree over the logical shards `0..L` depends on `L` alone. A node over `[a, b)` with more
 //! than one shard splits at `a` plus the largest power of two below `b - a`, so that every left
@@ -17,25 +17,25 @@ pub struct Run {
 }
 
 impl Run {
-    /// The run `[start, end)`.
+    /// Creates the run `[start, end)`.
     #[must_use]
     pub fn new(start: u32, end: u32) -> Self {
-        debug_assert!(start <= end, "a run does not end before it starts");
+        debug_assert!(start <= end, "a run must not end before it starts");
         Self { start, end }
     }
 
-    /// How many shards the run holds.
+    /// Returns the number of shards in the run.
     #[must_use]
     pub fn num_shards(self) -> u32 {
         self.end - self.start
     }
 
-    /// The shards of the run, in order.
+    /// Iterates over the shards of the run, in order.
     pub fn shards(self) -> impl Iterator<Item = u32> {
         self.start..self.end
     }
 
-    /// Whether `other` lies wholly inside this run.
+    /// Returns whether `other` is entirely inside this run.
     #[must_use]
     pub fn contains(self, other: Run) -> bool {
         self.start <= other.start && other.end <= self.end
@@ -48,7 +48,7 @@ impl fmt::Display for Run {
     }
 }
 
-/// Where the node over `run` splits into its two children, or `None` for a single shard.
+/// Returns the two children of the node over `run`, or `None` for a single shard.
 #[must_use]
 pub fn split(run: Run) -> Option<(Run, Run)> {
     let num_shards = run.num_shards();
@@ -60,7 +60,7 @@ pub fn split(run: Run) -> Option<(Run, Run)> {
     Some((Run::new(run.start, middle), Run::new(middle, run.end)))
 }
 
-/// The fewest nodes of the tree over `0..num_shards` that together hold exactly `run`, in order.
+/// Returns the fewest nodes of the tree over `0..num_shards` that exactly cover `run`, in order.
 ///
 /// A rank that holds `run` sends one vector per node.
 #[must_use]
@@ -83,8 +83,8 @@ pub fn subtrees(num_shards: u32, run: Run) -> Vec<Run> {
     out
 }
 
-/// The fewest nodes of the tree over `0..num_shards` that together hold exactly these shards, in
-/// order: what a rank's contributions to them add up to.
+/// Returns the fewest nodes of the tree over `0..num_shards` that exactly cover `shards`, in order.
+/// These are the partial sums that a rank with those shards can form.
 #[must_use]
 pub fn cover(num_shards: u32, shards: &[Run]) -> Vec<Run> {
     let shards = union(shards);
@@ -92,7 +92,7 @@ pub fn cover(num_shards: u32, shards: &[Run]) -> Vec<Run> {
     nodes.collect()
 }
 
-/// The same shards as the fewest runs, in order.
+/// Merges `shards` into the fewest runs, in order.
 #[must_use]
 pub fn union(shards: &[Run]) -> Vec<Run> {
     let mut runs: Vec<Run> = shards.to_vec();
@@ -107,7 +107,7 @@ pub fn union(shards: &[Run]) -> Vec<Run> {
     merged
 }
 
-/// The shards that both hold, as the fewest runs, in order.
+/// Returns the shards that are in both sets, as the fewest runs, in order.
 #[must_use]
 pub fn intersection(these: &[Run], those: &[Run]) -> Vec<Run> {
     let common = these.iter().flat_map(|this| {
@@ -119,7 +119,7 @@ pub fn intersection(these: &[Run], those: &[Run]) -> Vec<Run> {
     union(&common.collect::<Vec<_>>())
 }
 
-/// The shards of `these` that are not in `those`, as the fewest runs, in order.
+/// Returns the shards of `these` that are not in `those`, as the fewest runs, in order.
 #[must_use]
 pub fn difference(these: &[Run], those: &[Run]) -> Vec<Run> {
     let mut rest = union(these);
@@ -137,9 +137,9 @@ pub fn difference(these: &[Run], those: &[Run]) -> Vec<Run> {
     rest
 }
 
-/// Sums the leaves under `node` along the canonical tree: `leaf` gives a part that is already
-/// summed (a shard, or a whole subtree, where it returns `Some`), `add` adds the right child into
-/// the left one. Returns `None` when a leaf is missing.
+/// Sums the leaves under `node` along the canonical tree. `leaf` returns `Some` for a shard or
+/// subtree whose sum is already available. `add` adds the right child to the left one. Returns
+/// `None` if a leaf is missing.
 pub fn fold<T>(
     node: Run,
     leaf: &mut impl FnMut(Run) -> Option<T>,
@@ -154,10 +154,10 @@ pub fn fold<T>(
     Some(add(left, right))
 }
 
-/// Cuts `0..num_shards` into `num_ranks` contiguous runs whose lengths differ by at most one, the
+/// Splits `0..num_shards` into `num_ranks` contiguous runs whose lengths differ by at most one, the
 /// longer ones first. Every rank gets at least one shard.
 ///
-/// Returns `None` when there are more ranks than shards, or no rank at all.
+/// Returns `None` if `num_ranks` is zero or exceeds the number of shards.
 #[must_use]
 pub fn runs(num_shards: u32, num_ranks: u32) -> Option<Vec<Run>> {
     if num_ranks == 0 || num_ranks > num_shards {
@@ -174,8 +174,7 @@ pub fn runs(num_shards: u32, num_ranks: u32) -> Option<Vec<Run>> {
     Some(runs.collect())
 }
 
-/// Whether these runs, by rank, are `0..num_shards` cut into contiguous ones, each with at least one
-/// shard.
+/// Returns whether `runs` partitions `0..num_shards` into non-empty contiguous runs, in order.
 #[must_use]
 pub fn is_division(num_shards: u32, runs: &[Run]) -> bool {
     let mut next = 0;
@@ -202,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn aligned_runs_are_one_subtree_and_others_are_few() {
+    fn aligned_run_is_one_subtree_and_unaligned_run_is_few() {
         assert_eq!(text(8, 0, 4), "0..4");
         assert_eq!(text(8, 0, 3), "0..2 2..3");
         assert_eq!(text(8, 3, 6), "3..4 4..6");
@@ -211,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn a_division_is_whole_and_leaves_nobody_without_a_shard() {
+    fn division_covers_all_shards_with_no_empty_run() {
         let runs = |ends: &[(u32, u32)]| -> Vec<Run> {
             ends.iter()
                 .map(|(start, end)| Run {
@@ -236,7 +235,7 @@ mod tests {
         }
     }
 
-    /// The runs of the shards whose bit is set.
+    /// Returns one run for each shard whose bit is set.
     fn of_bits(bits: u32) -> Vec<Run> {
         let runs = (0..32).filter(|shard| bits >> shard & 1 == 1);
         runs.map(|shard| Run::new(shard, shard + 1)).collect()
@@ -244,7 +243,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn sets_of_shards_behave_as_sets(a in any::<u32>(), b in any::<u32>()) {
+        fn run_operations_match_bit_set_operations(a in any::<u32>(), b in any::<u32>()) {
             let (left, right) = (of_bits(a), of_bits(b));
             let both = [left.clone(), right.clone()].concat();
             prop_assert_eq!(union(&both), union(&of_bits(a | b)));
@@ -258,13 +257,13 @@ mod tests {
         }
 
         #[test]
-        fn any_split_over_ranks_sums_in_one_order(num_shards in 1u32..65, num_ranks in 1u32..65) {
+        fn summation_order_is_independent_of_the_number_of_ranks(num_shards in 1u32..65, num_ranks in 1u32..65) {
             prop_assume!(num_ranks <= num_shards);
-            // The sum is a text with its parentheses, so that equal texts mean equal bits.
+            // The sum is a parenthesized string, so equal strings imply bitwise-identical sums.
             let mut add = |a: String, b: String| format!("({a}+{b})");
             let mut single = |node: Run| (node.num_shards() == 1).then(|| node.start.to_string());
             let all = Run::new(0, num_shards);
-            let whole = fold(all, &mut single, &mut add).expect("all shards are there");
+            let whole = fold(all, &mut single, &mut add).expect("all shards are present");
 
             let held: Vec<Run> = runs(num_shards, num_ranks)
                 .expect("no more ranks than shards")
@@ -273,7 +272,7 @@ mod tests {
                 .collect();
             let mut from_ranks = |node: Run| {
                 held.contains(&node).then(|| {
-                    fold(node, &mut single, &mut add).expect("a held subtree is whole")
+                    fold(node, &mut single, &mut add).expect("a held subtree is complete")
                 })
             };
             let mut add = |a: String, b: String| format!("({a}+{b})");

@@ -1,6 +1,6 @@
-//! How a submission is answered: by a new job, by one that goes on, perhaps with other settings, by
-//! one that starts over, or by nothing, since the job runs or has finished. Jobs are compared by their tables,
-//! whose keys mean nothing here.
+//! Handles a submission: creates a job, resumes one (possibly with different settings), starts one
+//! over, or does nothing because the job is running or complete. Jobs are compared by their tables,
+//! without interpreting the keys.
 
 mod first_rules;
 
@@ -14,13 +14,13 @@ use crate::job::JobSpec;
 use crate::job::spec::{StopSpec, WorkersSpec};
 use crate::state::{ClusterState, Found, Job, OutcomeKind, Phase};
 
-/// The history of checkpoints that another log has committed: none of this one's has the number.
-const BEFORE_ALL: History = History(0);
+/// The history assigned to checkpoints that another log committed. This log never uses the number.
+const FOREIGN_HISTORY: History = History(0);
 
 impl ClusterState {
     pub(super) fn submit(&mut self, submission: Submission, spec: Option<Box<JobSpec>>) -> Answer {
         let Some(spec) = spec.map(|spec| *spec) else {
-            let message = "no coordinator understood the submitted job; submit it again";
+            let message = "no coordinator has parsed the submitted job; submit it again";
             return Err(Refusal::BadJob(message.to_owned()));
         };
         let is_fresh = submission.fresh;
@@ -42,11 +42,10 @@ impl ClusterState {
             return Ok(Effect::Queued { job: name, from });
         };
         let changes = job.spec.work.table.changed(&spec.work.table);
-        // A job without a checkpoint may get settings that other checkpoints were made with: those
-        // that a fresh start put aside, or those that were found in its folder. It goes on from
-        // them.
-        let begins_anew = job.manifests.is_empty() && (job.is_over() || is_alone);
-        let left = match begins_anew && !is_fresh {
+        // A job without a checkpoint may be submitted with the settings of other checkpoints: those
+        // set aside by a fresh start, or those found in its folder. It then resumes from them.
+        let starts_over = job.manifests.is_empty() && (job.is_over() || is_alone);
+        let left = match starts_over && !is_fresh {
             true => {
                 let aside = job.aside.clone().into_iter();
                 let mut all = aside.chain(found.map(|found| *found));
@@ -61,18 +60,18 @@ impl ClusterState {
             job.set_aside();
         } else if left.is_none() {
             if changes.iter().any(|change| !change.keeps_the_state()) {
-                let meaningless = changes.into_iter();
-                let meaningless = meaningless.filter(|change| !change.keeps_the_state());
-                let changes = meaningless.collect();
+                let incompatible = changes.into_iter();
+                let incompatible = incompatible.filter(|change| !change.keeps_the_state());
+                let changes = incompatible.collect();
                 return Err(Refusal::OtherIdentity { job: name, changes });
             }
-            // No process is left that could go on with the old settings.
+            // No process is left that could continue with the old settings.
             let takes_over = is_alone && is_changed(&job.spec, &spec);
             if !job.is_over() && !takes_over {
                 if job.spec.work.identity != spec.work.identity {
                     return Err(Refusal::OtherSettings { job: name, changes });
                 }
-                // A world that runs keeps its state and its kind of devices as it was started with.
+                // A running world keeps the state layout and the device kind that it started with.
                 let WorkersSpec {
                     redundancy,
                     partition,
@@ -91,7 +90,8 @@ impl ClusterState {
                 && outcome.kind == OutcomeKind::Completed
                 && match outcome.reason.as_str() {
                     "" => is_enough(job.spec.stop, spec.stop, outcome.step),
-                    // Its ranks ended it early, and only they know whether other settings lead further.
+                    // The ranks stopped early, and only they can determine whether different
+                    // settings would train further.
                     _ => changes.is_empty(),
                 }
                 && !job.manifests.is_empty()
@@ -106,7 +106,7 @@ impl ClusterState {
             job.settings_change();
         }
         if !job.is_over() {
-            // Its last run left it open, and no process of that is there.
+            // The previous run left the job open, but none of its processes is alive.
             job.end(job.rest(OutcomeKind::Interrupted, String::new()));
         }
         job.queue(spec, self.stamp_ms);
@@ -142,8 +142,8 @@ fn new_job(spec: JobSpec, submitted_ms: u64) -> Job {
     }
 }
 
-/// Whether anything of a job is to change, be it a folder; but for the number of its ranks, which
-/// may change while it runs, and for who submits it.
+/// Returns whether any part of the spec changes, even a folder. Ignores the submitter and the
+/// number of ranks, which may change while the job runs.
 fn is_changed(old: &JobSpec, new: &JobSpec) -> bool {
     let WorkersSpec {
         redundancy,
@@ -165,7 +165,7 @@ fn is_changed(old: &JobSpec, new: &JobSpec) -> bool {
     *old != new
 }
 
-/// Whether a job that ran to the end of `old` has made all steps of `new`.
+/// Returns whether a job that ran until `old` has also run all the steps that `new` requires.
 fn is_enough(old: StopSpec, new: StopSpec, step: Step) -> bool {
     match (old, new) {
         (StopSpec::Epochs(old), StopSpec::Epochs(new)) => new <= old,
@@ -175,9 +175,9 @@ fn is_enough(old: StopSpec, new: StopSpec, step: Step) -> bool {
 }
 
 impl Job {
-    /// Queues the job again, as it was submitted now.
+    /// Queues the job again with a newly submitted spec.
     fn queue(&mut self, spec: JobSpec, submitted_ms: u64) {
-        // Steps that were applied above the last checkpoint are void from here on.
+        // A new history invalidates the steps applied after the last checkpoint.
         self.history = self.history.next();
         self.spec = spec;
         self.phase = Phase::Queued;
@@ -188,8 +188,8 @@ impl Job {
         self.submitted_ms = submitted_ms;
     }
 
-    /// Prepares the job for other settings: its checkpoints keep the digest of the settings that
-    /// made them, and the reason for its next world lists the changes.
+    /// Prepares the job for different settings. Its checkpoints keep the digest of the settings
+    /// that produced them, and the reason for its next world lists the changes.
     fn settings_change(&mut self) {
         self.name_identity();
         if self.ran_with.is_none() {
@@ -198,13 +198,13 @@ impl Job {
     }
 
     fn name_identity(&mut self) {
-        let nameless = self.manifests.iter_mut();
-        for manifest in nameless.filter(|manifest| manifest.identity.is_empty()) {
+        let unlabelled = self.manifests.iter_mut();
+        for manifest in unlabelled.filter(|manifest| manifest.identity.is_empty()) {
             manifest.identity.clone_from(&self.spec.work.identity);
         }
     }
 
-    /// Starts the job over: its checkpoints are put aside until it has another one.
+    /// Starts the job over. Its checkpoints are set aside until it commits a new one.
     fn set_aside(&mut self) {
         self.ran_with = None;
         if self.manifests.is_empty() {
@@ -217,7 +217,7 @@ impl Job {
         });
     }
 
-    /// Has the job go on from checkpoints that its replicated state did not list.
+    /// Makes the job resume from checkpoints that its replicated state did not list.
     fn adopt(&mut self, found: Found) {
         let Found {
             settings,
@@ -230,7 +230,7 @@ impl Job {
             .saturating_sub(self.spec.checkpoint.keep as usize);
         manifests.drain(..excess);
         for manifest in &mut manifests {
-            (manifest.history, manifest.generation) = (BEFORE_ALL, Generation(0));
+            (manifest.history, manifest.generation) = (FOREIGN_HISTORY, Generation(0));
         }
         self.manifests = manifests;
         if !settings.changed(&self.spec.work.table).is_empty() {
@@ -240,12 +240,12 @@ impl Job {
 }
 
 impl Found {
-    /// Whether a job may go on from these checkpoints, perhaps with other settings.
+    /// Returns whether a job can resume from these checkpoints, possibly with different settings.
     fn fits(&self, spec: &JobSpec) -> bool {
         self.settings.leads_to(&spec.work.table)
     }
 
-    /// Whether a job that begins anew would come to the bits of these checkpoints.
+    /// Returns whether running `spec` from the start would reproduce these checkpoints bit for bit.
     fn is_of(&self, spec: &JobSpec) -> bool {
         let newest = self.manifests.last();
         newest.is_some_and(|newest| newest.identity == spec.work.identity)

@@ -1,5 +1,5 @@
-//! Properties of any sequence of commands, and the few answers that the planner's scenarios do not
-//! show: retries, older lives of a worker, and commands that are proposed twice.
+//! Tests of `apply` that the planner's scenarios do not cover: retries, older worker incarnations,
+//! duplicate commands, and properties of arbitrary command sequences.
 
 mod properties;
 mod submit;
@@ -27,7 +27,7 @@ fn submit(name: &str) -> Command {
     crate::testing::submit(name, &[])
 }
 
-/// A world that fits the job as it is, but for what the arguments add.
+/// Returns a valid next world for the job, with the given offsets added.
 fn world(job: Option<&Job>, add_generation: u64, add_history: u64, add_step: u64) -> World {
     let history = job.map_or(1, |job| job.history.0 + u64::from(job.has_world()));
     let generation = job.map_or(1, |job| job.generation.0 + 1);
@@ -62,7 +62,7 @@ fn start_world(name: &str, world: World, progressed: bool) -> Command {
     }
 }
 
-/// A world of these processes that heals the job's.
+/// Returns a world of these processes that recovers the job's current world.
 fn healing(job: &Job, processes: &[u64]) -> World {
     let rank = |process: &u64| placement(ProcessId(*process), "w1", Run::new(0, 8));
     World {
@@ -98,7 +98,7 @@ fn finish(name: &str, generation: u64, kind: OutcomeKind) -> Command {
 }
 
 #[test]
-fn an_end_told_twice_does_not_end_the_job_that_was_submitted_again() {
+fn duplicate_finish_does_not_end_a_resubmitted_job() {
     let mut state = ClusterState::default();
     apply(&mut state, submit("a")).unwrap();
     start(&mut state, "a", false).unwrap();
@@ -111,7 +111,7 @@ fn an_end_told_twice_does_not_end_the_job_that_was_submitted_again() {
 }
 
 #[test]
-fn a_world_planned_before_the_job_was_submitted_again_does_not_take_its_history_back() {
+fn world_planned_before_a_resubmission_does_not_revert_the_history() {
     let mut state = ClusterState::default();
     apply(&mut state, submit("a")).unwrap();
     let planned = world(known(&state, "a"), 0, 0, 0);
@@ -134,7 +134,7 @@ fn a_world_planned_before_the_job_was_submitted_again_does_not_take_its_history_
 }
 
 #[test]
-fn a_world_is_healed_by_its_ranks_and_the_processes_that_waited_and_by_nobody_else() {
+fn recovery_accepts_only_current_ranks_and_standbys() {
     let mut state = ClusterState::default();
     apply(&mut state, submit("a")).unwrap();
     start_standby(&mut state, "a", 1).unwrap_err();
@@ -168,7 +168,11 @@ fn a_world_is_healed_by_its_ranks_and_the_processes_that_waited_and_by_nobody_el
     apply(&mut state, start_world("a", fits, true)).unwrap();
     let known = &state.jobs[&job("a")];
     let waiting: Vec<_> = known.standbys.keys().collect();
-    assert_eq!(waiting, [&ProcessId(3)], "who entered waits no more");
+    assert_eq!(
+        waiting,
+        [&ProcessId(3)],
+        "a process that joined is not a standby"
+    );
     assert_eq!(known.newest_process, ProcessId(3));
     assert_eq!(
         (known.history, known.generation),
@@ -186,7 +190,7 @@ fn a_world_is_healed_by_its_ranks_and_the_processes_that_waited_and_by_nobody_el
 }
 
 #[test]
-fn a_fallback_forgets_who_waited_and_keeps_what_is_known_of_a_shard_that_kills() {
+fn fallback_drops_standbys_and_keeps_suspected_shards() {
     let mut state = ClusterState::default();
     apply(&mut state, submit("a")).unwrap();
     start(&mut state, "a", false).unwrap();
@@ -210,7 +214,7 @@ fn a_fallback_forgets_who_waited_and_keeps_what_is_known_of_a_shard_that_kills()
 }
 
 #[test]
-fn worlds_without_a_step_are_counted_unless_a_lost_rank_explains_it() {
+fn worlds_without_progress_are_counted_unless_a_rank_was_lost() {
     let mut state = ClusterState::default();
     apply(&mut state, submit("a")).unwrap();
     start(&mut state, "a", false).unwrap();
@@ -231,7 +235,7 @@ fn worlds_without_a_step_are_counted_unless_a_lost_rank_explains_it() {
 }
 
 #[test]
-fn a_job_is_scaled_between_its_fewest_ranks_and_its_shards() {
+fn job_scales_between_min_workers_and_shard_count() {
     let mut state = ClusterState::default();
     let set = ["workers.min=2", "workers.max=4"];
     apply(&mut state, crate::testing::submit("a", &set)).unwrap();
@@ -256,7 +260,7 @@ fn a_job_is_scaled_between_its_fewest_ranks_and_its_shards() {
 }
 
 #[test]
-fn an_older_life_of_a_worker_is_refused_and_a_newer_one_replaces_it() {
+fn older_worker_incarnation_is_refused_and_newer_one_is_accepted() {
     let mut state = ClusterState::default();
     let mut register = |incarnation| {
         let command = Command::RegisterWorker {
@@ -272,7 +276,7 @@ fn an_older_life_of_a_worker_is_refused_and_a_newer_one_replaces_it() {
 }
 
 #[test]
-fn checkpoints_beyond_those_to_keep_are_forgotten_oldest_first() {
+fn oldest_checkpoints_are_dropped_beyond_the_keep_limit() {
     let mut state = ClusterState::default();
     apply(&mut state, submit("a")).unwrap();
     start(&mut state, "a", false).unwrap();
@@ -290,7 +294,7 @@ fn checkpoints_beyond_those_to_keep_are_forgotten_oldest_first() {
 }
 
 #[test]
-fn a_damaged_checkpoint_counts_no_more_unless_it_is_the_only_one() {
+fn corrupt_checkpoint_is_discarded_unless_it_is_the_only_one() {
     let mut state = ClusterState::default();
     apply(&mut state, submit("a")).unwrap();
     start(&mut state, "a", false).unwrap();
@@ -303,11 +307,11 @@ fn a_damaged_checkpoint_counts_no_more_unless_it_is_the_only_one() {
         job: job("a"),
         history: History(1),
         step: Step(step),
-        reason: "params is cut short".to_owned(),
+        reason: "params is truncated".to_owned(),
     };
     apply(&mut state, reject(20)).unwrap();
     assert_eq!(state.jobs[&job("a")].committed_step(), Step(10));
-    // Said once more it changes nothing, and the last one stays.
+    // Repeating the command changes nothing, and the last checkpoint is kept.
     apply(&mut state, reject(20)).unwrap();
     let refusal = apply(&mut state, reject(10)).unwrap_err();
     assert!(

@@ -1,7 +1,7 @@
 //! A job as written: the keys and values of a TOML file, with `--set` overrides merged.
 //!
-//! A draft holds only keys that a schema knows, with values of a type that one of them takes, each with the
-//! place where it was written. Whether the values make sense is asked when the draft is resolved
+//! A draft contains only keys that the schema defines, with values of an accepted type and their
+//! source locations. Ranges and other constraints are checked when the draft is resolved
 //! ([`super::resolve`]).
 
 mod overrides;
@@ -18,25 +18,25 @@ use super::schema::Schema;
 
 pub use self::overrides::Override;
 
-/// What a person typed in a job file. Two drafts are equal when they say the same, wherever it
-/// was written.
+/// The parsed contents of a job file. Two drafts are equal if they have the same values, regardless
+/// of source locations.
 #[derive(Clone, Debug)]
 pub struct JobDraft {
     file_name: String,
-    /// By path, such as `train.seed`.
+    /// The values by key path, such as `train.seed`.
     values: BTreeMap<String, Written>,
-    /// Where a section opens.
+    /// The location of each section header.
     sections: BTreeMap<&'static str, String>,
 }
 
-/// A value and where it stands, such as `job.toml:14` or `--set train.seed`.
+/// A value and its source location, such as `job.toml:14` or `--set train.seed`.
 #[derive(Clone, Debug)]
 struct Written {
     value: Value,
     place: String,
 }
 
-/// A value of a job file.
+/// A value in a job file.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Value {
     /// A TOML integer.
@@ -65,18 +65,18 @@ impl PartialEq for JobDraft {
 }
 
 impl JobDraft {
-    /// The longest text that is read: a job file is written by hand.
+    /// The maximum size of a job file. Job files are written by hand, so they are small.
     pub const MAX_BYTES: usize = 1 << 20;
 
-    /// Reads a job file's text. `file_name` is what messages call it; `default_name` (the name of
-    /// the file's folder) is the job's name where the text gives none.
+    /// Parses the text of a job file. `file_name` is used in error messages. `default_name` (the
+    /// name of the file's folder) becomes the job's name if the text sets none.
     ///
-    /// An override replaces what the text says. One of `train.steps` also replaces the text's
-    /// `train.epochs`, and the other way round, because a job stops at one of them.
+    /// An override replaces the value in the text. An override of `train.steps` also removes the
+    /// text's `train.epochs`, and vice versa, because a job has only one stop condition.
     ///
     /// # Errors
-    /// Text that is not TOML, unknown sections and keys, and values of the wrong type, each as
-    /// one line with its place.
+    /// Returns an error for invalid TOML, unknown sections and keys, and values of the wrong type,
+    /// with one line and location per problem.
     pub fn parse(
         schema: &Schema,
         text: &str,
@@ -102,7 +102,7 @@ impl JobDraft {
         let file_name = plain(file_name);
         if text.len() > Self::MAX_BYTES {
             let message = format!(
-                "{} bytes are too many for a job file; expected at most {}",
+                "the job file is too large ({} bytes); expected at most {}",
                 text.len(),
                 Self::MAX_BYTES
             );
@@ -151,8 +151,8 @@ impl JobDraft {
         reading.error.or(())
     }
 
-    /// The canonical text: what [`JobDraft::parse`] reads back to an equal draft, the name filled
-    /// in and overrides merged. It is what a client sends.
+    /// Returns the canonical text that a client submits, with the name filled in and overrides
+    /// merged. [`JobDraft::parse`] reads it back to an equal draft.
     #[must_use]
     pub fn to_toml(&self, schema: &Schema) -> String {
         let mut out = String::new();
@@ -171,13 +171,13 @@ impl JobDraft {
         out
     }
 
-    /// What the job is called, as written; whether it is a name is asked when it is resolved.
+    /// Returns the job's name as written. It is validated when the draft is resolved.
     #[must_use]
     pub fn name(&self) -> &str {
         self.text("name").unwrap_or_default()
     }
 
-    /// The string behind a key, as written.
+    /// Returns the string value of a key, as written.
     #[must_use]
     pub fn text(&self, path: &str) -> Option<&str> {
         match self.value(path) {
@@ -186,13 +186,13 @@ impl JobDraft {
         }
     }
 
-    /// What is written behind a key.
+    /// Returns the value of a key, as written.
     #[must_use]
     pub fn value(&self, path: &str) -> Option<&Value> {
         self.values.get(path).map(|written| &written.value)
     }
 
-    /// Where `path` is written, else where its section opens, else the file.
+    /// Returns the location of `path`, falling back to its section header and then to the file.
     #[must_use]
     pub fn place(&self, path: &str) -> String {
         let section = path.split_once('.').map_or("", |(section, _)| section);
@@ -203,20 +203,20 @@ impl JobDraft {
             .clone()
     }
 
-    /// The message for a required key that is not there; `line` is an example of it.
+    /// Returns the message for a missing required key. `line` is an example that sets the key.
     #[must_use]
     pub fn missing(&self, path: &str, line: &str) -> String {
         let (section, name) = path.split_once('.').unwrap_or(("", path));
         if self.sections.contains_key(section) {
-            format!("[{section}] lacks {name}; add a line such as {line}")
+            format!("[{section}] is missing {name}; add a line such as {line}")
         } else {
-            format!("there is no {path}; add a section [{section}] with a line such as {line}")
+            format!("{path} is missing; add a section [{section}] with a line such as {line}")
         }
     }
 }
 
 impl Value {
-    /// For a message: the value, shortened.
+    /// Formats the value for an error message, shortened if necessary.
     #[must_use]
     pub fn describe(&self) -> String {
         match self {
@@ -237,7 +237,7 @@ impl Value {
     fn to_toml(&self) -> String {
         match self {
             Value::Whole(value) => value.to_string(),
-            // The shortest text that reads back to the same bits; its form is valid TOML.
+            // `{:?}` prints the shortest string that round-trips, and its form is valid TOML.
             Value::Number(value) => format!("{value:?}"),
             Value::Text(value) => toml_edit::Value::from(value.as_str()).to_string(),
             Value::Wholes(values) => format!("{values:?}"),
@@ -246,20 +246,20 @@ impl Value {
         }
     }
 
-    /// For a table: as TOML, but a string without its quotes.
+    /// Formats the value for a table: as TOML, but strings are unquoted.
     pub(super) fn to_text(&self) -> String {
         match self {
             Value::Text(text) => text.clone(),
-            // -0.0 and 0.0 mean the same, and are to have the same text.
+            // -0.0 and 0.0 are equivalent and must format identically.
             Value::Number(value) => format!("{:?}", value + 0.0),
             other => other.to_toml(),
         }
     }
 }
 
-/// A path of a job file; a relative one is taken from `base_dir`, the file's folder.
+/// Resolves a path from a job file. A relative path is joined to `base_dir`, the file's folder.
 #[must_use]
 pub fn resolve_path(base_dir: &Path, path: &str) -> PathBuf {
-    // Components leave out `.`; `..` stays, because what it means is up to symbolic links.
+    // `components` drops `.` but keeps `..`, whose meaning depends on symbolic links.
     base_dir.join(path).components().collect()
 }

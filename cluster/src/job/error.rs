@@ -1,28 +1,29 @@
-//! Why a job file is refused: one line per fault, made for the person who wrote the file.
+//! The errors of a job file: one line per problem, written for the file's author.
 //!
-//! Nobody branches on these errors, so they are texts. What is repeated from a file is quoted,
-//! shortened and free of control characters, so that a message stays one line in any terminal.
+//! No code branches on these errors, so they are plain strings. Input that they echo is quoted,
+//! shortened and stripped of control characters, so that each message stays on one line in any
+//! terminal.
 
 use std::fmt;
 
-/// The faults of a job file, in the order in which they were found.
+/// The problems in a job file, in the order in which they were found.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Error {
     lines: Vec<String>,
 }
 
 impl Error {
-    /// More faults than these are not looked for: who reads them mends the first ones first, and
-    /// a file of a million wrong lines costs no more than one of twenty.
+    /// The maximum number of problems reported. Users fix the first ones first, and a file with a
+    /// million bad lines costs no more than one with twenty.
     pub const MAX_LINES: usize = 20;
 
-    /// One line per fault: place, what was wrong, what was expected, what to do.
+    /// Returns one line per problem: the location, what is wrong, what was expected and what to do.
     #[must_use]
     pub fn lines(&self) -> &[String] {
         &self.lines
     }
 
-    /// One fault.
+    /// Creates an error with one problem.
     #[must_use]
     pub fn new(place: &str, message: impl fmt::Display) -> Self {
         let mut error = Self::default();
@@ -61,12 +62,12 @@ impl fmt::Display for Error {
 
 impl std::error::Error for Error {}
 
-/// `text` in quotes, shortened, with everything escaped that a terminal could mistake.
+/// Returns `text` quoted and shortened, with terminal control characters escaped.
 pub(super) fn quoted(text: &str) -> String {
     format!("{:?}", shortened(text))
 }
 
-/// Like [`quoted`], without the quotes: for names of keys and sections.
+/// Like [`quoted`], but without the quotes. Used for key and section names.
 pub(super) fn plain(text: &str) -> String {
     shortened(text).escape_debug().to_string()
 }
@@ -96,7 +97,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_a_file_says_cannot_break_out_of_its_line() {
+    fn echoed_input_stays_on_one_line() {
         let mut error = Error::new("a\nb.toml", quoted("\u{1b}[2J\u{202e}\n"));
         error.refuse("c", plain(&"x".repeat(1_000_000)));
         let expected = format!(

@@ -1,96 +1,100 @@
-//! One key of a job file: its type and range, its default, what it decides and what it means. Each part of
-//! Muster lists the keys that it understands; how they are read, refused, explained, stored and compared
-//! follows from the lists ([`super::schema`]).
+//! The definition of a job file key: its type, range, default, effect and description. Each part of
+//! Muster lists the keys that it uses. Parsing, validation, documentation, storage and comparison
+//! all derive from those lists ([`super::schema`]).
 
 use std::ops::Bound::{self, Excluded, Included};
 
-/// What a person may write behind a key.
+/// The type and range of a key's value.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Kind {
-    /// A whole number from `least` to `most`.
+    /// An integer from `least` to `most`.
     Whole {
-        /// The smallest one.
+        /// The minimum.
         least: u64,
-        /// The largest one.
+        /// The maximum.
         most: u64,
     },
-    /// A finite number between these bounds; a whole number is one, too.
+    /// A finite number between these bounds. Integers are accepted too.
     Number {
-        /// Where the range begins.
+        /// The lower bound.
         low: Bound<f64>,
-        /// Where it ends.
+        /// The upper bound.
         high: Bound<f64>,
     },
-    /// An array of 1 to `max_len` whole numbers, each from 1 to `most`.
+    /// An array of 1 to `max_len` integers, each from 1 to `most`.
     Wholes {
-        /// Its longest length.
+        /// The maximum length.
         max_len: usize,
-        /// The largest entry.
+        /// The maximum value of an entry.
         most: u32,
     },
     /// A string.
     Text,
-    /// A string that is the path of a file or folder; relative ones are taken from the job file's folder.
+    /// The path of a file or folder. A relative path is resolved against the job file's folder.
     Path,
-    /// One of these strings.
+    /// One of a fixed set of strings.
     Choice {
-        /// What is chosen, for "unknown ...".
+        /// The noun used in the message "unknown ...".
         what: &'static str,
-        /// The strings; of a key that chooses the other keys of its section, the section's alternatives.
+        /// The accepted strings. A key that selects among a section's alternatives accepts their
+        /// names instead.
         names: &'static [&'static str],
     },
     /// `true` or `false`.
     Flag,
     /// An array of strings.
     Texts,
-    /// A string, or a number in its place.
+    /// A string or a number.
     TextOrNumber,
-    /// What ranks run on, as [`DeviceSpec`](crate::device::DeviceSpec) reads it.
+    /// A device name, as parsed by [`DeviceSpec`](crate::device::DeviceSpec).
     Device,
 }
 
-/// What a job does where its file leaves a key out.
+/// The behaviour when a job file omits a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Default {
-    /// The job is refused. The text is an example, in TOML.
+    /// The job is rejected. The string is an example, in TOML.
     Required(&'static str),
-    /// The key has this value, in TOML.
+    /// The key takes this value, in TOML.
     Is(&'static str),
-    /// The job does without, or the value follows from others. The text is an example, in TOML.
+    /// The key stays unset, or its value is derived from other keys. The string is an example, in
+    /// TOML.
     Absent(&'static str),
 }
 
-/// What the value of a key decides.
+/// The effect of a key's value on a job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Decides {
-    /// What the state of a job is: another value makes another job.
+    /// Defines the job's state. A different value makes a different job.
     State,
-    /// How the next steps move the state: a person may change it between two runs.
+    /// Affects how future steps update the state. The user may change it between runs.
     Steps,
-    /// No bit of any step, but where the job stops or what it tells: people are told of a change.
+    /// Affects only when the job stops or what it reports, not the result of any step. A change is
+    /// reported to the user.
     Course,
-    /// None of these, such as where files are.
+    /// Has none of these effects. File locations are an example.
     Nothing,
 }
 
-/// A key. Made by one of the functions that are named after its kind, which have the key required; the others
-/// say more of it.
+/// A job file key. The constructors are named after the value's kind and create a required key. The
+/// builder methods adjust it.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Key {
-    /// Its name in its section.
+    /// The key's name within its section.
     pub name: &'static str,
-    /// What may stand behind it.
+    /// The accepted values.
     pub kind: Kind,
-    /// What holds without it.
+    /// The behaviour when the key is omitted.
     pub default: Default,
-    /// One sentence for the reader of `muster job-reference`.
+    /// A one-sentence description, printed by `muster job-reference`.
     pub about: &'static str,
-    /// What it decides.
+    /// The effect of the key's value.
     pub decides: Decides,
-    /// Jobs were stored before there was this key: where it has its default it decides nothing, so that they
-    /// remain what they are.
+    /// Whether jobs were stored before this key existed. If so, its default value counts as
+    /// [`Decides::Nothing`], so that those jobs keep their identity.
     pub is_later: bool,
-    /// With this value the job has another state than with any other, whatever [`Key::decides`] says.
+    /// A value that makes the job's state incompatible with every other value, regardless of
+    /// [`Key::decides`].
     pub apart: Option<&'static str>,
 }
 
@@ -107,13 +111,13 @@ impl Key {
         }
     }
 
-    /// A whole number from `least` to `most`.
+    /// Creates a key for an integer from `least` to `most`.
     #[must_use]
     pub const fn whole(name: &'static str, least: u64, most: u64, example: &'static str) -> Self {
         Self::new(name, Kind::Whole { least, most }, example)
     }
 
-    /// A number in a range.
+    /// Creates a key for a number in a range.
     #[must_use]
     pub const fn number(
         name: &'static str,
@@ -124,19 +128,21 @@ impl Key {
         Self::new(name, Kind::Number { low, high }, example)
     }
 
-    /// A number of at least 0 and below 1: a dropout, a momentum, a decay of moments.
+    /// Creates a key for a number in `[0, 1)`, such as a dropout rate, a momentum or a moment
+    /// decay.
     #[must_use]
     pub const fn fraction(name: &'static str, example: &'static str) -> Self {
         Self::number(name, Included(0.0), Excluded(1.0), example)
     }
 
-    /// A number that divides or is compared in f32, and so is neither zero nor infinite there.
+    /// Creates a key for a number that is used as an f32 divisor or threshold, and so must be
+    /// neither zero nor infinite in f32.
     #[must_use]
     pub const fn positive(name: &'static str, example: &'static str) -> Self {
         Self::number(name, Included(1e-30), Included(1e30), example)
     }
 
-    /// An array of 1 to `max_len` whole numbers, each from 1 to `most`.
+    /// Creates a key for an array of 1 to `max_len` integers, each from 1 to `most`.
     #[must_use]
     pub const fn wholes(
         name: &'static str,
@@ -147,7 +153,7 @@ impl Key {
         Self::new(name, Kind::Wholes { max_len, most }, example)
     }
 
-    /// One of some strings. `what` is chosen, as "unknown ..." says it.
+    /// Creates a key for one of `names`. `what` is the noun used in the message "unknown ...".
     #[must_use]
     pub const fn choice(
         name: &'static str,
@@ -158,60 +164,61 @@ impl Key {
         Self::new(name, Kind::Choice { what, names }, example)
     }
 
-    /// A key of another kind.
+    /// Creates a key of any kind.
     #[must_use]
     pub const fn of(name: &'static str, kind: Kind, example: &'static str) -> Self {
         Self::new(name, kind, example)
     }
 
-    /// Says in one sentence what the key means.
+    /// Sets the one-sentence description.
     #[must_use]
     pub const fn about(mut self, about: &'static str) -> Self {
         self.about = about;
         self
     }
 
-    /// Without the key its example holds.
+    /// Makes the key optional, with its example as the default value.
     #[must_use]
     pub const fn or_example(mut self) -> Self {
         self.default = Default::Is(self.default.text());
         self
     }
 
-    /// Without the key the job does without it.
+    /// Makes the key optional, with no default value.
     #[must_use]
     pub const fn or_nothing(mut self) -> Self {
         self.default = Default::Absent(self.default.text());
         self
     }
 
-    /// Says what the key decides, where that is not the state.
+    /// Sets the effect of the key's value. The default is [`Decides::State`].
     #[must_use]
     pub const fn decides(mut self, decides: Decides) -> Self {
         self.decides = decides;
         self
     }
 
-    /// Jobs were stored before there was this key.
+    /// Marks the key as added after jobs were already stored. See [`Key::is_later`].
     #[must_use]
     pub const fn later(mut self) -> Self {
         self.is_later = true;
         self
     }
 
-    /// With this value, as a table has it, the job has another state than with any other.
+    /// Marks `value`, in its table form, as making the job's state incompatible with every other
+    /// value.
     #[must_use]
     pub const fn apart_at(mut self, value: &'static str) -> Self {
         self.apart = Some(value);
         self
     }
 
-    /// Whether a template of a job file has it as a line of its own.
+    /// Returns whether the job file template sets the key instead of commenting it out.
     pub(super) fn is_written(&self) -> bool {
         matches!(self.default, Default::Required(_))
     }
 
-    /// A line as a person would write it.
+    /// Returns an example line for a job file.
     #[must_use]
     pub fn example_line(&self) -> String {
         format!("{} = {}", self.name, self.default.text())
@@ -219,7 +226,7 @@ impl Key {
 }
 
 impl Default {
-    /// The default or the example, in TOML.
+    /// Returns the default or the example, in TOML.
     #[must_use]
     pub const fn text(self) -> &'static str {
         match self {
@@ -227,20 +234,20 @@ impl Default {
         }
     }
 
-    /// The same as a table has it: a string without its quotes.
+    /// Returns the default or the example in its table form, in which strings are unquoted.
     pub(super) fn value(self) -> &'static str {
         self.text().trim_matches('"')
     }
 }
 
 impl Kind {
-    /// For "expected ...".
+    /// Returns a description of the type for the message "expected ...".
     #[must_use]
     pub fn words(self) -> &'static str {
         match self {
-            Kind::Whole { .. } => "a whole number",
+            Kind::Whole { .. } => "an integer",
             Kind::Number { .. } => "a finite number",
-            Kind::Wholes { .. } => "an array of whole numbers",
+            Kind::Wholes { .. } => "an array of integers",
             Kind::Text | Kind::Path | Kind::Choice { .. } | Kind::Device => "a string",
             Kind::Flag => "true or false",
             Kind::Texts => "an array of strings",
@@ -248,7 +255,8 @@ impl Kind {
         }
     }
 
-    /// Whether a bare word of the command line is a string here, whatever else TOML would make of it.
+    /// Returns whether an unquoted command-line value is always a string, even if TOML would parse
+    /// it as another type.
     #[must_use]
     pub(super) fn is_text(self) -> bool {
         matches!(

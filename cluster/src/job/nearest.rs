@@ -1,12 +1,12 @@
-//! Which known word a person may have meant.
+//! Finds "did you mean" suggestions for misspelled names.
 
-/// The known word that is most likely meant by `word`, if one is near enough to be worth naming.
+/// Returns the known word that is most similar to `word`, if it is close enough to suggest.
 ///
-/// Near is: equal but for case; the beginning (`eps`); a part of the other
-/// (`batch_size` of `global_batch_size`); the initials (`lr`); or at least 60 % equal by Damerau
-/// and Levenshtein's distance.
+/// A word is close if it differs only in case, is a prefix (`eps`), is a substring or superstring
+/// (`batch_size` for `global_batch_size`), matches the initials (`lr`), or has a
+/// Damerau-Levenshtein similarity of at least 60%.
 pub(super) fn nearest<'a>(word: &str, known: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
-    // A long word is near to nothing, and comparing it would cost its length squared.
+    // A long word matches nothing, and comparing it would take quadratic time.
     if word.len() > 60 {
         return None;
     }
@@ -22,7 +22,7 @@ pub(super) fn nearest<'a>(word: &str, known: impl IntoIterator<Item = &'a str>) 
     best
 }
 
-/// From 0 (nothing in common) to 1 (the same).
+/// Returns a score from 0 (nothing in common) to 1 (equal).
 fn similarity(word: &str, candidate: &str) -> f64 {
     let distance = strsim::normalized_damerau_levenshtein(word, candidate);
     let is_part = |part: &str, whole: &str| part.len() >= 3 && whole.contains(part);
@@ -33,7 +33,8 @@ fn similarity(word: &str, candidate: &str) -> f64 {
     if word.len() >= 3 && candidate.starts_with(word) {
         distance.max(0.9)
     } else if is_part(word, candidate) || is_part(candidate, word) {
-        // Of two words that hold the same part, the one with less beside it.
+        // Among candidates that share the substring, prefer the one with the fewest extra
+        // characters.
         distance.max(0.6 + 0.3 * distance)
     } else if initials.len() >= 2 && initials == word {
         distance.max(0.7)
@@ -47,7 +48,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn slips_parts_and_initials_find_their_word_and_others_find_none() {
+    fn typos_substrings_and_initials_match_but_unrelated_words_do_not() {
         let known = [
             "epochs",
             "epsilon",

@@ -1,5 +1,6 @@
-//! From a job as written to a table with every default filled in. Each value is judged alone here, by its
-//! key; what values must be to each other is for those who understand them, who refuse by the same lines.
+//! Resolves a draft into a table with all defaults filled in. Each value is validated here against
+//! its own key. Callers check the constraints between values and report them through the same error
+//! list.
 
 use std::fmt;
 use std::ops::Bound::{self, Excluded, Included};
@@ -14,7 +15,7 @@ use super::schema::{Choice, Schema, Section};
 use super::table::Table;
 use crate::device::DeviceSpec;
 
-/// A draft with its defaults, and all refusals so far.
+/// A draft with its defaults filled in, and the errors found so far.
 #[derive(Debug)]
 pub struct Resolved<'a> {
     draft: &'a JobDraft,
@@ -24,9 +25,9 @@ pub struct Resolved<'a> {
 }
 
 impl JobDraft {
-    /// Fills in the defaults. Relative paths are taken from `base_dir`, the job file's folder, an absolute
-    /// path. What is missing, out of range, unknown or at the wrong place is refused: see
-    /// [`Resolved::is_sound`].
+    /// Fills in the defaults. Relative paths are resolved against `base_dir`, the absolute path of
+    /// the job file's folder. Missing, out-of-range, unknown and misplaced values are recorded as
+    /// errors: see [`Resolved::is_sound`].
     #[must_use]
     pub fn resolve<'a>(&'a self, schema: &Schema, base_dir: &Path) -> Resolved<'a> {
         let mut resolver = Resolver {
@@ -45,27 +46,27 @@ impl JobDraft {
 }
 
 impl Resolved<'_> {
-    /// What was resolved.
+    /// Returns the draft that was resolved.
     #[must_use]
     pub fn draft(&self) -> &JobDraft {
         self.draft
     }
 
-    /// Refuses the job for what stands behind a key, or is missing there.
+    /// Records an error for an invalid or missing key.
     pub fn refuse(&mut self, path: &str, message: impl fmt::Display) {
         self.error.refuse(&self.draft.place(path), message);
     }
 
-    /// Whether nothing was refused so far.
+    /// Returns whether no error has been recorded.
     #[must_use]
     pub fn is_sound(&self) -> bool {
         self.error.is_empty()
     }
 
-    /// The table, or all refusals.
+    /// Returns the resolved table.
     ///
     /// # Errors
-    /// Where anything was refused.
+    /// Returns all recorded errors, if there are any.
     pub fn finish(self) -> Result<Table, Error> {
         self.error.or(self.table)
     }
@@ -91,7 +92,7 @@ impl Resolver<'_, '_> {
             .alternatives
             .iter()
             .find(|one| Some(one.name) == chosen);
-        // Of a choice that was not understood the place of other keys cannot be either.
+        // If the choice is invalid, there is no way to determine which other keys apply.
         let Some(chosen) = chosen.copied() else {
             return;
         };
@@ -100,15 +101,15 @@ impl Resolver<'_, '_> {
         }
         for name in section.names() {
             let is_common = section.keys.iter().any(|key| key.name == name);
-            let is_its = is_common || name == choice.key.name;
-            if !is_its && !chosen.keys.iter().any(|key| key.name == name) {
-                self.refuse_of_others(section, choice, chosen.name, name);
+            let applies = is_common || name == choice.key.name;
+            if !applies && !chosen.keys.iter().any(|key| key.name == name) {
+                self.reject_foreign_key(section, choice, chosen.name, name);
             }
         }
     }
 
-    /// Refuses a key that belongs to alternatives which were not chosen.
-    fn refuse_of_others(&mut self, section: &Section, choice: &Choice, chosen: &str, name: &str) {
+    /// Records an error if the draft sets a key that belongs only to other alternatives.
+    fn reject_foreign_key(&mut self, section: &Section, choice: &Choice, chosen: &str, name: &str) {
         let path = section.path(name);
         if self.resolved.draft.value(&path).is_none() {
             return;
@@ -122,17 +123,18 @@ impl Resolver<'_, '_> {
             _ => owners.join(""),
         };
         let by = choice.key.name;
-        let message = format!("{path} belongs to {owners}, and {by} is {chosen:?}");
+        let message = format!("{path} applies only to {owners}, but {by} is {chosen:?}");
         self.resolved
             .refuse(&path, format!("{message}; remove it or change {by}"));
     }
 
-    /// Takes the value of a key, or its default. `names` are those of the alternatives that it chooses from.
+    /// Stores the value of a key, or its default. If the key selects an alternative, `names` lists
+    /// the alternatives.
     fn key(&mut self, section: &Section, key: &Key, names: &[&str]) {
         let path = section.path(key.name);
         let written = self.resolved.draft.value(&path);
         let text = match (written, key.default) {
-            (Some(value), _) => match self.judge(&path, key, value, names) {
+            (Some(value), _) => match self.validate(&path, key, value, names) {
                 Ok(text) => text,
                 Err(message) => return self.resolved.refuse(&path, message),
             },
@@ -154,8 +156,8 @@ impl Resolver<'_, '_> {
         self.resolved.table.set(&path, text, decides);
     }
 
-    /// The text of a value for the table, or why it cannot stand there.
-    fn judge(
+    /// Validates a value, and returns its table form or an error message.
+    fn validate(
         &self,
         path: &str,
         key: &Key,
@@ -173,7 +175,7 @@ impl Resolver<'_, '_> {
             (Kind::Whole { least, most }, Value::Whole(whole)) => match u64::try_from(*whole) {
                 Ok(number) if (least..=most).contains(&number) => Ok(number.to_string()),
                 _ => Err(format!(
-                    "{path} is {whole}; expected a whole number from {least} to {most}"
+                    "{path} is {whole}; expected an integer from {least} to {most}"
                 )),
             },
             (Kind::Number { low, high }, Value::Whole(_) | Value::Number(_)) => {
@@ -193,7 +195,7 @@ impl Resolver<'_, '_> {
                 if (1..=max_len).contains(&values.len()) && values.iter().all(fits) {
                     return Ok(value.to_text());
                 }
-                let expected = format!("1 to {max_len} whole numbers, each from 1 to {most}");
+                let expected = format!("1 to {max_len} integers, each from 1 to {most}");
                 Err(format!(
                     "{path} is {}; expected {expected}",
                     value.describe()
@@ -221,15 +223,15 @@ impl Resolver<'_, '_> {
 
     fn path(&self, path: &str, text: &str) -> Result<String, String> {
         const MAX_BYTES: usize = 4096;
-        let fault = if text.is_empty() || text.len() > MAX_BYTES || text.contains('\0') {
-            format!("expected a path of 1 to {MAX_BYTES} bytes without a zero byte")
+        let problem = if text.is_empty() || text.len() > MAX_BYTES || text.contains('\0') {
+            format!("expected a path of 1 to {MAX_BYTES} bytes without a NUL byte")
         } else if text.starts_with('~') {
-            "\"~\" is not expanded here; write the whole path, or one relative to the job file"
+            "\"~\" is not expanded here; use an absolute path, or one relative to the job file"
                 .to_owned()
         } else {
             return Ok(resolve_path(self.base_dir, text).display().to_string());
         };
-        Err(format!("{path} is {}; {fault}", quoted(text)))
+        Err(format!("{path} is {}; {problem}", quoted(text)))
     }
 }
 

@@ -1,52 +1,52 @@
-//! What a job file may say: its sections, each with its keys. The one list that reading, refusing, explaining
-//! and storing a job share. Which sections and keys there are is said by those who understand them.
+//! The schema of a job file: its sections and their keys. Parsing, validation, documentation and
+//! storage all use this one list. The crates that interpret the keys define them.
 
 use super::key::{Decides, Default, Key, Kind};
 use super::table::Table;
 
-/// The keys of a job file.
+/// The sections and keys that a job file accepts.
 #[derive(Clone, Debug, Default)]
 pub struct Schema {
-    /// In the order in which a file is written. One without a name is the top of the file.
+    /// The sections in file order. The unnamed section holds the top-level keys.
     pub sections: Vec<Section>,
 }
 
 /// A section of a job file.
 #[derive(Clone, Debug)]
 pub struct Section {
-    /// Its name; empty for the top of the file.
+    /// The section's name; empty for the top level.
     pub name: &'static str,
     /// The keys that every job may have.
     pub keys: Vec<Key>,
-    /// A key whose value decides which others there are.
+    /// A key whose value selects additional keys.
     pub choice: Option<Choice>,
 }
 
-/// Alternatives, of which a job has one.
+/// A set of alternatives, of which a job selects one.
 #[derive(Clone, Debug)]
 pub struct Choice {
-    /// The key that says which one.
+    /// The key that selects the alternative.
     pub key: Key,
-    /// All of them, by the names that the key may have.
+    /// The alternatives, whose names are the key's valid values.
     pub alternatives: Vec<Alternative>,
 }
 
-/// One value of a choice, with the keys that it brings.
+/// One value of a choice, with the keys that it enables.
 #[derive(Clone, Copy, Debug)]
 pub struct Alternative {
-    /// Its name, as a job file writes it.
+    /// The name used in job files.
     pub name: &'static str,
-    /// Its keys.
+    /// The keys that apply to this alternative.
     pub keys: &'static [Key],
 }
 
 impl Choice {
-    /// The names of all alternatives.
+    /// Returns the names of all alternatives.
     pub fn names(&self) -> impl Iterator<Item = &'static str> {
         self.alternatives.iter().map(|one| one.name)
     }
 
-    /// Those alternatives that have a key.
+    /// Returns the names of the alternatives that have the key `name`.
     pub(super) fn owners(&self, name: &str) -> Vec<&'static str> {
         let has = |one: &&Alternative| one.keys.iter().any(|key| key.name == name);
         self.alternatives
@@ -58,7 +58,8 @@ impl Choice {
 }
 
 impl Section {
-    /// Every key, whichever alternative it belongs to; one that several have comes as often.
+    /// Iterates over all keys, including those of every alternative. A key shared by several
+    /// alternatives appears once for each.
     pub(super) fn all_keys(&self) -> impl Iterator<Item = &Key> {
         let choice = self.choice.iter();
         let chosen = choice.flat_map(|choice| {
@@ -68,7 +69,7 @@ impl Section {
         self.keys.iter().chain(chosen)
     }
 
-    /// Their names, each once.
+    /// Returns the names of all keys, without duplicates.
     pub(super) fn names(&self) -> Vec<&'static str> {
         let mut names = Vec::new();
         for key in self.all_keys() {
@@ -79,7 +80,8 @@ impl Section {
         names
     }
 
-    /// Fills in the keys that came after a job was stored: it does what it did before there was a choice.
+    /// Fills in the defaults of keys that were added after a job was stored, which preserves the
+    /// job's behaviour.
     pub fn complete(&self, table: &mut Table) {
         let choice = self.choice.iter();
         let chosen = choice.flat_map(|choice| {
@@ -97,7 +99,7 @@ impl Section {
         }
     }
 
-    /// The path of a key, such as `model.layers`.
+    /// Returns the path of a key, such as `model.layers`.
     pub(super) fn path(&self, name: &str) -> String {
         match self.name {
             "" => name.to_owned(),
@@ -107,23 +109,23 @@ impl Section {
 }
 
 impl Schema {
-    /// A section by its name.
+    /// Returns the section with this name.
     pub(super) fn section(&self, name: &str) -> Option<&Section> {
         self.sections.iter().find(|section| section.name == name)
     }
 
-    /// The names of the sections, without the top of the file.
+    /// Returns the names of all sections except the top level.
     pub(super) fn section_names(&self) -> Vec<&'static str> {
         let names = self.sections.iter().map(|section| section.name);
         names.filter(|name| !name.is_empty()).collect()
     }
 
-    /// All keys of a path: of several alternatives each may have one.
+    /// Returns all keys at `path`. Several alternatives may each define one.
     #[must_use]
     pub fn find(&self, path: &str) -> Vec<&Key> {
         let (section, name) = path.split_once('.').unwrap_or(("", path));
         let section = self.section(section).into_iter();
-        // ".name" is no path, though its section is called "".
+        // ".name" is not a valid path, even though the top-level section is named "".
         let section = section.filter(|section| section.path(name) == path);
         section
             .flat_map(Section::all_keys)
@@ -131,13 +133,13 @@ impl Schema {
             .collect()
     }
 
-    /// Whether any section has a key of this path.
+    /// Returns whether the schema has a key at `path`.
     #[must_use]
     pub fn has(&self, path: &str) -> bool {
         !self.find(path).is_empty()
     }
 
-    /// Every path, each once, in the order in which a file is written.
+    /// Returns every key path once, in file order.
     #[must_use]
     pub fn paths(&self) -> Vec<String> {
         let of = |section: &Section| {
@@ -147,8 +149,8 @@ impl Schema {
         self.sections.iter().flat_map(of).collect()
     }
 
-    /// A job file that explains every key: a template that is valid as it stands. Keys with a default are
-    /// commented out and show it, or an example where a job may do without.
+    /// Returns a valid job file template that documents every key. Optional keys are commented out
+    /// and show their default, or an example if they have none.
     #[must_use]
     pub fn reference(&self) -> String {
         let mut out = String::new();
@@ -166,12 +168,12 @@ impl Schema {
             let is_required = choice.key.is_written();
             let names: Vec<_> = choice.names().collect();
             explain(&mut out, &choice.key, &names, &[], is_required);
-            let mut told: Vec<&Key> = Vec::new();
+            let mut documented: Vec<&Key> = Vec::new();
             for key in choice.alternatives.iter().flat_map(|one| one.keys) {
-                if told.contains(&key) {
+                if documented.contains(&key) {
                     continue;
                 }
-                told.push(key);
+                documented.push(key);
                 let owners = choice.alternatives.iter();
                 let owners = owners.filter(|one| one.keys.contains(key));
                 let owners: Vec<_> = owners.map(|one| one.name).collect();
@@ -183,8 +185,8 @@ impl Schema {
     }
 }
 
-/// Writes a key with its sentence: behind the names of the alternatives that have it, and before those that it
-/// chooses from.
+/// Writes a key with its description. The description is prefixed with the alternatives that have
+/// the key (`owners`) and followed by the accepted values (`names`).
 fn explain(out: &mut String, key: &Key, names: &[&str], owners: &[&str], is_written: bool) {
     let owners = match owners {
         [] => String::new(),

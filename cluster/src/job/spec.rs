@@ -1,5 +1,5 @@
-//! A job as the control plane keeps it: its name, on what it runs, where it stops and what is kept on disk.
-//! The work itself is a table that only those understand who made it ([`super::table`]).
+//! A job as the control plane stores it: its name, resources, stop condition and checkpoint policy.
+//! The training settings are a table that is opaque to the control plane ([`super::table`]).
 
 use std::path::PathBuf;
 
@@ -12,169 +12,189 @@ use crate::ids::JobName;
 
 pub use crate::device::DeviceSpec;
 
-/// Logical shards of a step: more than any cluster has devices.
+/// The maximum number of logical shards per step, which exceeds any cluster's device count.
 pub const MAX_SHARDS: u32 = 1 << 16;
-/// The most stages of a pipeline.
+/// The maximum number of pipeline stages.
 pub const MAX_STAGES: u32 = 64;
-/// Steps of a job, so that sums of steps stay far from overflow.
+/// The maximum number of steps in a job, chosen so that sums of steps cannot overflow.
 pub const MAX_STEPS: u64 = 1_000_000_000_000;
 
-/// One job, checked.
+/// A validated job.
 #[derive(Clone, Debug, PartialEq)]
 pub struct JobSpec {
     /// The job's name.
     pub name: JobName,
-    /// Who submitted it, by the name of the user; empty where that is not known.
+    /// The name of the submitting user; empty if unknown.
     pub owner: String,
-    /// Into how many units of work each step is cut, which ranks share among them.
+    /// The number of logical shards: the units of work of a step that are distributed over the
+    /// ranks.
     pub num_shards: u32,
-    /// Where it stops.
+    /// The stop condition.
     pub stop: StopSpec,
-    /// On how many ranks it runs, and on which device.
+    /// The number of ranks and their devices.
     pub workers: WorkersSpec,
-    /// What is kept on disk.
+    /// The checkpoint policy.
     pub checkpoint: CheckpointSpec,
-    /// How often its ranks may begin anew together because some of them ended early. `None` where ranks hold a
-    /// state, and a world goes on from there.
+    /// The maximum number of times that all ranks restart together after some of them exit early.
+    /// `None` if the ranks hold the training state, so that the next world resumes from it.
     pub restarts: Option<u32>,
-    /// What its ranks do.
+    /// The settings that the ranks interpret.
     pub work: Work,
 }
 
-/// What the ranks of a job do, for those who understand it.
+/// The training settings of a job, which are opaque to the control plane.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Work {
-    /// Names what decides the bits of the job: a digest that who made the table made of it.
+    /// A digest of the settings that affect the job's results, computed by the creator of the
+    /// table.
     pub identity: String,
     /// Every key that applies, with defaults.
     pub table: Table,
 }
 
-/// Where a job ends.
+/// The stop condition of a job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StopSpec {
-    /// After so many steps.
+    /// Stop after this many steps.
     Steps(u64),
-    /// After so many passes over the training samples; the number of steps follows from the
-    /// number of samples, rounded up.
+    /// Stop after this many passes over the training samples. The number of steps is derived from
+    /// the number of samples and rounded up.
     Epochs(u64),
 }
 
-/// On how many ranks a job runs, and on what.
+/// The number of ranks of a job, their devices, and the layout of the state across them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WorkersSpec {
-    /// It does not run with fewer ranks.
+    /// The minimum number of ranks.
     pub min: u32,
-    /// It does not run with more ranks; at most `num_shards`.
+    /// The maximum number of ranks; at most `num_shards`.
     pub max: u32,
-    /// So many more processes are kept prepared, to take the place of ranks that die.
+    /// The number of hot spares: extra processes kept ready to replace failed ranks.
     pub spares: u32,
-    /// How many ranks keep the optimizer's state.
+    /// The number of ranks that hold each part of the optimizer state.
     pub redundancy: Redundancy,
-    /// Whether a rank keeps the whole model.
+    /// The layout of the model's parameters across the ranks.
     pub partition: Partition,
-    /// What a rank runs on.
+    /// The device that each rank runs on.
     pub device: DeviceSpec,
 }
 
-/// How many ranks keep each part of the optimizer's state. It decides what a job survives without a
-/// checkpoint and how much memory a rank needs, and no bits.
+/// The number of ranks that hold each part of the optimizer state. It determines which failures a
+/// job survives without a checkpoint and how much memory a rank needs, but does not affect the
+/// results.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Redundancy {
-    /// Every rank keeps all of it: any rank that is left goes on.
+    /// Every rank holds the entire state, so any surviving rank can continue.
     Full,
-    /// Two ranks keep each segment: a job goes on after losses that leave one holder of each.
+    /// Two ranks hold each segment. The job continues as long as one holder of each segment
+    /// survives.
     Shadow,
-    /// One rank keeps each segment: a rank's death falls back to the last checkpoint.
+    /// One rank holds each segment. After any rank failure, the job falls back to the last
+    /// checkpoint.
     None,
 }
 
-/// How the parameters of a model are divided over its ranks. It decides how large a model may be, and no bits.
+/// The layout of a model's parameters across its ranks. It limits the model size, but does not
+/// affect the results.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Partition {
-    /// Every rank has all of them.
+    /// Every rank holds all parameters (data parallelism).
     Whole,
-    /// A rank keeps the parameters of the segments whose optimizer's state it keeps, and borrows others while it
-    /// computes with them.
+    /// A rank holds only the parameters of its optimizer state segments, and fetches the others
+    /// while it computes with them (like ZeRO-3 or FSDP).
     Segments,
-    /// Parameters are kept so, too, and ranks are the stages of pipelines: of so many, or of as many as is fastest.
+    /// Parameters are sharded as in `Segments`, and ranks form pipelines with this many stages, or
+    /// with the fastest number for `None`.
     Stages(Option<u32>),
-    /// The fastest of those two that fits, pipelines of one stage included.
+    /// The fastest `Segments` or `Stages` layout that fits in memory, including single-stage
+    /// pipelines.
     Auto,
 }
 
-/// What is kept on disk, and where.
+/// The checkpoint policy of a job.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CheckpointSpec {
-    /// The folder that holds a folder per job; absolute. `None`: the state folder's default.
+    /// The absolute path of the folder that contains one subfolder per job. `None` selects the
+    /// default inside the state folder.
     pub folder: Option<PathBuf>,
-    /// A checkpoint after every so many steps; always one at the end.
+    /// The checkpoint interval in steps. A checkpoint is also always written at the end.
     pub every_steps: u64,
-    /// How many of the newest are kept.
+    /// The number of most recent checkpoints to keep.
     pub keep: u32,
 }
 
 const WORKERS: [Key; 7] = [
     Key::whole("min", 1, MAX_SHARDS as u64, "1")
         .or_example()
-        .about("The job does not run with fewer ranks."),
+        .about("Minimum number of ranks; the job is elastic between min and max."),
     Key::whole("max", 1, MAX_SHARDS as u64, "8")
         .or_nothing()
-        .about("The job does not run with more ranks; default: logical_shards."),
+        .about("Maximum number of data parallel or pipeline ranks; default: logical_shards."),
     Key::whole("spares", 0, MAX_SHARDS as u64, "0")
         .or_example()
-        .about("So many more processes are kept prepared, to take the place of ranks that die."),
+        .about("Number of hot spares: extra processes kept ready to replace failed ranks."),
     Key::choice("redundancy", "redundancy", &Redundancy::NAMES, "\"full\"")
         .or_example()
         .about(
-            "The optimizer's state is kept by all ranks (\"full\"), each segment by two (\"shadow\") or by one \
-             (\"none\"); default: \"shadow\" where the model is divided.",
+            "Optimizer state sharding (like ZeRO-1): \"full\" replicates the state on all \
+             ranks, \"shadow\" stores each segment on two and \"none\" on one; default: \
+             \"shadow\" if the model is partitioned.",
         ),
     Key::choice("partition", "partition", &Partition::NAMES, "\"whole\"")
         .or_example()
         .about(
-            "Each rank has the whole model (\"whole\"), borrows it layer by layer (\"segments\"), or is a stage of a \
-             pipeline (\"stages\"); \"auto\": the fastest way that fits.",
+            "Parallelism: \"whole\" replicates the model on each rank (data parallel), \
+             \"segments\" shards the parameters and fetches them layer by layer (like ZeRO-3 \
+             or FSDP), \"stages\" is pipeline parallel, and \"auto\" picks the fastest that \
+             fits in memory.",
         ),
     Key::whole("stages", 1, MAX_STAGES as u64, "2")
         .or_nothing()
-        .about("With partition = \"stages\": how many ranks make one pipeline; default: as is fastest."),
-    Key::of("device", Kind::Device, "\"cpu\"").or_example().about(
-        "What a rank runs on: \"cpu\"; \"cuda\": a GPU; \"cuda:N\": on each worker the GPU N; \"auto\": GPUs where \
-         enough are.",
-    ),
+        .about(
+            "Number of pipeline stages (ranks per pipeline) with partition = \"stages\"; \
+             default: the fastest.",
+        ),
+    Key::of("device", Kind::Device, "\"cpu\"")
+        .or_example()
+        .about(
+            "Device of each rank: \"cpu\", \"cuda\" (any GPU), \"cuda:N\" (GPU N of each \
+         worker) or \"auto\" (GPUs if the cluster has enough).",
+        ),
 ];
 
 const CHECKPOINT: [Key; 3] = [
     Key::of("folder", Kind::Path, "\"checkpoints\"")
         .or_nothing()
-        .about("Where checkpoints go, a folder per job; relative to this file; default: in the state folder."),
+        .about(
+            "Checkpoint folder, relative to this file, with one subfolder per job; default: \
+             inside the state folder.",
+        ),
     Key::whole("every_steps", 1, MAX_STEPS, "100")
         .or_example()
-        .about("A checkpoint after every so many steps, and one at the end."),
+        .about("Checkpoint interval in steps; a checkpoint is also saved at the end."),
     Key::whole("keep", 1, 1000, "3")
         .or_example()
-        .about("How many of the newest checkpoints are kept."),
+        .about("Number of most recent checkpoints to keep."),
 ];
 
-/// The top of a job file.
+/// Returns the top-level section of a job file.
 #[must_use]
 pub fn top() -> Section {
     let name = Key::of("name", Kind::Text, "\"digits\"").or_nothing();
     let name = name.decides(Decides::Nothing);
     Section {
         name: "",
-        keys: vec![name.about("What the job is called; default: the name of the file's folder.")],
+        keys: vec![name.about("Name of the job; default: the name of this file's folder.")],
         choice: None,
     }
 }
 
-/// The sections of a job file that the control plane understands itself.
+/// Returns the job file sections that the control plane interprets itself.
 #[must_use]
 pub fn sections() -> [Section; 2] {
     let section = |name, keys: &[Key]| Section {
         name,
-        // Where and on what a job runs decides no bit of it.
+        // Placement and storage settings do not affect the results.
         keys: keys
             .iter()
             .map(|key| key.decides(Decides::Nothing))
@@ -188,22 +208,26 @@ pub fn sections() -> [Section; 2] {
 }
 
 impl JobSpec {
-    /// Takes out of a resolved job what the control plane keeps; the rest is the job's work. The number of
-    /// shards, where the job stops and the identity are said by who understands the work.
+    /// Extracts the control plane's settings from a resolved job. The remaining keys become the
+    /// job's [`Work`]. The caller, which interprets those keys, supplies the number of shards, the
+    /// stop condition and the identity.
     ///
     /// # Errors
-    /// All refusals, those of the caller among them.
+    /// Returns all validation errors, including those that the caller recorded.
     pub fn new(
         mut resolved: Resolved<'_>,
         num_shards: u32,
         stop: StopSpec,
         identity: String,
     ) -> Result<Self, Error> {
-        // One character over the limit is as wrong as a thousand, and fits a line.
+        // One character over the limit is enough to fail validation, and keeps the message short.
         let name: String = resolved.draft().name().chars().take(64).collect();
         let name = JobName::new(&name);
         if let Err(bad) = &name {
-            resolved.refuse("name", format!("{bad}; write one, e.g. name = \"digits\""));
+            resolved.refuse(
+                "name",
+                format!("{bad}; set a valid one, e.g. name = \"digits\""),
+            );
         }
         let partition = resolved.table.get("workers.partition");
         let (is_divided, is_staged) = (partition != Some("whole"), partition == Some("stages"));
@@ -215,7 +239,7 @@ impl JobSpec {
             );
         }
         if !is_staged && resolved.table.get("workers.stages").is_some() {
-            let message = "stages is for partition = \"stages\"; write that, or leave stages out";
+            let message = "stages requires partition = \"stages\"; set that, or remove stages";
             resolved.refuse("workers.stages", message);
         }
         let own = Own::of(&resolved.table, num_shards);
@@ -229,16 +253,16 @@ impl JobSpec {
                 let message = format!("min = {min} is more than max = {max}");
                 resolved.refuse("workers.min", format!("{message}; lower min or raise max"));
             }
-            if let Some(fault) = workers.fault_of_partition() {
-                resolved.refuse("workers.partition", fault);
+            if let Some(problem) = workers.partition_error() {
+                resolved.refuse("workers.partition", problem);
             }
         }
         let mut table = resolved.finish()?;
-        let unsound = |error: &dyn std::fmt::Display| Error::new("the job", error);
+        let invalid = |error: &dyn std::fmt::Display| Error::new("the job", error);
         let Own {
             workers,
             checkpoint,
-        } = own.map_err(|error| unsound(&error))?;
+        } = own.map_err(|error| invalid(&error))?;
         table.remove("name");
         for section in sections() {
             for key in &section.keys {
@@ -246,7 +270,7 @@ impl JobSpec {
             }
         }
         Ok(Self {
-            name: name.map_err(|error| unsound(&error))?,
+            name: name.map_err(|error| invalid(&error))?,
             owner: String::new(),
             num_shards,
             stop,
@@ -257,8 +281,8 @@ impl JobSpec {
         })
     }
 
-    /// Whether a process that waits to enter a world follows the steps meanwhile. It can where every
-    /// rank holds the whole state.
+    /// Returns whether standbys replay the steps while they wait to join a world. This requires
+    /// that every rank holds the entire state.
     #[must_use]
     pub fn standbys_follow(&self) -> bool {
         !self.workers.redundancy.is_shared()
@@ -266,13 +290,14 @@ impl JobSpec {
 }
 
 impl WorkersSpec {
-    /// Why the model cannot be divided as it is asked for, if so.
-    fn fault_of_partition(&self) -> Option<String> {
+    /// Returns an error message if the partition conflicts with the redundancy.
+    fn partition_error(&self) -> Option<String> {
         let name = self.partition.name();
         (self.partition.is_divided() && !self.redundancy.is_shared()).then(|| {
             format!(
-                "partition = {name:?} divides the model over ranks, and redundancy = \"full\" has each of them keep \
-                 all of its state; write redundancy = \"shadow\" or \"none\""
+                "partition = {name:?} shards the model across ranks, but redundancy = \
+                 \"full\" replicates all of its state on every rank; set redundancy = \
+                 \"shadow\" or \"none\""
             )
         })
     }
@@ -307,10 +332,10 @@ impl Own {
 }
 
 impl StopSpec {
-    /// Where a job stops by its table, in which one of two keys is.
+    /// Reads the stop condition from `train.steps` or `train.epochs`.
     ///
     /// # Errors
-    /// Where neither is there.
+    /// Returns an error if neither key has a valid value.
     pub fn of(table: &Table) -> Result<Self, TableError> {
         match table.optional("train.steps")? {
             Some(steps) => Ok(Self::Steps(steps)),
@@ -320,10 +345,10 @@ impl StopSpec {
 }
 
 impl Redundancy {
-    /// The names, as a job file writes them.
+    /// The names used in job files.
     pub const NAMES: [&'static str; 3] = ["full", "shadow", "none"];
 
-    /// The name, as a job file writes it.
+    /// Returns the name used in job files.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -333,7 +358,7 @@ impl Redundancy {
         }
     }
 
-    /// Whether ranks keep segments of the state, and not all of it.
+    /// Returns whether the optimizer state is sharded into segments instead of replicated.
     #[must_use]
     pub fn is_shared(self) -> bool {
         self != Redundancy::Full
@@ -341,10 +366,10 @@ impl Redundancy {
 }
 
 impl Partition {
-    /// The names, as a job file writes them.
+    /// The names used in job files.
     pub const NAMES: [&'static str; 4] = ["whole", "segments", "stages", "auto"];
 
-    /// The name, as a job file writes it.
+    /// Returns the name used in job files.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -355,13 +380,13 @@ impl Partition {
         }
     }
 
-    /// Whether a rank keeps the parameters of its segments alone.
+    /// Returns whether each rank holds only the parameters of its own segments.
     #[must_use]
     pub fn is_divided(self) -> bool {
         self != Partition::Whole
     }
 
-    /// How many stages a job asks for, if it does.
+    /// Returns the requested number of stages, if any.
     #[must_use]
     pub fn stages(self) -> Option<u32> {
         match self {
@@ -370,7 +395,7 @@ impl Partition {
         }
     }
 
-    /// The same with so many stages, where it has stages.
+    /// Sets the number of stages. Has no effect on variants other than `Stages`.
     #[must_use]
     pub fn with_stages(self, stages: Option<u32>) -> Self {
         match self {

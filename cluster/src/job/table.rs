@@ -1,6 +1,7 @@
-//! The work of a job as one table: every key that applies, with its value and what it decides. Who
-//! understands the keys makes it at submission; the control plane stores it, compares it with another one and
-//! hands it to ranks, and reads none of its values. Only [`Change`] has words of its own for three of the keys.
+//! The training settings of a job as one table: every applicable key, with its value and its
+//! effect. The table is built at submission. The control plane stores it, compares it with other
+//! tables and sends it to ranks, but does not interpret its values. The only exception is
+//! [`Change`], which has special messages for three keys.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -17,16 +18,18 @@ pub struct Table {
 /// A value in a table.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Entry {
-    /// As TOML writes it, but strings without quotes. Equal values have equal texts.
+    /// The value in TOML syntax, but with strings unquoted. Equal values have equal text.
     pub text: String,
-    /// What it decides of the job.
+    /// The effect of the value on the job.
     pub decides: Decides,
 }
 
-/// A table lacks a key or has a value that is none: another build made it.
+/// The error for a missing key or an invalid value, which means that another build created the
+/// table.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "the stored job has {found} for {key}; expected {expected}: was it stored by a later build of muster?"
+    "the stored job has {found} for {key}, expected {expected}; it may have been stored by \
+     a newer build of muster"
 )]
 pub struct TableError {
     key: String,
@@ -34,14 +37,14 @@ pub struct TableError {
     expected: &'static str,
 }
 
-/// A key on which two tables do not agree.
+/// A key whose value differs between two tables.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Change {
-    /// The key of the job file; `data.digest` where the bytes of the data file changed.
+    /// The job file key, or `data.digest` if the contents of the data file changed.
     pub key: String,
-    /// What it had; `None` where the key did not apply.
+    /// The old value; `None` if the key did not apply.
     pub old: Option<Entry>,
-    /// What it has now; `None` where the key does not apply any more.
+    /// The new value; `None` if the key does not apply.
     pub new: Option<Entry>,
 }
 
@@ -52,47 +55,47 @@ impl Table {
         self.entries.insert(key.to_owned(), Entry { text, decides });
     }
 
-    /// The text of a key, if it applies.
+    /// Returns the text of a key, if it applies.
     #[must_use]
     pub fn get(&self, key: &str) -> Option<&str> {
         self.entries.get(key).map(|entry| entry.text.as_str())
     }
 
-    /// Takes a key out.
+    /// Removes a key.
     pub fn remove(&mut self, key: &str) -> Option<Entry> {
         self.entries.remove(key)
     }
 
-    /// All keys in alphabetical order.
+    /// Iterates over all keys in alphabetical order.
     pub fn iter(&self) -> impl Iterator<Item = (&str, &Entry)> {
         self.entries
             .iter()
             .map(|(key, entry)| (key.as_str(), entry))
     }
 
-    /// The text of a key that every job of this kind has.
+    /// Returns the text of a required key.
     ///
     /// # Errors
-    /// Where the key is not there.
+    /// Returns an error if the key is missing.
     pub fn text(&self, key: &str) -> Result<&str, TableError> {
         self.get(key)
             .ok_or_else(|| TableError::new(key, None, "a value"))
     }
 
-    /// The value of a key that every job of this kind has.
+    /// Parses the value of a required key.
     ///
     /// # Errors
-    /// Where the key is not there, or its text is no such value.
+    /// Returns an error if the key is missing or its text does not parse as `T`.
     pub fn value<T: FromStr>(&self, key: &str) -> Result<T, TableError> {
         let text = self.text(key)?;
         let value = text.parse();
         value.map_err(|_| TableError::new(key, Some(text), "a value of another type"))
     }
 
-    /// The value of a key that a job may do without.
+    /// Parses the value of an optional key.
     ///
     /// # Errors
-    /// Where its text is no such value.
+    /// Returns an error if the text does not parse as `T`.
     pub fn optional<T: FromStr>(&self, key: &str) -> Result<Option<T>, TableError> {
         match self.get(key) {
             Some(_) => self.value(key).map(Some),
@@ -100,10 +103,10 @@ impl Table {
         }
     }
 
-    /// The whole numbers of an array.
+    /// Parses an array of integers.
     ///
     /// # Errors
-    /// Where the key is not there, or its text is no such array.
+    /// Returns an error if the key is missing or is not such an array.
     pub fn list(&self, key: &str) -> Result<Vec<u32>, TableError> {
         let text = self.text(key)?;
         let inner = text
@@ -111,13 +114,13 @@ impl Table {
             .and_then(|text| text.strip_suffix(']'));
         let numbers = inner.map(|inner| inner.split(',').map(|one| one.trim().parse().ok()));
         let numbers = numbers.and_then(Iterator::collect);
-        numbers.ok_or_else(|| TableError::new(key, Some(text), "an array of whole numbers"))
+        numbers.ok_or_else(|| TableError::new(key, Some(text), "an array of integers"))
     }
 
-    /// The strings of an array.
+    /// Parses an array of strings.
     ///
     /// # Errors
-    /// Where the key is not there, or its text is no such array.
+    /// Returns an error if the key is missing or is not such an array.
     pub fn texts(&self, key: &str) -> Result<Vec<String>, TableError> {
         let text = self.text(key)?;
         let array = text.parse::<toml_edit::Value>().ok();
@@ -127,13 +130,14 @@ impl Table {
         texts.ok_or_else(|| TableError::new(key, Some(text), "an array of strings"))
     }
 
-    /// The refusal of a text that this build does not know.
+    /// Returns the error for a value that this build does not recognize.
     #[must_use]
     pub fn unknown(&self, key: &str, expected: &'static str) -> TableError {
         TableError::new(key, self.get(key), expected)
     }
 
-    /// Only what decides something: enough to compare a job with a later one.
+    /// Returns only the keys that affect the job, which suffice to compare it with a later
+    /// submission.
     #[must_use]
     pub fn settings(&self) -> Self {
         let entries = self.entries.iter();
@@ -145,8 +149,8 @@ impl Table {
         }
     }
 
-    /// The keys on which `self`, the older table, and `new` do not agree, in alphabetical order. Those that
-    /// decide nothing are left out.
+    /// Returns the keys that differ between `self` (the older table) and `new`, in alphabetical
+    /// order. Keys marked [`Decides::Nothing`] are omitted.
     #[must_use]
     pub fn changed(&self, new: &Self) -> Vec<Change> {
         let mut keys: Vec<&String> = self.entries.keys().chain(new.entries.keys()).collect();
@@ -166,7 +170,7 @@ impl Table {
         keys.into_iter().filter_map(change).collect()
     }
 
-    /// Whether a state that was made with this table may go on with `new`.
+    /// Returns whether a state that was produced with this table can resume with `new`.
     #[must_use]
     pub fn leads_to(&self, new: &Self) -> bool {
         self.changed(new).iter().all(Change::keeps_the_state)
@@ -182,7 +186,7 @@ impl FromIterator<(String, Entry)> for Table {
 }
 
 impl Change {
-    /// Whether the state of a job stays what it is, so that the job may go on with the new value.
+    /// Returns whether the job's state stays valid, so that the job can resume with the new value.
     #[must_use]
     pub fn keeps_the_state(&self) -> bool {
         let mut sides = self.old.iter().chain(&self.new);
@@ -193,36 +197,38 @@ impl Change {
 impl fmt::Display for Change {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.key.as_str() {
-            "data.digest" => return f.write_str("the data file changed since the job began"),
+            "data.digest" => return f.write_str("the data file has changed since the job started"),
             "model.from_digest" => {
-                return f
-                    .write_str("the model of model.from is another one than when the job began");
+                return f.write_str("the model in model.from has changed since the job started");
             }
-            "data.reading" => return f.write_str("the data file is read in another way now"),
+            "data.reading" => {
+                return f.write_str("the data file is parsed differently than before");
+            }
             _ => {}
         }
         let text = |side: &Option<Entry>| {
             let text = side.as_ref().map(|entry| entry.text.clone());
-            text.unwrap_or_else(|| "not set".to_owned())
+            text.unwrap_or_else(|| "unset".to_owned())
         };
         let (key, old, new) = (&self.key, text(&self.old), text(&self.new));
-        write!(f, "{key} was {old} and is {new} now")
+        write!(f, "{key} changed from {old} to {new}")
     }
 }
 
 impl TableError {
-    /// A value that is not what was expected, or none at all.
+    /// Creates an error for an unexpected value, or for a missing one if `found` is `None`.
     #[must_use]
     pub fn new(key: &str, found: Option<&str>, expected: &'static str) -> Self {
         Self {
             key: key.to_owned(),
-            found: found.map_or_else(|| "nothing".to_owned(), |text| format!("{text:?}")),
+            found: found.map_or_else(|| "no value".to_owned(), |text| format!("{text:?}")),
             expected,
         }
     }
 }
 
-/// BLAKE3, in hex, over keys and texts in order, each behind its length: names what decides the bits of a job.
+/// Returns the identity of a job: BLAKE3, in hex, over the length-prefixed keys and values in
+/// order. `keys` holds the settings that affect the results.
 #[must_use]
 pub fn identity(keys: &BTreeMap<&str, &str>) -> String {
     let mut hasher = blake3::Hasher::new();
@@ -251,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn a_state_goes_on_where_nothing_changes_that_decides_what_it_is() {
+    fn job_can_resume_unless_a_state_key_changes() {
         use Decides::{Course, Nothing, State, Steps};
         let old = table(&[
             ("a.width", "8", State),
@@ -270,20 +276,20 @@ mod tests {
             (with("a.end", "6", Course), true),
             (with("a.width", "9", State), false),
             (with("a.other", "1", State), false),
-            // A key that came later, at its default.
+            // A key that was added later, at its default value.
             (with("a.other", "1", Nothing), true),
         ] {
             assert_eq!(old.leads_to(&new), keeps, "{:?}", old.changed(&new));
             assert_eq!(old.settings().leads_to(&new.settings()), keeps);
         }
-        let told = old.changed(&with("a.rate", "0.2", Steps))[0].to_string();
-        assert_eq!(told, "a.rate was 0.1 and is 0.2 now");
-        let told = old.changed(&with("data.reading", "x", State))[0].to_string();
-        assert_eq!(told, "the data file is read in another way now");
+        let message = old.changed(&with("a.rate", "0.2", Steps))[0].to_string();
+        assert_eq!(message, "a.rate changed from 0.1 to 0.2");
+        let message = old.changed(&with("data.reading", "x", State))[0].to_string();
+        assert_eq!(message, "the data file is parsed differently than before");
     }
 
     #[test]
-    fn values_are_read_by_their_type_or_refused_with_the_key() {
+    fn values_parse_by_type_and_errors_name_the_key() {
         let table = table(&[
             ("a.widths", "[16, 32]", Decides::State),
             ("a.rate", "1e-8", Decides::Steps),
@@ -307,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_and_texts_do_not_run_into_each_other() {
+    fn identity_separates_keys_from_values() {
         let of = |key, value| identity(&BTreeMap::from([(key, value)]));
         assert_ne!(of("a", "bc"), of("ab", "c"));
     }

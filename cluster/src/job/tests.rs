@@ -1,4 +1,4 @@
-//! What follows from a list of keys, whatever they mean: a template, refusals, defaults and tables.
+//! Tests of the template, errors, defaults and tables that derive from an arbitrary schema.
 
 use std::ops::Bound::{Excluded, Included};
 use std::path::Path;
@@ -9,22 +9,22 @@ use super::*;
 
 const SPEED: Key = Key::whole("speed", 1, 9, "3")
     .or_example()
-    .about("How fast it is.");
+    .about("Top speed.");
 
 const WINGS: [Key; 2] = [
     SPEED,
-    Key::number("span", Included(0.5), Excluded(2.0), "1.0").about("The span of its wings."),
+    Key::number("span", Included(0.5), Excluded(2.0), "1.0").about("Wing span."),
 ];
 
-/// A toy: it rolls or flies.
+/// Returns the schema of a toy that is a car, a plane or a stone.
 fn schema() -> Schema {
     let kind = Key::choice("kind", "toy", &[], "\"car\"").or_example();
     let colour = Key::choice("colour", "colour", &["red", "blue"], "\"red\"").or_example();
     let toy = Section {
         name: "toy",
-        keys: vec![colour.later().about("Its colour.")],
+        keys: vec![colour.later().about("Paint colour.")],
         choice: Some(Choice {
-            key: kind.about("What it is."),
+            key: kind.about("Kind of toy."),
             alternatives: vec![
                 Alternative {
                     name: "car",
@@ -52,28 +52,28 @@ fn resolve(text: &str) -> Result<Table, Error> {
 }
 
 #[test]
-fn a_template_explains_every_key_with_those_who_have_it() {
+fn template_documents_every_key_with_its_alternatives() {
     let text = schema().reference();
     assert!(resolve(&text).is_ok());
     expect![[r##"
-        # What the job is called; default: the name of the file's folder.
+        # Name of the job; default: the name of this file's folder.
         # name = "digits"
 
         [toy]
-        # Its colour. One of "red", "blue".
+        # Paint colour. One of "red", "blue".
         # colour = "red"
-        # What it is. One of "car", "plane", "stone".
+        # Kind of toy. One of "car", "plane", "stone".
         # kind = "car"
-        # car, plane: How fast it is.
+        # car, plane: Top speed.
         # speed = 3
-        # plane: The span of its wings.
+        # plane: Wing span.
         # span = 1.0
     "##]]
     .assert_eq(&text);
 }
 
 #[test]
-fn what_a_choice_does_not_have_is_refused_with_those_that_do() {
+fn keys_of_other_alternatives_and_invalid_values_are_rejected() {
     let mut out = String::new();
     for text in [
         "[toy]\nkind = \"boat\"",
@@ -88,26 +88,26 @@ fn what_a_choice_does_not_have_is_refused_with_those_that_do() {
     }
     expect![[r#"
         job.toml:2: unknown toy "boat"; expected one of "car", "plane", "stone"
-        job.toml:2: toy.span belongs to "plane", and kind is "car"; remove it or change kind
-        job.toml:3: toy.speed belongs to "car" and "plane", and kind is "stone"; remove it or change kind
-        job.toml:1: [toy] lacks span; add a line such as span = 1.0
-        job.toml:4: toy.speed is 10; expected a whole number from 1 to 9
+        job.toml:2: toy.span applies only to "plane", but kind is "car"; remove it or change kind
+        job.toml:3: toy.speed applies only to "car" and "plane", but kind is "stone"; remove it or change kind
+        job.toml:1: [toy] is missing span; add a line such as span = 1.0
+        job.toml:4: toy.speed is 10; expected an integer from 1 to 9
         job.toml:3: toy.span is 2.0; expected a number of at least 0.5 and below 2.0
         job.toml:2: unknown colour "bleu"; expected one of "red", "blue"; did you mean "blue"?
     "#]]
     .assert_eq(&out);
 }
 
-/// A stored job has no key that came after it, and does what it did.
+/// A stored job lacks the keys that were added later, and must keep its behaviour.
 #[test]
-fn a_table_from_before_a_key_is_completed_by_its_default() {
+fn stored_table_gets_defaults_for_later_keys() {
     let whole = resolve("").unwrap();
     let mut stored = whole.clone();
     stored.remove("toy.colour");
     assert!(stored.changed(&whole).is_empty());
     schema().sections[1].complete(&mut stored);
     assert_eq!(stored, whole);
-    // One that is no later key was always there: a table without it is damaged.
+    // Other keys have always existed, so a table without one is corrupt and stays incomplete.
     stored.remove("toy.speed");
     schema().sections[1].complete(&mut stored);
     assert_eq!(stored.get("toy.speed"), None);

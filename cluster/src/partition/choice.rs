@@ -1,4 +1,5 @@
-//! Chooses among the arrangements that a job allows: the fastest one that fits, with the reason.
+//! Chooses the fastest arrangement that the job allows and that fits in memory, and explains the
+//! choice.
 
 use std::collections::BTreeSet;
 
@@ -7,29 +8,29 @@ use super::{Arrangement, Model, Room, Setting, Timings, Way, pipelines, time};
 use crate::job::spec::{MAX_STAGES, Partition, Redundancy, WorkersSpec};
 use crate::segments::NUM_SEGMENTS;
 
-/// An arrangement, and what it costs.
+/// An arrangement with its estimated cost.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Candidate {
-    /// Which rank computes what.
+    /// The assignment of work to ranks.
     pub arrangement: Arrangement,
-    /// By rank.
+    /// The peak memory of each rank.
     pub needs: Vec<Need>,
-    /// How much of its room the fullest rank needs.
+    /// The highest memory utilization of any rank, as a fraction.
     pub fill: f64,
-    /// How long a step is expected to take.
+    /// The estimated step time.
     pub step_s: f64,
 }
 
-/// The decision for a world.
+/// The arrangement chosen for a world, and the alternatives.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Choice {
-    /// The fastest arrangement that fits; where none does, the one that lacks least.
+    /// The fastest arrangement that fits in memory or, if none fits, the one that comes closest.
     pub best: Candidate,
-    /// The others that the job allows, the better ones first.
+    /// The other arrangements that the job allows, best first.
     pub others: Vec<Candidate>,
 }
 
-/// Decides for a world.
+/// Chooses the arrangement for a world.
 #[must_use]
 pub fn choose(model: &Model, timings: &Timings, setting: &Setting, partition: Partition) -> Choice {
     let mut all: Vec<Candidate> = candidates(model, timings, setting, partition).collect();
@@ -46,7 +47,7 @@ pub fn choose(model: &Model, timings: &Timings, setting: &Setting, partition: Pa
     Choice { best, others: all }
 }
 
-/// The arrangements that a job allows, one at least, without their times.
+/// Returns the arrangements that a job allows, without step times. There is always at least one.
 fn candidates(
     model: &Model,
     timings: &Timings,
@@ -61,7 +62,7 @@ fn candidates(
         Partition::Stages(None) => deepest.min(2)..deepest + 1,
         Partition::Auto | Partition::Whole => 1..deepest + 1,
     };
-    // Deep pipelines of about the same depth are about the same.
+    // Deep pipelines of similar depth perform similarly, so only some depths are tried.
     let last = depths.end.saturating_sub(1);
     let is_tried = |depth: &usize| {
         *depth <= 4 || *depth == last || depth.is_power_of_two() || size.is_multiple_of(*depth)
@@ -76,7 +77,7 @@ fn candidates(
                 pipelines::arrange(model, timings, setting, count, Way::Resident { lead });
             Candidate::of(model, setting, arrangement)
         };
-        // More shards on their way are worth their memory, but not a worse cut.
+        // More shards in flight are worth the extra memory, but not a worse split.
         let (eager, frugal) = (with(2), with(1));
         let is_free =
             eager.fill <= Need::SAFE && eager.arrangement.fields == frugal.arrangement.fields;
@@ -125,27 +126,28 @@ impl Candidate {
         }
     }
 
-    /// Whether each rank has the memory that it is expected to need.
+    /// Returns whether every rank has enough memory for its estimated need.
     #[must_use]
     pub fn fits(&self) -> bool {
         self.fill <= 1.0
     }
 
-    /// What the fullest rank needs and has, such as `1.20 GB of the 990 MB that rank 2 has`.
+    /// Describes the rank with the highest memory utilization, such as
+    /// `1.20 GB of the 990 MB available to rank 2`.
     fn fullest(&self, setting: &Setting) -> String {
         let mut ranks = self.needs.iter().zip(&setting.ranks).enumerate();
         let fullest = ranks.find(|(_, (need, rank))| need.fill(rank.room) >= self.fill);
-        let (number, (need, rank)) = fullest.expect("invariant: the fill is that of a rank");
+        let (number, (need, rank)) = fullest.expect("invariant: some rank has the maximum fill");
         let on_host = need.fill(Room {
             device_bytes: None,
             ..rank.room
         });
         let (need, room, whose) = match rank.room.device_bytes {
-            Some(room) if on_host < self.fill => (need.device_bytes, room, "the GPU of rank"),
-            _ => (need.host_bytes, rank.room.host_bytes, "rank"),
+            Some(room) if on_host < self.fill => (need.device_bytes, room, "on the GPU of rank"),
+            _ => (need.host_bytes, rank.room.host_bytes, "to rank"),
         };
         format!(
-            "{} of the {} that {whose} {number} has",
+            "{} of the {} available {whose} {number}",
             bytes(need),
             bytes(room)
         )
@@ -153,29 +155,29 @@ impl Candidate {
 }
 
 impl Choice {
-    /// Why it is this arrangement, in one sentence.
+    /// Explains in one sentence why this arrangement was chosen.
     #[must_use]
     pub fn reason(&self, setting: &Setting) -> String {
         let best = &self.best;
         let why = match self.others.is_empty() {
-            _ if !best.fits() => "tried although memory is short",
-            true => "the only one that the job allows",
-            false if best.fill > Need::SAFE => "the least memory",
-            false => "the fastest that fits",
+            _ if !best.fits() => "attempted despite insufficient memory",
+            true => "the only layout that the job allows",
+            false if best.fill > Need::SAFE => "the layout that needs the least memory",
+            false => "the fastest layout that fits",
         };
-        let mut reason = format!("{why}: about {} a step", seconds(best.step_s));
+        let mut reason = format!("{why}: about {} per step", seconds(best.step_s));
         if setting.ranks.len() > 1 {
             reason += &format!(
                 " over links of {}/s",
                 bytes(setting.link.bytes_per_s as u64)
             );
         }
-        reason += &format!(", in {}", best.fullest(setting));
+        reason += &format!(", using {}", best.fullest(setting));
         for other in self.others.iter().take(3) {
             let name = &other.arrangement;
             reason += &match other.fill > Need::SAFE {
                 true => format!(
-                    "; {name} would fill {:.0} % of a rank's memory",
+                    "; {name} would use {:.0} % of a rank's memory",
                     100.0 * other.fill
                 ),
                 false => format!("; {name} would take {}", seconds(other.step_s)),
@@ -186,13 +188,13 @@ impl Choice {
 }
 
 impl Model {
-    /// The fewest ranks on which the model fits with a margin, where each of so many has that `room`; `None` where more ranks are no
-    /// help.
+    /// Returns the minimum number of ranks on which the model fits with a safety margin, or `None`
+    /// if no number suffices. `room` maps a world size to the memory of each rank.
     pub fn fewest_ranks(&self, workers: &WorkersSpec, room: impl Fn(u32) -> Room) -> Option<u32> {
-        // With so many, each rank keeps one segment at most.
+        // At this size each rank holds at most one segment, so more ranks do not help.
         let most = self.num_shards.min(2 * NUM_SEGMENTS);
         let fits = |size: &u32| self.fits(workers, *size, room(*size));
-        // Large worlds take long to try, one after the other.
+        // Large worlds are slow to evaluate, so scan them only if the largest one fits.
         (1..=8)
             .find(fits)
             .or_else(|| (9..=Some(most).filter(fits)?).find(fits))
@@ -212,7 +214,8 @@ impl Model {
     }
 }
 
-/// Why a model does not fit a world, and what would, in one sentence; `None` where it fits.
+/// Explains in one sentence why a model does not fit in a world's memory and what would help.
+/// Returns `None` if it fits.
 #[must_use]
 pub fn shortage(model: &Model, setting: &Setting, workers: &WorkersSpec) -> Option<String> {
     let timings = Timings::by_size(model);
@@ -233,7 +236,7 @@ pub fn shortage(model: &Model, setting: &Setting, workers: &WorkersSpec) -> Opti
     if let Some(fewest) = model.fewest_ranks(workers, |_| room) {
         let key = if fewest > size { "min" } else { "max" };
         ways.push(format!(
-            "on {fewest} ranks that each have as much (workers.{key} = {fewest})"
+            "on {fewest} ranks with this much memory each (workers.{key} = {fewest})"
         ));
     }
     let without_shadows = WorkersSpec {
@@ -244,18 +247,20 @@ pub fn shortage(model: &Model, setting: &Setting, workers: &WorkersSpec) -> Opti
         ways.push("with workers.redundancy = \"none\"".to_owned());
     }
     let advice = match ways.is_empty() {
-        true => "give ranks more memory, raise train.logical_shards for more ranks and smaller activations, or make the model smaller".to_owned(),
+        true => "give the ranks more memory, raise train.logical_shards to allow more ranks and \
+             smaller activations, or use a smaller model"
+            .to_owned(),
         false => format!("it would fit {}", ways.join(", or ")),
     };
     let ranks = if size == 1 { "rank" } else { "ranks" };
     Some(format!(
-        "the model does not fit {size} {ranks}: as {} it needs {}; {advice}",
+        "the model does not fit on {size} {ranks}: with {} it needs {}; {advice}",
         least.arrangement,
         least.fullest(setting)
     ))
 }
 
-/// A size for people.
+/// Formats a size in kB, MB or GB.
 #[must_use]
 pub fn bytes(number: u64) -> String {
     match number {
@@ -265,7 +270,7 @@ pub fn bytes(number: u64) -> String {
     }
 }
 
-/// A time for people.
+/// Formats a duration in milliseconds or seconds.
 #[must_use]
 pub fn seconds(time_s: f64) -> String {
     match time_s {

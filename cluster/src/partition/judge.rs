@@ -1,5 +1,6 @@
-//! Plays any order of work through, by the rules of [`Op`] alone: whether it does all of a step and ends, how long it
-//! takes, and how much it keeps. Knows nothing of how orders are made.
+//! Simulates a pipeline schedule using only the rules of [`Op`]. Checks that the schedule is
+//! complete and free of deadlocks, and measures its duration and the number of shards in flight.
+//! Independent of how schedules are built.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -7,43 +8,44 @@ use super::{Link, Op};
 use crate::ids::ShardId;
 use crate::tree::Run;
 
-/// What a shard costs in a stage.
+/// The cost of one shard in one stage.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct StageCost {
-    /// [`Op::Forward`], in seconds.
+    /// The duration of [`Op::Forward`], in seconds.
     pub forward_s: f64,
-    /// [`Op::Backward`], in seconds.
+    /// The duration of [`Op::Backward`], in seconds.
     pub backward_s: f64,
-    /// The activations that come in, and so the gradient that goes back.
+    /// The size of the input activations, and thus of the gradient sent back.
     pub input_bytes: u64,
 }
 
-/// How a sound order goes.
+/// The result of simulating a valid schedule.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Verdict {
-    /// When the last stage is done.
+    /// The time at which all stages have finished.
     pub time_s: f64,
-    /// By stage: how long it computes.
+    /// The compute time of each stage.
     pub busy_s: Vec<f64>,
-    /// By stage: the most shards of which it keeps something at one time.
+    /// The maximum number of shards in flight at each stage.
     pub most_open: Vec<usize>,
 }
 
-/// What is wrong with an order.
+/// A defect in a schedule.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Unsound {
-    /// A stage leaves something out, or does it twice.
-    #[error("stage {0} does not do each thing once")]
+pub enum ScheduleError {
+    /// A stage omits or repeats an operation.
+    #[error("stage {0} does not run each operation exactly once")]
     Incomplete(usize),
-    /// A stage would work on what it does not have, or on the message of another shard.
-    #[error("stage {0} comes to {1:?} out of turn")]
+    /// A stage would use data that it does not have, or the message for another shard.
+    #[error("stage {0} reaches {1:?} out of order")]
     OutOfTurn(usize, Op),
     /// Stages wait for each other.
-    #[error("stage {0} waits for ever at {1:?}")]
+    #[error("stage {0} deadlocks at {1:?}")]
     Stuck(usize, Op),
 }
 
-/// The messages from one stage to another: what sent each, and when it arrives.
+/// The messages from one stage to another, each with the operation that sent it and its arrival
+/// time.
 #[derive(Default)]
 struct Channel {
     messages: VecDeque<(Op, f64)>,
@@ -59,7 +61,7 @@ struct Progress {
     most_open: usize,
 }
 
-struct Play<'a> {
+struct Simulation<'a> {
     costs: &'a [StageCost],
     link: Link,
     is_tied: bool,
@@ -67,18 +69,18 @@ struct Play<'a> {
     channels: BTreeMap<[usize; 2], Channel>,
 }
 
-/// Plays the orders of a pipeline's stages through.
+/// Simulates the schedules of a pipeline's stages.
 ///
 /// # Errors
-/// The first fault that is met.
+/// Returns the first defect found.
 pub fn judge(
     orders: &[Vec<Op>],
     costs: &[StageCost],
     shards: Run,
     is_tied: bool,
     link: Link,
-) -> Result<Verdict, Unsound> {
-    let mut play = Play {
+) -> Result<Verdict, ScheduleError> {
+    let mut play = Simulation {
         costs,
         link,
         is_tied: is_tied && orders.len() > 1,
@@ -93,7 +95,7 @@ pub fn judge(
         for (stage, order) in orders.iter().enumerate() {
             while let Some(&op) = order.get(play.stages[stage].num_done) {
                 if !play.advance(stage, op)? {
-                    waiting.get_or_insert(Unsound::Stuck(stage, op));
+                    waiting.get_or_insert(ScheduleError::Stuck(stage, op));
                     break;
                 }
                 has_moved = true;
@@ -113,8 +115,13 @@ pub fn judge(
     })
 }
 
-impl Play<'_> {
-    fn check_is_complete(&self, stage: usize, order: &[Op], shards: Run) -> Result<(), Unsound> {
+impl Simulation<'_> {
+    fn check_is_complete(
+        &self,
+        stage: usize,
+        order: &[Op],
+        shards: Run,
+    ) -> Result<(), ScheduleError> {
         let is_last = stage + 1 == self.stages.len();
         let all = || shards.shards().map(ShardId);
         let forward = all().map(Op::Forward).filter(|_| !is_last);
@@ -122,11 +129,13 @@ impl Play<'_> {
         let mut found = order.to_vec();
         found.sort_unstable();
         let is_complete = forward.chain(all().map(Op::Backward)).chain(ties).eq(found);
-        is_complete.then_some(()).ok_or(Unsound::Incomplete(stage))
+        is_complete
+            .then_some(())
+            .ok_or(ScheduleError::Incomplete(stage))
     }
 
-    /// Has a stage do something; `false` where that waits for a message.
-    fn advance(&mut self, stage: usize, op: Op) -> Result<bool, Unsound> {
+    /// Runs one operation on a stage. Returns `false` if the operation must wait for a message.
+    fn advance(&mut self, stage: usize, op: Op) -> Result<bool, ScheduleError> {
         let (last, before) = (self.stages.len() - 1, stage.checked_sub(1));
         let awaited = match op {
             Op::Backward(_) if stage < last => Some((stage + 1, op)),
@@ -146,7 +155,7 @@ impl Play<'_> {
             {
                 None => return Ok(false),
                 Some((sent_by, _)) if sent_by != expected => {
-                    return Err(Unsound::OutOfTurn(stage, op));
+                    return Err(ScheduleError::OutOfTurn(stage, op));
                 }
                 Some((_, at_s)) => own.now_s = own.now_s.max(at_s),
             }
@@ -157,7 +166,7 @@ impl Play<'_> {
             Op::Backward(shard) | Op::Tie(shard) => own.open.remove(&shard),
         };
         if !is_in_turn {
-            return Err(Unsound::OutOfTurn(stage, op));
+            return Err(ScheduleError::OutOfTurn(stage, op));
         }
         let cost = self.costs[stage];
         let (time_s, to) = match op {
@@ -170,7 +179,7 @@ impl Play<'_> {
         own.busy_s += time_s;
         own.most_open = own.most_open.max(own.open.len());
         if let Some(to) = to {
-            // Rows of a tied table are about as many as those of activations.
+            // The gradient rows of a tied embedding table are about the size of the activations.
             let sending_s = self.costs[stage.max(to)].input_bytes as f64 / self.link.bytes_per_s;
             let channel = self.channels.entry([stage, to]).or_default();
             channel.free_at_s = channel.free_at_s.max(own.now_s) + sending_s;

@@ -1,4 +1,5 @@
-//! The memory that a rank needs for a field. `docs/partitions.md` has the same in words.
+//! Estimates the peak memory that a rank needs for its field. `docs/partitions.md` explains the
+//! formulas.
 
 use std::ops::Range;
 
@@ -8,11 +9,11 @@ use crate::ids::RankId;
 use crate::segments::NUM_SEGMENTS;
 use crate::tree::{self, Run};
 
-/// The program, its threads and their buffers, whatever the model is.
+/// The fixed memory for the executable, its threads and their buffers, independent of the model.
 const PROGRAM_BYTES: u64 = 48_000_000;
 
-/// What an allocator has beside what was asked of it, in percent, as it was measured. Vectors of borrowed sections come
-/// and go between those that stay, and leave more gaps.
+/// Returns the measured allocator overhead, in percent. Fetching one section at a time interleaves
+/// short-lived and long-lived vectors, which causes more fragmentation.
 fn allocator_percent(way: Way) -> u64 {
     match way {
         Way::Borrowed => 15,
@@ -20,22 +21,24 @@ fn allocator_percent(way: Way) -> u64 {
     }
 }
 
-/// The memory of a rank at its peak.
+/// The peak memory of a rank.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Need {
-    /// That of its machine.
+    /// The host memory.
     pub host_bytes: u64,
-    /// That of its GPU; 0 without one.
+    /// The GPU memory; 0 without a GPU.
     pub device_bytes: u64,
-    /// There is no room for a step beside the copy that a checkpoint is written from: steps wait until it is written.
+    /// Whether training pauses while a checkpoint is written, because a step and the checkpoint's
+    /// snapshot do not fit in memory together.
     pub waits_for_checkpoints: bool,
 }
 
 impl Need {
-    /// A rank is planned to fill no more than this of its room where there is a choice, since a need is an estimate.
+    /// The maximum memory utilization to plan for if there is a choice. The margin covers
+    /// estimation error.
     pub const SAFE: f64 = 0.9;
 
-    /// How much of a room it fills; more than 1 does not fit.
+    /// Returns the fraction of `room` that is needed. A value above 1 does not fit.
     #[must_use]
     pub fn fill(self, room: Room) -> f64 {
         let part = |need: u64, room: u64| need as f64 / room.max(1) as f64;
@@ -46,16 +49,16 @@ impl Need {
     }
 }
 
-/// What a rank has at one time of a step beside its state.
+/// The memory that a rank needs in one phase of a step, in addition to its state.
 #[derive(Clone, Copy)]
 struct Phase {
-    /// Where the model computes.
+    /// The memory on the compute device.
     computing: u64,
-    /// On the host in any case.
+    /// The memory that is always on the host.
     summing: u64,
 }
 
-/// The need of a rank that is stage `stage` of `depth`.
+/// Estimates the peak memory of a rank that is stage `stage` of `depth`.
 pub(super) fn need(
     model: &Model,
     setting: &Setting,
@@ -91,24 +94,24 @@ pub(super) fn need(
         None => (most(|phase| phase.computing + phase.summing), 0),
         Some(_) => (most(|phase| phase.summing), most(|phase| phase.computing)),
     };
-    let with = |beside_state: u64, waits_for_checkpoints| {
-        let asked = (1 + model.num_vectors) * kept + beside_state;
+    let with = |extra_bytes: u64, waits_for_checkpoints| {
+        let asked = (1 + model.num_vectors) * kept + extra_bytes;
         Need {
             host_bytes: PROGRAM_BYTES + asked + asked / 100 * allocator_percent(way),
             device_bytes,
             waits_for_checkpoints,
         }
     };
-    let at_ease = with(work + checkpoint, false);
-    if at_ease.host_bytes as f64 <= Need::SAFE * own.room.host_bytes as f64 {
-        at_ease
+    let overlapped = with(work + checkpoint, false);
+    if overlapped.host_bytes as f64 <= Need::SAFE * own.room.host_bytes as f64 {
+        overlapped
     } else {
         with(work.max(checkpoint), true)
     }
 }
 
-/// A stage computes, hands its sums to the holders, and evaluates. It has `open` shards between their passes, and the
-/// first stage `open_at_first`.
+/// Returns the phases of a pipeline stage: computing, sending gradient sums to the segment holders,
+/// and evaluating. The stage has `open` shards in flight, and the first stage has `open_at_first`.
 fn resident(
     model: &Model,
     field: &Field,
@@ -141,7 +144,8 @@ fn resident(
     ]
 }
 
-/// All shards of a rank go through one section after the other, which it computes and sums, or evaluates.
+/// Returns the phases of a rank that passes all its shards through one section at a time: computing
+/// and summing, or evaluating, for each section.
 fn borrowed(model: &Model, shards: Run, sums: u64) -> Vec<Phase> {
     let sections = model.sections.iter();
     let of_shard: u64 = sections
@@ -154,7 +158,7 @@ fn borrowed(model: &Model, shards: Run, sums: u64) -> Vec<Phase> {
         let parameters = parameters(model, &(number..number + 1));
         let passing = section.recorded_bytes + section.passing_bytes;
         [
-            // A gradient, the same as one vector, what comes from the others, and the sum of all.
+            // The gradient, its flattened copy, the data received from peers, and the total.
             Phase {
                 computing: 2 * parameters + activations + passing,
                 summing: (waiting.max(left) + 3) * parameters + sums,
@@ -168,13 +172,14 @@ fn borrowed(model: &Model, shards: Run, sums: u64) -> Vec<Phase> {
     phases.collect()
 }
 
-/// The parameters with which a run of sections computes.
+/// Returns the size of the parameters that a range of sections uses, including tied ones.
 pub(super) fn parameters(model: &Model, sections: &Range<usize>) -> u64 {
     let own = model.sections[sections.clone()].iter();
     own.map(|one| one.parameter_bytes).sum::<u64>() + model.tied_bytes_of(sections)
 }
 
-/// How many sums of these shards wait at most while another shard is computed, and how many are left in the end.
+/// Returns the maximum number of partial sums held while a shard is computed, and the number left
+/// at the end.
 pub(super) fn num_sums(model: &Model, shards: Run) -> [u64; 2] {
     let subtrees = tree::subtrees(model.num_shards, shards);
     let waiting = (0..)

@@ -1,27 +1,31 @@
-//! The order of work of a pipeline's stages: one forward pass, one backward pass (Narayanan et al., PipeDream,
-//! SOSP 2019), with all shards of a step done before the next one begins.
+//! The schedule of a pipeline stage: one forward, one backward (1F1B; Narayanan et al., PipeDream,
+//! SOSP 2019). All shards of a step finish before the next step begins.
 
 use crate::ids::ShardId;
 use crate::tree::Run;
 
-/// What a stage does with a shard. Between two stages messages keep their order, and a sender does not wait.
+/// An operation of a stage on one shard. Messages between two stages arrive in order, and sending
+/// does not block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Op {
-    /// Takes activations from the stage before, and sends its own to the next one. The last stage has no such pass.
+    /// Receives activations from the previous stage and sends its output to the next. The last
+    /// stage has no separate forward pass.
     Forward(ShardId),
-    /// Takes a gradient from the next stage, and sends its own to the one before. The last stage takes activations
-    /// instead, and makes both passes. The first one sends the last what it contributes to tied parameters.
+    /// Receives a gradient from the next stage and sends its own to the previous one. The last
+    /// stage receives activations instead and runs both passes. The first stage sends its gradient
+    /// for tied parameters to the last.
     Backward(ShardId),
-    /// The last stage takes that, and adds it to its own.
+    /// Receives the first stage's gradient for tied parameters and adds it to the last stage's own.
     Tie(ShardId),
 }
 
-/// How many forward passes a stage makes beside the one whose backward pass comes next.
+/// Returns the number of forward passes by which a stage runs ahead of its next backward pass.
 pub(super) fn num_ahead(stage: usize, depth: usize, lead: u32) -> u32 {
-    u32::try_from(depth - 1 - stage).map_or(u32::MAX, |behind| behind.saturating_mul(lead))
+    u32::try_from(depth - 1 - stage).map_or(u32::MAX, |num_later| num_later.saturating_mul(lead))
 }
 
-/// What stage `stage` of `depth` does with these shards, where each is `lead` shards ahead of the next.
+/// Returns the schedule of stage `stage` of `depth`, if each stage runs `lead` shards ahead of the
+/// next.
 #[must_use]
 pub fn order(stage: usize, depth: usize, shards: Run, lead: u32, is_tied: bool) -> Vec<Op> {
     let in_turns = |first: fn(ShardId) -> Op, second: fn(ShardId) -> Op, num_ahead: u32| {
@@ -36,7 +40,8 @@ pub fn order(stage: usize, depth: usize, shards: Run, lead: u32, is_tied: bool) 
     if stage + 1 < depth {
         in_turns(Op::Forward, Op::Backward, num_ahead(stage, depth, lead))
     } else if is_tied && depth > 1 {
-        // In the turns of the first stage: that has sent a shard's part before the activations that come next.
+        // Mirror the first stage's schedule, which sends a shard's tied gradient before the next
+        // activations.
         in_turns(Op::Backward, Op::Tie, num_ahead(0, depth, lead))
     } else {
         shards.shards().map(ShardId).map(Op::Backward).collect()

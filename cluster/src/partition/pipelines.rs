@@ -1,5 +1,5 @@
-//! Makes pipelines of a world's ranks, and cuts the model over each so that its slowest stage is as fast as the
-//! memory of all allows.
+//! Groups a world's ranks into pipelines, and splits the model over each pipeline so that its
+//! slowest stage is as fast as memory allows.
 
 use std::ops::Range;
 
@@ -8,7 +8,7 @@ use super::{Arrangement, Field, Model, SectionTime, Setting, Timings, Way};
 use crate::ids::RankId;
 use crate::tree::Run;
 
-/// Every rank takes its own shards through all sections.
+/// Returns the arrangement in which every rank passes its own shards through all sections.
 pub(super) fn uncut(model: &Model, setting: &Setting, way: Way) -> Arrangement {
     let fields = setting.ranks.iter().map(|rank| Field {
         sections: 0..model.sections.len(),
@@ -22,7 +22,8 @@ pub(super) fn uncut(model: &Model, setting: &Setting, way: Way) -> Arrangement {
     }
 }
 
-/// So many pipelines, whose depths differ by one at most; the model has a section for each stage.
+/// Forms `num_pipelines` pipelines whose depths differ by at most one. The model must have at least
+/// one section per stage.
 pub(super) fn arrange(
     model: &Model,
     timings: &Timings,
@@ -43,7 +44,7 @@ pub(super) fn arrange(
             .collect()
     };
     arrangement.pipelines = (0..num_pipelines).map(pipeline).collect();
-    // The time of all sections in front of each, in the last stage and in others.
+    // Prefix sums of the section times, for the last stage and for the other stages.
     let running = |time: fn(&SectionTime) -> f64| {
         let mut sums = vec![0.0];
         for section in &timings.sections {
@@ -51,7 +52,7 @@ pub(super) fn arrange(
         }
         sums
     };
-    let (joined, apart) = (
+    let (joined, separate) = (
         running(|time| time.both_s),
         running(|time| time.forward_s + time.backward_s),
     );
@@ -67,7 +68,7 @@ pub(super) fn arrange(
             let before = if sections.end == model.sections.len() {
                 &joined
             } else {
-                &apart
+                &separate
             };
             (before[sections.end] - before[sections.start]) / speeds[ranks[stage].0 as usize]
         };
@@ -84,14 +85,14 @@ pub(super) fn arrange(
         };
         let sizes = [model.sections.len(), ranks.len()];
         let fits = |stage, sections: &Range<usize>| fill(stage, sections) <= Need::SAFE;
-        let cut = most_even(sizes, time, |_, _| true)
+        let cut = minimax_split(sizes, time, |_, _| true)
             .filter(|cut| {
                 cut.iter()
                     .enumerate()
                     .all(|(stage, sections)| fits(stage, sections))
             })
-            .or_else(|| most_even(sizes, time, fits))
-            .or_else(|| most_even(sizes, fill, |_, _| true));
+            .or_else(|| minimax_split(sizes, time, fits))
+            .or_else(|| minimax_split(sizes, fill, |_, _| true));
         let cut = cut.expect("invariant: there is a section for each stage");
         for (rank, sections) in ranks.iter().zip(cut) {
             arrangement.fields[rank.0 as usize] = Field { sections, shards };
@@ -100,7 +101,8 @@ pub(super) fn arrange(
     arrangement
 }
 
-/// The ranks in the order of the segments that they keep: a stage whose parameters are its own sends none.
+/// Orders the ranks by the segments that they hold, because a stage that holds its own parameters
+/// needs no transfer.
 fn by_segments(setting: &Setting) -> Vec<RankId> {
     let mut ranks: Vec<RankId> = (0u32..).map(RankId).take(setting.ranks.len()).collect();
     ranks.sort_by_cached_key(|&rank| {
@@ -114,8 +116,9 @@ fn by_segments(setting: &Setting) -> Vec<RankId> {
     ranks
 }
 
-/// The cut whose highest `cost` is lowest, among those that are allowed. A stage with more sections costs more.
-fn most_even(
+/// Returns the allowed split that minimizes the highest `cost`. A stage's cost must grow with its
+/// number of sections.
+fn minimax_split(
     sizes: [usize; 2],
     cost: impl Fn(usize, &Range<usize>) -> f64,
     is_allowed: impl Fn(usize, &Range<usize>) -> bool,
@@ -127,11 +130,11 @@ fn most_even(
             .map(|(stage, sections)| cost(stage, sections));
         costs.fold(0.0, f64::max)
     };
-    let mut best = fill_from_behind(sizes, &is_allowed)?;
+    let mut best = fill_from_last(sizes, &is_allowed)?;
     let (mut low, mut high) = (0.0, highest(&best));
     while high - low > high * 1e-3 {
         let bound = f64::midpoint(low, high);
-        match fill_from_behind(sizes, |stage, sections| {
+        match fill_from_last(sizes, |stage, sections| {
             cost(stage, sections) <= bound && is_allowed(stage, sections)
         }) {
             Some(cut) => (high, best) = (highest(&cut), cut),
@@ -141,19 +144,20 @@ fn most_even(
     Some(best)
 }
 
-/// Gives each stage as many sections as it takes, the last one first: that keeps the fewest activations.
-fn fill_from_behind(
+/// Greedily gives each stage as many sections as `takes` allows, starting with the last stage,
+/// which stores the fewest activations.
+fn fill_from_last(
     [num_sections, depth]: [usize; 2],
     takes: impl Fn(usize, &Range<usize>) -> bool,
 ) -> Option<Vec<Range<usize>>> {
     let (mut cut, mut end) = (Vec::new(), num_sections);
     for stage in (0..depth).rev() {
-        // Each stage before it needs a section, and the first one takes all that are left.
+        // Each earlier stage needs one section, and the first stage takes all that remain.
         let mut start = if stage == 0 { 0 } else { end - 1 };
         if !takes(stage, &(start..end)) {
             return None;
         }
-        // In strides that double and then halve, so that a short stage of a long model is found in few tries.
+        // Exponential search, so that a short stage of a long model is found in a few attempts.
         let (mut stride, mut grows) = (1, true);
         while stride > 0 {
             let goes = start >= stage + stride && takes(stage, &(start - stride..end));

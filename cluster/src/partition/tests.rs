@@ -1,4 +1,5 @@
-//! Orders of work beside their formula and their judge, and what the planner chooses.
+//! Tests of pipeline schedules, against the closed-form bubble and the simulator, and of the choice
+//! of arrangement.
 
 use expect_test::expect;
 use proptest::prelude::*;
@@ -16,7 +17,7 @@ fn orders(depth: usize, shards: Run, lead: u32, is_tied: bool) -> Vec<Vec<Op>> {
         .collect()
 }
 
-/// Stages in each of which a shard takes three seconds.
+/// Returns stages that each take three seconds per shard.
 fn equal_stages(depth: usize) -> Vec<StageCost> {
     let cost = |forward_s| StageCost {
         forward_s,
@@ -27,7 +28,7 @@ fn equal_stages(depth: usize) -> Vec<StageCost> {
 }
 
 #[test]
-fn equal_stages_idle_for_as_long_as_the_formula_says() {
+fn pipeline_bubble_of_equal_stages_matches_the_formula() {
     for (depth, num_shards) in [(1, 4), (2, 16), (4, 4), (4, 16), (8, 3), (8, 64)] {
         for (lead, is_tied) in [(1, false), (1, true), (2, false), (2, true)] {
             let shards = Run::new(5, 5 + num_shards);
@@ -45,7 +46,7 @@ fn equal_stages_idle_for_as_long_as_the_formula_says() {
 }
 
 #[test]
-fn a_lead_of_two_waits_for_a_link_only_at_both_ends_of_a_step() {
+fn lead_of_two_hides_link_time_except_at_both_ends_of_a_step() {
     let (shards, link) = (
         Run::new(0, 16),
         Link {
@@ -69,7 +70,7 @@ fn a_lead_of_two_waits_for_a_link_only_at_both_ends_of_a_step() {
 }
 
 #[test]
-fn the_judge_finds_what_is_wrong_with_an_order() {
+fn simulation_detects_invalid_schedules() {
     let shards = Run::new(0, 4);
     let spoiled = |spoil: fn(&mut [Vec<Op>])| {
         let mut orders = orders(2, shards, 1, true);
@@ -79,27 +80,27 @@ fn the_judge_finds_what_is_wrong_with_an_order() {
     let [first, second] = [0, 1].map(ShardId);
     assert_eq!(
         spoiled(|orders| orders[1].truncate(7)),
-        Unsound::Incomplete(1)
+        ScheduleError::Incomplete(1)
     );
     assert_eq!(
         spoiled(|orders| orders[0][1] = orders[0][0]),
-        Unsound::Incomplete(0)
+        ScheduleError::Incomplete(0)
     );
     assert_eq!(
         spoiled(|orders| orders[0].swap(0, 2)),
-        Unsound::Stuck(0, Op::Backward(first))
+        ScheduleError::Stuck(0, Op::Backward(first))
     );
     assert_eq!(
         spoiled(|orders| orders[1].swap(0, 1)),
-        Unsound::OutOfTurn(1, Op::Backward(second))
+        ScheduleError::OutOfTurn(1, Op::Backward(second))
     );
     assert_eq!(
         spoiled(|orders| orders[1].swap(1, 2)),
-        Unsound::OutOfTurn(1, Op::Tie(first))
+        ScheduleError::OutOfTurn(1, Op::Tie(first))
     );
 }
 
-/// Equal blocks with AdamW.
+/// Returns a model of blocks with these parameter sizes, trained with AdamW.
 fn blocks(parameter_mb: &[u64], num_shards: u32) -> Model {
     let sections = parameter_mb
         .iter()
@@ -145,7 +146,7 @@ fn chosen(model: &Model, setting: &Setting, partition: Partition) -> String {
 }
 
 #[test]
-fn links_and_memory_decide() {
+fn bandwidth_and_memory_determine_the_arrangement() {
     let model = blocks(&[100; 24], 16);
     let auto = |room_mb, link| chosen(&model, &setting(&model, 4, room_mb, link), Partition::Auto);
     assert_eq!(
@@ -163,7 +164,7 @@ fn links_and_memory_decide() {
 }
 
 #[test]
-fn a_slow_rank_and_a_small_one_get_fewer_sections() {
+fn slow_or_low_memory_rank_gets_fewer_sections() {
     let (model, two) = (blocks(&[100; 24], 16), Partition::Stages(Some(2)));
     let mut slow = setting(&model, 2, 64_000, 1000.0);
     let mut small = slow.clone();
@@ -180,7 +181,7 @@ fn a_slow_rank_and_a_small_one_get_fewer_sections() {
 }
 
 #[test]
-fn ranks_that_are_left_over_make_a_pipeline_deeper() {
+fn leftover_ranks_deepen_a_pipeline() {
     let (model, two) = (blocks(&[100; 6], 10), Partition::Stages(Some(2)));
     let of = |size| chosen(&model, &setting(&model, size, 64_000, 1000.0), two);
     assert_eq!(of(1), "1 stage: 0..6x0..10");
@@ -193,9 +194,9 @@ fn ranks_that_are_left_over_make_a_pipeline_deeper() {
 }
 
 #[test]
-fn a_model_that_does_not_fit_is_told_what_would() {
+fn out_of_memory_message_suggests_what_would_fit() {
     let model = blocks(&[100; 24], 16);
-    let told = |room_mb, partition| {
+    let message = |room_mb, partition| {
         let workers = WorkersSpec {
             min: 1,
             max: 4,
@@ -206,15 +207,15 @@ fn a_model_that_does_not_fit_is_told_what_would() {
         };
         shortage(&model, &setting(&model, 4, room_mb, 1000.0), &workers).unwrap_or_default()
     };
-    assert_eq!(told(7_000, Partition::Auto), "");
-    expect!["the model does not fit 4 ranks: as 1 stage it needs 14.33 GB of the 7.00 GB that rank 0 has; it would fit on 16 ranks that each have as much (workers.min = 16)"].assert_eq(&told(7_000, Partition::Stages(Some(1))));
-    expect![[r#"the model does not fit 4 ranks: as segments it needs 6.49 GB of the 5.00 GB that rank 0 has; it would fit on 7 ranks that each have as much (workers.min = 7), or with workers.redundancy = "none""#]].assert_eq(&told(5_000, Partition::Auto));
-    expect!["the model does not fit 4 ranks: as segments it needs 6.49 GB of the 500 MB that rank 0 has; give ranks more memory, raise train.logical_shards for more ranks and smaller activations, or make the model smaller"].assert_eq(&told(500, Partition::Auto));
+    assert_eq!(message(7_000, Partition::Auto), "");
+    expect!["the model does not fit on 4 ranks: with 1 stage it needs 14.33 GB of the 7.00 GB available to rank 0; it would fit on 16 ranks with this much memory each (workers.min = 16)"].assert_eq(&message(7_000, Partition::Stages(Some(1))));
+    expect![[r#"the model does not fit on 4 ranks: with segments it needs 6.49 GB of the 5.00 GB available to rank 0; it would fit on 7 ranks with this much memory each (workers.min = 7), or with workers.redundancy = "none""#]].assert_eq(&message(5_000, Partition::Auto));
+    expect!["the model does not fit on 4 ranks: with segments it needs 6.49 GB of the 500 MB available to rank 0; give the ranks more memory, raise train.logical_shards to allow more ranks and smaller activations, or use a smaller model"].assert_eq(&message(500, Partition::Auto));
 }
 
 proptest! {
     #[test]
-    fn every_order_ends_and_keeps_what_memory_is_planned_for(
+    fn every_schedule_terminates_within_its_planned_memory(
         costs in prop::collection::vec((0.0..9.0, 0.0..9.0, 0u64..9), 1..9),
         num_shards in 1u32..40,
         lead in 1u32..3,
@@ -232,7 +233,7 @@ proptest! {
     }
 
     #[test]
-    fn every_arrangement_has_each_cell_once(
+    fn every_arrangement_covers_each_shard_and_section_once(
         sections in prop::collection::vec(0u64..200, 1..12),
         size in 1u32..10,
         more_shards in 0u32..10,
@@ -243,7 +244,7 @@ proptest! {
         let partition = stages.map_or(Partition::Auto, |stages| Partition::Stages(Some(stages)));
         let setting = setting(&model, size, room_mb, 100.0);
         let choice = choose(&model, &Timings::by_size(&model), &setting, partition);
-        prop_assert!(choice.reason(&setting).contains(" a step"));
+        prop_assert!(choice.reason(&setting).contains(" per step"));
         for candidate in choice.others.iter().chain([&choice.best]) {
             prop_assert!(choice.best.fits() || !candidate.fits());
             let arrangement = &candidate.arrangement;

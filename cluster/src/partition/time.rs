@@ -1,4 +1,5 @@
-//! How long a step takes in an arrangement: computing as it was measured, and traffic by the link.
+//! Estimates the step time of an arrangement from measured compute times and the link's latency and
+//! bandwidth.
 
 use std::ops::Range;
 
@@ -7,7 +8,7 @@ use super::{Arrangement, Model, Setting, StageCost, Timings, Verdict, Way, judge
 use crate::ids::RankId;
 use crate::segments::{Holders, NUM_SEGMENTS};
 
-/// The seconds of a step.
+/// Returns the estimated step time in seconds.
 pub(super) fn step_s(
     model: &Model,
     timings: &Timings,
@@ -25,7 +26,7 @@ pub(super) fn step_s(
         Way::Borrowed => step.borrowed_s(),
         Way::Resident { lead } => step.pipelines_s(lead) + step.exchanges_s(),
     };
-    // The sums of its segments are copied into place and looked through, and then it updates.
+    // Each rank copies the gradient sums of its segments into place, scans them, and then updates.
     let updating = setting.ranks.iter().map(|rank| {
         let share = f64::from(rank.num_kept) / f64::from(NUM_SEGMENTS);
         (timings.update_s + 3.0 * timings.copy_s) * share * rank.crowd
@@ -45,7 +46,7 @@ struct Step<'a> {
     speeds: Vec<f64>,
 }
 
-/// By rank: the bytes that it sends in one exchange, and those that it receives.
+/// The bytes that each rank sends and receives in one exchange.
 struct Traffic(Vec<[f64; 2]>);
 
 impl Traffic {
@@ -75,7 +76,8 @@ impl Step<'_> {
         link.latency_s + longest(traffic.0.iter().flatten().copied()) / link.bytes_per_s
     }
 
-    /// The holders of the parameters of a run of sections, each with the bytes that they have of them.
+    /// Returns the holders of the parameters of a range of sections, each with the number of bytes
+    /// that it holds.
     fn holders(&self, sections: &Range<usize>) -> Vec<(Holders, f64)> {
         let offset = |section| parameters(self.model, &(0..section)) as f64;
         let tied = self.model.tied_bytes_of(sections) as f64;
@@ -96,7 +98,8 @@ impl Step<'_> {
         let pipelines = || self.arrangement.pipelines.iter();
         let verdicts: Vec<Verdict> = pipelines().map(|ranks| self.play(ranks, lead)).collect();
         let time_s = longest(verdicts.iter().map(|verdict| verdict.time_s));
-        // Ranks that take turns on processors compute for longer, and one that waits leaves the others its turn.
+        // Ranks that share CPU cores compute more slowly, but an idle rank yields its share to the
+        // others.
         let ranks = pipelines()
             .flatten()
             .zip(verdicts.iter().flat_map(|verdict| &verdict.busy_s));
@@ -126,19 +129,20 @@ impl Step<'_> {
         });
         let costs: Vec<_> = costs.collect();
         judge(&orders, &costs, shards, is_tied, self.setting.link)
-            .expect("invariant: our orders are sound")
+            .expect("invariant: generated schedules are valid")
     }
 
-    /// Parameters go to the stages, sums to the owners, and totals to the shadows.
+    /// Returns the time to send parameters to the stages, gradient sums to the owners, and totals
+    /// to the shadows.
     fn exchanges_s(&self) -> f64 {
-        let [mut lent, mut sums, mut totals] = [(); 3].map(|()| self.no_traffic());
+        let [mut fetched, mut sums, mut totals] = [(); 3].map(|()| self.no_traffic());
         let num_pipelines = self.arrangement.pipelines.len() as f64;
         let mut copying_s = 0.0_f64;
         for rank in self.ranks() {
             let field = self.arrangement.field(rank);
             let [_, num_left] = num_sums(self.model, field.shards);
             for (holders, bytes) in self.holders(&field.sections) {
-                lent.add(holders.lender(rank), rank, bytes);
+                fetched.add(holders.lender(rank), rank, bytes);
                 sums.add(rank, holders.owner, bytes * num_left as f64);
                 if let Some(shadow) = holders
                     .shadow
@@ -151,7 +155,7 @@ impl Step<'_> {
                 / self.model.parameter_bytes().max(1) as f64;
             copying_s = copying_s.max(2.0 * self.timings.copy_s * share * self.crowd(rank));
         }
-        let sending_s: f64 = [lent, sums, totals]
+        let sending_s: f64 = [fetched, sums, totals]
             .iter()
             .map(|one| self.sending_s(one))
             .sum();
@@ -164,18 +168,19 @@ impl Step<'_> {
         let shard_s: f64 = times.map(|time| time.forward_s + time.backward_s).sum();
         let shards = |rank| self.arrangement.field(rank).shards;
         let computing = self.ranks().map(|rank| {
-            // Each gradient becomes one vector; parameters are copied twice, and all sums are looked through.
+            // Each gradient is flattened, the parameters are copied twice, and all sums are
+            // scanned.
             let of_shards = f64::from(shards(rank).num_shards()) * (shard_s + self.timings.copy_s);
             (of_shards / self.speeds[rank.0 as usize] + 5.0 * self.timings.copy_s)
                 * self.crowd(rank)
         });
-        let lending = (0..self.model.sections.len()).map(|section| {
-            let mut lent = self.no_traffic();
+        let fetching = (0..self.model.sections.len()).map(|section| {
+            let mut fetched = self.no_traffic();
             for (holders, bytes) in self.holders(&(section..section + 1)) {
                 self.ranks()
-                    .for_each(|rank| lent.add(holders.lender(rank), rank, bytes));
+                    .for_each(|rank| fetched.add(holders.lender(rank), rank, bytes));
             }
-            2.0 * self.sending_s(&lent) + 3.0 * link.latency_s
+            2.0 * self.sending_s(&fetched) + 3.0 * link.latency_s
         });
         let num_vectors = 1.0
             + longest(
@@ -183,6 +188,6 @@ impl Step<'_> {
                     .map(|rank| num_sums(self.model, shards(rank))[1] as f64),
             );
         let summed = num_vectors * self.model.parameter_bytes() as f64 * (size - 1.0) / size;
-        longest(computing) + lending.sum::<f64>() + summed / link.bytes_per_s
+        longest(computing) + fetching.sum::<f64>() + summed / link.bytes_per_s
     }
 }

@@ -1,5 +1,5 @@
-//! Divides the shards over the ranks of a world: a rank that computes more slowly gets fewer. The
-//! bits of a step do not depend on the division, only its time does.
+//! Balances shards across the ranks of a world, so that a slower rank gets fewer. The assignment
+//! affects the duration of a step but not its results.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -10,17 +10,16 @@ use crate::ids::ProcessId;
 use crate::state::Phase;
 use crate::tree::{self, Run};
 
-/// Another division is worth it if the slowest rank computes for at most so much of the present
-/// time.
+/// Rebalancing is worthwhile if it cuts the slowest rank's compute time to at most this percentage.
 const WORTH_PERCENT: u64 = 90;
 
-/// How long another division has to be worth it, in times of `detect_ms`, before a world is closed
-/// for it.
+/// The time, in multiples of `detect_ms`, for which an imbalance must persist before a world is
+/// closed to fix it.
 const PERSISTENT: u64 = 5;
 
-/// Contiguous runs of `0..num_shards` for processes that take `us` microseconds a shard each: equal
-/// ones, or such by speed where those are worth it. `None` stands for a process without a
-/// measurement, which is taken to be like the slowest of the others.
+/// Splits `0..num_shards` into contiguous runs for processes that take `us` microseconds per shard.
+/// The runs are equal unless weighting them by speed is worthwhile. A process without a measurement
+/// (`None`) is assumed to be as slow as the slowest other one.
 pub(super) fn divide(num_shards: u32, us: &[Option<u32>]) -> Vec<Run> {
     let size = u32::try_from(us.len()).unwrap_or(u32::MAX);
     let equal = tree::runs(num_shards, size)
@@ -44,14 +43,14 @@ pub(super) fn divide(num_shards: u32, us: &[Option<u32>]) -> Vec<Run> {
     }
 }
 
-/// Another division of the shards would be worth it.
+/// An imbalance that is worth fixing.
 pub(super) struct Uneven {
-    /// Whether that is so for long enough to close a world for it.
+    /// Whether the imbalance has lasted long enough to close the world.
     pub(super) is_persistent: bool,
     pub(super) reason: String,
 }
 
-/// Whether the shards of a world that lives should be divided otherwise.
+/// Checks whether the shards of a healthy world should be rebalanced.
 pub(super) fn uneven(running: &RunningJob<'_>) -> Option<Uneven> {
     let world = running.job.world.as_ref()?;
     let speed = &running.observed_world?.speed;
@@ -75,8 +74,8 @@ pub(super) fn uneven(running: &RunningJob<'_>) -> Option<Uneven> {
     let is_persistent =
         running.now_ms.saturating_sub(since) >= PERSISTENT * running.timeouts.detect_ms;
     let reason = format!(
-        "shards move to the faster ranks: the contributions of a step take {time_now} us, and would \
-         take {time_then}"
+        "rebalancing shards to the faster ranks, which cuts the compute time per step from \
+         {time_now} us to {time_then} us"
     );
     Some(Uneven {
         is_persistent,
@@ -84,7 +83,7 @@ pub(super) fn uneven(running: &RunningJob<'_>) -> Option<Uneven> {
     })
 }
 
-/// The microseconds that each of these processes takes for a shard, where that was measured.
+/// Returns the microseconds per shard of each process, if measured.
 pub(super) fn speeds(
     running: &RunningJob<'_>,
     processes: impl Iterator<Item = ProcessId>,
@@ -95,7 +94,7 @@ pub(super) fn speeds(
     us.map(|us| us.filter(|us| *us > 0)).collect()
 }
 
-/// How long the contributions of a step take.
+/// Returns the compute time of a step, which is that of the slowest rank.
 fn time(runs: &[Run], us: &[u64]) -> u64 {
     let ranks = runs.iter().zip(us);
     let times = ranks.map(|(run, us)| u64::from(run.num_shards()) * us);
@@ -106,15 +105,16 @@ fn is_worth(time_then: u64, time_now: u64) -> bool {
     time_then * 100 <= time_now * WORTH_PERCENT
 }
 
-/// Whether some division may be worth it, by the time that shards which can be cut would take.
+/// Returns whether rebalancing could be worthwhile, using the lower bound of divisible shards.
 fn may_be_worth(num_shards: u32, us: &[u64], time_now: u64) -> bool {
-    // Shards a second, together; a microsecond a shard is the most that is told apart.
+    // The combined shards per 1,000 seconds. Times are clamped to at least one microsecond per
+    // shard.
     let rate: u64 = us.iter().map(|us| 1_000_000_000 / us.max(&1)).sum();
     let least_time = u64::from(num_shards) * 1_000_000_000 / rate.max(1);
     is_worth(least_time, time_now)
 }
 
-/// One shard for each rank, and each further one for the rank that has computed it first.
+/// Gives each rank one shard, and each remaining shard to the rank that would finish it first.
 fn by_speed(num_shards: u32, us: &[u64]) -> Vec<Run> {
     let mut counts = vec![1u32; us.len()];
     let mut next: BinaryHeap<Reverse<(u64, usize)>> = us
@@ -152,29 +152,29 @@ mod tests {
     }
 
     #[test]
-    fn a_slow_rank_gets_fewer_shards_where_that_is_worth_it() {
+    fn slow_rank_gets_fewer_shards_if_the_gain_is_worthwhile() {
         assert_eq!(text(8, &[Some(100), Some(100)]), "0..4 4..8");
         assert_eq!(text(8, &[Some(100), Some(300)]), "0..6 6..8");
         assert_eq!(
             text(8, &[Some(10_000), Some(1)]),
             "0..1 1..8",
-            "at least one"
+            "every rank gets at least one shard"
         );
         assert_eq!(
             text(8, &[Some(100), Some(130)]),
             "0..4 4..8",
-            "nothing is won by a shard"
+            "moving a shard gains nothing"
         );
         assert_eq!(
             text(64, &[Some(100), Some(115)]),
             "0..32 32..64",
-            "less than a tenth is"
+            "the gain is below 10%"
         );
         assert_eq!(text(64, &[Some(100), Some(150)]), "0..39 39..64");
     }
 
     #[test]
-    fn whom_nobody_measured_is_taken_to_be_slow() {
+    fn unmeasured_rank_is_assumed_to_be_slow() {
         assert_eq!(text(8, &[None, None]), "0..4 4..8");
         assert_eq!(text(8, &[Some(100), None, Some(300)]), "0..6 6..7 7..8");
         assert_eq!(text(8, &[Some(0), Some(0)]), "0..4 4..8");
@@ -182,7 +182,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn every_division_is_complete_and_none_is_slower_than_an_equal_one(
+        fn every_assignment_is_complete_and_no_slower_than_an_equal_split(
             us in prop::collection::vec(prop::option::of(0u32..100_000), 1..20),
             more in 0u32..100,
         ) {
@@ -196,9 +196,9 @@ mod tests {
             prop_assert!(time(&runs, &us) <= time(&equal, &us));
         }
 
-        /// Compared with every other division over two or three ranks.
+        /// Compares with a brute-force search over two or three ranks.
         #[test]
-        fn by_speed_is_as_fast_as_can_be(us in prop::collection::vec(1u64..1_000, 2..4), more in 0u32..9) {
+        fn assignment_by_speed_is_optimal(us in prop::collection::vec(1u64..1_000, 2..4), more in 0u32..9) {
             let size = u32::try_from(us.len()).unwrap();
             let num_shards = size + more;
             let found = time(&by_speed(num_shards, &us), &us);

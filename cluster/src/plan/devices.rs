@@ -1,5 +1,5 @@
-//! The free devices of the connected workers, and the kind of devices that a job is to have. Which
-//! of them the job gets is decided elsewhere.
+//! Tracks the free devices of the connected workers, and chooses between CPUs and GPUs for a job.
+//! `place` and `standby` pick the individual devices.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -13,15 +13,15 @@ use crate::state::{ClusterState, Job, Node, Seat};
 /// The free devices by worker.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Devices {
-    /// Slots of processors. Below zero where a worker came back with fewer than worlds still hold, so
-    /// that a slot which is given back is not taken for a free one.
+    /// The free CPU slots. Negative if a worker restarted with fewer slots than worlds still
+    /// occupy, so that a released slot is not mistaken for a free one.
     slots: BTreeMap<WorkerName, i64>,
-    /// The indices of GPUs, of those workers that have any.
+    /// The free GPU indices of each worker that has GPUs.
     gpus: BTreeMap<WorkerName, BTreeSet<u32>>,
 }
 
 impl Devices {
-    /// The devices of the connected workers that no process holds.
+    /// Returns the devices of the connected workers that no process occupies.
     pub(super) fn free(state: &ClusterState, observed: &Observed) -> Self {
         let (busy_slots, busy_gpus) = (state.busy_slots(), state.busy_gpus());
         let mut free = Self::default();
@@ -44,7 +44,7 @@ impl Devices {
         free
     }
 
-    /// Whether anything is free that a job of this kind may have.
+    /// Returns whether any free device matches `spec`.
     pub(super) fn serve(&self, spec: DeviceSpec) -> bool {
         let slots = || self.slots.values().any(|slots| *slots > 0);
         let gpus = || self.gpus.values().any(|gpus| !gpus.is_empty());
@@ -55,17 +55,17 @@ impl Devices {
         }
     }
 
-    /// The connected workers that may get processes.
+    /// Iterates over the connected workers that may get new processes.
     pub(super) fn workers(&self) -> impl Iterator<Item = &WorkerName> {
         self.slots.keys()
     }
 
-    /// The free slots of a worker.
+    /// Returns the number of free CPU slots of a worker.
     pub(super) fn slots(&self, worker: &WorkerName) -> i64 {
         self.slots.get(worker).copied().unwrap_or_default()
     }
 
-    /// The free GPUs of a worker that is `node`, those of one class by index.
+    /// Returns the indices of a worker's free GPUs, grouped by numerics class.
     pub(super) fn gpus_by_class<'a>(
         &self,
         worker: &WorkerName,
@@ -81,7 +81,7 @@ impl Devices {
         by_class
     }
 
-    /// Takes out the device that a process gets.
+    /// Removes the device that is assigned to a process.
     pub(super) fn take(&mut self, seat: &Seat) {
         match seat.device {
             Device::Cpu => {
@@ -97,7 +97,7 @@ impl Devices {
         }
     }
 
-    /// Takes out a worker's devices of this kind that are in the matching pools. Returns whether
+    /// Removes a worker's devices of this kind that are in the matching pools. Returns whether
     /// there were any.
     pub(super) fn withhold(
         &mut self,
@@ -106,27 +106,27 @@ impl Devices {
         kind: Kind,
         is_match: impl Fn(Pool<'_>) -> bool,
     ) -> bool {
-        let mut was_there = false;
+        let mut had_any = false;
         if kind == Kind::Slots {
             let slots = self.slots.get_mut(worker);
             let slots = slots.filter(|_| is_match(Pool::of(node, &node.class)));
             if let Some(slots) = slots {
-                was_there = *slots > 0;
+                had_any = *slots > 0;
                 *slots = (*slots).min(0);
             }
         } else if let Some(gpus) = self.gpus.get_mut(worker) {
             for gpu in node.gpus.iter().filter(|gpu| kind.takes_gpu(gpu.index)) {
                 if is_match(Pool::of(node, &gpu.class)) {
-                    was_there |= gpus.remove(&gpu.index);
+                    had_any |= gpus.remove(&gpu.index);
                 }
             }
         }
-        was_there
+        had_any
     }
 
-    /// Adds the devices that a job holds, before it gets a world of new processes; but for those
-    /// that their workers do not have any more.
-    pub(super) fn give_back(&mut self, state: &ClusterState, job: &Job) {
+    /// Adds back the devices that a job occupies, before it gets a world of new processes. Skips
+    /// devices that their workers have since lost.
+    pub(super) fn release(&mut self, state: &ClusterState, job: &Job) {
         for (worker, device) in job.held() {
             match device {
                 Device::Cpu => {
@@ -147,12 +147,12 @@ impl Devices {
     }
 }
 
-/// The devices that one world can have together: of one numerics class, on workers that reach each
-/// other.
+/// A group of devices that one world can use together: they share a numerics class, and their
+/// workers can reach each other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Pool<'a> {
     pub(super) class: &'a NumericsClass,
-    /// Whether their workers are reached only from their own machine.
+    /// Whether the workers are reachable only from their own machine.
     pub(super) is_local: bool,
 }
 
@@ -163,32 +163,32 @@ impl<'a> Pool<'a> {
     }
 }
 
-/// Whether a worker is reached only from its own machine, by the address that it gave.
+/// Returns whether a worker registered a loopback address, which only its own machine can reach.
 pub(super) fn is_local(node: &Node) -> bool {
     let address = node.host.parse::<IpAddr>();
     address.is_ok_and(|address| address.is_loopback())
 }
 
-/// The kind of devices that a world is to have. One world never mixes kinds.
+/// The kind of device for a world. A world never mixes kinds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Kind {
-    /// Slots of processors.
+    /// CPU slots.
     Slots,
-    /// GPUs; on each worker only the one of this index, if there is one.
+    /// GPUs. If an index is given, only that GPU of each worker.
     Gpus(Option<u32>),
 }
 
 impl Kind {
-    /// The plural for sentences.
+    /// Returns the plural noun for messages.
     pub(super) fn noun(self) -> String {
         match self {
             Kind::Slots => "workers".to_owned(),
             Kind::Gpus(None) => "GPUs".to_owned(),
-            Kind::Gpus(Some(index)) => format!("GPUs of index {index}, one a worker"),
+            Kind::Gpus(Some(index)) => format!("GPUs with index {index} (one per worker)"),
         }
     }
 
-    /// Whether a world of this kind may have a GPU of this index.
+    /// Returns whether a world of this kind may use the GPU with this index.
     pub(super) fn takes_gpu(self, index: u32) -> bool {
         match self {
             Kind::Slots => false,
@@ -197,7 +197,8 @@ impl Kind {
     }
 }
 
-/// The kind of devices that a job's next world is to have, and where the job leaves that open, why.
+/// Chooses the kind of device for a job's next world. For `device = "auto"`, also returns the
+/// reason.
 pub(super) fn kind(
     state: &ClusterState,
     observed: &Observed,
@@ -210,10 +211,10 @@ pub(super) fn kind(
         DeviceSpec::Cuda(index) => return (Kind::Gpus(index), None),
         DeviceSpec::Auto => {}
     }
-    // By what the cluster has, not by what is free just now: a job must not end up on processors
-    // because another one is about to give its GPUs back. Workers that are away for a moment count.
-    let is_there = |worker: &WorkerName, node: &Node| match observed.connected.get(worker) {
-        Some(life) => *life == node.incarnation,
+    // Count all devices, not only the free ones: a job must not land on CPUs when another job is
+    // about to release its GPUs. Briefly disconnected workers count too.
+    let is_present = |worker: &WorkerName, node: &Node| match observed.connected.get(worker) {
+        Some(current) => *current == node.incarnation,
         None => {
             let since = observed.silent_since_ms.get(worker).copied();
             let silent_ms = now_ms.saturating_sub(since.unwrap_or(now_ms));
@@ -224,7 +225,7 @@ pub(super) fn kind(
     let mut gpus: BTreeMap<&NumericsClass, u32> = BTreeMap::new();
     for (worker, node) in &state.nodes {
         let is_left_out = state.draining.contains(worker) || job.distrusted.contains_key(worker);
-        if is_left_out || !is_there(worker, node) {
+        if is_left_out || !is_present(worker, node) {
             continue;
         }
         let known = slots.entry(&node.class).or_default();
@@ -235,30 +236,31 @@ pub(super) fn kind(
     }
     let most = |counts: &BTreeMap<&NumericsClass, u32>| counts.values().copied().max().unwrap_or(0);
     let min = job.spec.workers.min;
-    // In the class of its checkpoint a job gets the bits that it would have had without the break.
+    // Staying in the class of its checkpoint gives a job the same results as an uninterrupted run.
     let stays = last_class.is_some_and(|class| class.gpu.is_empty() && most(&slots) >= min);
     let num_gpus = most(&gpus);
     if num_gpus >= min && !stays {
         return (
             Kind::Gpus(None),
             Some(format!(
-                "on GPUs, of which the cluster has {num_gpus} of one class"
+                "using GPUs (the cluster has {num_gpus} of the same class)"
             )),
         );
     }
     let why = if stays {
-        "on processors, as its checkpoint".to_owned()
+        "using CPUs to match the checkpoint".to_owned()
     } else {
-        let of = if num_gpus == 1 { "GPU" } else { "GPUs" };
-        let are = if min == 1 { "is" } else { "are" };
+        let of = if min == 1 { "GPU" } else { "GPUs" };
         format!(
-            "on processors, since the cluster has {num_gpus} {of} of one class, and {min} {are} needed"
+            "using CPUs (the job needs {min} {of} of the same class, and the cluster has \
+             {num_gpus})"
         )
     };
     (Kind::Slots, Some(why))
 }
 
-/// Whether any worker has registered a GPU that a world of this kind may have.
+/// Returns whether any worker has registered a GPU that a world of this kind may use. Always true
+/// for CPU slots.
 pub(super) fn has_any(state: &ClusterState, kind: Kind) -> bool {
     let gpus = state.nodes.values().flat_map(|node| &node.gpus);
     let mut gpus = gpus.filter(|gpu| kind.takes_gpu(gpu.index));

@@ -1,6 +1,5 @@
-//! Decides which workers a job uses no more: those of ranks that were found to compute wrongly.
-//! Their state is not believed, and they get no other process of the job. The ranks themselves find
-//! out which of them is wrong.
+//! Excludes workers whose ranks computed incorrect results. The job discards the state on such a
+//! worker and starts no more processes there. The ranks themselves identify the faulty rank.
 
 use super::rank_status::RunningJob;
 use crate::command::Command;
@@ -8,7 +7,8 @@ use crate::device::Device;
 use crate::ids::{JobName, WorkerName};
 use crate::state::{Job, Placement, World};
 
-/// The next worker to leave out, if ranks that closed their world name one.
+/// Returns the command that excludes the next worker, if a rank that closed its world reported a
+/// suspect.
 pub(super) fn next(running: &RunningJob<'_>) -> Option<Command> {
     let world = running.job.world.as_ref()?;
     let closed = running.observed_world?.closed.values();
@@ -19,8 +19,8 @@ pub(super) fn next(running: &RunningJob<'_>) -> Option<Command> {
     Some(distrust(running.name, world, placement, why))
 }
 
-/// Leaves out the whole worker: a person has to find out whether its other devices are better, and
-/// is told which one was wrong.
+/// Excludes the entire worker, because only an operator can determine whether its other devices are
+/// healthy. The reason names the faulty GPU.
 fn distrust(job: &JobName, world: &World, placement: &Placement, why: &str) -> Command {
     let on = match placement.seat.device {
         Device::Cpu => String::new(),
@@ -34,9 +34,8 @@ fn distrust(job: &JobName, world: &World, placement: &Placement, why: &str) -> C
     }
 }
 
-/// Why the job does not wait for ranks on this worker, nor believes the state that they hold, if
-/// so.
+/// Returns the reason why the job excludes this worker, if it does.
 pub(super) fn left_out(job: &Job, worker: &WorkerName) -> Option<String> {
     let why = job.distrusted.get(worker)?;
-    Some(format!("worker {worker} is left out, since {why}"))
+    Some(format!("{worker} is excluded because {why}"))
 }

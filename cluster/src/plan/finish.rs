@@ -1,6 +1,5 @@
-//! Decides how a world finishes the step that the world before it began: which rank brings which
-//! shards into it, and which state each rank is given before. Which ranks are in that world is
-//! decided elsewhere.
+//! Plans how a world finishes the step that the previous world started: which shards each rank
+//! contributes, and which state it receives first. `next_world` chooses the ranks.
 
 use super::observed_world::Closed;
 use crate::ids::{RankId, Step};
@@ -8,11 +7,11 @@ use crate::job::JobSpec;
 use crate::state::{Finish, Heal, Part};
 use crate::tree::{self, Run};
 
-/// The most ranks that a state is fetched from at once.
+/// The maximum number of ranks from which a state is fetched concurrently.
 const MAX_SOURCES: usize = 4;
 
-/// The parts of a world of `survivors` and, behind them, `num_joining` ranks without a state.
-/// Nothing that is held is computed again, and what is missing is divided evenly.
+/// Plans the step for a world of `survivors` followed by `num_joining` ranks without a state.
+/// Existing contributions are reused, and the missing shards are spread evenly.
 pub(super) fn finish(
     survivors: &[&Closed],
     num_joining: usize,
@@ -25,8 +24,8 @@ pub(super) fn finish(
     let mut parts = held(survivors, step, num_shards);
     parts.resize(size, Part::default());
     compute_missing(&mut parts, num_shards);
-    // Where the optimizer's state is shared, a source gives little but the step that it is at: one
-    // will do.
+    // With a sharded optimizer state, a source sends little more than its step, so one source
+    // suffices.
     let max_sources = if is_shared { 1 } else { MAX_SOURCES };
     bring_to(&mut parts, survivors, step, max_sources);
     let is_evaluated = |closed: &&Closed| closed.step == Some(step) && closed.evaluated;
@@ -40,25 +39,24 @@ pub(super) fn finish(
     }
 }
 
-/// The segments of the optimizer's state that ranks which go on have at `step`, by rank. A rank
-/// that is one step behind has its segments if another one can give it the vector that moves them
-/// on.
+/// Returns the optimizer state segments that each survivor has at `step`. A rank that lags by one
+/// step counts if another rank can send it the reduced gradient to catch up.
 pub(super) fn kept<'a>(survivors: &[&'a Closed], step: Step) -> Vec<&'a [Run]> {
     let has_vector = |closed: &&Closed| closed.step == Some(step) && closed.has_reduced;
-    let is_given = survivors.iter().any(has_vector);
+    let is_sent = survivors.iter().any(has_vector);
     let kept = |closed: &&'a Closed| {
-        let num_behind = closed.step.and_then(|at| step.0.checked_sub(at.0));
-        match num_behind {
+        let lag = closed.step.and_then(|at| step.0.checked_sub(at.0));
+        match lag {
             Some(0) => closed.kept.as_slice(),
-            Some(1) if is_given => closed.kept.as_slice(),
+            Some(1) if is_sent => closed.kept.as_slice(),
             _ => &[],
         }
     };
     survivors.iter().map(kept).collect()
 }
 
-/// The parts that bring every shard of `step` which survivors hold, each once: by the lowest rank
-/// that has it.
+/// Assigns each shard of `step` that survivors have already computed to the lowest rank that has
+/// it.
 fn held(survivors: &[&Closed], step: Step, num_shards: u32) -> Vec<Part> {
     let mut taken: Vec<Run> = Vec::new();
     let parts = survivors.iter().map(|closed| {
@@ -69,7 +67,7 @@ fn held(survivors: &[&Closed], step: Step, num_shards: u32) -> Vec<Part> {
     parts.collect()
 }
 
-/// The contributions to `step` that a rank has, of the shards that there are.
+/// Returns the shards of `step` that a rank has computed, ignoring shard numbers out of range.
 pub(super) fn holdings(closed: &Closed, step: Step, num_shards: u32) -> Vec<Run> {
     if closed.step == Some(step) {
         tree::intersection(&closed.shards, &[Run::new(0, num_shards)])
@@ -78,7 +76,7 @@ pub(super) fn holdings(closed: &Closed, step: Step, num_shards: u32) -> Vec<Run>
     }
 }
 
-/// Divides the shards that no rank holds among all ranks, which compute them.
+/// Distributes the shards that no rank has computed over all ranks.
 fn compute_missing(parts: &mut [Part], num_shards: u32) {
     let taken: Vec<Run> = parts.iter().flat_map(|part| part.shards.clone()).collect();
     let missing: Vec<u32> = tree::difference(&[Run::new(0, num_shards)], &taken)
@@ -87,7 +85,7 @@ fn compute_missing(parts: &mut [Part], num_shards: u32) {
         .collect();
     let (base, longer) = (missing.len() / parts.len(), missing.len() % parts.len());
     let count = |part: &Part| part.shards.iter().map(|run| run.num_shards()).sum::<u32>();
-    // Ranks with the fewest shards come first: they get the longer runs.
+    // Ranks with the fewest shards come first, so they get the longer runs.
     let mut order: Vec<usize> = (0..parts.len()).collect();
     order.sort_by_key(|rank| (count(&parts[*rank]), *rank));
     let mut rest = missing.as_slice();
@@ -100,9 +98,9 @@ fn compute_missing(parts: &mut [Part], num_shards: u32) {
     }
 }
 
-/// Gives each rank that is not at `step` the transfer that brings it there: the reduced vector of
-/// the step before, where the rank lacks only that and another one still has it; else the whole
-/// state.
+/// Assigns a catch-up transfer to each rank that has not reached `step`. A rank that lags by one
+/// step gets the previous step's reduced gradient, if another rank still has it. Any other rank
+/// gets the entire state.
 fn bring_to(parts: &mut [Part], survivors: &[&Closed], step: Step, max_sources: usize) {
     let at_step = || {
         let ranks = (0u32..).map(RankId).zip(survivors);
@@ -111,18 +109,18 @@ fn bring_to(parts: &mut [Part], survivors: &[&Closed], step: Step, max_sources: 
     let states: Vec<RankId> = at_step().map(|(rank, _)| rank).collect();
     let reduced = at_step().filter(|(_, closed)| closed.has_reduced);
     let reduced: Vec<RankId> = reduced.map(|(rank, _)| rank).collect();
-    // Ranks that ask take turns at those that give.
+    // Receivers are spread over the senders round-robin.
     let mut next_reduced = reduced.iter().cycle();
     let mut num_asking = 0;
     for (rank, part) in parts.iter_mut().enumerate() {
         let at = survivors.get(rank).and_then(|closed| closed.step);
-        let num_behind = at.and_then(|at| step.0.checked_sub(at.0));
-        let from = if num_behind == Some(1) {
+        let lag = at.and_then(|at| step.0.checked_sub(at.0));
+        let from = if lag == Some(1) {
             next_reduced.next()
         } else {
             None
         };
-        part.heal = match (num_behind, from) {
+        part.heal = match (lag, from) {
             (Some(0), _) => None,
             (_, Some(from)) => Some(Heal::Reduced { from: *from }),
             (_, None) => {

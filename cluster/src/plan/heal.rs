@@ -1,12 +1,12 @@
-//! Decides whether a running world lives, closes, is healed by another one, or falls back to the
-//! last checkpoint. Which ranks are in the next world is decided elsewhere.
+//! Decides whether a running world continues, closes, is recovered by a new world (`Heal`), or
+//! falls back to the last checkpoint. `next_world` chooses the ranks of the new world.
 //!
 //! ```text
-//!          a rank is gone, or closed the world; or it is to have other ranks
-//! Lives -----------------------------------------------------------------------> Close
-//!                       every rank is gone or missed, or has said what it holds
+//!          a rank failed or closed the world, or the set of ranks must change
+//! Healthy ---------------------------------------------------------------------> Close
+//!            every rank has failed, is unreachable, or has reported its state
 //! Close -----------------------------------------------------------------------> Heal
-//!                            no rank that is left holds a state, and all others are gone
+//!                            no surviving rank has a state, and all others have failed
 //!                                  ------------------------------------------> FallBack
 //! ```
 
@@ -16,44 +16,45 @@ use super::verdict::{Closing, Verdict, closing};
 use super::{balance, finish, poison, segments};
 use crate::ids::Step;
 use crate::state::{Phase, ProgramFailure, World};
+use crate::text::counted;
 
-/// Decides what becomes of the world of `running`.
-pub(super) fn judge(running: &RunningJob<'_>) -> Verdict {
+/// Decides what happens to the world of `running`.
+pub(super) fn decide(running: &RunningJob<'_>) -> Verdict {
     let Some(world) = &running.job.world else {
-        return Verdict::Lives;
+        return Verdict::Healthy;
     };
     if let Some(reason) = running.observed_world.and_then(|seen| seen.broken.as_ref()) {
         return Verdict::FallBack(reason.clone(), running.job.poison.clone());
     }
     let statuses = running.statuses(world);
-    let Some(reason) = why_broken(&statuses, running.program_failure()) else {
+    let Some(reason) = why_broken(world, &statuses, running.program_failure()) else {
         return match why_reconfigured(running, world, &statuses) {
             Some(reason) => Verdict::Close(Closing::BehindStep(reason), None),
-            None => Verdict::Lives,
+            None => Verdict::Healthy,
         };
     };
     let close = |why: String| Verdict::Close(closing(&statuses, reason.clone()), Some(why));
     let owes = |status: &RankStatus<'_>| matches!(status, RankStatus::Alive | RankStatus::Silent);
     if let Some(rank) = statuses.iter().position(owes) {
         let worker = &world.ranks[rank].seat.worker;
-        let what = format!("{reason}; waits for what rank {rank} on {worker} holds");
+        let what = format!("{reason}; waiting for rank {rank} on {worker} to report its state");
         return close(what);
     }
     let survivors = survivors(world, &statuses);
     let Some(step) = survivors.iter().filter_map(|one| one.closed.step).max() else {
-        // Silence proves no death: a rank that is only missed may come back with the last state.
+        // Silence does not prove a failure: an unreachable rank may return with the only copy of
+        // the state.
         let is_missed = |status: &RankStatus<'_>| matches!(status, RankStatus::Missed(_));
         if let Some(rank) = statuses.iter().position(is_missed) {
             let worker = &world.ranks[rank].seat.worker;
             return close(format!(
-                "{reason}; waits for rank {rank} on {worker}, since nobody who is there has a state"
+                "{reason}; waiting for rank {rank} on {worker} because no reachable rank \
+                 has the training state"
             ));
         }
-        let is_given_up = running.job.abandoned == Some(world.generation);
-        let reason = match is_given_up {
-            true => format!(
-                "{reason}; an operator said that the ranks which are missed will not come back"
-            ),
+        let is_abandoned = running.job.abandoned == Some(world.generation);
+        let reason = match is_abandoned {
+            true => format!("{reason}; an operator abandoned the unreachable ranks"),
             false => reason,
         };
         let poison = match last_step(running, world) {
@@ -67,12 +68,12 @@ pub(super) fn judge(running: &RunningJob<'_>) -> Verdict {
         if let Some(rank) = statuses.iter().position(is_missed) {
             let worker = &world.ranks[rank].seat.worker;
             return close(format!(
-                "{reason}; waits for rank {rank} on {worker}, since nobody who is there has segment \
-                 {segment} of the optimizer's state"
+                "{reason}; waiting for rank {rank} on {worker} because no reachable rank \
+                 has segment {segment} of the optimizer state"
             ));
         }
         let poison = poison::next(running, world, &statuses, step, &[]);
-        let reason = format!("{reason}; with it went segment {segment} of the optimizer's state");
+        let reason = format!("{reason}; segment {segment} of the optimizer state was lost");
         return Verdict::FallBack(reason, poison);
     }
     let next_world = NextWorld {
@@ -86,7 +87,7 @@ pub(super) fn judge(running: &RunningJob<'_>) -> Verdict {
     next_world.decide()
 }
 
-/// A segment of the optimizer's state that none of the ranks has which go on from `step`.
+/// Returns a segment of the optimizer state that no survivor has at `step`, if there is one.
 fn lost_segment(running: &RunningJob<'_>, survivors: &[Survivor<'_>], step: Step) -> Option<u32> {
     if !running.job.spec.workers.redundancy.is_shared() {
         return None;
@@ -96,16 +97,22 @@ fn lost_segment(running: &RunningJob<'_>, survivors: &[Survivor<'_>], step: Step
     segments::lost(kept.into_iter()).first().copied()
 }
 
-/// Why a world cannot go on, if so. A lost rank explains more than the ranks that noticed the loss.
-fn why_broken(statuses: &[RankStatus<'_>], failure: Option<ProgramFailure>) -> Option<String> {
+/// Returns the reason why a world cannot continue, if any. A lost rank is a better explanation than
+/// the reports of the ranks that noticed the loss.
+fn why_broken(
+    world: &World,
+    statuses: &[RankStatus<'_>],
+    failure: Option<ProgramFailure>,
+) -> Option<String> {
     let ranks = || statuses.iter().enumerate();
+    let name = |rank: usize| format!("rank {rank} on {}", world.ranks[rank].seat.worker);
     let gone = ranks().find_map(|(rank, status)| match status {
-        RankStatus::Gone(how) => Some(format!("rank {rank} is gone: {how}")),
+        RankStatus::Gone(how) => Some(format!("{} failed ({how})", name(rank))),
         _ => None,
     });
     let missed = || {
         ranks().find_map(|(rank, status)| match status {
-            RankStatus::Missed(how) => Some(format!("rank {rank} is lost: {how}")),
+            RankStatus::Missed(how) => Some(format!("lost contact with {} ({how})", name(rank))),
             _ => None,
         })
     };
@@ -118,22 +125,22 @@ fn why_broken(statuses: &[RankStatus<'_>], failure: Option<ProgramFailure>) -> O
             RankStatus::Closed(closed) => Some(closed),
             _ => None,
         });
-        // A rank that misses a peer knows more than one that was told to close, and who was told says it again at
-        // greater length.
+        // Prefer a rank that lost a peer over one that was ordered to close. Among the rest prefer
+        // the shortest reason, because an order to close repeats the original reason with a prefix.
         let first = closed.min_by_key(|closed| (closed.lost.is_empty(), closed.why.len()));
         first.map(|closed| closed.why.clone())
     };
     gone.or_else(missed).or_else(failed).or_else(closed)
 }
 
-/// Why a world that lives is to be followed by one with other ranks or another division of shards,
-/// if so.
+/// Returns the reason why a healthy world should be replaced by one with different ranks or shards,
+/// if any.
 fn why_reconfigured(
     running: &RunningJob<'_>,
     world: &World,
     statuses: &[RankStatus<'_>],
 ) -> Option<String> {
-    // A silent rank cannot be asked what it holds, and would be lost by the change.
+    // A silent rank cannot report its state, so the change would lose it.
     let is_silent = |status: &RankStatus<'_>| matches!(status, RankStatus::Silent);
     if !matches!(running.job.phase, Phase::Running) || statuses.iter().any(is_silent) {
         return None;
@@ -145,26 +152,27 @@ fn why_reconfigured(
         .iter()
         .partition(|rank| running.must_leave(&rank.seat.worker));
     let ready = running.entering(&staying.iter().map(|rank| rank.process).collect());
-    // With one shard there is no room for the rank that takes over beside the one that leaves.
+    // With a single shard, a world cannot contain both the leaving rank and its replacement.
     let can_hand_over = !staying.is_empty() || running.job.spec.num_shards > 1;
     if let Some(first) = leaving.first()
         && staying.len() + ready.len() >= min
         && can_hand_over
     {
-        return Some(format!("worker {} is drained", first.seat.worker));
+        return Some(format!("{} is being drained", first.seat.worker));
     }
     if size > max {
-        return Some(format!("the job is scaled to {max} ranks"));
+        let ranks = counted(max as u64, "rank");
+        return Some(format!("scaling down to {ranks}"));
     }
     if let Some(entering) = ready.first().filter(|_| size < max) {
         let worker = &running.job.standbys[entering].worker;
-        return Some(format!("a rank on {worker} enters"));
+        return Some(format!("{worker} is ready to join"));
     }
     let uneven = balance::uneven(running).filter(|uneven| uneven.is_persistent);
     uneven.map(|uneven| uneven.reason)
 }
 
-/// The step at which a world's ranks died, where none of them is left to report it.
+/// Returns the step at which a world's ranks failed, for use when none is left to report it.
 fn last_step(running: &RunningJob<'_>, world: &World) -> Option<Step> {
     let observed_world = running.observed_world?;
     let applied = observed_world

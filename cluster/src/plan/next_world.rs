@@ -1,5 +1,5 @@
-//! Decides on the world that heals a closed one: which ranks are in it, or why it has to wait. What
-//! each of its ranks does first is decided elsewhere.
+//! Plans the world that recovers a closed one: chooses its ranks, or explains why it must wait.
+//! `finish` plans the first step of those ranks.
 
 use std::collections::BTreeSet;
 
@@ -8,6 +8,7 @@ use super::observed_world::Closed;
 use super::rank_status::{RankStatus, RunningJob};
 use super::segments::{self, RankSegments};
 use super::verdict::{Verdict, closing};
+use super::world_reason::WorldReason;
 use super::{balance, poison};
 use crate::command::Command;
 use crate::ids::{ProcessId, RankId, Step};
@@ -15,26 +16,25 @@ use crate::job::spec::Redundancy;
 use crate::state::{Phase, Placement, Seat, World};
 use crate::tree::Run;
 
-/// A state of this size crosses between machines in some tenths of a second.
+/// A state of this size transfers between machines in a few tenths of a second.
 const SMALL_STATE_BYTES: u64 = 256 << 20;
 
-/// The next world of a job in the making: it follows from what the ranks of the closed one have
-/// reported.
+/// The inputs for planning a job's next world, taken from the reports of the closed world's ranks.
 pub(super) struct NextWorld<'a> {
     pub(super) running: &'a RunningJob<'a>,
-    /// The world that is to be healed.
+    /// The world to recover.
     pub(super) closed_world: &'a World,
-    /// The status of each rank of the closed world, by rank.
+    /// The status of each rank of the closed world.
     pub(super) statuses: Vec<RankStatus<'a>>,
-    /// The ranks that may go on, by rank; at least one has a state.
+    /// The ranks that can continue, in rank order. At least one has a state.
     pub(super) survivors: Vec<Survivor<'a>>,
-    /// The newest step that any survivor is at.
+    /// The highest step that any survivor has reached.
     pub(super) step: Step,
-    /// Why the world was closed.
+    /// The reason why the world was closed.
     pub(super) reason: String,
 }
 
-/// A rank that may go on in the next world.
+/// A rank that can continue in the next world.
 #[derive(Clone, Copy)]
 pub(super) struct Survivor<'a> {
     rank: RankId,
@@ -44,18 +44,17 @@ pub(super) struct Survivor<'a> {
 
 /// The members of the next world.
 struct Members<'a> {
-    /// The ranks that go on, those without a state behind the others.
+    /// The ranks that continue. Those without a state come last.
     survivors: Vec<Survivor<'a>>,
-    /// The standbys that enter the world.
+    /// The standbys that join the world.
     entering: Vec<ProcessId>,
-    /// The survivors that are left out, since not all others reach them.
+    /// The survivors that are excluded because some other ranks cannot reach them.
     cut: Vec<Survivor<'a>>,
-    /// The survivors that stay for one more world only, to hand over the state that nobody else
-    /// has.
+    /// The survivors that stay for only one more world, to hand over state that no other rank has.
     leaving: Vec<RankId>,
 }
 
-/// The ranks that have reported what they hold.
+/// Returns the ranks that have reported their state.
 pub(super) fn survivors<'a>(world: &'a World, statuses: &[RankStatus<'a>]) -> Vec<Survivor<'a>> {
     let ranks = (0u32..).map(RankId).zip(&world.ranks).zip(statuses);
     let survivors = ranks.filter_map(|((rank, placement), status)| match status {
@@ -70,26 +69,20 @@ pub(super) fn survivors<'a>(world: &'a World, statuses: &[RankStatus<'a>]) -> Ve
 }
 
 impl<'a> NextWorld<'a> {
-    /// Decides on the world that goes on with the survivors' state, on the end of a job that cannot
-    /// go on, or on a wait.
+    /// Decides whether to start a world from the survivors' state, to fail the job, or to wait.
     pub(super) fn decide(self) -> Verdict {
         let running = self.running;
-        let num_fruitless = self.num_fruitless();
+        let num_without_progress = self.num_without_progress();
         let restarts = running.job.spec.restarts;
-        if restarts.is_some_and(|most| num_fruitless > most) {
-            return self.fail(num_fruitless);
+        if restarts.is_some_and(|most| num_without_progress > most) {
+            return self.fail(num_without_progress);
         }
         if restarts.is_none()
-            && let Some(wait) = self.back_off(num_fruitless)
+            && let Some(wait) = self.back_off(num_without_progress)
         {
             return wait;
         }
-        let Members {
-            survivors,
-            entering,
-            cut,
-            leaving,
-        } = match self.choose_members(num_fruitless) {
+        let members = match self.choose_members(num_without_progress) {
             Ok(members) => members,
             Err(wait) => return self.wait(wait),
         };
@@ -110,27 +103,50 @@ impl<'a> NextWorld<'a> {
                 outcome,
             });
         }
-        let mut reason = match restarts {
-            Some(_) => format!("{}; all ranks begin anew", self.reason),
-            None => format!("{}; goes on at step {}", self.reason, self.step),
-        };
-        for one in cut {
-            let (rank, worker) = (one.rank, &one.placement.seat.worker);
-            reason += &format!("; without rank {rank} on {worker}, which not all others reach");
-        }
-        for process in &entering {
-            reason += &format!("; {} enters", running.job.standbys[process].worker);
-        }
         Verdict::Heal(Command::StartWorld {
             job: running.name.clone(),
-            world: self.world(&survivors, &entering, &leaving),
-            reason,
+            world: self.world(&members.survivors, &members.entering, &members.leaving),
+            reason: self.describe(&members),
             predecessor_progressed: self.progressed() || self.is_planned(),
             poison,
         })
     }
 
-    /// Ends a job whose ranks began anew as often as they may.
+    /// Returns the reason for the world of these members.
+    fn describe(&self, members: &Members<'a>) -> String {
+        let (running, ranks) = (self.running, &self.closed_world.ranks);
+        let staying = || {
+            members
+                .survivors
+                .iter()
+                .map(|one| &one.placement.seat.worker)
+        };
+        let workers = ranks.iter().map(|rank| &rank.seat.worker);
+        let (draining, drained) = workers
+            .filter(|worker| running.must_leave(worker))
+            .partition(|worker| staying().any(|other| other == *worker));
+        let cut = members.cut.iter();
+        let joined = members.entering.iter();
+        // Ranks also pause if they run out of memory, and only their report explains that.
+        let is_healthy =
+            self.survivors.len() == ranks.len() && ranks.len() >= running.fewest_ranks();
+        let reason = WorldReason {
+            cause: &self.reason,
+            is_planned: self.is_planned() && is_healthy,
+            drained,
+            draining,
+            cut: cut
+                .map(|one| (one.rank, &one.placement.seat.worker))
+                .collect(),
+            joined: joined
+                .map(|process| &running.job.standbys[process].worker)
+                .collect(),
+            step: running.job.spec.restarts.is_none().then_some(self.step),
+        };
+        reason.to_string()
+    }
+
+    /// Fails a job that has used up its restarts.
     fn fail(&self, num_worlds: u32) -> Verdict {
         let reason = last_failure(&self.reason, num_worlds);
         let program_failure = self.running.program_failure();
@@ -164,7 +180,8 @@ impl<'a> NextWorld<'a> {
         });
         let closed: Vec<&Closed> = survivors.iter().map(|one| one.closed).collect();
         let mut finish = finish(&closed, entering.len(), self.step, &job.spec);
-        // Too few ranks make a world only to stop a job: they need their room for its checkpoint, and not for shadows.
+        // A world below the memory minimum exists only to stop the job. Its ranks need their memory
+        // for the checkpoint, not for replicas.
         let redundancy = match finish.parts.len() < self.running.fewest_ranks() {
             true => Redundancy::None,
             false => job.spec.workers.redundancy,
@@ -193,19 +210,19 @@ impl<'a> NextWorld<'a> {
         }
     }
 
-    /// The members of the next world, or why there is none yet.
-    fn choose_members(&self, num_fruitless: u32) -> Result<Members<'a>, String> {
+    /// Chooses the members of the next world, or returns the reason for waiting.
+    fn choose_members(&self, num_without_progress: u32) -> Result<Members<'a>, String> {
         let (min, max) = self.bounds();
         let mut survivors = self.survivors.clone();
         let mut entering = self.entering(min);
-        let cut = if num_fruitless > 0 {
+        let cut = if num_without_progress > 0 {
             self.cut_bad_links(&mut survivors, min.saturating_sub(entering.len()))
         } else {
             Vec::new()
         };
-        let max = max.max(self.let_drain(&mut survivors, min.saturating_sub(entering.len())));
-        // Ranks at the step are the last to leave. Among those that go on the order of ranks stays:
-        // the lowest one has records that the coordinator has not acknowledged yet.
+        let max = max.max(self.remove_draining(&mut survivors, min.saturating_sub(entering.len())));
+        // Ranks at the step are the last to be dropped. The remaining ranks keep their order,
+        // because the lowest one has records that the coordinator has not acknowledged yet.
         let leaves = |one: &Survivor<'_>| self.running.must_leave(&one.placement.seat.worker);
         survivors.sort_by_key(|one| (!self.is_at_step(one), leaves(one)));
         survivors.truncate(max);
@@ -217,11 +234,12 @@ impl<'a> NextWorld<'a> {
         let size = survivors.len() + entering.len();
         if size < min {
             let why = match size < self.running.fewest_ranks() {
-                true => "; fewer have no room for the model",
+                true => "; the model does not fit in memory on fewer ranks",
                 false => "",
             };
             return Err(format!(
-                "{}; waits for workers: {size} of at least {min} are there, and keep their state{why}",
+                "{}; waiting for workers: {size} of {min} required ranks are available and \
+                 keep their state{why}",
                 self.reason
             ));
         }
@@ -233,8 +251,8 @@ impl<'a> NextWorld<'a> {
         })
     }
 
-    /// Adds the survivors that alone have a segment of the optimizer's state, for one more world.
-    /// Returns all that are in it only to hand segments over.
+    /// Keeps, for one more world, the survivors that have the only copy of an optimizer state
+    /// segment. Returns all ranks that stay only to hand over segments.
     fn hand_over(&self, chosen: &mut Vec<Survivor<'a>>, num_entering: usize) -> Vec<RankId> {
         if !self.running.job.spec.workers.redundancy.is_shared() {
             return Vec::new();
@@ -256,7 +274,8 @@ impl<'a> NextWorld<'a> {
             .filter(|one| chosen.iter().all(|other| other.rank != one.rank))
             .copied()
             .collect();
-        // Ranks at the step come first, since they may have the vector that moves others on.
+        // Ranks at the step come first, because they may have the reduced gradient that others need
+        // to catch up.
         others.sort_by_key(|one| (!self.is_at_step(one), one.rank));
         for one in others {
             chosen.push(one);
@@ -271,10 +290,11 @@ impl<'a> NextWorld<'a> {
         leaving
     }
 
-    /// The standbys that may enter: those that follow. Where these are too few for a world, or
-    /// where a rank died and the state is small, also those that still have to take the state, for
-    /// which the others wait: where deaths come faster than a process can begin to follow, a world
-    /// would wane.
+    /// Returns the standbys that may join. Normally these are the ones that already follow the
+    /// job's steps. Standbys that still need the state, which makes the other ranks wait, also join
+    /// if the world would otherwise be too small, or if a rank failed and the state is small.
+    /// Without the latter rule, a world would keep shrinking when ranks fail faster than standbys
+    /// catch up.
     fn entering(&self, min: usize) -> Vec<ProcessId> {
         if !matches!(self.running.job.phase, Phase::Running) {
             return Vec::new();
@@ -283,12 +303,12 @@ impl<'a> NextWorld<'a> {
         let staying = staying.filter(|one| !self.running.must_leave(&one.placement.seat.worker));
         let staying: BTreeSet<ProcessId> = staying.map(|one| one.placement.process).collect();
         let mut entering = self.running.entering(&staying);
-        if self.is_death() && self.has_small_state() {
+        if self.has_lost_a_rank() && self.has_small_state() {
             let mut others = self.running.not_following();
             others.retain(|process| !entering.contains(process));
             entering.extend(others);
         }
-        // Standbys that do not reach all others are the last choice.
+        // Standbys that cannot reach all other ranks are the last resort.
         let num_missing = min.saturating_sub(staying.len() + entering.len());
         let mut others = self.running.prepared();
         others.retain(|process| !entering.contains(process));
@@ -296,21 +316,22 @@ impl<'a> NextWorld<'a> {
         entering
     }
 
-    /// Whether the world was closed since a rank is lost, and not to change its ranks.
-    fn is_death(&self) -> bool {
+    /// Returns whether the world closed because it lost a rank, and not for a planned change.
+    fn has_lost_a_rank(&self) -> bool {
         !self.is_planned() && self.survivors.len() < self.closed_world.ranks.len()
     }
 
-    /// Whether the transfer of a state takes less time than a death costs anyway. Before the first
-    /// checkpoint its size is not known, and little can be lost by a wrong guess.
+    /// Returns whether transferring the state is cheap compared with the cost of a failure. Before
+    /// the first checkpoint the size is unknown, but a wrong guess costs little.
     fn has_small_state(&self) -> bool {
         let newest = self.running.job.latest_manifest();
         newest.is_none_or(|manifest| manifest.bytes() <= SMALL_STATE_BYTES)
     }
 
-    /// Takes out the survivors whose workers the job is to leave, where at least `min` others stay.
-    /// Returns how many ranks the next world needs room for in any case.
-    fn let_drain(&self, survivors: &mut Vec<Survivor<'a>>, min: usize) -> usize {
+    /// Removes the survivors on workers that the job must leave, provided that at least `min`
+    /// others stay. Returns the number of ranks that the next world must allow, regardless of its
+    /// maximum.
+    fn remove_draining(&self, survivors: &mut Vec<Survivor<'a>>, min: usize) -> usize {
         let stays = |one: &Survivor<'_>| !self.running.must_leave(&one.placement.seat.worker);
         if survivors.iter().filter(|one| stays(one)).count() < min {
             return 0;
@@ -322,19 +343,19 @@ impl<'a> NextWorld<'a> {
             survivors.retain(stays);
             return 0;
         }
-        // All ranks at the step are to leave: one stays for another world, to give its state.
+        // Every rank at the step must leave. One stays for another world to hand over its state.
         let last = survivors.iter().find(|one| self.is_at_step(one));
         let last = last.map(|one| one.rank);
         survivors.retain(|one| stays(one) || Some(one.rank) == last);
         2.min(self.running.job.spec.num_shards as usize)
     }
 
-    /// The fewest and the most ranks of the next world. A job that stops needs one to do so.
+    /// Returns the minimum and maximum size of the next world. A stopping job needs only one rank.
     fn bounds(&self) -> (usize, usize) {
         let job = self.running.job;
         let min = match job.phase {
-            // A user may ask for more ranks than there are while a world runs: the job does not
-            // stop for that.
+            // The user may raise `workers.min` above the size of a running world. That does not
+            // stop the job.
             Phase::Running => {
                 let asked = (job.spec.workers.min as usize).min(self.closed_world.ranks.len());
                 asked.max(self.running.fewest_ranks())
@@ -344,8 +365,8 @@ impl<'a> NextWorld<'a> {
         (min, self.running.bounds().1)
     }
 
-    /// Takes out the survivors that miss most of the others, or are missed by them, until all that
-    /// are left reach each other, or are only `min`.
+    /// Removes the survivors with the most broken links, until the rest are fully connected or only
+    /// `min` remain. Returns the removed survivors.
     fn cut_bad_links(&self, survivors: &mut Vec<Survivor<'a>>, min: usize) -> Vec<Survivor<'a>> {
         let mut cut = Vec::new();
         while survivors.len() > min
@@ -356,8 +377,8 @@ impl<'a> NextWorld<'a> {
         cut
     }
 
-    /// The index of the first survivor to leave out for its bad links; the only one at the step
-    /// never is.
+    /// Returns the index of the survivor with the most broken links. Never picks the only survivor
+    /// at the step.
     fn worst_connected(&self, survivors: &[Survivor<'_>]) -> Option<usize> {
         let misses =
             |one: &Survivor<'_>, other: &Survivor<'_>| one.closed.lost.contains(&other.rank);
@@ -390,22 +411,22 @@ impl<'a> NextWorld<'a> {
         self.survivors.iter().all(|one| one.closed.paused)
     }
 
-    /// How many worlds in a row, this one included, ended without a step and without a loss that
-    /// would explain it.
-    fn num_fruitless(&self) -> u32 {
-        let all_are_there = self.survivors.len() == self.closed_world.ranks.len();
-        if self.progressed() || self.is_planned() || !all_are_there {
+    /// Returns the number of consecutive worlds, including this one, that ended without a step and
+    /// without a lost rank to explain it.
+    fn num_without_progress(&self) -> u32 {
+        let all_survived = self.survivors.len() == self.closed_world.ranks.len();
+        if self.progressed() || self.is_planned() || !all_survived {
             0
         } else {
             self.running.job.num_fruitless_worlds + 1
         }
     }
 
-    /// The wait before the next world, where several in a row ended without a step: its ranks would
-    /// only close again. Each wait is twice as long as the one before, until the job fails.
-    fn back_off(&self, num_fruitless: u32) -> Option<Verdict> {
+    /// Delays the next world after several consecutive worlds without progress, because its ranks
+    /// would probably close again. The delay doubles each time, until the job falls back or fails.
+    fn back_off(&self, num_without_progress: u32) -> Option<Verdict> {
         let running = self.running;
-        let doublings = num_fruitless.checked_sub(2)?;
+        let doublings = num_without_progress.checked_sub(2)?;
         let pause_ms = running
             .timeouts
             .detect_ms
@@ -422,18 +443,18 @@ impl<'a> NextWorld<'a> {
             .saturating_sub(since.unwrap_or(running.now_ms));
         (waited_ms < pause_ms).then(|| {
             self.wait(format!(
-                "{}; waits for {pause_ms} ms before it tries again: {num_fruitless} worlds in a row \
-                 applied no step",
+                "{}; retrying in {pause_ms} ms after {num_without_progress} consecutive attempts \
+                 completed no step",
                 self.reason
             ))
         })
     }
 
     fn wait(&self, why: String) -> Verdict {
-        // A worker that is connected can end the process of a missed rank, which frees its device.
+        // A connected worker can kill the process of an unresponsive rank, which frees its device.
         let ranks = self.closed_world.ranks.iter().zip(&self.statuses);
         let stuck = ranks.filter(|(placement, status)| {
-            matches!(status, RankStatus::Missed(_)) && self.running.is_in_reach(placement)
+            matches!(status, RankStatus::Missed(_)) && self.running.is_worker_connected(placement)
         });
         Verdict::Wait {
             closing: closing(&self.statuses, self.reason.clone()),
@@ -448,6 +469,6 @@ impl<'a> NextWorld<'a> {
 pub(super) fn last_failure(why: &str, num_worlds: u32) -> String {
     match num_worlds {
         1 => why.to_owned(),
-        num => format!("{why} (the last of {num} starts)"),
+        num => format!("{why} (after {num} attempts)"),
     }
 }

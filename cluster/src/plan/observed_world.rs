@@ -1,5 +1,5 @@
-//! The leader's observations of one world and of the processes beside it. Volatile: a new leader
-//! makes them again. What follows from them is decided elsewhere.
+//! The leader's observations of one world and its standbys. They are not replicated, so a new
+//! leader rebuilds them. This file only records them; other modules decide how to act.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,40 +14,43 @@ use crate::tree::Run;
 pub struct ObservedWorld {
     /// The generation of the world.
     pub generation: Generation,
-    /// Ranks that are gone, and how that is known. Proof: an exit that a worker saw.
+    /// The ranks that are known to have exited, each with the cause. The proof is an exit that a
+    /// worker observed.
     pub gone: BTreeMap<RankId, String>,
-    /// Ranks that apply nothing more of this world, with their reports of what they have.
+    /// The ranks that have closed this world, with their reports.
     pub closed: BTreeMap<RankId, Closed>,
-    /// Since when its ranks owe a report: they are told to close at once, or one of them has
-    /// closed. Not set by a close behind the step, which takes as long as the step does.
+    /// The time since which the ranks owe a report, because they were ordered to close immediately
+    /// or one of them has closed. An order to close after the step does not set it, because that
+    /// takes as long as the step.
     pub closing_since_ms: Option<u64>,
-    /// Why the world can neither go on nor be healed; `None` for most worlds.
+    /// The reason why the world can neither continue nor be recovered; usually `None`.
     pub broken: Option<String>,
     /// Whether the world applied a step.
     pub progressed: bool,
-    /// The most steps that its records say were applied. Records may come late, or not at all.
+    /// The highest number of applied steps in the step records, which may arrive late or never.
     pub applied: Option<Step>,
-    /// Since when there are enough workers for the job's next world, while the job waits for more.
-    pub wanting_since_ms: Option<u64>,
-    /// How far each process is that waits to enter a world.
+    /// The time since which the job has had enough workers for its next world while waiting for
+    /// more.
+    pub gathering_since_ms: Option<u64>,
+    /// The progress of each standby.
     pub standbys: BTreeMap<ProcessId, Standby>,
-    /// The workers where processes of the job end before they have part in a step.
+    /// The workers on which the job's processes exit before they take part in a step.
     pub failures: BTreeMap<WorkerName, Failures>,
-    /// The machines, by their hosts, on which no process of the job can go on until a person mends
-    /// something, each with what that is.
+    /// The hosts that cannot run the job until the user fixes something, each with the problem.
     pub unable: BTreeMap<String, String>,
-    /// How fast its ranks are.
+    /// The measured speed of the ranks.
     pub speed: Speed,
-    /// The last lines that were printed by the process that ended last.
+    /// The last output lines of the process that exited most recently.
     pub last_words: String,
     /// The first program failure in this world. Failures that follow the loss of a rank are its
     /// consequences, and do not count.
     pub program_failure: Option<ProgramFailure>,
-    /// The samples of shards that are suspected to kill ranks, once a rank has named them.
+    /// The samples of the shards suspected of crashing ranks, once a rank has reported them.
     pub suspect: Option<Suspect>,
-    /// Of a divided model: the shards of each rank's field, once the ranks have told them.
+    /// For a partitioned model, the shards of each rank's field, once the ranks have reported them.
     pub shards: Vec<Run>,
-    /// Of a divided model: the fewest ranks that have room for it; 0 while that is not known.
+    /// For a partitioned model, the minimum number of ranks on which it fits in memory; 0 if
+    /// unknown.
     pub fewest_ranks: u32,
 }
 
@@ -56,69 +59,68 @@ pub struct ObservedWorld {
 pub struct Suspect {
     /// The step that the shards belong to.
     pub step: Step,
-    /// By shard, the rows of the data with which it begins, counted from 0.
+    /// The first data rows of each shard, counted from 0.
     pub rows: BTreeMap<u32, Vec<u64>>,
 }
 
 /// The report of a rank that closed its world.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Closed {
-    /// Why the rank closed it, in one sentence.
+    /// The reason for closing the world, in one sentence.
     pub why: String,
-    /// Whether the rank closed behind a step, as it was told, so that the others do too.
+    /// Whether the rank closed after a step as ordered, in which case the other ranks do so too.
     pub paused: bool,
-    /// The peers that the rank misses.
+    /// The peers that the rank cannot reach.
     pub lost: Vec<RankId>,
-    /// The ranks whose results are wrong, the reporting one perhaps among them.
+    /// The ranks with incorrect results, possibly including the reporting rank.
     pub suspects: Vec<RankId>,
-    /// How many steps the rank has applied; `None` while it has no state.
+    /// The number of steps that the rank has applied; `None` if it has no state.
     pub step: Option<Step>,
-    /// The shards of that step whose contributions the rank has, or will have in a moment.
+    /// The shards of that step that the rank has computed or is about to finish.
     pub shards: Vec<Run>,
-    /// Whether the rank still has the reduced vector of the step before.
+    /// Whether the rank still has the previous step's reduced gradient.
     pub has_reduced: bool,
-    /// Whether the rank has the evaluation that follows the steps so far.
+    /// Whether the rank has the evaluation results for the steps applied so far.
     pub evaluated: bool,
-    /// The segments of the optimizer's state that the rank has; none where every rank keeps all of
-    /// it.
+    /// The optimizer state segments that the rank has; empty if the state is fully replicated.
     pub kept: Vec<Run>,
-    /// Whether the rank has all parameters that these steps made.
+    /// Whether all of the rank's parameters are up to date with `step`.
     pub is_whole: bool,
 }
 
-/// How far a process is that waits to enter a world.
+/// The progress of a process that waits to join a world.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Standby {
-    /// The process is prepared: it needs nothing but the state.
+    /// The process is initialized and needs only the state.
     Ready,
-    /// The process has the state too, a step behind the ranks at most.
+    /// The process also has the state, and lags the ranks by at most one step.
     Follows {
         /// The processes with which it has exchanged a frame.
         reached: BTreeSet<ProcessId>,
     },
-    /// The process has ended; with how that is known.
+    /// The process has exited, with this cause.
     Gone(String),
 }
 
-/// Processes in a row that a worker lost before they had part in a step.
+/// Consecutive processes on one worker that exited before they took part in a step.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Failures {
-    /// The life of the worker that lost them; another life begins at zero.
+    /// The worker's incarnation. The count restarts with a new incarnation.
     pub incarnation: Incarnation,
     /// The newest of these processes.
     pub process: ProcessId,
-    /// How many of them there were.
+    /// The number of these processes.
     pub times: u32,
-    /// When the last of them ended, on the leader's clock.
+    /// The time of the latest exit, on the leader's clock.
     pub last_ms: u64,
 }
 
-/// The longest pause between two tries on a worker is `detect_ms` doubled so often.
+/// The longest backoff between two attempts on a worker is `detect_ms` doubled this many times.
 const MAX_DOUBLINGS: u32 = 6;
 
 impl Failures {
-    /// Whether it is too early for another try on the worker: the first one is free, each later one
-    /// waits twice as long as the one before.
+    /// Returns whether it is too early for another attempt on the worker. The first retry is
+    /// immediate, and each later one waits twice as long as the previous one.
     pub(super) fn backs_off(&self, timeouts: Timeouts, now_ms: u64) -> bool {
         let Some(doublings) = self.times.checked_sub(2) else {
             return false;
@@ -137,7 +139,7 @@ impl ObservedWorld {
         }
     }
 
-    /// Notes that a process which waited to enter a world has ended. Told twice, it counts once.
+    /// Records that a standby has exited. A duplicate report counts only once.
     pub fn standby_gone(&mut self, process: ProcessId, seat: &Seat, how: String, now_ms: u64) {
         let last = self.standbys.insert(process, Standby::Gone(how));
         if !matches!(last, Some(Standby::Gone(_))) {
@@ -145,8 +147,8 @@ impl ObservedWorld {
         }
     }
 
-    /// The observations to begin `new` with, the world that follows `old`: all that stays true of
-    /// the processes.
+    /// Returns the initial observations for `new`, the successor of `old`, carrying over everything
+    /// that is still true of the processes.
     #[must_use]
     pub fn follow(&self, old: Option<&World>, new: &World, now_ms: u64) -> ObservedWorld {
         let mut next = ObservedWorld {
@@ -156,7 +158,7 @@ impl ObservedWorld {
             suspect: self.suspect.clone(),
             ..ObservedWorld::default()
         };
-        // A world of new processes ends all those that waited.
+        // A world of new processes terminates all standbys.
         if new.finish.is_some() {
             next.fewest_ranks = self.fewest_ranks;
             let waiting = self.standbys.iter().filter(|(one, _)| !new.has(**one));
@@ -174,7 +176,7 @@ impl ObservedWorld {
                 !ranks.any(is_proof)
             });
         } else {
-            next.failures = self.failures_behind(old, now_ms);
+            next.failures = self.failures_after(old, now_ms);
             let newcomers = old.newcomers().filter(|rank| !new.has(rank.process));
             for rank in newcomers {
                 next.fail(rank.process, &rank.seat, now_ms);
@@ -183,14 +185,15 @@ impl ObservedWorld {
         next
     }
 
-    /// The failures, with those of a world of new processes that applied no step: of its ranks those
-    /// that ended by themselves, since the others were ended for these.
-    pub(super) fn failures_behind(
+    /// Returns the failure counts after `world`. If it was a world of new processes that applied no
+    /// step, its ranks that exited on their own are added. Its other ranks were terminated as a
+    /// consequence and do not count.
+    pub(super) fn failures_after(
         &self,
         world: &World,
         now_ms: u64,
     ) -> BTreeMap<WorkerName, Failures> {
-        let mut behind = ObservedWorld {
+        let mut after = ObservedWorld {
             failures: self.failures.clone(),
             ..ObservedWorld::default()
         };
@@ -200,13 +203,14 @@ impl ObservedWorld {
                 .keys()
                 .filter_map(|rank| world.ranks.get(rank.0 as usize));
             for rank in ended {
-                behind.fail(rank.process, &rank.seat, now_ms);
+                after.fail(rank.process, &rank.seat, now_ms);
             }
         }
-        behind.failures
+        after.failures
     }
 
-    /// The ranks of `new` that ended while it was being decided: their ends are not reported again.
+    /// Returns the ranks of `new` that exited while it was being planned, because those exits are
+    /// not reported again.
     fn gone_in(&self, old: &World, new: &World) -> BTreeMap<RankId, String> {
         let ranks = self.gone.iter().filter_map(|(rank, how)| {
             let placement = old.ranks.get(rank.0 as usize)?;
@@ -242,7 +246,7 @@ impl ObservedWorld {
 }
 
 impl World {
-    /// The ranks that came into a world without a state.
+    /// Iterates over the ranks that joined this world without a state.
     fn newcomers(&self) -> impl Iterator<Item = &Placement> {
         let parts = self.finish.iter().flat_map(|finish| &finish.parts);
         let pairs = self.ranks.iter().zip(parts);
@@ -278,9 +282,10 @@ mod tests {
     }
 
     #[test]
-    fn who_ends_while_a_world_is_decided_is_gone_in_that_world() {
+    fn process_that_exits_during_planning_is_gone_in_the_new_world() {
         let mut observed_world = ObservedWorld::default();
-        // Process 1 is why there is a new world; 3, and 4 that is to enter, end behind the decision.
+        // Process 1 caused the new world. Process 3 and the joining process 4 exit after the
+        // decision.
         for (rank, how) in [(0, "signal 9"), (2, "signal 11")] {
             observed_world.gone.insert(RankId(rank), how.to_owned());
         }

@@ -1,49 +1,49 @@
-//! How fast the ranks of a world are, by their own measurements, and which of them holds the others
-//! up. What is done about it is decided elsewhere.
+//! Straggler detection: the speed that each rank measures, and the ranks that hold up the others.
+//! `balance` rebalances shards from the same measurements.
 
 use std::collections::BTreeMap;
 
 use crate::ids::{ProcessId, RankId};
 use crate::state::World;
 
-/// How long a process takes, in microseconds: medians over its last steps.
+/// The timings of a process in microseconds, as medians over its recent steps.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Pace {
-    /// For the contribution of one shard; 0 where that is not known.
+    /// The time to compute one shard; 0 if unknown.
     pub computing_us: u32,
-    /// For the others, which wait for it in a reduction that all have begun: the mean over them.
+    /// The mean time that the other ranks wait for this one in a reduction that all have started.
     pub reducing_us: u32,
-    /// For the update.
+    /// The time to apply the update.
     pub updating_us: u32,
 }
 
 /// The leader's measurements of a world's speed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Speed {
-    /// How fast each process is; what was measured in earlier worlds counts.
+    /// The timings of each process, including those measured in earlier worlds.
     pub paces: BTreeMap<ProcessId, Pace>,
-    /// How long a step takes: the median over the last ones. Before the first step of this world,
-    /// that of the world before it.
+    /// The median duration of recent steps. Until this world's first step, the value of the
+    /// previous world.
     pub step_us: u32,
-    /// How many steps of this world are known.
+    /// The number of measured steps in this world.
     pub num_steps: u32,
-    /// Since when another division of its shards would be worth it.
+    /// The time since which rebalancing the shards has been worthwhile.
     pub uneven_since_ms: Option<u64>,
 }
 
 /// An activity of a rank in a step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Activity {
-    /// The rank computes contributions.
+    /// The rank computes gradients.
     Computing,
-    /// The rank sends, receives and sums contributions.
+    /// The rank sends, receives and sums gradients.
     Reducing,
     /// The rank applies the sum.
     Updating,
 }
 
 impl Activity {
-    /// The word for people and scripts.
+    /// Returns the name shown to users and scripts.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
@@ -54,26 +54,26 @@ impl Activity {
     }
 }
 
-/// A rank that is slower than the others.
+/// A straggler: a rank that is slower than the others.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Slow {
-    /// The activity that costs the others most.
+    /// The activity that delays the other ranks the most.
     pub activity: Activity,
-    /// How long it takes, in percent of what the others take: 200 is twice as long.
+    /// The rank's time as a percentage of the others' time: 200 means twice as long.
     pub percent: u32,
 }
 
-/// So many steps of a world have to be measured before anything follows from its speed.
+/// The number of steps that must be measured in a world before its speed is acted on.
 pub(super) const MIN_STEPS: u32 = 16;
 
-/// A rank is slow if it takes so much, in percent of the others' median.
+/// A straggler takes at least this percentage of the other ranks' median time.
 const SLOW_PERCENT: u64 = 150;
 
-/// And if the time that it takes more is at least this share of a step.
+/// A straggler's extra time is also at least this percentage of a step.
 const MIN_SHARE_PERCENT: u64 = 10;
 
-/// The slow ranks of a world, each with the activity that costs most. No rank is slow while too few
-/// steps are measured, or where there is no other to compare with.
+/// Returns the stragglers of a world, each with its most costly activity. Returns none if too few
+/// steps are measured or there is no other rank to compare with.
 #[must_use]
 pub fn slow(world: &World, speed: &Speed) -> BTreeMap<RankId, Slow> {
     if speed.num_steps < MIN_STEPS {
@@ -85,7 +85,7 @@ pub fn slow(world: &World, speed: &Speed) -> BTreeMap<RankId, Slow> {
     let num_shards = world.ranks.iter().map(|rank| rank.shards.num_shards());
     let num_shards: u64 = num_shards.map(u64::from).sum();
     let activities = [
-        // The shards of a rank where all had the same: a slow one stays slow when it has few.
+        // Assume an equal split, so that a slow rank is still reported after it gets fewer shards.
         (
             Activity::Computing,
             num_shards.div_ceil(size),
@@ -106,7 +106,7 @@ pub fn slow(world: &World, speed: &Speed) -> BTreeMap<RankId, Slow> {
     let slowest = |rank: usize| {
         let costs = activities.iter().filter_map(|(activity, times, all)| {
             let (own, others) = (all.by_rank[rank], all.median_of_others(rank)?);
-            // Others may well wait for nobody; but a computation that took no time was not
+            // A waiting time of zero is plausible, but a compute time of zero means that it was not
             // measured.
             if others == 0 && *activity != Activity::Reducing {
                 return None;
@@ -114,7 +114,7 @@ pub fn slow(world: &World, speed: &Speed) -> BTreeMap<RankId, Slow> {
             let cost = own.saturating_sub(others) * times;
             let is_slow =
                 own * 100 >= others * SLOW_PERCENT && cost * 100 >= step_us * MIN_SHARE_PERCENT;
-            // A multiple of next to nothing would say nothing.
+            // A ratio to a near-zero time would be meaningless.
             let others = others.max(step_us / 100).max(1);
             let percent = u32::try_from(own * 100 / others).unwrap_or(u32::MAX);
             let activity = *activity;
@@ -128,7 +128,7 @@ pub fn slow(world: &World, speed: &Speed) -> BTreeMap<RankId, Slow> {
         .collect()
 }
 
-/// One number of each rank.
+/// One measurement per rank.
 struct Numbers {
     by_rank: Vec<u64>,
     sorted: Vec<u64>,
@@ -142,13 +142,13 @@ impl Numbers {
         Self { by_rank, sorted }
     }
 
-    /// The lower median of all but one, `None` where there is no other.
+    /// Returns the lower median of all ranks except `rank`, or `None` if there are no others.
     fn median_of_others(&self, rank: usize) -> Option<u64> {
         let middle = self.sorted.len().checked_sub(2)? / 2;
         let own = self.by_rank[rank];
         let at = self.sorted.partition_point(|number| *number < own);
-        let behind_own = usize::from(middle >= at);
-        self.sorted.get(middle + behind_own).copied()
+        let after_own = usize::from(middle >= at);
+        self.sorted.get(middle + after_own).copied()
     }
 }
 
@@ -158,8 +158,8 @@ mod tests {
     use crate::ids::{Generation, History, Step};
     use crate::testing::placement;
 
-    /// A world whose ranks have these paces (computing, reducing, updating), and whose steps take
-    /// 10 ms.
+    /// Returns a world with 10 ms steps whose ranks have these timings (computing, reducing,
+    /// updating).
     fn seen(paces: &[(u32, u32, u32)], num_steps: u32) -> (World, Speed) {
         let size = u32::try_from(paces.len()).unwrap();
         let runs = crate::tree::runs(8, size).unwrap();
@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn a_slow_rank_is_named_with_what_it_is_slow_in() {
+    fn straggler_is_reported_with_its_slowest_activity() {
         let fast = (1_000, 100, 500);
         assert_eq!(
             named(&[fast, (2_000, 100, 500), fast], 16),
@@ -210,16 +210,17 @@ mod tests {
             named(&[(1_000, 100, 2_000), fast, fast], 16),
             [(0, "updating", 400)]
         );
-        // Computing costs most: 3 shards of 1.5 ms more, against 1 ms more for the update.
+        // Computing costs the most: 1.5 ms extra for each of 3 shards, versus 1 ms extra for the
+        // update.
         let both = (2_500, 100, 1_500);
         assert_eq!(named(&[fast, both, fast], 16), [(1, "computing", 250)]);
     }
 
     #[test]
-    fn nobody_is_slow_on_little_evidence() {
+    fn no_straggler_is_reported_without_enough_evidence() {
         let (fast, slow) = ((1_000, 100, 500), (3_000, 100, 500));
         assert_eq!(named(&[fast, slow, fast], 15), [], "too few steps");
-        assert_eq!(named(&[slow], 16), [], "nobody to compare with");
+        assert_eq!(named(&[slow], 16), [], "no other rank to compare with");
         assert_eq!(
             named(&[fast, (1_490, 100, 500)], 16),
             [],
@@ -233,18 +234,18 @@ mod tests {
         assert_eq!(
             named(&[(0, 100, 500), (3_000, 100, 500)], 16),
             [],
-            "nobody has measured the other one"
+            "the other rank has no measurement"
         );
     }
 
     #[test]
-    fn next_to_nothing_is_no_measure_for_how_slow_a_rank_is() {
+    fn slowdown_relative_to_a_near_zero_time_is_bounded() {
         let (idle, busy) = ((1_000, 0, 500), (1_000, 9_000, 500));
         assert_eq!(named(&[idle, busy, idle], 16), [(1, "reducing", 9_000)]);
     }
 
     #[test]
-    fn the_median_of_the_others_is_that_of_a_list_without_one() {
+    fn median_of_others_matches_the_median_without_that_rank() {
         let all = [5, 1, 4, 4, 9, 0, 4, 7];
         let paces = all.map(|computing_us| Pace {
             computing_us,

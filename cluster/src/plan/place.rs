@@ -1,5 +1,6 @@
-//! Finds the devices for a job's world: for all of its ranks at once, in one numerics class, or for
-//! none, with the reason why the job waits. Which job is served first is decided elsewhere.
+//! Gang scheduling: finds devices in one numerics class for all ranks of a world at once, or
+//! explains why the job must wait. `plan` and `reservations` decide the order in which jobs are
+//! served.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -20,19 +21,19 @@ use crate::tree;
 pub(super) struct WorldRequest<'a> {
     pub(super) name: &'a JobName,
     pub(super) job: &'a Job,
-    /// Why the job needs one.
+    /// The reason why the job needs a new world.
     pub(super) why: String,
-    /// Since when there are enough workers, while the job waits for more.
+    /// The time since which the job has had enough workers while waiting for more.
     pub(super) since: Option<u64>,
-    /// The observations of its last world.
+    /// The observations of the job's last world.
     pub(super) observed_world: Option<&'a ObservedWorld>,
-    /// The shards that are suspected to kill ranks.
+    /// The shards suspected of crashing ranks.
     pub(super) poison: Option<Poison>,
-    /// The kind of devices that the job is to run on.
+    /// The kind of device to run on.
     pub(super) kind: Kind,
-    /// Why the kind was chosen, where the job leaves that open.
+    /// The reason for that kind, if the job left the choice to the planner.
     pub(super) chosen: Option<String>,
-    /// The job's position among those that wait.
+    /// The job's position in the queue.
     pub(super) position: QueuePosition<'a>,
 }
 
@@ -40,7 +41,7 @@ pub(super) struct WorldRequest<'a> {
 struct FreeWorker<'a> {
     name: &'a WorkerName,
     slots: u32,
-    /// By index; a worker has these or slots, not both.
+    /// The GPU indices. Either this or `slots` is used, never both.
     gpus: Vec<u32>,
 }
 
@@ -56,21 +57,21 @@ impl FreeWorker<'_> {
     }
 }
 
-/// The free devices of one pool, of which a world can be made.
+/// The free devices of one pool, from which a world can be formed.
 struct Candidate<'a> {
     class: &'a NumericsClass,
-    /// Whether its workers are reached only from their own machine.
+    /// Whether the workers are reachable only from their own machine.
     is_local: bool,
-    /// By how few processes of the job each lost before they had part in a step, then by name.
+    /// The workers, ordered by their number of startup failures for this job and then by name.
     workers: Vec<FreeWorker<'a>>,
     num_devices: u32,
-    /// The devices of workers that are left out for a while; `num_devices` does not count them.
+    /// The number of devices on workers that are in backoff, which `num_devices` excludes.
     num_backing_off: u32,
 }
 
 impl Candidate<'_> {
-    /// Leaves out the workers that back off, where at least `min` devices stay.
-    fn let_back_off(&mut self, min: u32, backs_off: impl Fn(&WorkerName) -> bool) {
+    /// Removes the workers that are in backoff, provided that at least `min` devices remain.
+    fn exclude_backing_off(&mut self, min: u32, backs_off: impl Fn(&WorkerName) -> bool) {
         let workers = self.workers.iter();
         let num_out = workers.filter(|worker| backs_off(worker.name));
         let num_out = num_out.fold(0u32, |sum, worker| sum.saturating_add(worker.num_devices()));
@@ -82,35 +83,36 @@ impl Candidate<'_> {
     }
 }
 
-/// How good a candidate is; the first field that differs decides.
+/// The score of a candidate. Fields are compared in order.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct CandidateScore<'a> {
-    /// The job goes on in the class of its checkpoint, with the bits it would have had.
+    /// Whether the job stays in the class of its checkpoint, which keeps its results bitwise
+    /// identical.
     keeps_class: bool,
     num_ranks: u32,
     class: Reverse<&'a NumericsClass>,
 }
 
-/// Why a job waits while no device is free that it may have; `chosen` is why it is to have this
-/// kind, where it leaves that open. `is_kept`: some devices are free, and reserved for the job that
-/// comes first.
+/// Explains why a job waits when no suitable device is available. `chosen` is the reason for the
+/// device kind, if the planner chose it. `is_reserved` means that some devices are free but reserved
+/// for an earlier job.
 pub(super) fn nothing_is_free(
     state: &ClusterState,
     job: &Job,
     kind: Kind,
     chosen: Option<&str>,
     position: QueuePosition<'_>,
-    is_kept: bool,
+    is_reserved: bool,
 ) -> Wait {
     let none = if devices::has_any(state, kind) {
         String::new()
     } else {
-        "; no worker lends one".to_owned()
+        "; no worker has such a GPU".to_owned()
     };
-    let more = none + &behind(chosen) + &distrusted(job);
-    let why = match position.behind {
-        Some(first) if is_kept && position.capacity >= job.spec.workers.min => {
-            format!("waits behind job {first}, which was submitted before it{more}")
+    let more = none + &clause(chosen) + &distrusted(job);
+    let why = match position.reserved_for {
+        Some(first) if is_reserved && position.capacity >= job.spec.workers.min => {
+            format!("waiting for job {first}, which was submitted earlier{more}")
         }
         _ => too_few(job, kind, 0, position) + &more,
     };
@@ -118,24 +120,24 @@ pub(super) fn nothing_is_free(
     Wait { gathers, why }
 }
 
-/// The message that too few devices are free, or that there are too few at all.
+/// Returns the message that too few devices are free, or that the cluster has too few in total.
 fn too_few(job: &Job, kind: Kind, num_free: u32, position: QueuePosition<'_>) -> String {
     let (min, noun) = (job.spec.workers.min, kind.noun());
     match position.capacity {
         capacity if (1..min).contains(&capacity) => {
-            format!("waits for {noun}: needs {min}, the cluster has {capacity}")
+            format!("waiting for {noun}: {min} needed, but the cluster has only {capacity}")
         }
-        _ => format!("waits for {noun}: {num_free} free, {min} needed"),
+        _ => format!("waiting for {noun}: {num_free} free, {min} needed"),
     }
 }
 
-/// A further remark as the end of a sentence; empty for none.
-fn behind(more: Option<&str>) -> String {
+/// Formats an optional remark as a trailing clause; empty for `None`.
+fn clause(more: Option<&str>) -> String {
     more.map(|more| format!("; {more}")).unwrap_or_default()
 }
 
-/// Starts a world on devices that are taken out of `free`, or says in one sentence why the job
-/// waits.
+/// Returns the command that starts a world on devices taken from `free`, or the reason why the job
+/// must wait.
 pub(super) fn place(
     free: &mut Devices,
     state: &ClusterState,
@@ -156,7 +158,7 @@ pub(super) fn place(
     let (min, max) = (job.spec.workers.min, job.spec.workers.max);
     let last_class = class_of_checkpoint(job);
     let known = match (observed_world, &job.world) {
-        (Some(observed_world), Some(world)) => observed_world.failures_behind(world, now_ms),
+        (Some(observed_world), Some(world)) => observed_world.failures_after(world, now_ms),
         _ => BTreeMap::new(),
     };
     let failures = |worker: &WorkerName| {
@@ -172,7 +174,7 @@ pub(super) fn place(
         candidate
             .workers
             .sort_by_key(|worker| (is_unable(worker.name), times(worker.name)));
-        candidate.let_back_off(min, |worker| {
+        candidate.exclude_backing_off(min, |worker| {
             let failures = failures(worker);
             is_unable(worker) || failures.is_some_and(|one| one.backs_off(timeouts, now_ms))
         });
@@ -188,11 +190,13 @@ pub(super) fn place(
     };
     let found = best.num_devices;
     if found < min {
-        let others = behind(chosen.as_deref()) + &left_out(&all, best) + &distrusted(job);
-        // A job that had a world may have all free devices, reserved or not.
-        let first = position.behind.filter(|_| !job.has_world());
+        let others = clause(chosen.as_deref()) + &unused_workers(&all, best) + &distrusted(job);
+        // A job that already has a world may use all free devices, even reserved ones.
+        let first = position.reserved_for.filter(|_| !job.has_world());
         let kept = first.map(|first| {
-            format!("; what else is free is kept for job {first}, which was submitted before it")
+            format!(
+                "; the other free devices are reserved for job {first}, which was submitted earlier"
+            )
         });
         let why = too_few(job, kind, found, position) + &others + &kept.unwrap_or_default();
         return Err(Wait {
@@ -205,7 +209,7 @@ pub(super) fn place(
         .map_or(0, |seen| seen.fewest_ranks.min(max));
     if found < fewest {
         let why = format!(
-            "waits for {}: {found} free, and fewer than {fewest} have no room for the model",
+            "waiting for {}: {found} free, but the model needs {fewest} to fit in memory",
             kind.noun()
         );
         return Err(Wait {
@@ -213,25 +217,28 @@ pub(super) fn place(
             why,
         });
     }
-    let hopes_for_more = found + best.num_backing_off < max;
-    if hopes_for_more && now_ms.saturating_sub(since.unwrap_or(now_ms)) < timeouts.gather_ms {
-        let others = left_out(&all, best);
+    let wants_more = found + best.num_backing_off < max;
+    if wants_more && now_ms.saturating_sub(since.unwrap_or(now_ms)) < timeouts.gather_ms {
+        let others = unused_workers(&all, best);
         let noun = kind.noun();
-        let why = format!("gathers {noun}: {found} of at most {max} are there{others}");
+        let why =
+            format!("waiting briefly for more {noun}: {found} of up to {max} available{others}");
         return Err(Wait { gathers: true, why });
     }
 
     let is_fallback = job.has_world();
     let mut reason = why;
     if is_fallback {
-        reason += &format!("; falls back to step {}", job.committed_step());
+        reason += &format!("; falling back to step {}", job.committed_step());
     }
-    reason += &behind(chosen.as_deref());
+    reason += &clause(chosen.as_deref());
     if let Some(difference) = last_class.and_then(|last| last.difference(best.class)) {
-        reason += &format!("; {difference} than before, so bits may differ");
+        reason += &format!(
+            "; results may not be bitwise identical because the new ranks have {difference}"
+        );
     }
     if found < max {
-        reason += &left_out(&all, best);
+        reason += &unused_workers(&all, best);
     }
 
     let runs = tree::runs(job.spec.num_shards, found.min(max))
@@ -278,8 +285,8 @@ pub(super) fn place(
     })
 }
 
-/// The class that computed the checkpoint which the next world starts from. A world that starts
-/// from initial values is bound to no class.
+/// Returns the numerics class that produced the checkpoint from which the next world starts. A
+/// world that starts from the initial parameters may use any class.
 pub(super) fn class_of_checkpoint(job: &Job) -> Option<&NumericsClass> {
     let generation = job.latest_manifest()?.generation;
     let mut worlds = job.ledger.iter().rev();
@@ -289,7 +296,7 @@ pub(super) fn class_of_checkpoint(job: &Job) -> Option<&NumericsClass> {
         .as_ref()
 }
 
-/// The candidates for a job's world, one for each pool that has free devices.
+/// Returns one candidate for each pool that has free devices.
 fn candidates<'a>(
     state: &'a ClusterState,
     free: &Devices,
@@ -336,21 +343,18 @@ fn candidates<'a>(
     by_pool.into_iter().map(candidate).collect()
 }
 
-/// Names the workers that the job does not trust, as the end of a sentence; empty for none.
+/// Lists the workers that the job has excluded, as a trailing clause; empty if there are none.
 fn distrusted(job: &Job) -> String {
     if job.distrusted.is_empty() {
         return String::new();
     }
     let names: Vec<&str> = job.distrusted.keys().map(WorkerName::as_str).collect();
-    format!(
-        "; left out, since they computed wrongly: {}",
-        names.join(", ")
-    )
+    format!("; excluded for incorrect results: {}", names.join(", "))
 }
 
-/// Names the workers that only their class or their address keeps out, as the end of a sentence; empty
-/// for none.
-fn left_out(all: &[Candidate<'_>], best: &Candidate<'_>) -> String {
+/// Lists the workers that are unused only because of their class or address, as a trailing clause;
+/// empty if there are none.
+fn unused_workers(all: &[Candidate<'_>], best: &Candidate<'_>) -> String {
     let named = |candidate: &Candidate<'_>, why: &str| {
         let workers = candidate.workers.iter();
         let named = workers.map(|worker| format!("{} ({why})", worker.name));
@@ -365,18 +369,21 @@ fn left_out(all: &[Candidate<'_>], best: &Candidate<'_>) -> String {
         named(
             candidate,
             match candidate.is_local {
-                true => "reached only from its own machine; --host says where others reach it",
-                false => "on another machine, where workers without --host are not reached",
+                true => "reachable only from its own machine; set its address with --host",
+                false => "on another machine, which cannot reach workers started without --host",
             },
         )
     });
     few(
-        "since a job runs in one numerics class",
+        "because a job runs in a single numerics class",
         of_other_classes.flatten(),
-    ) + &few("since ranks must reach each other", elsewhere.flatten())
+    ) + &few(
+        "because ranks must be able to reach each other",
+        elsewhere.flatten(),
+    )
 }
 
-/// The first of some workers, and how many more there are.
+/// Lists the first few workers and counts the rest, as a trailing clause.
 fn few(why: &str, named: impl Iterator<Item = String>) -> String {
     const MAX_NAMED: usize = 3;
     let all: Vec<String> = named.collect();
@@ -388,5 +395,5 @@ fn few(why: &str, named: impl Iterator<Item = String>) -> String {
         0 => String::new(),
         more => format!(" and {more} more"),
     };
-    format!("; left out, {why}: {named}{more}")
+    format!("; not using {named}{more} {why}")
 }

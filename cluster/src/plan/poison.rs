@@ -1,5 +1,6 @@
-//! Finds out whether the same shard of the same step kills rank after rank. Deaths at random mostly
-//! hit ranks that had other shards to compute, or shards that a survivor has computed since.
+//! Detects poison shards: a shard of one step that crashes every rank that computes it. Random
+//! failures usually hit ranks with different shards, or with shards that a survivor has computed
+//! since.
 
 use super::observed_world::ObservedWorld;
 use super::rank_status::{RankStatus, RunningJob};
@@ -11,9 +12,9 @@ use crate::tree::{self, Run};
 /// of the same step.
 pub const MAX_POISONED_WORLDS: u32 = 5;
 
-/// The shards that are suspected to kill, once `world` has lost ranks at `step`, if any are. `held`
-/// are those that its survivors have computed of the step, and live. A fallback to an older step
-/// proves nothing in favour of a shard: the steps up to it are only run again.
+/// Returns the suspected shards after `world` has lost ranks at `step`, if any. `held` are the
+/// shards of that step that survivors computed without crashing. Falling back to an earlier step
+/// does not clear a shard, because the steps before it are merely repeated.
 pub(super) fn next(
     running: &RunningJob<'_>,
     world: &World,
@@ -23,7 +24,7 @@ pub(super) fn next(
 ) -> Option<Poison> {
     let job = running.job;
     if job.spec.restarts.is_some() {
-        // Its ranks run a program from its beginning, and not one shard after the other.
+        // These ranks restart a program from the beginning and do not compute individual shards.
         return None;
     }
     let mut known = job.poison.clone().filter(|known| known.step >= step);
@@ -39,7 +40,7 @@ pub(super) fn next(
     let (before, num_before) = known
         .filter(|known| known.step == step)
         .map_or((Vec::new(), 0), |known| (known.shards, known.num_worlds));
-    // Ranks that die for different reasons mostly had different shards to compute.
+    // Ranks that fail for unrelated reasons usually have different shards.
     let common = tree::intersection(&before, &shards);
     let is_again = !common.is_empty();
     Some(Poison {
@@ -53,9 +54,8 @@ pub(super) fn next(
     })
 }
 
-/// The outcome of a job that loses ranks at the same shard of the same step again and again. The
-/// reason names the shard's samples, where they are known, and the last lines that a dead rank
-/// printed.
+/// Returns the outcome of a job that keeps losing ranks on the same shard of the same step. The
+/// reason includes the shard's samples, if known, and the last output of a failed rank.
 pub(super) fn end(
     job: &Job,
     observed_world: Option<&ObservedWorld>,
@@ -69,21 +69,20 @@ pub(super) fn end(
     };
     let shards: Vec<String> = poison.shards.iter().map(name).collect();
     let samples = observed_world.map(|seen| samples(seen, poison));
-    let words = observed_world.map(|seen| last_words(&seen.last_words));
+    let tail = observed_world.map(|seen| log_tail(&seen.last_words));
     let reason = format!(
-        "{} worlds in a row lost a rank that had shard {} of step {} to compute{}; the last: \
-         {reason}{}",
+        "{} consecutive attempts lost a rank that was assigned shard {} of step {}{}; last \
+         failure: {reason}{}",
         poison.num_worlds,
         shards.join(", "),
         poison.step,
         samples.unwrap_or_default(),
-        words.unwrap_or_default(),
+        tail.unwrap_or_default(),
     );
     Some(job.failed(reason, observed_world.and_then(|seen| seen.program_failure)))
 }
 
-/// The samples that the suspected shards begin with, as a part of a sentence; empty where they are
-/// not known.
+/// Lists the first samples of the suspected shards, in parentheses; empty if they are unknown.
 fn samples(observed_world: &ObservedWorld, poison: &Poison) -> String {
     let suspect = observed_world.suspect.as_ref();
     let suspect = suspect.filter(|suspect| suspect.step == poison.step);
@@ -95,7 +94,7 @@ fn samples(observed_world: &ObservedWorld, poison: &Poison) -> String {
     let rows = rows.filter(|(shard, rows)| is_suspected(**shard) && !rows.is_empty());
     let parts = rows.map(|(shard, rows)| {
         let rows: Vec<String> = rows.iter().map(ToString::to_string).collect();
-        format!("shard {shard} begins with rows {}", rows.join(", "))
+        format!("shard {shard} starts with rows {}", rows.join(", "))
     });
     let parts: Vec<String> = parts.collect();
     match parts.as_slice() {
@@ -104,8 +103,8 @@ fn samples(observed_world: &ObservedWorld, poison: &Poison) -> String {
     }
 }
 
-/// The end of what a process printed, as the end of a sentence; empty where it printed nothing.
-fn last_words(printed: &str) -> String {
+/// Formats the last output lines of a process as a trailing clause; empty if it printed nothing.
+fn log_tail(printed: &str) -> String {
     const MAX_LINES: usize = 5;
     const MAX_CHARS: usize = 200;
     let lines = printed
@@ -117,11 +116,11 @@ fn last_words(printed: &str) -> String {
         .collect();
     match &lines[lines.len().saturating_sub(MAX_LINES)..] {
         [] => String::new(),
-        lines => format!("; the last lines of its log: {}", lines.join(" | ")),
+        lines => format!("; last log lines: {}", lines.join(" | ")),
     }
 }
 
-/// The shards of the step that the lost ranks had to compute.
+/// Returns the shards of `step` that were assigned to the lost ranks.
 fn suspects(world: &World, arranged: &[Run], statuses: &[RankStatus<'_>], step: Step) -> Vec<Run> {
     let finish = world
         .finish

@@ -1,20 +1,19 @@
-//! The status of each rank of a running world, as far as the leader can tell: death is proof,
-//! silence is not. What becomes of the world is decided elsewhere.
+//! Failure detection: the status of each rank of a running world, as far as the leader knows. An
+//! observed exit proves a failure, but silence does not. `heal` decides how to act on the statuses.
 
 use std::collections::BTreeSet;
 
-use super::distrust;
 use super::observed::Observed;
 use super::observed_world::{Closed, ObservedWorld, Standby};
 use super::timeouts::Timeouts;
 use crate::ids::{JobName, ProcessId, RankId, WorkerName};
 use crate::state::{ClusterState, Job, Placement, ProgramFailure, Seat, World};
 
-/// A job that has a world, with all that its next decision follows from.
+/// A job that has a world, with all inputs for its next decision.
 pub(super) struct RunningJob<'a> {
     pub(super) name: &'a JobName,
     pub(super) job: &'a Job,
-    /// The observations of the job's world; `None` where there are none of its generation.
+    /// The observations of the job's world; `None` if there are none for its generation.
     pub(super) observed_world: Option<&'a ObservedWorld>,
     pub(super) state: &'a ClusterState,
     pub(super) observed: &'a Observed,
@@ -24,19 +23,19 @@ pub(super) struct RunningJob<'a> {
 
 /// The status of one rank of a world.
 pub(super) enum RankStatus<'a> {
-    /// Nothing is known against the rank, and it has not closed.
+    /// The rank has not closed, and there is no sign of a failure.
     Alive,
     Closed(&'a Closed),
-    /// The rank's worker is not connected, which proves nothing yet.
+    /// The rank's worker is disconnected, which does not prove a failure yet.
     Silent,
-    /// The others need not wait for the rank where they have a state without it; but it may come
-    /// back with the state that it holds.
+    /// The rank is unreachable. The others need not wait if they have the state without it, but it
+    /// may still return with its state.
     Missed(String),
-    /// The rank is known to be no more, or is given up.
+    /// The rank has failed or was abandoned.
     Gone(String),
 }
 
-/// Whether a worker is connected, in the life that a process was started in.
+/// The connection state of the worker incarnation that started a process.
 enum Presence {
     Connected,
     Restarted,
@@ -49,13 +48,14 @@ impl<'a> RunningJob<'a> {
         self.observed_world?.program_failure
     }
 
-    /// The fewest ranks that have room for the job's model, as far as that is known.
+    /// Returns the minimum number of ranks on which the model fits in memory, or 0 if unknown.
     pub(super) fn fewest_ranks(&self) -> usize {
         let fewest = self.observed_world.map_or(0, |seen| seen.fewest_ranks);
         fewest.min(self.job.spec.num_shards) as usize
     }
 
-    /// The fewest and the most ranks that the job is to have: a world without room for the model would lose its state.
+    /// Returns the minimum and maximum number of ranks. Both are at least [`Self::fewest_ranks`],
+    /// because a world that runs out of memory would lose its state.
     pub(super) fn bounds(&self) -> (usize, usize) {
         let (workers, fewest) = (self.job.spec.workers, self.fewest_ranks());
         (
@@ -64,14 +64,14 @@ impl<'a> RunningJob<'a> {
         )
     }
 
-    /// The status of each rank of the world, by rank.
+    /// Returns the status of each rank of the world.
     pub(super) fn statuses(&self, world: &World) -> Vec<RankStatus<'a>> {
         let ranks = (0u32..).map(RankId).zip(&world.ranks);
-        let is_given_up = self.job.abandoned == Some(world.generation);
+        let is_abandoned = self.job.abandoned == Some(world.generation);
         ranks
             .map(|(rank, placement)| match self.status(rank, placement) {
-                RankStatus::Silent | RankStatus::Missed(_) if is_given_up => {
-                    RankStatus::Gone("an operator said that it will not come back".to_owned())
+                RankStatus::Silent | RankStatus::Missed(_) if is_abandoned => {
+                    RankStatus::Gone("abandoned by an operator".to_owned())
                 }
                 status => status,
             })
@@ -83,26 +83,22 @@ impl<'a> RunningJob<'a> {
         if let Some(how) = observed_world.and_then(|seen| seen.gone.get(&rank)) {
             return RankStatus::Gone(how.clone());
         }
-        if let Some(why) = distrust::left_out(self.job, worker) {
-            return RankStatus::Gone(why);
+        if let Some(why) = self.job.distrusted.get(worker) {
+            return RankStatus::Gone(format!("its worker is excluded because {why}"));
         }
         let anyone_closed = observed_world.is_some_and(|seen| !seen.closed.is_empty());
         let closed = observed_world.and_then(|seen| seen.closed.get(&rank));
         match (self.presence(&placement.seat), closed) {
-            (Presence::Restarted, _) => {
-                RankStatus::Gone(format!("worker {worker} came back as a new process"))
-            }
+            (Presence::Restarted, _) => RankStatus::Gone("its worker restarted".to_owned()),
             (Presence::SilentForMs(ms), _) if ms > self.timeouts.fallback_after_ms => {
-                RankStatus::Gone(format!("worker {worker} is silent for {} s", ms / 1000))
+                RankStatus::Gone(format!("no heartbeat from its worker for {} s", ms / 1000))
             }
-            // A rank of a world that others have closed can complete nothing in it, and is fenced
-            // when it comes back.
+            // Once others have closed the world, this rank cannot complete a step in it, and is
+            // fenced off if it returns.
             (Presence::SilentForMs(ms), _)
                 if anyone_closed && self.counted_ms(rank, ms) > self.timeouts.detect_ms =>
             {
-                RankStatus::Missed(format!(
-                    "worker {worker} is silent, and the world is closed"
-                ))
+                RankStatus::Missed("no heartbeat from its worker".to_owned())
             }
             (_, Some(closed)) => RankStatus::Closed(closed),
             (Presence::SilentForMs(_), None) => RankStatus::Silent,
@@ -110,9 +106,9 @@ impl<'a> RunningJob<'a> {
         }
     }
 
-    /// How much of a silence of `ms` counts against a rank of a world that others have closed: all
-    /// of it where one of them misses the rank, too. Else the rank worked with them until then, and
-    /// only its worker was silent, which may be back in a moment.
+    /// Returns how much of a silence of `ms` counts against a rank in a world that others have
+    /// closed. All of it counts if one of them also lost the rank. Otherwise only the time since
+    /// the close counts: the rank worked until then, and its silent worker may reconnect shortly.
     fn counted_ms(&self, rank: RankId, ms: u64) -> u64 {
         let Some(observed_world) = self.observed_world else {
             return ms;
@@ -125,7 +121,8 @@ impl<'a> RunningJob<'a> {
         since.map_or(ms, |since| ms.min(self.now_ms.saturating_sub(since)))
     }
 
-    /// The status of a rank whose worker is connected, and that has not reported what it holds.
+    /// Returns the status of a rank that has not reported its state although its worker is
+    /// connected.
     fn unanswered(&self, process: ProcessId, anyone_closed: bool) -> RankStatus<'a> {
         let since = self.observed_world.and_then(|seen| seen.closing_since_ms);
         let waited_ms = since.map_or(0, |since| self.now_ms.saturating_sub(since));
@@ -134,9 +131,9 @@ impl<'a> RunningJob<'a> {
             .and_then(|seen| seen.speed.paces.get(&process));
         let pace = pace.copied().unwrap_or_default();
         if waited_ms > self.timeouts.fallback_after_ms {
-            RankStatus::Gone(format!("it does not answer for {} s", waited_ms / 1000))
+            RankStatus::Gone(format!("no response for {} s", waited_ms / 1000))
         } else if anyone_closed && waited_ms > self.timeouts.answer_ms(pace.updating_us) {
-            RankStatus::Missed("it does not answer".to_owned())
+            RankStatus::Missed("it is not responding".to_owned())
         } else {
             RankStatus::Alive
         }
@@ -144,7 +141,7 @@ impl<'a> RunningJob<'a> {
 
     fn presence(&self, seat: &Seat) -> Presence {
         match self.observed.connected.get(&seat.worker) {
-            Some(life) if *life == seat.incarnation => Presence::Connected,
+            Some(current) if *current == seat.incarnation => Presence::Connected,
             Some(_) => Presence::Restarted,
             None => {
                 let since = self.observed.silent_since_ms.get(&seat.worker).copied();
@@ -154,45 +151,46 @@ impl<'a> RunningJob<'a> {
         }
     }
 
-    /// Whether the worker that runs a process is connected, so that it could end the process.
-    pub(super) fn is_in_reach(&self, placement: &Placement) -> bool {
+    /// Returns whether the worker of a process is connected, and can therefore kill it.
+    pub(super) fn is_worker_connected(&self, placement: &Placement) -> bool {
         matches!(self.presence(&placement.seat), Presence::Connected)
     }
 
-    /// Why a process cannot be counted on, if so: its worker is not connected.
-    pub(super) fn why_away(&self, seat: &Seat) -> Option<String> {
+    /// Returns the reason why a process is unavailable, if its worker has restarted or is silent.
+    pub(super) fn why_unavailable(&self, seat: &Seat) -> Option<String> {
         let worker = &seat.worker;
         match self.presence(seat) {
-            Presence::Restarted => Some(format!("worker {worker} came back as a new process")),
+            Presence::Restarted => Some(format!("{worker} restarted")),
             Presence::SilentForMs(ms) if ms > self.timeouts.detect_ms => {
-                Some(format!("worker {worker} is silent"))
+                Some(format!("no heartbeat from {worker}"))
             }
             Presence::Connected | Presence::SilentForMs(_) => None,
         }
     }
 
-    /// Whether the process of a rank is proved to have ended, so that its device is free again.
+    /// Returns whether a rank's process is known to have exited, so that its device is free.
     pub(super) fn has_ended(&self, rank: RankId, placement: &Placement) -> bool {
         let is_gone = |seen: &ObservedWorld| seen.gone.contains_key(&rank);
         self.observed_world.is_some_and(is_gone)
             || matches!(self.presence(&placement.seat), Presence::Restarted)
     }
 
-    /// The processes that are prepared to enter a world, oldest first.
+    /// Returns the standbys that are initialized, oldest first.
     pub(super) fn prepared(&self) -> Vec<ProcessId> {
         let waiting = self.waiting();
         waiting.map(|(process, _)| process).collect()
     }
 
-    /// The prepared processes that do not follow yet, so that nothing is known of whom they reach.
+    /// Returns the initialized standbys that do not follow the job's steps yet, so their
+    /// connectivity is unknown.
     pub(super) fn not_following(&self) -> Vec<ProcessId> {
         let waiting = self.waiting();
         let ready = waiting.filter(|(_, standby)| **standby == Standby::Ready);
         ready.map(|(process, _)| process).collect()
     }
 
-    /// The processes that may enter a world beside those that stay, without being waited for: they
-    /// follow, and all of them reach each other. Oldest first.
+    /// Returns the standbys that can join the `staying` ranks without delay, oldest first. They
+    /// follow the job's steps, and can reach those ranks and each other.
     pub(super) fn entering(&self, staying: &BTreeSet<ProcessId>) -> Vec<ProcessId> {
         if !self.job.spec.standbys_follow() {
             return self.prepared();
@@ -202,7 +200,7 @@ impl<'a> RunningJob<'a> {
             let Standby::Follows { reached } = standby else {
                 continue;
             };
-            // Of two processes that wait, one has called the other.
+            // For each pair of standbys, only one connects to the other.
             let reaches = |(other, theirs): &(ProcessId, &BTreeSet<ProcessId>)| {
                 reached.contains(other) || theirs.contains(&process)
             };
@@ -213,7 +211,7 @@ impl<'a> RunningJob<'a> {
         entering.into_iter().map(|(process, _)| process).collect()
     }
 
-    /// The standbys that can be counted on, and how far each is, oldest first.
+    /// Iterates over the usable standbys with their progress, oldest first.
     fn waiting(&self) -> impl Iterator<Item = (ProcessId, &'a Standby)> {
         let usable = self.job.standbys.iter().filter(|(_, seat)| {
             let is_connected = matches!(self.presence(seat), Presence::Connected);
@@ -225,7 +223,7 @@ impl<'a> RunningJob<'a> {
         })
     }
 
-    /// Whether the job is to leave a worker: an operator drains it, or the job does not trust it.
+    /// Returns whether the job must leave a worker, because it is draining or excluded.
     pub(super) fn must_leave(&self, worker: &WorkerName) -> bool {
         self.state.draining.contains(worker) || self.job.distrusted.contains_key(worker)
     }

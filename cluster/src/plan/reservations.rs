@@ -1,6 +1,5 @@
-//! First come, first served: free devices are reserved for the jobs that wait for more of them, so
-//! that later jobs, which need fewer, do not take them away for ever. Which devices a job then gets
-//! is decided elsewhere.
+//! First-come, first-served reservations. Free devices are reserved for jobs that are waiting for
+//! more, so that later, smaller jobs cannot starve them. `place` picks the devices that a job gets.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -12,11 +11,11 @@ use crate::command::Command;
 use crate::ids::{JobName, WorkerName};
 use crate::state::{ClusterState, Job, Node, Placement};
 
-/// A worker that is silent is counted on for so many times `detect_ms`: it may have been started again,
-/// or the leader may be a new one.
-const COUNTED_ON: u64 = 30;
+/// The time, in multiples of `detect_ms`, for which a silent worker still counts towards capacity.
+/// The worker may be restarting, or the leader may be new.
+const GRACE_PERIODS: u64 = 30;
 
-/// How many devices each pool of the cluster has, busy ones included.
+/// The number of devices in each pool of the cluster, including busy ones.
 type Capacity<'a> = Rc<BTreeMap<Pool<'a>, u32>>;
 
 /// The free devices, and the jobs that some of them are reserved for.
@@ -25,23 +24,23 @@ pub(super) struct Reservations<'a> {
     observed: &'a Observed,
     timeouts: Timeouts,
     now_ms: u64,
-    /// All devices that no process holds.
+    /// All devices that no process occupies.
     free: Devices,
-    /// The free devices that no job waits for; `None` while no job waits.
+    /// The free devices that are not reserved; `None` if no job is waiting.
     unreserved: Option<Devices>,
-    /// The jobs that free devices are reserved for, in the order of their submission.
+    /// The jobs that have reservations, in submission order.
     waiting: Vec<(Kind, &'a JobName)>,
-    /// The capacities that were counted already, for jobs that trust all workers.
+    /// The cached capacities for jobs that exclude no workers.
     counted: Vec<(Kind, Capacity<'a>)>,
 }
 
-/// The position of a job that finds too few devices, which says why it waits.
+/// The queue position of a job that finds too few devices, used to explain the wait.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct QueuePosition<'a> {
-    /// The size of the largest pool that the cluster has for the job, busy devices included.
+    /// The size of the largest pool that the job could use, including busy devices.
     pub(super) capacity: u32,
-    /// The first job that such devices are reserved for.
-    pub(super) behind: Option<&'a JobName>,
+    /// The first job that has reserved devices of this kind.
+    pub(super) reserved_for: Option<&'a JobName>,
 }
 
 impl<'a> Reservations<'a> {
@@ -62,29 +61,29 @@ impl<'a> Reservations<'a> {
         }
     }
 
-    /// The devices that a job without a world may have.
+    /// Returns the devices available to a job without a world.
     pub(super) fn unreserved(&self) -> &Devices {
         self.unreserved.as_ref().unwrap_or(&self.free)
     }
 
-    /// The devices that a job may have which holds some, and needs more to go on: no other job
-    /// could have those that it holds meanwhile, so that two jobs would wait for each other if it
-    /// waited in line.
+    /// Returns the devices available to a job that occupies some and needs more to continue. Such a
+    /// job skips the queue: no other job can use its devices meanwhile, so queueing it could
+    /// deadlock two jobs.
     pub(super) fn free(&self) -> &Devices {
         &self.free
     }
 
-    /// The position of a job that finds too few devices.
+    /// Returns the queue position of a job that finds too few devices.
     pub(super) fn position(&mut self, job: &Job, kind: Kind) -> QueuePosition<'a> {
         let capacity = self.capacity(job, kind).values().copied().max();
         QueuePosition {
             capacity: capacity.unwrap_or_default(),
-            behind: self.first_waiting(kind),
+            reserved_for: self.first_waiting(kind),
         }
     }
 
-    /// Reserves the devices that a waiting job could have: jobs behind it do not get them. A job
-    /// for which the cluster will never have enough reserves nothing.
+    /// Reserves the devices that a waiting job could use, so that later jobs do not get them. A job
+    /// that is too large for the cluster reserves nothing.
     pub(super) fn reserve(&mut self, name: &'a JobName, job: &Job, kind: Kind) {
         let capacity = self.capacity(job, kind);
         let min = job.spec.workers.min;
@@ -104,14 +103,14 @@ impl<'a> Reservations<'a> {
         }
     }
 
-    /// The first job that such devices are reserved for.
+    /// Returns the first job that has reserved devices of this kind.
     fn first_waiting(&self, kind: Kind) -> Option<&'a JobName> {
         let is_alike = |other: Kind| (other == Kind::Slots) == (kind == Kind::Slots);
         let mut waiting = self.waiting.iter().filter(|(other, _)| is_alike(*other));
         waiting.next().map(|(_, name)| *name)
     }
 
-    /// Takes out the devices of a world for a job that had none.
+    /// Allocates the devices of a queued job's new world.
     pub(super) fn start_world(&mut self, command: &Command) {
         for rank in ranks_of(command) {
             self.free.take(&rank.seat);
@@ -121,11 +120,12 @@ impl<'a> Reservations<'a> {
         }
     }
 
-    /// Takes out the devices of a world that replaces a lost one; `left` are those that are free
-    /// then.
+    /// Allocates the devices of a world that replaces a lost one. `left` are the devices that
+    /// remain free.
     pub(super) fn replace_world(&mut self, command: &Command, left: Devices) {
         self.free = left;
-        // Devices that the job gave back do not go to jobs behind it before others had their turn.
+        // Devices that the job released stay out of `unreserved`, so that later jobs cannot jump
+        // the queue.
         if let Some(unreserved) = &mut self.unreserved {
             for rank in ranks_of(command) {
                 unreserved.take(&rank.seat);
@@ -133,8 +133,8 @@ impl<'a> Reservations<'a> {
         }
     }
 
-    /// Has a running job decide on one more standby. The device comes from all free ones where the
-    /// job is short of ranks, else from those that no job waits for.
+    /// Lets a running job choose one more standby. A job that is short of ranks chooses from all
+    /// free devices, and any other job from the unreserved ones.
     pub(super) fn choose_standby(
         &mut self,
         is_short: impl FnOnce() -> bool,
@@ -167,7 +167,7 @@ impl<'a> Reservations<'a> {
             let is_left_out = state.draining.contains(worker)
                 || self.observed.leaving.contains(worker)
                 || job.distrusted.contains_key(worker);
-            if is_left_out || !self.counts_on(worker, node) {
+            if is_left_out || !self.is_expected(worker, node) {
                 continue;
             }
             if kind == Kind::Slots {
@@ -185,15 +185,15 @@ impl<'a> Reservations<'a> {
         counts
     }
 
-    /// Whether a worker is connected, or may be again in a moment.
-    fn counts_on(&self, worker: &WorkerName, node: &Node) -> bool {
-        if let Some(life) = self.observed.connected.get(worker) {
-            return *life == node.incarnation;
+    /// Returns whether a worker is connected or may reconnect shortly.
+    fn is_expected(&self, worker: &WorkerName, node: &Node) -> bool {
+        if let Some(current) = self.observed.connected.get(worker) {
+            return *current == node.incarnation;
         }
         let since = self.observed.silent_since_ms.get(worker);
         since.is_some_and(|since| {
             let silent_ms = self.now_ms.saturating_sub(*since);
-            silent_ms <= self.timeouts.detect_ms.saturating_mul(COUNTED_ON)
+            silent_ms <= self.timeouts.detect_ms.saturating_mul(GRACE_PERIODS)
         })
     }
 }

@@ -1,7 +1,7 @@
-//! Decides which ranks of a world keep which segment of the optimizer's state: as many holders as
-//! the job asks for, few moves, and then an even load. Copies lie on few pairs of ranks (Cidon et
-//! al., Copysets, USENIX ATC 2013): two deaths at once seldom hit both holders of one segment. Why
-//! a world is made is decided elsewhere.
+//! Assigns the segments of a sharded optimizer state to the ranks of a world. The goals, in order,
+//! are the requested number of copies, few transfers and an even load. Copies are concentrated on
+//! few pairs of ranks (Cidon et al., Copysets, USENIX ATC 2013), so that two simultaneous failures
+//! rarely hit both holders of a segment.
 
 use std::collections::BTreeSet;
 
@@ -10,24 +10,24 @@ use crate::job::spec::{Partition, Redundancy};
 use crate::segments::{Holders, Move, NUM_SEGMENTS};
 use crate::tree::Run;
 
-/// The segments of one rank of the next world, before they are divided.
+/// The segments of one rank of the next world, before reassignment.
 #[derive(Clone, Debug, Default)]
 pub(super) struct RankSegments {
-    /// The segments that the rank has, as they are at the world's first step.
+    /// The segments that the rank has, up to date with the world's first step.
     pub(super) has: Vec<Run>,
-    /// Whether the rank only hands over its segments, and leaves with the world.
+    /// Whether the rank only hands over its segments and then leaves.
     pub(super) leaves: bool,
 }
 
-/// The holders of all segments, and the moves that they need.
+/// The holders of all segments, and the transfers needed to reach that assignment.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Division {
     pub(super) holders: Vec<Holders>,
     pub(super) moves: Vec<Move>,
 }
 
-/// The holders of the segments of a new optimizer, or of one from a checkpoint: nothing moves,
-/// since every rank can have every segment. Empty where every rank keeps everything.
+/// Assigns the segments of a new optimizer, or of one restored from a checkpoint. No transfers are
+/// needed, because any rank can load any segment. Empty if the state is fully replicated.
 pub(crate) fn initial(redundancy: Redundancy, partition: Partition, size: usize) -> Vec<Holders> {
     if !redundancy.is_shared() {
         return Vec::new();
@@ -38,13 +38,14 @@ pub(crate) fn initial(redundancy: Redundancy, partition: Partition, size: usize)
     };
     let mut holders = divide(redundancy, partition, &vec![everything; size]).holders;
     if partition.is_divided() {
-        // Neighbouring segments are the parameters of neighbouring sections, and so of one stage.
+        // Adjacent segments hold the parameters of adjacent sections, and so tend to belong to one
+        // stage.
         holders.sort_by_key(|one| (one.owner, one.shadow));
     }
     holders
 }
 
-/// The segments that none of these ranks has.
+/// Returns the segments that none of these ranks has.
 pub(super) fn lost<'a>(kept: impl Iterator<Item = &'a [Run]>) -> Vec<u32> {
     let kept: BTreeSet<u32> = kept.flatten().copied().flat_map(Run::shards).collect();
     (0..NUM_SEGMENTS)
@@ -52,7 +53,7 @@ pub(super) fn lost<'a>(kept: impl Iterator<Item = &'a [Run]>) -> Vec<u32> {
         .collect()
 }
 
-/// Divides the segments over the ranks of a world; some rank has each segment.
+/// Assigns the segments to the ranks of a world. Every segment must exist on some rank.
 pub(super) fn divide(
     redundancy: Redundancy,
     partition: Partition,
@@ -82,12 +83,12 @@ fn num_copies(redundancy: Redundancy, size: usize) -> usize {
     }
 }
 
-/// A division in the making.
+/// An assignment under construction.
 struct DivisionBuilder<'a> {
     by_rank: &'a [RankSegments],
-    /// By segment, the ranks that are to keep it.
+    /// The ranks assigned to each segment.
     kept: Vec<Vec<usize>>,
-    /// By rank, how many segments it is to keep.
+    /// The number of segments assigned to each rank.
     loads: Vec<usize>,
 }
 
@@ -98,7 +99,7 @@ impl DivisionBuilder<'_> {
             .any(|run| run.start <= segment && segment < run.end)
     }
 
-    /// The ranks that stay, those with the least to keep first.
+    /// Returns the ranks that stay, least loaded first.
     fn staying(&self) -> Vec<usize> {
         let ranks = 0..self.by_rank.len();
         let mut staying: Vec<usize> = ranks.filter(|rank| !self.by_rank[*rank].leaves).collect();
@@ -106,7 +107,7 @@ impl DivisionBuilder<'_> {
         staying
     }
 
-    /// Ranks that have a segment go on with it, up to the number of copies.
+    /// Assigns a segment to ranks that already have it, up to the number of copies.
     fn keep(&mut self, segment: u32, num_copies: usize) {
         let mut ranks = self.staying();
         ranks.retain(|rank| self.has(*rank, segment));
@@ -117,29 +118,29 @@ impl DivisionBuilder<'_> {
         self.kept.push(ranks);
     }
 
-    /// Other ranks get a copy of a segment that too few have.
+    /// Assigns an under-replicated segment to additional ranks.
     fn copy(&mut self, segment: u32, num_copies: usize) {
         let staying = self.staying();
         let Some(ranks) = self.kept.get_mut(segment as usize) else {
             return;
         };
         let others = staying.into_iter().filter(|rank| !ranks.contains(rank));
-        let getting: Vec<usize> = others.take(num_copies - ranks.len()).collect();
-        for rank in &getting {
+        let receiving: Vec<usize> = others.take(num_copies - ranks.len()).collect();
+        for rank in &receiving {
             self.loads[*rank] += 1;
         }
-        ranks.extend(getting);
+        ranks.extend(receiving);
     }
 
-    /// Moves one segment from the rank with the most to the one with the least, where that has so
-    /// much less that it is worth a move.
+    /// Moves one segment from the most loaded rank to the least loaded one, if the difference
+    /// justifies a transfer. Returns whether a segment moved.
     fn level(&mut self, partition: Partition) -> bool {
         let staying = self.staying();
         let (Some(least), Some(most)) = (staying.first(), staying.last()) else {
             return false;
         };
         let average = self.loads.iter().sum::<usize>() / staying.len();
-        // A divided model is as large as its fullest rank allows.
+        // The most loaded rank limits the size of a partitioned model, so allow no slack.
         let slack = if partition.is_divided() {
             0
         } else {
@@ -177,13 +178,13 @@ impl DivisionBuilder<'_> {
                 shadow: ranks.get(1).copied().map(rank),
             });
             let has = (0..self.by_rank.len()).filter(|rank| self.has(*rank, segment));
-            let Some(giver) = has.min_by_key(|rank| (!ranks.contains(rank), *rank)) else {
+            let Some(sender) = has.min_by_key(|rank| (!ranks.contains(rank), *rank)) else {
                 continue;
             };
-            let getting = ranks.iter().filter(|rank| !self.has(**rank, segment));
-            moves.extend(getting.map(|to| Move {
+            let receiving = ranks.iter().filter(|rank| !self.has(**rank, segment));
+            moves.extend(receiving.map(|to| Move {
                 segment,
-                from: rank(giver),
+                from: rank(sender),
                 to: rank(*to),
             }));
         }
@@ -203,7 +204,7 @@ mod tests {
         }
     }
 
-    /// The ranks of a world made of these holders.
+    /// Returns the segments that each rank has under this assignment.
     fn ranks_with(holders: &[Holders], size: usize) -> Vec<RankSegments> {
         let has = |rank: usize| {
             let segments = (0..NUM_SEGMENTS).zip(holders);
@@ -218,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn a_divided_model_begins_in_runs_and_stays_even() {
+    fn partitioned_model_starts_in_contiguous_runs_and_stays_balanced() {
         let holders = initial(Redundancy::Shadow, Partition::Auto, 4);
         assert!(holders.is_sorted_by_key(|one| one.owner));
         let left = &ranks_with(&holders, 4)[..3];
@@ -230,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_moves_where_nothing_changed() {
+    fn no_segment_moves_if_the_ranks_are_unchanged() {
         for redundancy in [Redundancy::Shadow, Redundancy::None] {
             for size in 1..9 {
                 let holders = initial(redundancy, Partition::Whole, size);
@@ -242,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn only_segments_that_lost_a_holder_move_when_a_rank_dies() {
+    fn only_segments_that_lost_a_holder_move_after_a_rank_failure() {
         let holders = initial(Redundancy::Shadow, Partition::Whole, 4);
         let lost = holders.iter().filter(|holders| holders.has(RankId(1)));
         let num_lost = lost.count();
@@ -254,7 +255,7 @@ mod tests {
                 .len(),
             num_lost
         );
-        // A rank that enters takes over the segments of the dead one, and nothing else moves.
+        // A joining rank takes over the failed rank's segments, and nothing else moves.
         left.push(RankSegments::default());
         let division = divide(Redundancy::Shadow, Partition::Whole, &left);
         assert_eq!(division.moves.len(), num_lost);
@@ -262,15 +263,15 @@ mod tests {
     }
 
     #[test]
-    fn who_leaves_gives_everything_and_keeps_nothing() {
+    fn leaving_rank_hands_over_all_its_segments() {
         for redundancy in [Redundancy::Shadow, Redundancy::None] {
             let mut ranks = ranks_with(&initial(redundancy, Partition::Whole, 3), 3);
             ranks[2].leaves = true;
             let division = divide(redundancy, Partition::Whole, &ranks);
             assert!(division.holders.iter().all(|one| !one.has(RankId(2))));
-            let is_given = |segment: u32| division.moves.iter().any(|one| one.segment == segment);
+            let is_sent = |segment: u32| division.moves.iter().any(|one| one.segment == segment);
             let lost = lost(ranks[..2].iter().map(|rank| rank.has.as_slice()));
-            assert!(lost.into_iter().all(is_given));
+            assert!(lost.into_iter().all(is_sent));
         }
     }
 
@@ -289,7 +290,7 @@ mod tests {
                     rank_with(&runs.collect::<Vec<_>>(), *leaves)
                 })
                 .collect();
-            // One rank stays at least, and each segment is somewhere.
+            // At least one rank stays, and every segment exists on some rank.
             ranks[0].leaves = false;
             for segment in lost(ranks.iter().map(|rank| rank.has.as_slice())) {
                 ranks[0].has.push(Run::new(segment, segment + 1));

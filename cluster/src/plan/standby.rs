@@ -1,5 +1,5 @@
-//! Decides on the standbys of a running job: the processes beside its ranks that are to enter its
-//! next world, and hot spares. When they enter is decided elsewhere.
+//! Starts and stops the standbys of a running job: processes that will join its next world, and hot
+//! spares. `heal` and `next_world` decide when they join.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,7 +13,7 @@ use crate::device::{Device, DeviceSpec, NumericsClass};
 use crate::ids::{ProcessId, RankId, WorkerName};
 use crate::state::{Node, Phase, Seat, World};
 
-/// How good a worker is for one more standby; the first field that differs decides.
+/// The score of a worker as the host of a new standby. Fields are compared in order.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct SeatScore<'a> {
     num_failures: Reverse<u32>,
@@ -21,7 +21,8 @@ struct SeatScore<'a> {
     worker: Reverse<&'a WorkerName>,
 }
 
-/// The next standby to start or to end, if any. The device of one to start is taken out of `free`.
+/// Returns the command that starts or stops the next standby, if any. A new standby's device is
+/// taken from `free`.
 pub(super) fn next(running: &RunningJob<'_>, free: &mut Devices) -> Option<Command> {
     let job = running.job;
     let world = job.world.as_ref()?;
@@ -31,7 +32,7 @@ pub(super) fn next(running: &RunningJob<'_>, free: &mut Devices) -> Option<Comma
         reason,
     };
     for (process, seat) in &job.standbys {
-        if let Some(reason) = why_useless(running, *process, seat) {
+        if let Some(reason) = why_unusable(running, *process, seat) {
             return Some(end(*process, reason));
         }
     }
@@ -40,13 +41,13 @@ pub(super) fn next(running: &RunningJob<'_>, free: &mut Devices) -> Option<Comma
     }
     let wanted = num_wanted(running, world);
     if job.standbys.len() > wanted {
-        // A rank that is silent or has closed may turn out to be gone: then all standbys are
-        // needed.
+        // A rank that is silent or has closed may turn out to have failed, and then all standbys
+        // are needed.
         let is_alive = |status: &RankStatus<'_>| matches!(status, RankStatus::Alive);
         if !running.statuses(world).iter().all(is_alive) {
             return None;
         }
-        // Standbys that could enter stay longest, and of the others the oldest.
+        // Prefer to keep the standbys that can join immediately, and then the oldest.
         let entering = running.entering(&world.ranks.iter().map(|rank| rank.process).collect());
         let prepared = running.prepared();
         let all = job.standbys.keys().copied();
@@ -54,7 +55,7 @@ pub(super) fn next(running: &RunningJob<'_>, free: &mut Devices) -> Option<Comma
             let is_fit = entering.contains(process);
             (!is_fit, !prepared.contains(process), *process)
         })?;
-        return Some(end(last, "the job wants fewer processes".to_owned()));
+        return Some(end(last, "the job needs fewer processes".to_owned()));
     }
     if job.standbys.len() == wanted {
         return None;
@@ -74,8 +75,8 @@ pub(super) fn next(running: &RunningJob<'_>, free: &mut Devices) -> Option<Comma
     })
 }
 
-/// Why a standby will never enter a world, if so.
-fn why_useless(running: &RunningJob<'_>, process: ProcessId, seat: &Seat) -> Option<String> {
+/// Returns the reason why a standby can never join a world, if any.
+fn why_unusable(running: &RunningJob<'_>, process: ProcessId, seat: &Seat) -> Option<String> {
     let standby = running
         .observed_world
         .and_then(|seen| seen.standbys.get(&process));
@@ -84,22 +85,22 @@ fn why_useless(running: &RunningJob<'_>, process: ProcessId, seat: &Seat) -> Opt
     }
     let drained = || {
         let worker = &seat.worker;
-        let drained = || format!("worker {worker} is drained");
+        let drained = || format!("{worker} is being drained");
         let why = distrust::left_out(running.job, worker);
         running
             .must_leave(worker)
             .then(|| why.unwrap_or_else(drained))
     };
-    running.why_away(seat).or_else(drained)
+    running.why_unavailable(seat).or_else(drained)
 }
 
-/// Whether a job has fewer ranks than it needs to go on.
+/// Returns whether a job has fewer ranks than it needs to continue.
 pub(super) fn is_short(running: &RunningJob<'_>) -> bool {
     let world = running.job.world.as_ref();
     world.is_some_and(|world| num_staying(running, world) < running.bounds().0)
 }
 
-/// How many standbys are wanted beside the ranks that stay.
+/// Returns the number of standbys wanted in addition to the ranks that stay.
 fn num_wanted(running: &RunningJob<'_>, world: &World) -> usize {
     let most = running.bounds().1 + running.job.spec.workers.spares as usize;
     most.saturating_sub(num_staying(running, world))
@@ -110,15 +111,14 @@ fn num_staying(running: &RunningJob<'_>, world: &World) -> usize {
     let ranks = world.ranks.iter().zip(statuses);
     let staying = ranks.filter(|(placement, status)| {
         let is_lost = matches!(status, RankStatus::Missed(_) | RankStatus::Gone(_));
-        let away = running.why_away(&placement.seat);
+        let away = running.why_unavailable(&placement.seat);
         !is_lost && away.is_none() && !running.must_leave(&placement.seat.worker)
     });
     staying.count()
 }
 
-/// The worker and the device for one more standby, in the class that the job runs in. A worker
-/// where processes of the job end before they have part in a step is left out for a while, and one
-/// whose machine cannot run the job for as long as that is so.
+/// Chooses the worker and device for a new standby, in the job's numerics class. Skips workers that
+/// are in backoff after startup failures, and workers whose machine currently cannot run the job.
 fn best_seat(
     running: &RunningJob<'_>,
     world: &World,
@@ -159,11 +159,11 @@ fn best_seat(
     best.map(|(best, device)| (best.worker.0.clone(), device))
 }
 
-/// The devices of ranks whose processes have ended. They belong to the job until its next world, so
-/// only its standbys may use them.
+/// The devices of ranks that have exited. They belong to the job until its next world, so only its
+/// standbys may use them.
 struct FreedDevices<'a> {
     num_slots: BTreeMap<&'a WorkerName, i64>,
-    /// By worker and index, without those that a standby has by now.
+    /// The GPUs by worker and index, except those that a standby already occupies.
     gpus: BTreeSet<(&'a WorkerName, u32)>,
 }
 
@@ -190,7 +190,7 @@ impl<'a> FreedDevices<'a> {
         Self { num_slots, gpus }
     }
 
-    /// How many devices of a class and kind a worker has for the job, free or freed, and the first
+    /// Returns the number of free or freed devices of a class and kind on a worker, and the first
     /// of them.
     fn with_free(
         &self,

@@ -1,6 +1,6 @@
-//! The leader's decisions: scenarios in `testdata/plan`, and properties of any sequence of events
-//! in [`properties`]. `UPDATE_EXPECT=1 cargo test -p muster-cluster` writes the scenarios' outcomes
-//! anew.
+//! Tests of the planner: scenarios in `testdata/plan`, and properties of arbitrary event sequences
+//! in [`properties`]. `UPDATE_EXPECT=1 cargo test -p muster-cluster` regenerates the scenarios'
+//! expected output.
 
 mod properties;
 mod ranks;
@@ -22,29 +22,29 @@ macro_rules! scenarios {
 scenarios! {
     gang_placement
     first_come_first_served
-    turns_of_running_jobs
-    turns_of_devices
-    turns_of_classes
+    queueing_with_running_jobs
+    queueing_across_devices
+    queueing_across_classes
     addresses
     gpus
     gpus_wait
     gpus_auto
     gpus_by_index
-    gpu_worker_dies
+    gpu_worker_fails
     gpus_shared_by_jobs
     waiting_reasons
     numerics_class
-    devices_are_not_made_up
+    devices_are_not_overcommitted
     worker_leaves
     killed_while_computing
     killed_while_reducing
     killed_while_updating
     killed_while_writing
-    killed_behind_its_last_frame
-    reduced_vector_is_gone
+    killed_after_its_last_frame
+    reduced_gradient_is_lost
     two_killed_at_once
-    second_death_while_healing
-    death_beside_a_joiner
+    second_failure_during_recovery
+    failure_during_a_join
     wrong_results
     silence
     silent_machine
@@ -52,46 +52,46 @@ scenarios! {
     daemon_restarts
     late_leader
     new_leader
-    leader_dies_between_revoke_and_world
-    leader_dies_in_a_heal
+    leader_fails_between_close_and_world
+    leader_fails_during_recovery
     hanging_rank
     slow_update
     frozen_rank
     bad_worker
-    unable
-    daemon_restarts_beside_a_death
+    machine_cannot_run_the_job
+    daemon_restarts_during_a_failure
     bad_link
-    fruitless_heals
+    recoveries_without_progress
     all_ranks_gone
     abandoned_state
     restart_from_checkpoint
     damaged_checkpoint
-    fruitless_worlds
+    worlds_without_progress
     below_min
     joining
     spares
     following
     following_below_min
-    deaths_faster_than_following
+    failures_faster_than_catch_up
     failing_start
     drain
     drain_of_the_only_rank
-    shares
-    shares_while_gathering
-    shares_are_lost
-    second_death_while_shares_move
-    drain_of_shares
+    sharded_state
+    failure_while_gathering_parameters
+    segments_are_lost
+    second_failure_while_segments_move
+    drain_with_sharded_state
     scaling
     balance
-    balance_rests
+    balance_unchanged
     evaluated
-    odd_reports
+    inconsistent_reports
     not_finite
     poison
-    poison_alone
+    poison_single_rank
     programs
-    random_deaths_at_one_step
+    random_failures_at_one_step
     stop
-    stop_while_healing
+    stop_during_recovery
     submit_again
 }

@@ -10,7 +10,7 @@ use crate::state::Poison;
 
 /// The decision about a running world.
 pub(super) enum Verdict {
-    Lives,
+    Healthy,
     /// The world must close. The string is the reason why the job waits once it has closed.
     Close(Closing, Option<String>),
     /// The world is closed, and too few ranks have its state to form the next one.

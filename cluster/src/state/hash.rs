@@ -1,6 +1,6 @@
-//! The hashes by which checkpoints and ledgers are named.
+//! The hasher for the digests that identify checkpoints and ledgers.
 
-/// Hashes fields one behind the other, so that none can be taken for a part of another.
+/// Hashes a sequence of fields. Strings are length-prefixed, so field boundaries are unambiguous.
 #[derive(Default)]
 pub(super) struct Fields(blake3::Hasher);
 

@@ -1,35 +1,34 @@
-//! The ledger of a job: every world that it had, each named by a hash that covers all before it.
+//! The ledger of a job: a hash chain with one entry for every world that the job has had.
 
 use super::hash::Fields;
 use super::world::Placement;
 use crate::device::{Device, NumericsClass};
 use crate::ids::{Generation, History, Step};
 
-/// One world, as it was started.
+/// The record of one world at its start.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LedgerEntry {
     /// The line of committed steps that the world continued.
     pub history: History,
-    /// The number of the world.
+    /// The generation of the world.
     pub generation: Generation,
     /// The first step that the world ran.
     pub first_step: Step,
-    /// The ranks of the world, by rank.
+    /// The placement of each rank.
     pub ranks: Vec<Placement>,
-    /// The numerics class of the world, as its workers were registered then;
-    /// `None` where it was not known.
+    /// The numerics class that the world's workers had registered; `None` if unknown.
     pub class: Option<NumericsClass>,
-    /// Why the world was made, in one sentence.
+    /// The reason for starting the world, in one sentence.
     pub reason: String,
-    /// When the world was made, in milliseconds since the epoch.
+    /// The start time, in milliseconds since the epoch.
     pub stamp_ms: u64,
-    /// [`LedgerEntry::hash_behind`] the entry before this one.
+    /// The result of [`LedgerEntry::hash_behind`] for the previous entry's hash.
     pub hash: String,
 }
 
 impl LedgerEntry {
-    /// BLAKE3 over the entry and the hash of the one before it, in hex: the name of the ledger up
-    /// to here.
+    /// Returns BLAKE3, in hex, over this entry and the previous entry's hash. The result identifies
+    /// the ledger up to this entry.
     #[must_use]
     pub fn hash_behind(&self, before: &str) -> String {
         let mut hasher = Fields::default();
@@ -46,9 +45,10 @@ impl LedgerEntry {
             let run = rank.shards;
             let seat = &rank.seat;
             hasher.text(seat.worker.as_str());
-            let (process, life) = (rank.process.0, seat.incarnation.0);
-            hasher.numbers(&[process, life, run.start.into(), run.end.into()]);
-            // Ledgers from before there were GPUs keep their hashes.
+            let (process, incarnation) = (rank.process.0, seat.incarnation.0);
+            hasher.numbers(&[process, incarnation, run.start.into(), run.end.into()]);
+            // CPU devices are not hashed, so that ledgers that predate GPU support keep their
+            // hashes.
             if let Device::Cuda(_) = seat.device {
                 hasher.text(&seat.device.to_string());
             }

@@ -1,4 +1,5 @@
-//! A checkpoint as the state knows it: its files with their hashes. What is in the files is not known here.
+//! Checkpoint manifests: lists of files with their hashes. The file contents are opaque to this
+//! crate.
 
 use super::hash::Fields;
 use crate::ids::{Generation, History, Step};
@@ -7,32 +8,32 @@ use crate::job::Table;
 /// The files of a checkpoint: the state after `step` steps.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Manifest {
-    /// The line of committed steps that it belongs to.
+    /// The line of committed steps that the checkpoint belongs to.
     pub history: History,
-    /// The world that wrote it.
+    /// The world that wrote the checkpoint.
     pub generation: Generation,
-    /// How many steps the state has seen.
+    /// The number of steps applied to the state.
     pub step: Step,
-    /// The folder of the files when they were written; people may have moved it since.
+    /// The folder that the files were written to. The user may have moved it since.
     pub folder: String,
     /// All files of the checkpoint.
     pub files: Vec<FileRef>,
     /// BLAKE3 of the parameters, in hex.
     pub arena_hash: String,
-    /// BLAKE3 of the optimizer's state, in hex.
+    /// BLAKE3 of the optimizer state, in hex.
     pub optimizer_hash: String,
     /// The running hash of the samples that were read, in hex.
     pub trace: String,
-    /// The digest of the identity that its files name; empty where that is the job's present one.
+    /// The job identity recorded in the files; empty if it equals the job's current identity.
     pub identity: String,
 }
 
 impl Manifest {
-    /// BLAKE3 over the manifest, in hex: the name of the checkpoint and all of its content.
+    /// Returns BLAKE3 over the manifest, in hex, which identifies the checkpoint and its contents.
     #[must_use]
     pub fn hash(&self) -> String {
         let mut hasher = Fields::default();
-        // The 0 was the number of a part, which no model ever had: hashes stay what they were.
+        // The 0 is an unused part number, kept so that existing hashes stay valid.
         hasher.numbers(&[self.history.0, self.step.0, 0, self.files.len() as u64]);
         for file in &self.files {
             hasher.text(&file.name);
@@ -44,7 +45,7 @@ impl Manifest {
         hasher.hex()
     }
 
-    /// The sizes of its files together.
+    /// Returns the total size of the files.
     #[must_use]
     pub fn bytes(&self) -> u64 {
         self.files.iter().map(|file| file.bytes).sum()
@@ -54,19 +55,19 @@ impl Manifest {
 /// One durable file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FileRef {
-    /// The file's name in the folder of its manifest.
+    /// The file's name within the manifest's folder.
     pub name: String,
     /// The file's size.
     pub bytes: u64,
-    /// BLAKE3 of its bytes, in hex.
+    /// BLAKE3 of the file's contents, in hex.
     pub hash: String,
 }
 
-/// Checkpoints that a job may go on from, though its replicated state does not list them.
+/// Checkpoints that a job can resume from, although its replicated state does not list them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Found {
-    /// The settings that made the newest one, as [`Table::settings`] has them.
+    /// The settings that produced the newest checkpoint, as returned by [`Table::settings`].
     pub settings: Table,
-    /// Oldest first.
+    /// The checkpoints, oldest first.
     pub manifests: Vec<Manifest>,
 }

@@ -1,27 +1,27 @@
-//! How a job ends, and why it is told to.
+//! The outcome of a job, and the reasons for stopping one.
 
 use std::collections::BTreeMap;
 
 use crate::ids::{RankId, Step};
 
-/// How a job ended.
+/// The final result of a job.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Outcome {
-    /// Whether it completed, was stopped, or failed.
+    /// The kind of outcome: completed, interrupted, cancelled or failed.
     pub kind: OutcomeKind,
-    /// Why it ended so, in one sentence; empty where the kind says it all.
+    /// The reason, in one sentence; empty if the kind needs no explanation.
     pub reason: String,
-    /// How many steps were applied to its final state.
+    /// The number of steps applied to the final state.
     pub step: Step,
     /// BLAKE3 of the parameters, in hex.
     pub arena_hash: String,
-    /// BLAKE3 of the optimizer's state, in hex.
+    /// BLAKE3 of the optimizer state, in hex.
     pub optimizer_hash: String,
     /// The running hash of the samples that were read, in hex.
     pub trace: String,
     /// The metrics of the last evaluation.
     pub metrics: BTreeMap<String, f64>,
-    /// The most resident memory of each rank that was there at the end, by rank; 0 where not known.
+    /// The peak resident memory of each rank in the final world; 0 if unknown.
     pub peak_memory_bytes: Vec<u64>,
     /// Set if the job failed because its program did.
     pub program_failure: Option<ProgramFailure>,
@@ -46,7 +46,7 @@ impl ProgramFailure {
 }
 
 impl From<StopWhy> for OutcomeKind {
-    /// How a job ends that was told to stop.
+    /// Returns the outcome of a job that was stopped for this reason.
     fn from(why: StopWhy) -> Self {
         match why {
             StopWhy::Interrupted => OutcomeKind::Interrupted,
@@ -55,21 +55,21 @@ impl From<StopWhy> for OutcomeKind {
     }
 }
 
-/// How a job ended, in one word.
+/// The kind of a job's outcome.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OutcomeKind {
-    /// The job ran to its end.
+    /// The job ran to completion.
     Completed,
-    /// The user interrupted the job; the same submission goes on from its last checkpoint.
+    /// The user interrupted the job. Submitting it again resumes from its last checkpoint.
     Interrupted,
-    /// The user cancelled the job; the same submission goes on from its last checkpoint.
+    /// The user cancelled the job. Submitting it again resumes from its last checkpoint.
     Cancelled,
-    /// The job could not go on.
+    /// The job could not continue.
     Failed,
 }
 
 impl OutcomeKind {
-    /// The word for people and scripts.
+    /// Returns the name shown to users and scripts.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
@@ -81,10 +81,10 @@ impl OutcomeKind {
     }
 }
 
-/// Why a job is told to stop.
+/// The reason for stopping a job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StopWhy {
-    /// The user interrupted a run in the foreground.
+    /// The user interrupted a foreground run.
     Interrupted,
     /// The user cancelled the job.
     Cancelled,

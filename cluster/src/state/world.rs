@@ -1,5 +1,5 @@
-//! A world: the ranks of a job at one time, where they run, and how they get through the step that the
-//! world before began.
+//! A world: the ranks of a job at one time, their placement, and the plan for finishing the step
+//! that the previous world started.
 
 use crate::device::Device;
 use crate::ids::{Generation, History, Incarnation, ProcessId, RankId, Step, WorkerName};
@@ -9,99 +9,100 @@ use crate::tree::Run;
 /// The ranks of a job at one time.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct World {
-    /// The line of committed steps that it continues.
+    /// The line of committed steps that the world continues.
     pub history: History,
-    /// The number of this world in the job; it fences everything older.
+    /// The number of this world within the job, used as a fencing token against older worlds.
     pub generation: Generation,
-    /// The first step it runs. A world that does not heal another starts it from the manifest of
-    /// that step, or from initial values where it is 0.
+    /// The first step that the world runs. Unless the world recovers another one, it starts from
+    /// the checkpoint at that step, or from the initial parameters at step 0.
     pub first_step: Step,
-    /// One placement a rank, by rank.
+    /// The placement of each rank.
     pub ranks: Vec<Placement>,
-    /// How the ranks finish the step that the world before began; `None` for a world of new
+    /// The plan for finishing the step that the previous world started; `None` for a world of new
     /// processes.
     pub finish: Option<Finish>,
-    /// The holders of each segment of the optimizer's state; empty where every rank keeps all of
-    /// it.
+    /// The holders of each segment of the optimizer state; empty if the state is fully replicated.
     pub segments: Vec<Holders>,
 }
 
 impl World {
-    /// Whether a process of the job is a rank of this world.
+    /// Returns whether a process of the job is a rank of this world.
     #[must_use]
     pub fn has(&self, process: ProcessId) -> bool {
         self.ranks.iter().any(|rank| rank.process == process)
     }
 }
 
-/// Where one rank runs, and which shards it computes.
+/// The location of one rank, and the shards that it computes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Placement {
-    /// The process of the job that is this rank.
+    /// The process that acts as this rank.
     pub process: ProcessId,
-    /// Where the process runs.
+    /// The location of the process.
     pub seat: Seat,
-    /// The rank's logical shards; in a world that heals another, from the second step on.
+    /// The rank's logical shards. In a world that recovers another one, they apply from the second
+    /// step on.
     pub shards: Run,
 }
 
-/// Where a process runs.
+/// The worker and device on which a process runs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Seat {
     /// The worker that runs the process.
     pub worker: WorkerName,
-    /// The life of that worker in which the process was started.
+    /// The incarnation of the worker that started the process.
     pub incarnation: Incarnation,
     /// The worker's device that the process computes on.
     pub device: Device,
 }
 
-/// How a world gets through the step that the world before it began.
+/// The plan by which a world finishes the step that the previous world started.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Finish {
-    /// Whether every rank has the evaluation that follows the steps so far.
+    /// Whether every rank already has the evaluation results for the steps applied so far.
     pub evaluated: bool,
-    /// The part of each rank in that step, by rank.
+    /// Each rank's part in that step.
     pub parts: Vec<Part>,
-    /// Segments of the optimizer's state that are copied before the step.
+    /// The segments of the optimizer state that are transferred before the step.
     pub moves: Vec<Move>,
-    /// Whether some rank lacks parameters that the holders of segments have.
+    /// Whether some rank is missing parameters and must gather them from the segment holders.
     pub gather: bool,
 }
 
 /// One rank's part in finishing a step.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Part {
-    /// The shards that the rank brings into the sum: those it has a contribution of, and those it
-    /// computes.
+    /// The shards that the rank contributes to the sum, whether it has already computed them or
+    /// not.
     pub shards: Vec<Run>,
-    /// The state that the rank is given before, if it is not at the step yet.
+    /// The transfer that the rank needs first, if it has not reached the step yet.
     pub heal: Option<Heal>,
 }
 
-/// The transfer that brings a rank to the step that its world finishes.
+/// The transfer that brings a rank up to the first step of its world.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Heal {
-    /// The rank is one step behind, and applies the reduced vector that another rank still has.
+    /// The rank lags by one step, and applies the reduced gradient that another rank still has.
     Reduced {
-        /// The rank that has the vector.
+        /// The rank that has the reduced gradient.
         from: RankId,
     },
-    /// The rank takes over the whole state; where the optimizer's state is shared, all but its
-    /// values.
+    /// The rank receives the entire state. If the optimizer state is sharded, its values are
+    /// excluded.
     State {
-        /// The ranks that send it, an equal share each.
+        /// The ranks that each send an equal part of the state.
         from: Vec<RankId>,
     },
 }
 
-/// Deaths in a row at one step of ranks that all had one of these shards to compute.
+/// A series of consecutive rank failures at one step, in which every failed rank was assigned these
+/// shards.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Poison {
-    /// The step that does not end.
+    /// The step that keeps failing.
     pub step: Step,
-    /// The shards that all of the dead ranks had to compute.
+    /// The shards that were assigned to the failed ranks every time.
     pub shards: Vec<Run>,
-    /// How many worlds in a row lost ranks that way.
+    /// The number of consecutive worlds that lost ranks this way.
     pub num_worlds: u32,
 }

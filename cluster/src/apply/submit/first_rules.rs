@@ -1,6 +1,6 @@
-//! The rules of the first released build, for entries that were proposed under them. A log holds
-//! refused submissions beside accepted ones, and is read again from the last snapshot on: judged
-//! otherwise, an entry would make later ones void.
+//! The submission rules of the first released build, for log entries proposed under them. The log
+//! contains refused submissions as well as accepted ones, and is replayed from the last snapshot.
+//! Deciding an old entry differently would invalidate the entries after it.
 
 use std::sync::Arc;
 
@@ -11,7 +11,7 @@ use crate::job::spec::WorkersSpec;
 use crate::state::{ClusterState, OutcomeKind, Phase};
 
 impl ClusterState {
-    /// Judges a submission: one with another identity is refused, whichever settings differ.
+    /// Handles a submission. One with a different identity is refused, whichever settings differ.
     pub(super) fn submit_by_first_rules(&mut self, is_fresh: bool, spec: JobSpec) -> Answer {
         let name = spec.name.clone();
         let Some(job) = self.jobs.get_mut(&name).map(Arc::make_mut) else {

@@ -6,14 +6,14 @@ use proptest::prelude::*;
 
 use super::*;
 
-/// One command, in part relative to the state that it meets.
+/// One command, expressed partly relative to the state that it is applied to.
 #[derive(Clone, Debug)]
 struct Action {
     kind: u8,
     job: bool,
     fresh: bool,
     seed: u8,
-    /// Mostly 0, so that the command fits.
+    /// Offsets from the valid values. Usually 0, so that the command is accepted.
     off: [u64; 3],
     stamp_ms: u64,
     request: Option<u8>,
@@ -168,7 +168,7 @@ impl Action {
     }
 }
 
-/// The numbers that may never go back, by job.
+/// Returns each job's counters that must never decrease.
 fn numbers(state: &ClusterState) -> BTreeMap<JobName, (History, Generation, u64, usize)> {
     let numbers = |job: &Job| {
         let (submissions, worlds) = (job.num_submissions, job.ledger.len());
@@ -183,7 +183,7 @@ proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::with_cases(512) })]
 
     #[test]
-    fn no_command_panics_and_what_must_not_go_back_does_not(actions in actions()) {
+    fn no_command_panics_or_decreases_a_counter(actions in actions()) {
         let mut state = ClusterState::default();
         for action in actions {
             let before = state.clone();
@@ -199,8 +199,7 @@ proptest! {
             for (name, old) in old {
                 let new = new[&name];
                 prop_assert!(new.0 >= old.0 && new.1 >= old.1 && new.2 >= old.2 && new.3 >= old.3);
-                // The only thing that takes a committed step back within a history is the finding
-                // that it never was whole.
+                // Within a history, only rejecting a corrupt checkpoint lowers the committed step.
                 let (before, after) = (&before.jobs[&name], &state.jobs[&name]);
                 if new.0 == old.0 && !is_rejection {
                     prop_assert!(after.committed_step() >= before.committed_step());
@@ -224,7 +223,8 @@ proptest! {
                 Command::StartWorld { world, .. } if world.finish.is_some()
             );
             let _ = state.apply(stamped);
-            // A retry gets its first answer and starts nothing, so answers cannot be counted.
+            // A retry gets the original answer but starts nothing, so count ledger entries instead
+            // of answers.
             if heals && num_worlds(&state) != before {
                 *num_healed.entry(name).or_default() += 1;
             }
@@ -233,7 +233,7 @@ proptest! {
             let generations: Vec<u64> = job.ledger.iter().map(|entry| entry.generation.0).collect();
             let expected: Vec<u64> = (1..=job.generation.0).collect();
             prop_assert_eq!(generations, expected);
-            // But for those that heal the one before.
+            // Each world has its own history, unless it recovers the previous world.
             let histories: BTreeSet<History> = job.ledger.iter().map(|entry| entry.history).collect();
             let num_healed = num_healed.get(name).copied().unwrap_or_default();
             prop_assert_eq!(histories.len() + num_healed, job.ledger.len());
@@ -260,7 +260,7 @@ proptest! {
     }
 
     #[test]
-    fn a_request_is_applied_once_whatever_came_in_between(
+    fn retried_request_is_applied_once_despite_intervening_commands(
         before in actions(),
         mut between in actions(),
         action in actions().prop_filter_map("one", |actions| actions.into_iter().next()),
@@ -271,14 +271,14 @@ proptest! {
         }
         let mut stamped = action.stamped(&state);
         stamped.request = Some([255; 16]);
-        let words = |answer: Answer| answer.map_err(|refusal| refusal.to_string());
-        let answer = words(state.apply(stamped.clone()));
+        let message = |answer: Answer| answer.map_err(|refusal| refusal.to_string());
+        let answer = message(state.apply(stamped.clone()));
         between.truncate(20);
         for action in between {
             let _ = state.apply(action.stamped(&state));
         }
         let jobs = format!("{:?} {:?}", state.jobs, state.nodes);
-        prop_assert_eq!(words(state.apply(stamped)), answer);
+        prop_assert_eq!(message(state.apply(stamped)), answer);
         prop_assert_eq!(format!("{:?} {:?}", state.jobs, state.nodes), jobs);
     }
 }

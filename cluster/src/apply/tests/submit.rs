@@ -1,5 +1,5 @@
-//! Answers to submissions: with other settings, over again, with checkpoints that another log left,
-//! and for a job without a living process.
+//! Tests of submissions: changed settings, fresh starts, checkpoints left by another log, and jobs
+//! without a live process.
 
 use super::*;
 use crate::command::Submission;
@@ -7,8 +7,8 @@ use crate::state::Found;
 
 const LOWER: &str = "optimizer.learning_rate=0.01";
 
-/// A state whose job "a" has a checkpoint of step 40 and has ended in this way.
-fn rested(set: &[&str], kind: OutcomeKind) -> ClusterState {
+/// Returns a state whose job "a" has a checkpoint at step 40 and ended with outcome `kind`.
+fn stopped_job(set: &[&str], kind: OutcomeKind) -> ClusterState {
     let mut state = ClusterState::default();
     submit_as(&mut state, set, |_| {}).unwrap();
     start(&mut state, "a", true).unwrap();
@@ -39,7 +39,7 @@ fn queued(from: u64) -> Answer {
     })
 }
 
-/// Checkpoints that describe themselves, of a job with these settings.
+/// Returns self-describing checkpoints of a job with these settings.
 fn found(set: &[&str], steps: &[u64]) -> Option<Box<Found>> {
     let work = spec("a", set).work;
     let manifests = steps.iter().map(|step| Manifest {
@@ -53,11 +53,11 @@ fn found(set: &[&str], steps: &[u64]) -> Option<Box<Found>> {
 }
 
 #[test]
-fn a_job_goes_on_with_other_settings_and_its_next_world_says_which() {
-    let mut state = rested(&[], OutcomeKind::Failed);
+fn job_resumes_with_new_settings_and_the_ledger_lists_them() {
+    let mut state = stopped_job(&[], OutcomeKind::Failed);
     let skip = [LOWER, "train.not_finite=skip", "train.clip_norm=1.0"];
     assert_eq!(submit_as(&mut state, &skip, |_| {}), queued(40));
-    // Checkpoints that were written before name the settings that made them.
+    // Earlier checkpoints record the identity of the settings that produced them.
     let old = spec("a", &[]).work.identity;
     assert_eq!(state.jobs[&job("a")].manifests[0].identity, old);
     start(&mut state, "a", true).unwrap();
@@ -74,18 +74,19 @@ fn a_job_goes_on_with_other_settings_and_its_next_world_says_which() {
     let names: Vec<&str> = names.map(|known| known.identity.as_str()).collect();
     assert_eq!(names, [&old, ""]);
 
-    // Told once; and nothing changes what the state is.
+    // The changes are listed only once, and changes that are incompatible with the state are
+    // refused.
     apply(&mut state, finish("a", 2, OutcomeKind::Interrupted)).unwrap();
     assert_eq!(submit_as(&mut state, &skip, |_| {}), queued(60));
     start(&mut state, "a", true).unwrap();
     let known = &state.jobs[&job("a")];
     assert_eq!(known.ledger.last().unwrap().reason, "a test");
     apply(&mut state, finish("a", 3, OutcomeKind::Interrupted)).unwrap();
-    for meaningless in ["train.seed=9", "model.width=9"] {
-        let refusal = submit_as(&mut state, &[LOWER, meaningless], |_| {}).unwrap_err();
-        let (refusal, key) = (refusal.to_string(), meaningless.split('=').next().unwrap());
+    for incompatible in ["train.seed=9", "model.width=9"] {
+        let refusal = submit_as(&mut state, &[LOWER, incompatible], |_| {}).unwrap_err();
+        let (refusal, key) = (refusal.to_string(), incompatible.split('=').next().unwrap());
         assert!(
-            refusal.contains(&format!("differs: {key} was")),
+            refusal.contains(&format!("different settings: {key} changed from")),
             "{refusal}"
         );
         assert!(!refusal.contains("learning_rate"), "{refusal}");
@@ -93,14 +94,14 @@ fn a_job_goes_on_with_other_settings_and_its_next_world_says_which() {
 }
 
 #[test]
-fn a_job_that_runs_takes_other_settings_only_where_nobody_of_it_lives() {
+fn running_job_accepts_new_settings_only_if_no_process_is_alive() {
     let mut state = ClusterState::default();
     submit_as(&mut state, &[], |_| {}).unwrap();
     start(&mut state, "a", true).unwrap();
     commit(&mut state, 40);
     let refusal = submit_as(&mut state, &[LOWER], |_| {}).unwrap_err();
-    let words = "learning_rate was 0.1 and is 0.01 now; `muster cancel a`";
-    assert!(refusal.to_string().contains(words), "{refusal}");
+    let message = "learning_rate changed from 0.1 to 0.01; run `muster cancel a`";
+    assert!(refusal.to_string().contains(message), "{refusal}");
     let same = submit_as(&mut state, &[], |one| one.alone = true);
     assert_eq!(same, Ok(Effect::AlreadyRunning { job: job("a") }));
     let other = submit_as(&mut state, &[LOWER], |one| one.alone = true);
@@ -111,7 +112,8 @@ fn a_job_that_runs_takes_other_settings_only_where_nobody_of_it_lives() {
         (Phase::Queued, false)
     );
 
-    // So are folders, which decide no bits; the number of ranks changes while a job runs.
+    // The same holds for folders, which do not affect the results. The number of ranks can change
+    // while a job runs.
     start(&mut state, "a", true).unwrap();
     let alone = |one: &mut Submission| one.alone = true;
     let more = submit_as(&mut state, &[LOWER, "workers.max=3"], alone);
@@ -129,11 +131,11 @@ fn a_job_that_runs_takes_other_settings_only_where_nobody_of_it_lives() {
 }
 
 #[test]
-fn a_job_that_has_all_its_steps_has_finished_whatever_else_is_set() {
-    let mut state = rested(&["train.steps=40"], OutcomeKind::Completed);
+fn job_with_enough_steps_is_finished_regardless_of_other_settings() {
+    let mut state = stopped_job(&["train.steps=40"], OutcomeKind::Completed);
     let Phase::Ended(outcome) = &mut Arc::make_mut(state.jobs.get_mut(&job("a")).unwrap()).phase
     else {
-        unreachable!("it has ended");
+        unreachable!("the job has ended");
     };
     outcome.step = Step(40);
     let finished = Ok(Effect::AlreadyFinished {
@@ -152,8 +154,8 @@ fn a_job_that_has_all_its_steps_has_finished_whatever_else_is_set() {
 }
 
 #[test]
-fn what_a_fresh_start_replaces_stays_until_it_has_something_of_its_own() {
-    let mut state = rested(&[], OutcomeKind::Interrupted);
+fn fresh_start_keeps_old_checkpoints_until_it_commits_a_new_one() {
+    let mut state = stopped_job(&[], OutcomeKind::Interrupted);
     let seed = ["train.seed=9"];
     let fresh = |state: &mut ClusterState| submit_as(state, &seed, |one| one.fresh = true);
     assert_eq!(fresh(&mut state), queued(0));
@@ -172,7 +174,7 @@ fn what_a_fresh_start_replaces_stays_until_it_has_something_of_its_own() {
     assert_eq!(
         submit_as(&mut state, &[], |_| {}),
         queued(40),
-        "the old one"
+        "the old job"
     );
     start(&mut state, "a", true).unwrap();
     apply(&mut state, finish("a", 3, OutcomeKind::Interrupted)).unwrap();
@@ -190,7 +192,7 @@ fn what_a_fresh_start_replaces_stays_until_it_has_something_of_its_own() {
 }
 
 #[test]
-fn a_state_that_knows_no_checkpoint_goes_on_from_those_that_were_found() {
+fn job_without_known_checkpoints_resumes_from_found_ones() {
     let with = |set: &[&str], found: Option<Box<Found>>, fresh| {
         let mut state = ClusterState::default();
         let answer = submit_as(&mut state, set, |one| {
@@ -201,7 +203,7 @@ fn a_state_that_knows_no_checkpoint_goes_on_from_those_that_were_found() {
     let (mut state, answer) = with(&[LOWER], found(&[], &[10, 20, 30]), false);
     assert_eq!(answer, queued(30));
     let known = &state.jobs[&job("a")];
-    // As many as are to be kept, before all histories of this state.
+    // Only `checkpoint.keep` are adopted, in a history that precedes all others.
     let kept: Vec<_> = known
         .manifests
         .iter()
@@ -215,11 +217,11 @@ fn a_state_that_knows_no_checkpoint_goes_on_from_those_that_were_found() {
     commit(&mut state, 31);
 
     let (_, answer) = with(&[], found(&["train.seed=9"], &[30]), false);
-    assert_eq!(answer, queued(0), "another job's");
+    assert_eq!(answer, queued(0), "the checkpoints belong to another job");
     let (_, answer) = with(&[], found(&[], &[30]), true);
-    assert_eq!(answer, queued(0), "it is to start over");
-    // Checkpoints that a fresh start put aside are another job's, and hide none that are found.
-    let mut state = rested(&[], OutcomeKind::Interrupted);
+    assert_eq!(answer, queued(0), "a fresh start ignores the checkpoints");
+    // Checkpoints set aside by a fresh start belong to another job and do not hide the found ones.
+    let mut state = stopped_job(&[], OutcomeKind::Interrupted);
     let seed = ["train.seed=9"];
     assert_eq!(
         submit_as(&mut state, &seed, |one| one.fresh = true),
@@ -229,21 +231,22 @@ fn a_state_that_knows_no_checkpoint_goes_on_from_those_that_were_found() {
     apply(&mut state, finish("a", 2, OutcomeKind::Failed)).unwrap();
     let answer = submit_as(&mut state, &seed, |one| one.found = found(&seed, &[90]));
     assert_eq!(answer, queued(90));
-    // Checkpoints that the state knows count for more.
-    let mut state = rested(&[], OutcomeKind::Interrupted);
+    // Checkpoints in the replicated state take precedence.
+    let mut state = stopped_job(&[], OutcomeKind::Interrupted);
     let answer = submit_as(&mut state, &[], |one| one.found = found(&[], &[90]));
     assert_eq!(answer, queued(40));
 }
 
-/// As an entry of the first released build has it.
+/// Marks a submission as a log entry of the first released build.
 fn first_rules(one: &mut Submission) {
     one.rules = 0;
 }
 
 #[test]
-fn a_log_of_the_first_rules_comes_to_the_state_that_it_came_to() {
-    // A refusal is in the log; so is the fresh start that its words advised.
-    let mut state = rested(&[], OutcomeKind::Interrupted);
+fn log_written_under_the_first_rules_replays_to_the_same_state() {
+    // The log contains a refused submission, followed by the fresh start that the refusal
+    // suggested.
+    let mut state = stopped_job(&[], OutcomeKind::Interrupted);
     let refusal = submit_as(&mut state, &[LOWER], first_rules).unwrap_err();
     let other = matches!(refusal, Refusal::OtherIdentity { .. });
     assert!(other, "{refusal}");
@@ -260,7 +263,7 @@ fn a_log_of_the_first_rules_comes_to_the_state_that_it_came_to() {
     assert_eq!(steps, [(History(2), Step(20))]);
     assert_eq!((&known.aside, &known.ran_with), (&None, &None));
 
-    // Fewer steps were another end, and so another run.
+    // Under those rules, fewer steps are a different stop condition and start another run.
     let shorter = submit_as(&mut state, &[LOWER, "train.steps=10"], first_rules);
     assert_eq!(shorter, queued(20));
     let known = &state.jobs[&job("a")];
@@ -268,7 +271,7 @@ fn a_log_of_the_first_rules_comes_to_the_state_that_it_came_to() {
 }
 
 #[test]
-fn a_submission_that_nobody_understood_is_refused() {
+fn unparsed_submission_is_refused() {
     let mut state = ClusterState::default();
     let refusal = apply(&mut state, Command::submit(Submission::default())).unwrap_err();
     assert!(refusal.to_string().contains("submit it again"), "{refusal}");
@@ -276,7 +279,7 @@ fn a_submission_that_nobody_understood_is_refused() {
 }
 
 #[test]
-fn who_submits_a_job_again_owns_it_and_changes_nothing_else() {
+fn resubmission_changes_the_owner_only_if_the_job_is_queued_again() {
     let by = |owner: &str| {
         let mut spec = spec("a", &[]);
         owner.clone_into(&mut spec.owner);

@@ -1,21 +1,22 @@
-//! One key set on the command line. How it meets the file is in [`super::reading`].
+//! An override of one key, usually from the command line. [`super::reading`] merges overrides into
+//! the file's values.
 
 use crate::job::error::{Error, plain, quoted};
 
-/// One `--set section.key=value` of a command line.
+/// One `--set section.key=value` argument.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Override {
     pub(super) path: String,
     pub(super) text: String,
-    /// Who says it, as it stands before the key in messages.
+    /// The source of the override, printed before the key in error messages.
     origin: &'static str,
 }
 
 impl Override {
-    /// Reads `train.seed=7`. The value is TOML, or a bare string where it is no TOML.
+    /// Parses `train.seed=7`. The value is TOML, or a bare string if it is not valid TOML.
     ///
     /// # Errors
-    /// When there is no `=` or no key before it. Whether the key is known is asked later, in
+    /// Returns an error if there is no `=` or no key before it. Unknown keys are detected later, in
     /// [`JobDraft::parse`](super::JobDraft::parse).
     pub fn parse(text: &str) -> Result<Self, Error> {
         match text.split_once('=') {
@@ -27,14 +28,14 @@ impl Override {
             _ => Err(Error::new(
                 "--set",
                 format!(
-                    "{} is no override; expected section.key=value, e.g. --set train.seed=7",
+                    "invalid override {}; expected section.key=value, e.g. --set train.seed=7",
                     quoted(text)
                 ),
             )),
         }
     }
 
-    /// What a look at the data file says of a key.
+    /// Creates an override that was inferred from the data file.
     #[must_use]
     pub fn found(path: &str, text: &str) -> Self {
         Self {
@@ -44,7 +45,7 @@ impl Override {
         }
     }
 
-    /// What the model that a job starts from says of a key.
+    /// Creates an override inherited from the saved model that the job starts from.
     #[must_use]
     pub fn inherited(path: &str, text: &str) -> Self {
         Self {
@@ -53,7 +54,7 @@ impl Override {
         }
     }
 
-    /// What messages call it.
+    /// Returns the location to show in error messages.
     pub(super) fn place(&self) -> String {
         format!("{} {}", self.origin, plain(&self.path))
     }

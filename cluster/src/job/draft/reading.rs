@@ -1,4 +1,5 @@
-//! From a TOML document and overrides to the values of a draft: known keys, right types, places.
+//! Reads a TOML document and overrides into a draft, checking keys and types and recording source
+//! locations.
 
 use std::ops::Range;
 
@@ -10,7 +11,7 @@ use crate::job::key::{Key, Kind};
 use crate::job::nearest::nearest;
 use crate::job::schema::{Schema, Section};
 
-/// A draft in the making.
+/// A draft under construction.
 pub(super) struct Reading<'a> {
     pub(super) schema: &'a Schema,
     pub(super) text: &'a str,
@@ -38,7 +39,7 @@ impl Reading<'_> {
         place_in(&self.draft.file_name, self.text, span)
     }
 
-    /// Takes the sections and keys of the file.
+    /// Reads the sections and keys of the file.
     pub(super) fn document(&mut self, root: &dyn TableLike) {
         for (name, item) in root.iter() {
             if self.error.is_full() {
@@ -49,7 +50,7 @@ impl Reading<'_> {
                 .and_then(toml_edit::Key::span)
                 .or_else(|| item.span());
             let place = self.place(span);
-            // A quoted key may have a dot in it, and is no path.
+            // A quoted key may contain a dot, but is not a path.
             if !name.contains('.') && self.schema.has(name) {
                 self.value(name, item, place);
             } else if let Some(section) = self.schema.section(name)
@@ -60,7 +61,7 @@ impl Reading<'_> {
                     None => self.error.refuse(
                         &place,
                         format!(
-                            "{name} is {}; expected a section: [{name}] and its keys below",
+                            "{name} is {}; expected a section: [{name}] followed by its keys",
                             describe(item)
                         ),
                     ),
@@ -93,7 +94,8 @@ impl Reading<'_> {
         }
     }
 
-    /// Takes a value that one of the keys of this path can have.
+    /// Stores a value if one of the keys at `path` accepts its type, and records an error
+    /// otherwise.
     fn value(&mut self, path: &str, item: &Item, place: String) {
         let keys = self.schema.find(path);
         match keys.iter().find_map(|key| read(key.kind, item)) {
@@ -105,7 +107,7 @@ impl Reading<'_> {
         }
     }
 
-    /// Takes the keys of the command line, which replace those of the file.
+    /// Applies overrides, which replace the values from the file.
     pub(super) fn overrides(&mut self, overrides: &[Override]) {
         let stops = ["train.epochs", "train.steps"];
         if overrides
@@ -124,7 +126,7 @@ impl Reading<'_> {
                 let bare = || Item::Value(toml_edit::Value::from(one.text.as_str()));
                 let is_text = keys.iter().all(|key| key.kind.is_text());
                 let item = match one.text.parse::<toml_edit::Value>() {
-                    // `--set name=7` means the text, whatever else TOML would make of it.
+                    // `--set name=7` means the string "7", even though TOML would parse an integer.
                     Ok(value) if !is_text || value.is_str() => Item::Value(value),
                     _ => bare(),
                 };
@@ -147,7 +149,7 @@ impl Reading<'_> {
     fn unknown_key(&self, section: &str, name: &str) -> String {
         let is_top = section.is_empty();
         let at = if is_top {
-            "at the top".to_owned()
+            "at the top level".to_owned()
         } else {
             format!("in [{section}]")
         };
@@ -186,10 +188,10 @@ impl Reading<'_> {
     }
 }
 
-/// A value of that kind; `None` where the item is of another one.
+/// Converts `item` to a value of `kind`. Returns `None` if the types do not match.
 fn read(kind: Kind, item: &Item) -> Option<Value> {
     let whole = || item.as_integer().map(Value::Whole);
-    // A whole number is a number too; its nearest f64 is what was meant.
+    // An integer is accepted as a number and converted to the nearest f64.
     let number = || {
         let number = item.as_float();
         let number = number.or_else(|| item.as_integer().map(|value| value as f64));
@@ -210,11 +212,11 @@ fn read(kind: Kind, item: &Item) -> Option<Value> {
     }
 }
 
-/// An array of strings, in which a whole number stands for its text; or one string, cut at its commas, as a
-/// command line has it.
+/// Reads a list of strings: an array, whose integers are converted to strings, or one
+/// comma-separated string as typed on a command line.
 fn texts(item: &Item) -> Option<Vec<String>> {
     if let Some(text) = item.as_str() {
-        // Names may end with a bracket themselves, as "height [m]" does.
+        // Strip brackets only as a pair, because a name such as "height [m]" may end with one.
         let inner = text.strip_prefix('[');
         let inner = inner.and_then(|inner| inner.strip_suffix(']'));
         let parts = inner.unwrap_or(text).split(',');
@@ -227,7 +229,7 @@ fn texts(item: &Item) -> Option<Vec<String>> {
     item.as_array()?.iter().map(text).collect()
 }
 
-/// Why a value cannot stand behind any of the keys of a path.
+/// Returns the message for a value whose type no key at `path` accepts.
 fn wrong_type(path: &str, keys: &[&Key], item: &Item) -> String {
     let mut expected: Vec<&str> = Vec::new();
     for key in keys {
@@ -241,20 +243,20 @@ fn wrong_type(path: &str, keys: &[&Key], item: &Item) -> String {
     format!("{path} is {found}; expected {expected}, e.g. {line}")
 }
 
-/// For a message: the type of what was found, and the value where it is short.
+/// Describes an item for an error message: its type, and its value if that is short.
 fn describe(item: &Item) -> String {
     match item {
         Item::Value(toml_edit::Value::String(text)) => {
             format!("the string {}", quoted(text.value()))
         }
         Item::Value(toml_edit::Value::Integer(value)) => {
-            format!("the whole number {}", value.value())
+            format!("the integer {}", value.value())
         }
         Item::Value(toml_edit::Value::Float(value)) => format!("the number {:?}", value.value()),
         Item::Value(toml_edit::Value::Boolean(value)) => format!("the boolean {}", value.value()),
         Item::Value(toml_edit::Value::Datetime(_)) => "a date".to_owned(),
         Item::Value(toml_edit::Value::Array(array)) => {
-            // One entry of the wrong type is what makes an array wrong.
+            // Show the first entry of the wrong type, because that makes the array invalid.
             let wrong = array.iter().find(|entry| !entry.is_integer());
             match wrong {
                 Some(entry) => format!("an array with {}", describe(&Item::Value(entry.clone()))),

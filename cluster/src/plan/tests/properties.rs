@@ -1,7 +1,6 @@
-//! Properties that hold after any sequence of events: every decision fits the state it was made
-//! from, no device is given twice, every world is whole, a world that heals another loses and
-//! repeats nothing that is held, and every job that waits knows why. The ranks' reports come from
-//! [`super::ranks`].
+//! Properties that hold after any sequence of events: every decision is valid for its state, no
+//! device is assigned twice, every world is complete, recovery neither loses nor repeats computed
+//! work, and every waiting job has a reason. [`super::ranks`] generates the ranks' reports.
 
 mod devices;
 mod entering;
@@ -19,10 +18,11 @@ use crate::state::{ClusterState, Finish, Job, OutcomeKind, Phase, Seat, StopWhy,
 use crate::testing::{gpus, job, manifest, node, outcome, submit, worker};
 use finish::{check_finish, check_segments};
 
-/// Something that happens to one of four jobs or four workers, `dice` deciding the details.
+/// An event: its kind, the index of one of four jobs or workers, and a random number for the
+/// details.
 type Event = (u8, u8, u32);
 
-/// How many kinds of events there are.
+/// The number of event kinds.
 const NUM_KINDS: u8 = 33;
 
 #[derive(Default)]
@@ -43,10 +43,10 @@ impl Cluster {
         self.state.apply(stamped).is_ok()
     }
 
-    fn happens(&mut self, (kind, which, dice): Event) {
+    fn on_event(&mut self, (kind, which, random): Event) {
         let (name, machine) = (job(&format!("j{which}")), worker(&format!("w{which}")));
         match kind {
-            0..=3 => self.worker_registers(machine, dice),
+            0..=3 => self.worker_registers(machine, random),
             4 => {
                 if self.observed.connected.remove(&machine).is_some() {
                     self.observed.silent_since_ms.insert(machine, self.now_ms);
@@ -54,49 +54,49 @@ impl Cluster {
             }
             5 => {
                 if self.observed.silent_since_ms.remove(&machine).is_some() {
-                    let life = self.state.nodes[&machine].incarnation;
-                    self.observed.connected.insert(machine, life);
+                    let current = self.state.nodes[&machine].incarnation;
+                    self.observed.connected.insert(machine, current);
                 }
             }
             6 => {
-                let drains = dice.is_multiple_of(2);
+                let drains = random.is_multiple_of(2);
                 self.apply(Command::Drain {
                     worker: machine,
                     drains,
                 });
             }
-            7 => self.now_ms += u64::from(dice % 3_000),
-            8 => self.now_ms += u64::from(dice % 10) * 100_000,
-            _ => self.job_happens(name, kind, dice),
+            7 => self.now_ms += u64::from(random % 3_000),
+            8 => self.now_ms += u64::from(random % 10) * 100_000,
+            _ => self.job_event(name, kind, random),
         }
     }
 
-    fn worker_registers(&mut self, machine: WorkerName, dice: u32) {
+    fn worker_registers(&mut self, machine: WorkerName, random: u32) {
         let last = self.state.nodes.get(&machine);
         let incarnation = last.map_or(1, |node| node.incarnation.0 + 1);
-        let devices = if dice.is_multiple_of(17) {
+        let devices = if random.is_multiple_of(17) {
             u32::MAX
         } else {
-            dice % 4
+            random % 4
         };
-        let build = if dice.is_multiple_of(5) { "b2" } else { "b1" };
+        let build = if random.is_multiple_of(5) { "b2" } else { "b1" };
         let mut node = node(incarnation, devices, build);
-        let model = ["a", "b"][dice as usize / 20 % 2];
-        node.gpus = gpus(dice / 4 % 5, model, build);
+        let model = ["a", "b"][random as usize / 20 % 2];
+        node.gpus = gpus(random / 4 % 5, model, build);
         self.observed.silent_since_ms.remove(&machine);
-        let life = Incarnation(incarnation);
-        self.observed.connected.insert(machine.clone(), life);
+        let current = Incarnation(incarnation);
+        self.observed.connected.insert(machine.clone(), current);
         self.apply(Command::RegisterWorker {
             worker: machine,
             node,
         });
     }
 
-    fn job_happens(&mut self, name: JobName, kind: u8, dice: u32) {
+    fn job_event(&mut self, name: JobName, kind: u8, random: u32) {
         if let 9..=12 = kind {
-            let (min, more, spares) = (1 + dice % 3, dice / 3 % 4, dice / 12 % 3);
-            let redundancy = ["full", "shadow", "none"][dice as usize / 36 % 3];
-            let device = ["cpu", "cuda", "auto", "cuda:1"][dice as usize / 108 % 4];
+            let (min, more, spares) = (1 + random % 3, random / 3 % 4, random / 12 % 3);
+            let redundancy = ["full", "shadow", "none"][random as usize / 36 % 3];
+            let device = ["cpu", "cuda", "auto", "cuda:1"][random as usize / 108 % 4];
             let set = [
                 format!("workers.min={min}"),
                 format!("workers.max={}", min + more),
@@ -112,11 +112,11 @@ impl Cluster {
             return;
         };
         match kind {
-            13 if dice.is_multiple_of(4) => {
+            13 if random.is_multiple_of(4) => {
                 self.apply(Command::AbandonState { job: name });
             }
             13 => {
-                let max = 1 + dice % 6;
+                let max = 1 + random % 6;
                 self.apply(Command::Scale { job: name, max });
             }
             14 => {
@@ -152,65 +152,65 @@ impl Cluster {
                     outcome,
                 });
             }
-            18..=20 => self.standby_happens(&name, &known, kind == 18, dice),
-            _ => self.world_happens(&name, &known, kind, dice),
+            18..=20 => self.standby_event(&name, &known, kind == 18, random),
+            _ => self.world_event(&name, &known, kind, random),
         }
     }
 
-    fn standby_happens(&mut self, name: &JobName, known: &Job, dies: bool, dice: u32) {
+    fn standby_event(&mut self, name: &JobName, known: &Job, fails: bool, random: u32) {
         let count = known.standbys.len().max(1);
-        let Some((process, seat)) = known.standbys.iter().nth(dice as usize % count) else {
+        let Some((process, seat)) = known.standbys.iter().nth(random as usize % count) else {
             return;
         };
         let seen = self.observed.worlds.entry(name.clone()).or_default();
-        if dies {
+        if fails {
             let how = "signal 9".to_owned();
             seen.standby_gone(*process, seat, how, self.now_ms);
         } else {
             let is_gone = matches!(seen.standbys.get(process), Some(Standby::Gone(_)));
             if !is_gone {
-                let standby = entering::drawn(dice, known);
+                let standby = entering::drawn(random, known);
                 seen.standbys.insert(*process, standby);
             }
         }
     }
 
-    fn world_happens(&mut self, name: &JobName, known: &Job, kind: u8, dice: u32) {
+    fn world_event(&mut self, name: &JobName, known: &Job, kind: u8, random: u32) {
         let (Some(world), Some(seen)) = (&known.world, self.observed.worlds.get_mut(name)) else {
             return;
         };
-        let rank = RankId(dice % u32::try_from(world.ranks.len()).unwrap());
+        let rank = RankId(random % u32::try_from(world.ranks.len()).unwrap());
         match kind {
             21 => drop(seen.gone.insert(rank, "signal 9".to_owned())),
-            26 if dice.is_multiple_of(2) => {
+            26 if random.is_multiple_of(2) => {
                 let processes = world.ranks.iter().map(|rank| rank.process);
-                let us = (0u32..).map(|rank| 100 + (dice >> rank) % 400);
+                let us = (0u32..).map(|rank| 100 + (random >> rank) % 400);
                 let pace = |computing_us| Pace {
                     computing_us,
                     ..Pace::default()
                 };
                 seen.speed.paces.extend(processes.zip(us.map(pace)));
-                seen.speed.num_steps += dice % 64;
+                seen.speed.num_steps += random % 64;
             }
-            22 => seen.broken = dice.is_multiple_of(4).then(|| "it is broken".to_owned()),
+            22 => seen.broken = random.is_multiple_of(4).then(|| "it is broken".to_owned()),
             23..=25 => {
                 let is_closed = !seen.closed.is_empty() || !seen.gone.is_empty();
-                if !is_closed && self.ranks.run(name, known, dice) {
+                if !is_closed && self.ranks.run(name, known, random) {
                     seen.progressed = true;
                 }
             }
-            26 => self.ranks.compute(name, known, rank, dice),
-            27 | 28 => report(seen, &self.ranks, self.now_ms, name, known, rank, dice),
+            26 => self.ranks.compute(name, known, rank, random),
+            27 | 28 => report(seen, &self.ranks, self.now_ms, name, known, rank, random),
             _ => {
                 for rank in (0u32..).map(RankId).take(world.ranks.len()) {
-                    report(seen, &self.ranks, self.now_ms, name, known, rank, dice);
+                    report(seen, &self.ranks, self.now_ms, name, known, rank, random);
                 }
             }
         }
     }
 
-    /// Carries decisions out until there is nothing to decide: what one job gives back may serve
-    /// another one in the next round.
+    /// Applies decisions until none are left. Devices that one job releases may serve another job
+    /// in the next round.
     fn settle(&mut self) -> Result<(), TestCaseError> {
         const MAX_ROUNDS: usize = 64;
         for _ in 0..MAX_ROUNDS {
@@ -218,11 +218,11 @@ impl Cluster {
                 return Ok(());
             }
         }
-        prop_assert!(false, "the planner does not come to rest");
+        prop_assert!(false, "the planner does not converge");
         Ok(())
     }
 
-    /// Carries the leader's decisions out, checks what must be true of each, and counts them.
+    /// Checks and applies the leader's decisions, and returns their number.
     fn decide(&mut self) -> Result<usize, TestCaseError> {
         let timeouts = Timeouts::default();
         let decided = plan(&self.state, &self.observed, timeouts, self.now_ms);
@@ -237,7 +237,7 @@ impl Cluster {
             if known.phase == Phase::Queued {
                 prop_assert!(
                     decided.waits.contains_key(name),
-                    "{name} waits and says nothing"
+                    "{name} waits without a reason"
                 );
             }
         }
@@ -271,7 +271,7 @@ impl Cluster {
         }
     }
 
-    /// The leader and the ranks take note of a decision.
+    /// Updates the leader's observations and the rank model after a decision.
     fn note(&mut self, command: &Command) {
         match command {
             Command::StartWorld { job, world, .. } => {
@@ -288,13 +288,16 @@ impl Cluster {
         }
     }
 
-    /// A world that is closed on purpose is followed by one of other ranks or shards: else it would be closed
-    /// for the same purpose step after step.
+    /// Checks that a deliberately closed world is followed by one with different ranks or shards.
+    /// Otherwise it would be closed for the same reason after every step.
     fn check_purpose(&self, name: &JobName, why: &str) -> Result<(), TestCaseError> {
         let known = &self.state.jobs[name];
-        let world = known.world.as_ref().expect("only a world is closed");
+        let world = known.world.as_ref().expect("a job that closes has a world");
         let mut observed = self.observed.clone();
-        let seen = observed.worlds.get_mut(name).expect("it is watched");
+        let seen = observed
+            .worlds
+            .get_mut(name)
+            .expect("the world is observed");
         for rank in (0u32..).map(RankId).take(world.ranks.len()) {
             let closed = Closed {
                 why: why.to_owned(),
@@ -318,7 +321,7 @@ impl Cluster {
             |next: &World| members(next) != members(world) || next.segments != world.segments;
         prop_assert!(
             next.is_some_and(is_other),
-            "{name} is closed for nothing: {why}"
+            "{name} was closed without effect: {why}"
         );
         Ok(())
     }
@@ -333,17 +336,16 @@ impl Cluster {
                 last.min(workers.min as usize)
             }
         };
-        // Where all ranks are to leave, one stays until another one has its state.
+        // If all ranks must leave, one stays until another rank has its state.
         let mut ranks = world.ranks.iter();
         let drains = ranks.any(|rank| self.state.draining.contains(&rank.seat.worker));
         let max = workers.max.max(if drains { 2 } else { 1 }) as usize;
         let size = world.ranks.len();
-        // Ranks that leave may be there for one more world, to hand over segments that only they
-        // keep.
-        let is_kept = |rank: RankId| world.segments.iter().any(|holders| holders.has(rank));
+        // Leaving ranks may stay for one more world to hand over segments that only they have.
+        let is_holder = |rank: RankId| world.segments.iter().any(|holders| holders.has(rank));
         let ranks = (0u32..).map(RankId).take(size);
         let num_leaving = ranks
-            .filter(|rank| !world.segments.is_empty() && !is_kept(*rank))
+            .filter(|rank| !world.segments.is_empty() && !is_holder(*rank))
             .count();
         prop_assert!((min..=max + num_leaving).contains(&size));
         let processes: BTreeSet<_> = world.ranks.iter().map(|rank| rank.process).collect();
@@ -367,8 +369,8 @@ impl Cluster {
                 incarnation,
                 device,
             } = &rank.seat;
-            let life = self.observed.connected.get(worker);
-            prop_assert_eq!(life, Some(incarnation), "{} is not there", worker);
+            let current = self.observed.connected.get(worker);
+            prop_assert_eq!(current, Some(incarnation), "{} is not connected", worker);
             prop_assert!(!self.state.draining.contains(worker));
             let class = self.state.nodes[worker].class_on(*device);
             prop_assert!(class.is_some());
@@ -391,8 +393,8 @@ impl Cluster {
             if report.is_none() {
                 let draining = &self.state.draining;
                 entering::check(draining, known, seen, world, rank)?;
-                let life = self.observed.connected.get(&rank.seat.worker);
-                prop_assert_eq!(life, Some(&rank.seat.incarnation));
+                let current = self.observed.connected.get(&rank.seat.worker);
+                prop_assert_eq!(current, Some(&rank.seat.incarnation));
             }
             reports.push(report.cloned().unwrap_or_default());
         }
@@ -401,7 +403,7 @@ impl Cluster {
     }
 }
 
-/// A rank reports that it closed its world, if it did not before.
+/// Reports that a rank closed its world, unless it has already closed or exited.
 fn report(
     seen: &mut ObservedWorld,
     ranks: &Ranks,
@@ -409,24 +411,24 @@ fn report(
     name: &JobName,
     known: &Job,
     rank: RankId,
-    dice: u32,
+    random: u32,
 ) {
     if seen.gone.contains_key(&rank) || seen.closed.contains_key(&rank) {
         return;
     }
     let mut closed = ranks.closed(name, known, rank);
-    closed.paused = dice.is_multiple_of(3);
-    if dice.is_multiple_of(5) {
-        closed.lost = vec![RankId(dice / 5 % 7)];
+    closed.paused = random.is_multiple_of(3);
+    if random.is_multiple_of(5) {
+        closed.lost = vec![RankId(random / 5 % 7)];
     }
-    if dice.is_multiple_of(7) {
-        closed.suspects = vec![RankId(dice / 7 % 5)];
+    if random.is_multiple_of(7) {
+        closed.suspects = vec![RankId(random / 7 % 5)];
     }
     seen.closed.insert(rank, closed);
     seen.closing_since_ms.get_or_insert(now_ms);
 }
 
-/// The report of a process as a rank of the job's world; `None` where it is gone, too.
+/// Returns the report of a process as a rank of the job's world, or `None` if it has since exited.
 fn report_of<'a>(
     known: &Job,
     seen: &'a ObservedWorld,
@@ -446,17 +448,18 @@ proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::with_cases(1024) })]
 
     #[test]
-    fn any_decision_fits_and_gives_no_device_twice(events in events(120)) {
+    fn every_decision_is_valid_and_assigns_no_device_twice(events in events(120)) {
         let mut cluster = Cluster::default();
         for event in events {
-            cluster.happens(event);
+            cluster.on_event(event);
             cluster.settle()?;
         }
     }
 
-    /// The same with one job on one or two workers, so that its worlds heal often.
+    /// Checks the same properties with one job on one or two workers, so that recoveries are
+    /// frequent.
     #[test]
-    fn a_job_that_heals_again_and_again_loses_nothing(events in events(120), is_shared in any::<bool>(), on_gpus in any::<bool>()) {
+    fn repeated_recovery_loses_no_work(events in events(120), is_shared in any::<bool>(), on_gpus in any::<bool>()) {
         let mut cluster = Cluster::default();
         cluster.worker_registers(worker("w0"), 11);
         cluster.worker_registers(worker("w1"), 19);
@@ -464,9 +467,9 @@ proptest! {
         let device = if on_gpus { "workers.device='cuda'" } else { "workers.device='cpu'" };
         let set = ["workers.min=1", "workers.max=5", "workers.spares=1", redundancy, device];
         cluster.apply(submit("j0", &set));
-        for (kind, which, dice) in events {
-            let kind = if kind < 18 && !dice.is_multiple_of(8) { 18 + kind % 15 } else { kind };
-            cluster.happens((kind, which % 2 * u8::from(kind < 9), dice));
+        for (kind, which, random) in events {
+            let kind = if kind < 18 && !random.is_multiple_of(8) { 18 + kind % 15 } else { kind };
+            cluster.on_event((kind, which % 2 * u8::from(kind < 9), random));
             cluster.settle()?;
         }
     }

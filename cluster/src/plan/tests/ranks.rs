@@ -1,5 +1,5 @@
-//! A little model of a job's ranks: the step that each is at, and its contributions to it. Ranks of
-//! a world differ by at most one step, and hold nothing that they were not to compute.
+//! A small model of a job's ranks: each rank's step and its contributions to that step. The ranks
+//! of a world differ by at most one step, and compute only their assigned shards.
 
 use std::collections::BTreeMap;
 
@@ -21,15 +21,15 @@ struct ProcessState {
     shards: Vec<Run>,
     has_reduced: bool,
     evaluated: bool,
-    /// Its segments of the optimizer's state, where that is shared.
+    /// The process's segments of a sharded optimizer state.
     kept: Vec<Run>,
-    /// Whether it lacks parameters of its step.
+    /// Whether the process is missing some parameters of its step.
     is_partial: bool,
 }
 
 impl Ranks {
-    /// A world begins. Processes that go on keep their state; they get what they lack when the
-    /// world runs.
+    /// Starts a world. Continuing processes keep their state, and receive any missing parts when
+    /// the world runs.
     pub(super) fn enter(&mut self, name: &JobName, world: &World) {
         let old = self.jobs.entry(name.clone()).or_default();
         let state = |rank: RankId, process| {
@@ -42,9 +42,9 @@ impl Ranks {
                 };
             };
             let mut state: ProcessState = old.get(&process).cloned().unwrap_or_default();
-            let given = finish.moves.iter().filter(|one| one.from == rank);
-            let given = given.map(|one| Run::new(one.segment, one.segment + 1));
-            let stays = tree::union(&assigned.into_iter().chain(given).collect::<Vec<_>>());
+            let sent = finish.moves.iter().filter(|one| one.from == rank);
+            let sent = sent.map(|one| Run::new(one.segment, one.segment + 1));
+            let stays = tree::union(&assigned.into_iter().chain(sent).collect::<Vec<_>>());
             state.kept = tree::intersection(&state.kept, &stays);
             state
         };
@@ -54,9 +54,9 @@ impl Ranks {
             .collect();
     }
 
-    /// A world of which no rank is gone or closed goes on: it heals one rank, or if all are healed
-    /// it completes the step on some ranks or on all. Whether a step was applied.
-    pub(super) fn run(&mut self, name: &JobName, job: &Job, dice: u32) -> bool {
+    /// Advances a world in which no rank has failed or closed. Brings one rank up to date or, if
+    /// all are, completes the step on some or all ranks. Returns whether a step was applied.
+    pub(super) fn run(&mut self, name: &JobName, job: &Job, random: u32) -> bool {
         let Some(world) = &job.world else {
             return false;
         };
@@ -68,11 +68,11 @@ impl Ranks {
         let late = processes.values_mut().find(|state| state.step < newest);
         let is_shared = !world.segments.is_empty();
         if let Some(late) = late {
-            let is_behind_by_one = late.step.map(Step::next) == newest;
+            let lags_by_one = late.step.map(Step::next) == newest;
             *late = ProcessState {
                 step: newest,
                 is_partial: is_shared,
-                kept: if is_behind_by_one {
+                kept: if lags_by_one {
                     std::mem::take(&mut late.kept)
                 } else {
                     Vec::new()
@@ -84,14 +84,14 @@ impl Ranks {
         let moves = world.finish.iter().flat_map(|finish| &finish.moves);
         for one in moves {
             let process = world.ranks[one.to.0 as usize].process;
-            let getting = processes.entry(process).or_default();
+            let receiving = processes.entry(process).or_default();
             let segment = Run::new(one.segment, one.segment + 1);
-            if tree::intersection(&getting.kept, &[segment]).is_empty() {
-                getting.kept = tree::union(&[getting.kept.clone(), vec![segment]].concat());
+            if tree::intersection(&receiving.kept, &[segment]).is_empty() {
+                receiving.kept = tree::union(&[receiving.kept.clone(), vec![segment]].concat());
                 return false;
             }
         }
-        // A gathering ends for some ranks before it does for others.
+        // A gather finishes on some ranks before others.
         if let Some(partial) = processes.values_mut().find(|state| state.is_partial) {
             partial.is_partial = false;
             return false;
@@ -99,17 +99,17 @@ impl Ranks {
         for (rank, placement) in world.ranks.iter().enumerate() {
             let shards = assigned(world, rank, newest);
             let state = processes.entry(placement.process).or_default();
-            if dice.is_multiple_of(3) || dice >> rank & 4 == 4 {
+            if random.is_multiple_of(3) || random >> rank & 4 == 4 {
                 *state = ProcessState {
                     step: newest.map(Step::next),
                     shards: Vec::new(),
                     has_reduced: true,
-                    evaluated: dice.is_multiple_of(2),
+                    evaluated: random.is_multiple_of(2),
                     kept: std::mem::take(&mut state.kept),
                     is_partial: is_shared,
                 };
             } else {
-                // The rank gave all it had to the sum, and waits for the result.
+                // The rank has sent all its contributions and waits for the sum.
                 state.shards = shards;
                 state.has_reduced = false;
             }
@@ -117,8 +117,8 @@ impl Ranks {
         true
     }
 
-    /// A rank computes some of its shards.
-    pub(super) fn compute(&mut self, name: &JobName, job: &Job, rank: RankId, dice: u32) {
+    /// Computes some of a rank's shards.
+    pub(super) fn compute(&mut self, name: &JobName, job: &Job, rank: RankId, random: u32) {
         let (Some(world), Some(processes)) = (&job.world, self.jobs.get_mut(name)) else {
             return;
         };
@@ -128,20 +128,20 @@ impl Ranks {
             return;
         };
         if state.step.is_some_and(|step| step >= world.first_step) && !state.is_partial {
-            let drawn = (0..8).filter(|shard| dice >> shard & 1 == 1);
+            let drawn = (0..8).filter(|shard| random >> shard & 1 == 1);
             let drawn: Vec<Run> = drawn.map(|shard| Run::new(shard, shard + 1)).collect();
             let computed = tree::intersection(&assigned(world, index, state.step), &drawn);
             state.shards = tree::union(&[state.shards.clone(), computed].concat());
         }
     }
 
-    /// The report of a rank that closes its world.
+    /// Returns the report of a rank that closes its world.
     pub(super) fn closed(&self, name: &JobName, job: &Job, rank: RankId) -> Closed {
-        let world = job.world.as_ref().expect("a world runs");
+        let world = job.world.as_ref().expect("the job has a world");
         let process = world.ranks[rank.0 as usize].process;
         let state = self.jobs[name][&process].clone();
         Closed {
-            why: "told to close".to_owned(),
+            why: "ordered to close".to_owned(),
             paused: false,
             lost: Vec::new(),
             suspects: Vec::new(),
@@ -155,7 +155,7 @@ impl Ranks {
     }
 }
 
-/// The segments of the optimizer's state that a world gives a rank to keep.
+/// Returns the optimizer state segments that a world assigns to a rank.
 pub(super) fn kept_by(world: &World, rank: RankId) -> Vec<Run> {
     let segments = (0u32..).zip(&world.segments);
     let kept = segments.filter(|(_, holders)| holders.has(rank));
@@ -165,7 +165,7 @@ pub(super) fn kept_by(world: &World, rank: RankId) -> Vec<Run> {
     tree::union(&kept)
 }
 
-/// The shards that a rank has to bring into a step.
+/// Returns the shards that a rank must contribute to a step.
 fn assigned(world: &World, rank: usize, step: Option<Step>) -> Vec<Run> {
     match &world.finish {
         Some(finish) if step == Some(world.first_step) => finish.parts[rank].shards.clone(),

@@ -1,46 +1,46 @@
-//! Reads and plays scenarios: text files of events in a cluster, and of the leader's answers.
+//! Parses and runs scenarios: text files of cluster events and the leader's responses.
 //!
-//! A block holds events, a line each, and behind `----` what came of them: the answer to each
-//! command, then the planner's decisions. Decisions are applied at once, and a second look at the
-//! state must find nothing more to decide. The interpreter stands for the leader's observation: it
-//! notes which workers are silent, since when a job could have a world, and since when ranks owe a
-//! report.
+//! A block lists events, one per line. The results follow `----`: the answer to each command, and
+//! then the planner's decisions. Decisions are applied immediately, until the planner has no more.
+//! The interpreter stands in for the leader's observations: it tracks which workers are silent,
+//! since when a job could have had a world, and since when ranks owe a report.
 //!
 //! ```text
-//! at 500                              the leader's clock says 500 ms
-//! worker w1 devices=2 build=b2        w1 registers, in a new life, and connects
-//!     [gpus=4] [gpu=a]                it has GPUs too, of this model
-//!     [host=10.0.0.2]                 where others reach it; else only its own machine does
-//! silent w1 | back w1                 its stream breaks | comes back, in the same life
-//! late tick                           the leader itself was late: all get a new full timeout
-//! leader                              another leader begins: it has the log, and heard nothing yet
-//! submit j1 workers.min=2 [fresh]     a small job with these values
-//! stop j1                             the user cancels it
-//! drain w1 | undrain w1               an operator wants it free | gives it back
-//! scale j1 max=3                      the user wants it to run with at most so many ranks
+//! at 500                              sets the leader's clock to 500 ms
+//! worker w1 devices=2 build=b2        w1 registers with a new incarnation and connects
+//!     [gpus=4] [gpu=a]                it also has GPUs of this model
+//!     [host=10.0.0.2]                 its address; the default is loopback
+//! silent w1 | back w1                 its stream breaks | reconnects in the same incarnation
+//! late tick                           the leader itself was delayed, so all timeouts restart
+//! leader                              a new leader starts with the log but no observations
+//! submit j1 workers.min=2 [fresh]     submits a small job with these overrides
+//! stop j1                             the user cancels the job
+//! drain w1 | undrain w1               an operator drains w1 | returns it to service
+//! scale j1 max=3                      the user sets the maximum number of ranks
 //! samples j1 step=40 shard=2 rows=17,803
-//!                                     a rank says which samples a suspected shard has
-//! printed j1 a line                   the last line of the process that ended last
-//! abandon j1                          an operator gives up what its missed ranks hold
-//! gone j1 rank=0 signal 9             a worker saw a rank exit
-//! closed j1 rank=0 step=41 has=0..2,3..4 [reduced] [evaluated] [paused] [lost=1,2] [suspects=1] p1 is gone
-//!                                     a rank closed its world, and says why and what it holds;
-//!                                     step=none: it has no state; keeps=0..16: what it has of a
-//!                                     shared optimizer's state; partial: it lacks parameters
-//! ready j1 p5                         a process that waits to enter a world is prepared
-//! follows j1 p5 [reaches=1,2]         it follows, and reaches these processes, or all
-//! standby-gone j1 p5 signal 9         a worker saw it exit
-//! unable j1 w1 the data is not there  the machine of w1 cannot run it
-//! broken j1 the files are damaged     a world says that it cannot go on
-//! failed j1 rank=0 it has no memory   a rank says that the job cannot go on anywhere
-//! progress j1 [step=41]               the world applied a step; so many are applied now
+//!                                     a rank reports the samples of a suspected shard
+//! printed j1 a line                   the last output of the process that exited last
+//! abandon j1                          an operator abandons the state of unreachable ranks
+//! gone j1 rank=0 signal 9             a worker observed a rank's exit
+//! closed j1 rank=0 step=41 has=0..2,3..4 [reduced] [evaluated] [paused] [lost=1,2] REASON
+//!                                     a rank closed its world and reports its state;
+//!                                     step=none: it has no state; keeps=0..16: its optimizer
+//!                                     state segments; partial: it is missing parameters;
+//!                                     suspects=1: these ranks compute incorrect results
+//! ready j1 p5                         a standby is initialized
+//! follows j1 p5 [reaches=1,2]         it follows the steps and reaches these processes, or all
+//! standby-gone j1 p5 signal 9         a worker observed its exit
+//! unable j1 w1 the data is missing    the machine of w1 cannot run the job
+//! broken j1 the files are corrupt     a world reports that it cannot continue
+//! failed j1 rank=0 out of memory      a rank reports that the job cannot continue anywhere
+//! progress j1 [step=41]               the world applied a step, for this total
 //! pace j1 us=100,300 [updates=50,50] [steps=16]
-//!                                     what a shard and an update take each rank, known of so many
-//!                                     steps
+//!                                     each rank's time per shard and per update, measured over
+//!                                     this many steps
 //! commit j1 step=100 [history=1] [generation=1]
-//!                                     a checkpoint is durable; of the newest world, or an older one
-//! damaged j1 step=100 [history=1]     a checkpoint turned out not to be whole
-//! end j1 step=1000                    the world ran to the job's end
+//!                                     a checkpoint of the newest or an older world is durable
+//! damaged j1 step=100 [history=1]     a checkpoint turned out to be corrupt
+//! end j1 step=1000                    the world completed the job
 //! ```
 
 mod line;
@@ -57,21 +57,21 @@ use crate::testing::{gpus, job, manifest, node, outcome, submit_with, worker};
 use line::Line;
 use text::{describe, on_gpu, suspicion};
 
-/// Plays a scenario; the result is the same text with what really came of each block.
+/// Runs a scenario, and returns the same text with the actual results of each block.
 pub(super) fn play(text: &str) -> String {
     let mut scene = Scene::default();
     let mut out = String::new();
     for block in text.split("\n\n") {
-        let (happens, _) = block.split_once("\n----").unwrap_or((block, ""));
-        let happens = happens.trim_end();
-        out += happens;
+        let (events, _) = block.split_once("\n----").unwrap_or((block, ""));
+        let events = events.trim_end();
+        out += events;
         out += "\n";
-        let lines = happens.lines().filter(|line| !line.starts_with('#'));
+        let lines = events.lines().filter(|line| !line.starts_with('#'));
         let lines: Vec<&str> = lines.filter(|line| !line.is_empty()).collect();
         if !lines.is_empty() {
             out += "----\n";
             for line in lines {
-                scene.happens(line, &mut out);
+                scene.on_event(line, &mut out);
             }
             scene.decide(&mut out);
         }
@@ -89,7 +89,7 @@ struct Scene {
 }
 
 impl Scene {
-    fn happens(&mut self, text: &str, out: &mut String) {
+    fn on_event(&mut self, text: &str, out: &mut String) {
         let (verb, rest) = text.split_once(' ').unwrap_or((text, ""));
         let line = Line {
             text,
@@ -131,7 +131,7 @@ impl Scene {
                 self.observed.silent_since_ms.insert(worker(name), now_ms);
             }
             "back" => self.connect(name, self.state.nodes[&worker(name)].incarnation),
-            "late" => self.forgive(),
+            "late" => self.restart_timeouts(),
             "leader" => self.begin_to_lead(),
             "submit" => {
                 let set: Vec<&str> = line
@@ -269,7 +269,7 @@ impl Scene {
                     out,
                 );
             }
-            _ => panic!("{text:?}: no such line; the head of scenario.rs lists them"),
+            _ => panic!("{text:?}: unknown event; see the header of scenario.rs"),
         }
     }
 
@@ -278,8 +278,9 @@ impl Scene {
         self.observed.connected.insert(worker(name), incarnation);
     }
 
-    /// A leader whose own clock jumped cannot tell who was silent meanwhile.
-    fn forgive(&mut self) {
+    /// Restarts all timeouts, because a leader whose clock jumped cannot know who was silent
+    /// meanwhile.
+    fn restart_timeouts(&mut self) {
         let now_ms = self.now_ms;
         self.observed
             .silent_since_ms
@@ -291,7 +292,8 @@ impl Scene {
             .for_each(|since| *since = now_ms);
     }
 
-    /// Another leader begins: the log tells it which worlds there are, and not how they are.
+    /// Switches to a new leader, which knows the worlds from the log but has no observations of
+    /// them.
     fn begin_to_lead(&mut self) {
         let worlds = self.state.jobs.iter().filter(|(_, job)| job.has_world());
         let worlds = worlds.map(|(name, job)| {
@@ -310,7 +312,7 @@ impl Scene {
         };
     }
 
-    /// The coordinator ends a job with the message of one of its ranks.
+    /// Fails a job with the message of one of its ranks, as the coordinator does.
     fn fail(&mut self, name: &str, line: &Line<'_>, out: &mut String) {
         let known = &self.state.jobs[&job(name)];
         let reason = format!("rank {}: {}", line.rank(), line.rest());
@@ -355,37 +357,39 @@ impl Scene {
             Ok(Effect::Registered) => return,
             Ok(Effect::Queued { job, from }) => format!("{job} is queued, from step {from}"),
             Ok(Effect::AlreadyFinished { job, step }) => {
-                format!("{job} has finished already, at step {step}")
+                format!("{job} has already finished at step {step}")
             }
-            Ok(Effect::AlreadyRunning { job }) => format!("{job} runs already"),
-            Ok(Effect::Stopping { job, at_rest: true }) => format!("{job} rests at once"),
+            Ok(Effect::AlreadyRunning { job }) => format!("{job} is already running"),
+            Ok(Effect::Stopping { job, at_rest: true }) => format!("{job} stops immediately"),
             Ok(Effect::Stopping { job, .. }) => format!("{job} stops at the next step boundary"),
             Ok(Effect::ManifestCommitted { job, step }) => {
-                format!("{job} has a checkpoint of step {step}")
+                format!("{job} has a checkpoint at step {step}")
             }
             Ok(Effect::ManifestRejected { job, step }) => {
-                format!("{job} drops its checkpoint of step {step}")
+                format!("{job} drops its checkpoint at step {step}")
             }
             Ok(Effect::Finished { job }) => format!("{job} has ended"),
             Ok(Effect::Scaled { job, max }) => format!("{job} is scaled to at most {max} ranks"),
-            Ok(Effect::StateAbandoned { job }) => format!("{job} waits for nobody who is missed"),
+            Ok(Effect::StateAbandoned { job }) => {
+                format!("{job} stops waiting for unreachable ranks")
+            }
             Ok(Effect::Drained { worker, drains }) => match drains {
-                true => format!("{worker} is to be free"),
-                false => format!("{worker} is given back"),
+                true => format!("{worker} is draining"),
+                false => format!("{worker} is back in service"),
             },
             Ok(
                 effect @ (Effect::WorldStarted { .. }
                 | Effect::StandbyStarted
                 | Effect::StandbyEnded
                 | Effect::Distrusted { .. }),
-            ) => panic!("only the planner leads to {effect:?}"),
+            ) => panic!("only the planner causes {effect:?}"),
             Err(refusal) => format!("refused: {refusal}"),
         };
         writeln!(out, "{text}").unwrap();
     }
 
-    /// Carries decisions out until there is nothing to decide: what one job gives back may serve
-    /// another one in the next round.
+    /// Applies decisions until none are left. Devices that one job releases may serve another job
+    /// in the next round.
     fn decide(&mut self, out: &mut String) {
         const MAX_ROUNDS: usize = 32;
         for _ in 0..MAX_ROUNDS {
@@ -400,23 +404,23 @@ impl Scene {
                 self.carry_out(command, out);
             }
         }
-        panic!("the planner does not come to rest");
+        panic!("the planner does not converge");
     }
 
-    /// The leader has nothing to propose: it tells ranks to close, and says which jobs wait.
+    /// Prints the closing worlds and the waiting jobs, once the leader has nothing left to propose.
     fn rest(&mut self, decided: &Plan, out: &mut String) {
         for (name, closing) in &decided.closing {
             let (how, why) = match closing {
                 Closing::Now(why) => ("now", why),
-                Closing::BehindStep(why) => ("behind the step", why),
+                Closing::BehindStep(why) => ("after the step", why),
             };
-            // Why a closed world waits begins with why it was closed.
+            // The reason for waiting already starts with the reason for closing.
             let why = decided.waits.get(name).map_or(why, |wait| &wait.why);
             writeln!(out, "{name} closes {how}    ({why})").unwrap();
         }
         for (name, stuck) in &decided.stuck {
             let stuck: Vec<String> = stuck.iter().map(|one| format!("p{}", one.0)).collect();
-            writeln!(out, "{name} has {} killed", stuck.join(", ")).unwrap();
+            writeln!(out, "{name} kills {}", stuck.join(", ")).unwrap();
         }
         let waits = decided.waits.iter();
         for (name, wait) in waits.filter(|(name, _)| !decided.closing.contains_key(name)) {
@@ -463,11 +467,11 @@ impl Scene {
                 worker,
                 reason,
                 ..
-            } => writeln!(out, "{job} distrusts {worker}    ({reason})").unwrap(),
-            other => panic!("no decision of the planner's: {other:?}"),
+            } => writeln!(out, "{job} excludes {worker}    ({reason})").unwrap(),
+            other => panic!("the planner never proposes {other:?}"),
         }
         self.apply(command)
-            .expect("a decision fits the state that it was made from");
+            .expect("a decision is valid for the state that it was made from");
     }
 
     fn follow(&mut self, name: &JobName, world: &World) {
@@ -479,7 +483,11 @@ impl Scene {
     fn assert_phases(&self) {
         for (name, known) in &self.state.jobs {
             let runs = matches!(known.phase, Phase::Running | Phase::Stopping(_));
-            assert_eq!(runs, known.has_world(), "{name} has a world while it runs");
+            assert_eq!(
+                runs,
+                known.has_world(),
+                "{name} has a world exactly while it runs"
+            );
         }
     }
 }

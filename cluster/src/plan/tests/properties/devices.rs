@@ -1,5 +1,5 @@
-//! Checks that every device has one process at most, and that a job gets devices of the kind it
-//! asks for.
+//! Checks that every device has at most one process, and that a job gets the kind of device that it
+//! requests.
 
 use std::collections::BTreeSet;
 
@@ -13,7 +13,7 @@ use crate::plan::ObservedWorld;
 use crate::state::{Job, Seat, World};
 
 impl Cluster {
-    /// Checks the devices after a decision that gave some away.
+    /// Checks the devices after a decision that assigned some.
     pub(super) fn check_devices(&self, command: &Command) -> Result<(), TestCaseError> {
         if !matches!(
             command,
@@ -39,12 +39,16 @@ impl Cluster {
                 }
             }
             let num_devices = node.num_devices as usize;
-            prop_assert!(num_slots <= num_devices, "{worker} holds {num_slots}");
+            prop_assert!(
+                num_slots <= num_devices,
+                "{worker} runs {num_slots} CPU processes"
+            );
         }
         Ok(())
     }
 
-    /// A world of new processes is of the kind that the job asks for, and never mixed.
+    /// Checks that a world never mixes device kinds, and that a world of new processes has the
+    /// requested kind.
     pub(super) fn check_kind(&self, known: &Job, world: &World) -> Result<(), TestCaseError> {
         let is_gpu = |device: Device| device.cuda().is_some();
         let first = world.ranks[0].seat.device;
@@ -60,12 +64,12 @@ impl Cluster {
                 DeviceSpec::Cuda(Some(index)) => device == Device::Cuda(index),
                 DeviceSpec::Auto => true,
             };
-            prop_assert!(fits, "{device} for a job of another kind");
+            prop_assert!(fits, "{device} is not the kind that the job requested");
         }
         Ok(())
     }
 
-    /// A process beside a world is on the same kind of device as its ranks.
+    /// Checks that a standby is in the same numerics class as the job's ranks.
     pub(super) fn check_seat(&self, known: &Job, seat: &Seat) -> Result<(), TestCaseError> {
         let node = &self.state.nodes[&seat.worker];
         let class = known.ledger.last().and_then(|entry| entry.class.as_ref());
@@ -74,12 +78,12 @@ impl Cluster {
     }
 }
 
-/// The devices of a worker in its present life that processes of a job have, but for ranks that are gone.
+/// Returns the devices that a job's live processes occupy on one incarnation of a worker.
 fn alive(
     job: &Job,
     seen: Option<&ObservedWorld>,
     worker: &WorkerName,
-    life: Incarnation,
+    current: Incarnation,
 ) -> Vec<Device> {
     let seen = seen.filter(|seen| seen.generation == job.generation);
     let is_gone = |rank| seen.is_some_and(|seen| seen.gone.contains_key(&RankId(rank)));
@@ -87,7 +91,7 @@ fn alive(
     let ranks = ranks.filter(|(rank, _)| !is_gone(*rank));
     let ranks = ranks.map(|(_, rank)| &rank.seat);
     let all = ranks.chain(job.standbys.values());
-    all.filter(|seat| (&seat.worker, seat.incarnation) == (worker, life))
+    all.filter(|seat| (&seat.worker, seat.incarnation) == (worker, current))
         .map(|seat| seat.device)
         .collect()
 }

@@ -1,4 +1,4 @@
-//! Checks which processes enter a world that heals another one, and draws how far standbys are.
+//! Checks which standbys join a recovering world, and generates their progress.
 
 use std::collections::BTreeSet;
 
@@ -8,20 +8,20 @@ use crate::ids::{ProcessId, WorkerName};
 use crate::plan::{ObservedWorld, Standby};
 use crate::state::{Job, Placement, World};
 
-/// Draws how far a standby is.
-pub(super) fn drawn(dice: u32, known: &Job) -> Standby {
-    if dice.is_multiple_of(5) {
+/// Generates a standby's progress from a random number.
+pub(super) fn drawn(random: u32, known: &Job) -> Standby {
+    if random.is_multiple_of(5) {
         return Standby::Ready;
     }
     let all = (1..=known.newest_process.0).map(ProcessId);
-    let reached = all.filter(|other| dice >> (other.0 % 16) & 0x300 != 0);
+    let reached = all.filter(|other| random >> (other.0 % 16) & 0x300 != 0);
     Standby::Follows {
         reached: reached.collect(),
     }
 }
 
-/// Checks that `rank` may enter `world`: it follows and reaches all others, or there are too few
-/// without it.
+/// Checks that `rank` may join `world`: either it follows the job's steps and reaches all other
+/// ranks, or the world would be too small without it.
 pub(super) fn check(
     draining: &BTreeSet<WorkerName>,
     known: &Job,
@@ -44,15 +44,16 @@ pub(super) fn check(
         draining.contains(worker) || known.distrusted.contains_key(worker)
     };
     let mut staying = world.ranks.iter().filter(|one| !drains(one));
-    // Where a rank died, standbys are taken too whose links are not known yet.
+    // After a rank failure, standbys with unknown connectivity may join too.
     let mut old = known.world.iter().flat_map(|old| &old.ranks);
-    let died = old.any(|one| !world.has(one.process));
-    let begins = |one: &Placement| died && seen.standbys.get(&one.process) == Some(&Standby::Ready);
+    let has_failed = old.any(|one| !world.has(one.process));
+    let begins =
+        |one: &Placement| has_failed && seen.standbys.get(&one.process) == Some(&Standby::Ready);
     let follows = staying.clone().all(|other| {
         let reach = || reaches(rank, other) || reaches(other, rank);
         other == rank || begins(rank) || begins(other) || reach()
     });
-    // A standby that would hold the others up is taken only where they are too few.
+    // A standby that would delay the other ranks joins only if they are too few.
     let is_needed = staying.by_ref().count() <= known.spec.workers.min as usize;
     prop_assert!(follows || is_needed);
     Ok(())

@@ -1,4 +1,4 @@
-//! Checks a world that heals another one, whatever was reported of that one.
+//! Checks the plan of a recovering world against arbitrary reports from the previous world.
 
 use std::collections::BTreeSet;
 
@@ -10,8 +10,8 @@ use crate::segments::Move;
 use crate::state::{Finish, Heal, Part, World};
 use crate::tree::{self, Run};
 
-/// Checks that no contribution is lost or repeated, and that each rank gets its state from one that
-/// has it.
+/// Checks that no contribution is lost or repeated, and that each rank receives its state from a
+/// rank that has it.
 pub(super) fn check_finish(
     step: Step,
     reports: &[Closed],
@@ -22,7 +22,7 @@ pub(super) fn check_finish(
     } = finish;
     prop_assert_eq!(parts.len(), reports.len());
     prop_assert!(reports[0].step.is_some(), "rank 0 has no state");
-    let is_there = |closed: &Closed| closed.step == Some(step);
+    let is_present = |closed: &Closed| closed.step == Some(step);
     let newest = reports.iter().filter_map(|report| report.step).max();
     prop_assert_eq!(newest, Some(step));
     prop_assert!(!evaluated || reports.iter().all(|report| report.evaluated));
@@ -36,22 +36,25 @@ pub(super) fn check_finish(
 
     let mut earlier: Vec<Run> = Vec::new();
     for (report, Part { shards, heal }) in reports.iter().zip(parts) {
-        if is_there(report) {
+        if is_present(report) {
             let own = tree::difference(&report.shards, &earlier);
             prop_assert_eq!(tree::intersection(&own, shards), own);
             earlier.extend(&report.shards);
         }
-        prop_assert_eq!(heal.is_none(), is_there(report));
+        prop_assert_eq!(heal.is_none(), is_present(report));
         match heal {
             None => {}
             Some(Heal::Reduced { from }) => {
                 let source = &reports[from.0 as usize];
-                prop_assert!(is_there(source) && source.has_reduced);
+                prop_assert!(is_present(source) && source.has_reduced);
                 prop_assert_eq!(report.step.map(Step::next), Some(step));
             }
             Some(Heal::State { from }) => {
                 prop_assert!(!from.is_empty());
-                prop_assert!(from.iter().all(|from| is_there(&reports[from.0 as usize])));
+                prop_assert!(
+                    from.iter()
+                        .all(|from| is_present(&reports[from.0 as usize]))
+                );
                 let sources: BTreeSet<_> = from.iter().collect();
                 prop_assert_eq!(sources.len(), from.len());
             }
@@ -60,8 +63,7 @@ pub(super) fn check_finish(
     Ok(())
 }
 
-/// Checks that each segment of a shared state has holders that have it, or get it from a rank that
-/// does.
+/// Checks that every holder of a segment either has it or receives it from a rank that does.
 pub(super) fn check_segments(
     world: &World,
     reports: &[Closed],
@@ -86,7 +88,7 @@ pub(super) fn check_segments(
     for one in &finish.moves {
         prop_assert!(
             has(one.from, one.segment),
-            "{one:?} gives what it does not have"
+            "{one:?} sends a segment that the sender does not have"
         );
     }
     let is_whole = |(report, part): (&Closed, &Part)| part.heal.is_none() && report.is_whole;

@@ -1,10 +1,10 @@
-//! One line of a scenario, taken apart: its words, its numbers, and the report of a rank in it.
+//! Parses one line of a scenario into words, numbers and a rank's report.
 
 use crate::ids::{ProcessId, RankId, Step};
 use crate::plan::Closed;
 use crate::tree::Run;
 
-/// The words of a line behind the first: plain ones, and those of the form `key=value`.
+/// The words of a line after the first: plain words and `key=value` pairs.
 pub(super) struct Line<'a> {
     pub(super) text: &'a str,
     pub(super) words: Vec<&'a str>,
@@ -24,7 +24,7 @@ impl<'a> Line<'a> {
         Some(
             value
                 .parse()
-                .unwrap_or_else(|_| panic!("{:?}: {key} is no number", self.text)),
+                .unwrap_or_else(|_| panic!("{:?}: {key} is not a number", self.text)),
         )
     }
 
@@ -46,14 +46,14 @@ impl<'a> Line<'a> {
         ProcessId(number.and_then(|number| number.parse().ok()).unwrap())
     }
 
-    /// The report of a rank that closed its world. The flags are no part of the reason.
+    /// Parses the report of a rank that closed its world. Flags are not part of the reason.
     pub(super) fn closed(&self) -> Closed {
         const FLAGS: [&str; 4] = ["reduced", "evaluated", "paused", "partial"];
         let numbers = |key| self.find(key).into_iter().flat_map(|list| list.split(','));
         let runs = |key| {
             let runs = numbers(key).map(|run| {
                 let (start, end) = run.split_once("..").unwrap();
-                // A rank may report anything; `Run::new` refuses what does not fit.
+                // Bypass the check in `Run::new`, because a rank may report an invalid run.
                 Run {
                     start: start.parse().unwrap(),
                     end: end.parse().unwrap(),
@@ -81,7 +81,7 @@ impl<'a> Line<'a> {
         }
     }
 
-    /// The text of the line but for the first word and the settings.
+    /// Returns the plain words after the job's name.
     pub(super) fn rest(&self) -> String {
         let plain = self.words[1..].iter().filter(|word| !word.contains('='));
         plain.copied().collect::<Vec<_>>().join(" ")

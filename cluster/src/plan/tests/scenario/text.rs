@@ -1,4 +1,4 @@
-//! Decisions as the scenarios' files write them.
+//! Formats decisions for the scenario files.
 
 use std::collections::BTreeMap;
 
@@ -31,16 +31,16 @@ pub(super) fn describe(world: &World) -> String {
         None => "from",
         Some(Finish {
             evaluated: false, ..
-        }) => "goes on at",
+        }) => "resumes at",
         Some(Finish {
             evaluated: true, ..
-        }) => "goes on, evaluated, at",
+        }) => "resumes, evaluated, at",
     };
     let ranks = ranks.collect::<String>();
     format!("{generation} {history} {verb} {first_step}:{ranks}{kept}")
 }
 
-/// How many segments of the optimizer's state each rank has as owner and as shadow, and which move.
+/// Formats the number of segments that each rank holds as owner and as shadow, and the transfers.
 fn kept(size: usize, segments: &[Holders], finish: Option<&Finish>) -> String {
     let count = |rank: usize| {
         let is_owner = |one: &&Holders| one.owner.0 as usize == rank;
@@ -63,7 +63,7 @@ fn kept(size: usize, segments: &[Holders], finish: Option<&Finish>) -> String {
     text
 }
 
-/// The GPU of a process; empty for processors.
+/// Formats the GPU of a process; empty for a CPU slot.
 pub(super) fn on_gpu(device: Device) -> String {
     match device {
         Device::Cpu => String::new(),
@@ -73,18 +73,18 @@ pub(super) fn on_gpu(device: Device) -> String {
 
 fn part(part: &Part) -> String {
     let brings = match part.shards.as_slice() {
-        [] => " brings nothing".to_owned(),
-        shards => format!(" brings {}", list(shards)),
+        [] => " contributes nothing".to_owned(),
+        shards => format!(" contributes {}", list(shards)),
     };
     let takes = match &part.heal {
         None => String::new(),
-        Some(Heal::Reduced { from }) => format!(" takes the reduced vector of {from}"),
-        Some(Heal::State { from }) => format!(" takes the state of {}", list(from)),
+        Some(Heal::Reduced { from }) => format!(" gets the reduced gradient from {from}"),
+        Some(Heal::State { from }) => format!(" gets the state from {}", list(from)),
     };
     brings + &takes
 }
 
-/// The shards that the leader suspects, once they have broken a second world.
+/// Formats the suspected shards, once they have broken at least two worlds.
 pub(super) fn suspicion(poison: &Poison) -> String {
     let Poison {
         step,
@@ -94,7 +94,7 @@ pub(super) fn suspicion(poison: &Poison) -> String {
     match num_worlds {
         1 => String::new(),
         _ => format!(
-            "    [{num_worlds} deaths at step {step} with {}]",
+            "    [{num_worlds} failures at step {step} with {}]",
             list(shards)
         ),
     }
