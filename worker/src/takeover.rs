@@ -106,7 +106,7 @@ mod tests {
                     class: &other,
                     ..found
                 },
-                "another build of the program",
+                "a different build",
             ),
         ];
         for (found, expected) in cases {

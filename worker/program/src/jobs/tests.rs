@@ -47,7 +47,7 @@ fn command_reaches_the_ranks_unchanged() {
 #[test]
 fn invalid_job_is_rejected_with_the_offending_key() {
     for (text, words) in [
-        ("[program]\n", "lacks command"),
+        ("[program]\n", "is missing command"),
         ("program.command = []", "command is empty"),
         (
             "program.command = [\"a\"]\nprogram.variables = [\"=b\"]",
