@@ -41,7 +41,7 @@ impl Ps {
         }
         let client = self.at.client()?;
         let mut jobs = if self.json {
-            client.whole_jobs().await?
+            client.jobs_with_details().await?
         } else {
             client.jobs().await?
         };

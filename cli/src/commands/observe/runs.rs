@@ -72,7 +72,7 @@ impl Runs {
         let mut runs = Vec::new();
         if let Some(client) = self.places.at.lasting_client()? {
             for view in client
-                .whole_jobs()
+                .jobs_with_details()
                 .await?
                 .into_iter()
                 .filter(|view| self.wants(view))

@@ -41,7 +41,7 @@ impl Stacks {
         while let Some(line) = known.next().await? {
             from = line.seq + 1;
         }
-        let reply = client.tell_stacks(&self.job).await?;
+        let reply = client.dump_stacks(&self.job).await?;
         for rank in &reply.silent {
             eprint_line(&format!("rank {rank}: its worker is not responding"));
         }
