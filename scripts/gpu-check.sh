@@ -117,7 +117,7 @@ train() { # NAME DEVICE RANKS SECONDS ARGUMENTS...
         --workers "$ranks" --ranks-per-gpu "$ranks" --set "workers.device=$where" --set model.dropout=0.0 \
         --set workers.min=1 --set "workers.max=$ranks" --set train.steps=400 "$@"
 }
-bits() { grep -h '^bits' "$out/$1.log" | tail -n 1; }
+bits() { grep -h '^hashes' "$out/$1.log" | tail -n 1; }
 same() { # WHAT NAME NAME: whether two runs ended in the same bits
     case $ran in *" $2 "*) ;; *) return ;; esac
     if [ -n "$(bits "$2")" ] && [ "$(bits "$2")" = "$(bits "$3")" ]; then
@@ -162,7 +162,7 @@ kill -9 "$(pgrep -n -P "$job_process,$(pgrep -d, -P $job_process)" -f "muster ra
 wait $job_process
 status=$?
 cat "$3"
-grep -q "^world 2" "$3" && exit $status
+grep -q "(world 2," "$3" && exit $status
 echo "no second world began"
 exit 1
 SH

@@ -2,7 +2,7 @@
 //! steps.
 //!
 //! ```text
-//! STOPS=50 cargo test --workspace --test e2e signals::many_times -- --ignored --nocapture
+//! STOPS=50 cargo test --workspace --test e2e signals::sigterm_to_all_processes_of_a_run_many_times -- --ignored --nocapture
 //! ```
 
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]

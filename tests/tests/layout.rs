@@ -77,7 +77,7 @@ impl Visit<'_> for Module {
             | Item::Impl(syn::ItemImpl { attrs, .. })
                 if is_test_only(attrs) => {}
             Item::Mod(module) if module.content.is_none() => {
-                self.children.push(module.ident.to_string())
+                self.children.push(module.ident.to_string());
             }
             Item::Use(item) => {
                 let is_reexport = !matches!(item.vis, Visibility::Inherited);

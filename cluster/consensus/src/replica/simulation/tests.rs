@@ -18,7 +18,7 @@ fn many_seeds() {
 }
 
 #[test]
-fn a_group_agrees_whatever_the_network_and_the_disks_do() {
+fn group_stays_consistent_under_network_and_disk_faults() {
     let (mut num_terms, mut num_acknowledged) = (0, 0);
     let mut all = Counts::default();
     for seed in 0..100 {
