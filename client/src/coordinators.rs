@@ -106,7 +106,7 @@ impl Coordinators {
     ) -> Result<T, Error> {
         let start = Instant::now();
         let mut connection = self.connection().clone();
-        let mut longest_attempt = leader::PATIENCE;
+        let mut longest_attempt = leader::ATTEMPT_TIMEOUT;
         let mut reasons = Vec::new();
         loop {
             let left = self.timeout.saturating_sub(start.elapsed());
@@ -128,7 +128,7 @@ impl Coordinators {
                 Err(_) => {
                     // The coordinator may just be slow.
                     longest_attempt *= 2;
-                    was_cut_short = attempt_timeout < leader::PATIENCE;
+                    was_cut_short = attempt_timeout < leader::ATTEMPT_TIMEOUT;
                     Status::unavailable("request timed out")
                 }
             };
@@ -144,7 +144,7 @@ impl Coordinators {
                 reasons.retain(|(other, _)| *other != address);
                 reasons.push((address, reason_of(&status)));
             }
-            let wait = match connection.route.heard(&status) {
+            let wait = match connection.route.record_error(&status) {
                 Next::AtOnce => Duration::ZERO,
                 Next::AfterAWait => RETRY_WAIT,
             };
@@ -168,7 +168,7 @@ impl Coordinators {
     /// can choose where the next call goes.
     pub(crate) fn stream_broke(&self, status: &Status) {
         // The caller always waits, so the suggested delay is ignored.
-        let _ = self.connection().route.heard(status);
+        let _ = self.connection().route.record_error(status);
     }
 }
 

@@ -152,11 +152,11 @@ fn hash_errors(worlds: &[v1::WorldRecord]) -> Vec<String> {
         };
         if entry.hash.is_empty() {
             faults.push(format!("generation {generation}: no event records it"));
-        } else if entry.hash != entry.hash_behind(&previous_hash) {
+        } else if entry.hash != entry.chained_hash(&previous_hash) {
             faults.push(format!(
                 "generation {generation} or an earlier one does not match the event written \
                  when it started: the ledger has hash {}, but the event has {}",
-                entry.hash_behind(&previous_hash),
+                entry.chained_hash(&previous_hash),
                 entry.hash
             ));
         }
@@ -273,7 +273,7 @@ mod tests {
         let mut before = String::new();
         for world in &mut worlds {
             let entry = LedgerEntry::try_from(world.clone()).unwrap();
-            world.told_hash = entry.hash_behind(&before);
+            world.told_hash = entry.chained_hash(&before);
             before.clone_from(&world.told_hash);
         }
         v1::LedgerReply {

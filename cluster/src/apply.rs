@@ -162,7 +162,8 @@ impl ClusterState {
                 how: outcome.kind.as_str(),
             }),
             Phase::Queued => {
-                let outcome = job.rest(why.into(), STOPPED_WHILE_QUEUED.to_owned());
+                let outcome =
+                    job.outcome_at_checkpoint(why.into(), STOPPED_WHILE_QUEUED.to_owned());
                 job.end(outcome);
                 self.open.remove(name);
                 Ok(Effect::Stopping {
@@ -213,9 +214,9 @@ impl ClusterState {
             world.finish.is_none() || ranks.all(|rank| world.has(rank.process))
         });
         if progressed || job.world.is_none() {
-            job.num_fruitless_worlds = 0;
+            job.num_worlds_without_progress = 0;
         } else if all_continue {
-            job.num_fruitless_worlds = job.num_fruitless_worlds.saturating_add(1);
+            job.num_worlds_without_progress = job.num_worlds_without_progress.saturating_add(1);
         }
         if world.finish.is_none() {
             // A world of new processes does not use the standbys of the old world.
@@ -246,7 +247,7 @@ impl ClusterState {
             hash: String::new(),
         };
         let before = job.ledger.last().map_or("", |before| &before.hash);
-        entry.hash = entry.hash_behind(before);
+        entry.hash = entry.chained_hash(before);
         job.ledger.push(entry);
         job.world = Some(world);
         Ok(Effect::WorldStarted { job: name.clone() })

@@ -202,5 +202,5 @@ pub struct Submission {
 /// A function that parses a submission into a spec. It is injected because the control plane knows
 /// nothing about models or data formats. The second argument is the existing job with that name, if
 /// any.
-pub type Understand =
+pub type ResolveJob =
     Arc<dyn Fn(&Submission, Option<&JobSpec>) -> Result<JobSpec, Error> + Send + Sync>;

@@ -111,7 +111,7 @@ pub struct Setting {
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Rank {
     /// The memory that the rank may use.
-    pub room: Room,
+    pub room: MemoryLimit,
     /// The shards that the rank would compute for an unpartitioned model. A faster rank has more.
     pub shards: Run,
     /// The number of segments that the rank currently holds, including those it is about to
@@ -124,7 +124,7 @@ pub struct Rank {
 
 /// The memory that a rank may use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Room {
+pub struct MemoryLimit {
     /// The host memory.
     pub host_bytes: u64,
     /// The GPU memory, if the rank computes on a GPU.
@@ -244,9 +244,9 @@ impl Setting {
     /// Describes a new world of `num_ranks` identical ranks. Returns `None` if there are fewer
     /// shards than ranks.
     #[must_use]
-    pub fn of_equals(
+    pub fn uniform(
         num_ranks: u32,
-        room: Room,
+        room: MemoryLimit,
         num_shards: u32,
         redundancy: Redundancy,
     ) -> Option<Self> {
@@ -267,9 +267,9 @@ impl Setting {
 
     /// Returns the minimum memory over all ranks.
     #[must_use]
-    pub fn least_room(&self) -> Room {
+    pub fn min_memory(&self) -> MemoryLimit {
         let rooms = || self.ranks.iter().map(|rank| rank.room);
-        Room {
+        MemoryLimit {
             host_bytes: rooms()
                 .map(|room| room.host_bytes)
                 .min()

@@ -175,7 +175,7 @@ pub fn plan(state: &ClusterState, observed: &Observed, timeouts: Timeouts, now_m
 
 impl Plan {
     /// Records in `observed_world` the time since which each decision for the job has held.
-    pub fn note_in(&self, observed_world: &mut ObservedWorld, job: &JobName, now_ms: u64) {
+    pub fn record_in(&self, observed_world: &mut ObservedWorld, job: &JobName, now_ms: u64) {
         if let Some(Closing::Now(_)) = self.closing.get(job) {
             observed_world.closing_since_ms.get_or_insert(now_ms);
         }
@@ -199,7 +199,7 @@ impl Plan {
     ) {
         let is_quiet = matches!(
             verdict,
-            Verdict::Healthy | Verdict::Close(Closing::BehindStep(_), None)
+            Verdict::Healthy | Verdict::Close(Closing::AfterStep(_), None)
         );
         if is_quiet && balance::uneven(running).is_some() {
             self.uneven.insert(running.name.clone());
@@ -243,10 +243,10 @@ fn end_of(job: &Job, observed_world: Option<&ObservedWorld>, why: &str) -> Optio
     if let Phase::Stopping(stop) = job.phase {
         let reason =
             format!("the job lost its ranks before it could write another checkpoint: {why}");
-        return Some(job.rest(stop.into(), reason));
+        return Some(job.outcome_at_checkpoint(stop.into(), reason));
     }
     let progressed = observed_world.is_some_and(|seen| seen.progressed);
-    let num_without_progress = job.num_fruitless_worlds.saturating_add(1);
+    let num_without_progress = job.num_worlds_without_progress.saturating_add(1);
     let most = job
         .spec
         .restarts

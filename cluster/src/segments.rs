@@ -28,7 +28,7 @@ impl Holders {
     /// Returns the holder from which rank `to` gets the segment's parameters: itself if it is a
     /// holder, and otherwise the owner for even ranks and the shadow for odd ones.
     #[must_use]
-    pub fn lender(&self, to: RankId) -> RankId {
+    pub fn source_for(&self, to: RankId) -> RankId {
         match self.shadow {
             _ if self.has(to) => to,
             Some(shadow) if to.0 % 2 == 1 => shadow,

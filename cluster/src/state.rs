@@ -103,7 +103,7 @@ pub struct Job {
     /// Every world of the job, oldest first.
     pub ledger: Vec<LedgerEntry>,
     /// The number of consecutive worlds that applied no step.
-    pub num_fruitless_worlds: u32,
+    pub num_worlds_without_progress: u32,
     /// The number of times that the job was submitted, including resumptions.
     pub num_submissions: u64,
     /// The time of the latest submission, in milliseconds since the epoch.
@@ -161,7 +161,7 @@ impl Job {
 
     /// Returns the outcome of a job whose only remaining state is its last checkpoint.
     #[must_use]
-    pub fn rest(&self, kind: OutcomeKind, reason: String) -> Outcome {
+    pub fn outcome_at_checkpoint(&self, kind: OutcomeKind, reason: String) -> Outcome {
         let manifest = self.latest_manifest();
         let text = |get: fn(&Manifest) -> &String| manifest.map(get).cloned().unwrap_or_default();
         Outcome {
@@ -182,7 +182,7 @@ impl Job {
     pub fn failed(&self, reason: String, program_failure: Option<ProgramFailure>) -> Outcome {
         Outcome {
             program_failure,
-            ..self.rest(OutcomeKind::Failed, reason)
+            ..self.outcome_at_checkpoint(OutcomeKind::Failed, reason)
         }
     }
 

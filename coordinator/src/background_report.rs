@@ -17,8 +17,8 @@ pub(crate) enum BackgroundReport {
     SnapshotWritten(Result<(Mark, u64), SnapshotError>),
     /// The connection to a member failed.
     Unreachable(ReplicaId),
-    /// A snapshot transfer to a member finished; `is_there` is true if the snapshot arrived.
-    SnapshotSent { to: ReplicaId, is_there: bool },
+    /// A snapshot transfer to a member finished; `delivered` is true if the snapshot arrived.
+    SnapshotSent { to: ReplicaId, delivered: bool },
     /// Another member refused this member's connection.
     Refused(ReplicaId, PeerRefusal),
 }

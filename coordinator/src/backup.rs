@@ -11,7 +11,7 @@ use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 
-use muster_cluster::command::Understand;
+use muster_cluster::command::ResolveJob;
 use muster_coordinator_core::consensus::{HardState, Mark, Membership, Recovered, ReplicaId};
 use muster_coordinator_core::{Snapshot, Taken};
 use muster_proto::v1;
@@ -137,14 +137,14 @@ pub(crate) async fn send(
 
 /// Writes a backup streamed by a coordinator into an empty directory, and returns the index of the
 /// last log entry that it covers. The directory becomes a valid backup only once all data is
-/// durable. `understand` parses jobs sent by an older build.
+/// durable. `resolve_job` parses jobs sent by an older build.
 ///
 /// # Errors
 /// Returns an error if the disk or the stream fails.
 pub async fn receive(
     mut pieces: Streaming<v1::SnapshotPiece>,
     folder: &Path,
-    understand: &Understand,
+    resolve_job: &ResolveJob,
 ) -> Result<u64, BackupError> {
     must_be_empty(folder)?;
     let events = folder.join("events");
@@ -183,7 +183,7 @@ pub async fn receive(
     }
     let info = info.ok_or_else(|| BackupError::Broken("the header is missing".to_owned()))?;
     drop(snapshot);
-    let (snapshot, _) = read_snapshot(folder, understand)?;
+    let (snapshot, _) = read_snapshot(folder, resolve_job)?;
     for (job, expected) in lengths_of(&snapshot) {
         let found = received.get(&job).copied().unwrap_or_default();
         if found != expected {
@@ -202,7 +202,7 @@ pub async fn receive(
 }
 
 /// Creates the data directory for one member of a new group from a backup, and returns the number
-/// of jobs. Every member must be restored from the same backup. `understand` parses the jobs in a
+/// of jobs. Every member must be restored from the same backup. `resolve_job` parses the jobs in a
 /// backup written by an older build.
 ///
 /// # Errors
@@ -212,13 +212,13 @@ pub fn restore(
     data: &Path,
     group: &Group,
     listens: std::net::SocketAddr,
-    understand: &Understand,
+    resolve_job: &ResolveJob,
 ) -> Result<usize, BackupError> {
     must_be_empty(data)?;
     // Validate the options before writing anything. The log does not exist yet, so use a
     // placeholder for its id.
     founder(group, listens, [0; 16])?;
-    let (info, snapshot, hash) = read(backup, understand)?;
+    let (info, snapshot, hash) = read(backup, resolve_job)?;
     let lengths = lengths_of(&snapshot);
     for (job, expected) in &lengths {
         let path = event_files::path_of(&backup.join("events"), job);
@@ -282,7 +282,7 @@ fn restored_cluster_id(cluster_id: [u8; 16], snapshot: blake3::Hash) -> [u8; 16]
 
 fn read(
     backup: &Path,
-    understand: &Understand,
+    resolve_job: &ResolveJob,
 ) -> Result<(BackupInfo, Snapshot, blake3::Hash), BackupError> {
     let path = backup.join("backup.json");
     let text = fs::read(&path).map_err(io_error(&path))?;
@@ -297,18 +297,18 @@ fn read(
         );
         return Err(BackupError::Damaged { path, reason });
     }
-    let (snapshot, hash) = read_snapshot(backup, understand)?;
+    let (snapshot, hash) = read_snapshot(backup, resolve_job)?;
     Ok((info, snapshot, hash))
 }
 
 /// Reads the snapshot in a backup, and returns it with the hash of its file.
 fn read_snapshot(
     backup: &Path,
-    understand: &Understand,
+    resolve_job: &ResolveJob,
 ) -> Result<(Snapshot, blake3::Hash), BackupError> {
     let path = backup.join("snapshot");
     let bytes = fs::read(&path).map_err(io_error(&path))?;
-    match snapshots::parse(&bytes, understand) {
+    match snapshots::parse(&bytes, resolve_job) {
         Ok(snapshot) => Ok((snapshot, blake3::hash(&bytes))),
         Err(reason) => Err(BackupError::Damaged { path, reason }),
     }

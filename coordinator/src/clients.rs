@@ -8,7 +8,7 @@ mod lists;
 use std::pin::Pin;
 
 use muster_cluster::apply::{Effect, Refusal};
-use muster_cluster::command::{Command, RULES, Submission, Understand};
+use muster_cluster::command::{Command, RULES, ResolveJob, Submission};
 use muster_coordinator_core::Reply;
 use muster_proto::v1::clients_server::Clients;
 use muster_proto::{convert, leader, v1};
@@ -35,7 +35,7 @@ pub(crate) struct ClientsService {
     driver: Handle,
     event_files: EventFiles,
     logs: Logs,
-    understand: Understand,
+    resolve_job: ResolveJob,
     history: LazyHistory,
     delivered: DeliveredUntil,
 }
@@ -45,7 +45,7 @@ impl ClientsService {
         driver: Handle,
         event_files: EventFiles,
         logs: Logs,
-        understand: Understand,
+        resolve_job: ResolveJob,
         history: LazyHistory,
         delivered: DeliveredUntil,
     ) -> Self {
@@ -53,7 +53,7 @@ impl ClientsService {
             driver,
             event_files,
             logs,
-            understand,
+            resolve_job,
             history,
             delivered,
         }
@@ -116,7 +116,7 @@ impl Clients for ClientsService {
             ..Submission::from(submit)
         };
         // Parse the job here rather than in the driver, so that it does not block other calls.
-        let spec = (self.understand)(&submission, None).map_err(|error| {
+        let spec = (self.resolve_job)(&submission, None).map_err(|error| {
             Status::failed_precondition(Refusal::BadJob(error.to_string()).to_string())
         })?;
         let command = Command::Submit {

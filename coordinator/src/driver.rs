@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use muster_coordinator_core::consensus::ReplicaId;
-use muster_coordinator_core::coordinator::{Stranger, TICK_MS};
+use muster_coordinator_core::coordinator::{AdmissionError, TICK_MS};
 use muster_coordinator_core::{Coordinator, Input, Now, Output, ReplyTo, Session};
 use muster_proto::event::Event;
 use muster_proto::v1;
@@ -202,8 +202,9 @@ impl Driver {
     /// the time since shutdown was requested.
     fn is_needed(&self, since: Duration) -> bool {
         let in_grace_period = !self.sessions.is_empty() && since < LEAVING_GRACE;
-        let is_left = self.parts.coordinator.is_left() && since < LEAVING_TIMEOUT;
-        self.parts.coordinator.is_leader() && (in_grace_period || is_left)
+        let has_leaving_workers =
+            self.parts.coordinator.has_leaving_workers() && since < LEAVING_TIMEOUT;
+        self.parts.coordinator.is_leader() && (in_grace_period || has_leaving_workers)
     }
 
     /// Whether the other members would be left without a leader if this member exited now.
@@ -235,7 +236,9 @@ impl Driver {
                 return Ok(());
             }
             BackgroundReport::Unreachable(peer) => Input::Unreachable(peer),
-            BackgroundReport::SnapshotSent { to, is_there } => Input::SnapshotSent { to, is_there },
+            BackgroundReport::SnapshotSent { to, delivered } => {
+                Input::SnapshotSent { to, delivered }
+            }
             BackgroundReport::Refused(peer, refusal) => return self.handle_refusal(peer, &refusal),
         };
         self.inputs.push(input);
@@ -277,7 +280,7 @@ impl Driver {
                         self.with_other_rules.remove(&ReplicaId(member.id));
                         self.inputs.push(Input::PeerHello(member.clone()));
                     }
-                    Err(Stranger::OtherRules { from }) => {
+                    Err(AdmissionError::OtherRules { from }) => {
                         self.with_other_rules.insert(ReplicaId(*from));
                     }
                     Err(_) => {}

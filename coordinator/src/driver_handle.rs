@@ -3,7 +3,7 @@
 
 use muster_cluster::command::{Command, RequestId};
 use muster_coordinator_core::consensus::{Change, ReplicaId};
-use muster_coordinator_core::coordinator::Stranger;
+use muster_coordinator_core::coordinator::AdmissionError;
 use muster_coordinator_core::{Coordinator, Input, Now, Reply, Session, Snapshot};
 use muster_proto::{leader, v1};
 use tokio::sync::{broadcast, mpsc, oneshot, watch};
@@ -77,7 +77,7 @@ pub(crate) enum PeerCall {
     /// Another member's connection handshake.
     Hello {
         hello: v1::PeerHello,
-        answer: oneshot::Sender<Result<v1::Member, Stranger>>,
+        answer: oneshot::Sender<Result<v1::Member, AdmissionError>>,
     },
     /// Encoded Raft messages.
     Messages {

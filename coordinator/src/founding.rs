@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use muster_coordinator_core::consensus::{Recovered, ReplicaId};
 use muster_coordinator_core::coordinator::Options as Core;
-use muster_coordinator_core::members::is_everywhere;
+use muster_coordinator_core::members::is_wildcard_address;
 use muster_proto::v1::operators_client::OperatorsClient;
 use muster_proto::{address, v1};
 
@@ -187,7 +187,7 @@ pub(crate) async fn member(
         founders: identity.founders,
         moved,
         checkpoints: String::new(),
-        understand: Arc::clone(&options.understand),
+        resolve_job: Arc::clone(&options.resolve_job),
     })
 }
 
@@ -267,7 +267,7 @@ pub(crate) fn founder(
         let peers = list(&founders);
         return Err(FoundingError::NotInPeers { id: id.0, peers });
     }
-    if let Some((id, address)) = founders.iter().find(|(_, one)| is_everywhere(one)) {
+    if let Some((id, address)) = founders.iter().find(|(_, one)| is_wildcard_address(one)) {
         let (id, address) = (id.0, address.clone());
         return Err(FoundingError::WildcardAddress { id, address });
     }

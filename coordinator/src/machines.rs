@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use muster_coordinator_core::Coordinator;
-use muster_history::{Error, History, SECONDS_A_SAMPLE};
+use muster_history::{Error, History, SAMPLE_INTERVAL_S};
 use muster_proto::v1::clients_client::ClientsClient;
 use muster_proto::{address, v1};
 use tokio::time::MissedTickBehavior;
@@ -17,7 +17,7 @@ use crate::hooks::DeliveredUntil;
 use crate::lazy_history::LazyHistory;
 
 /// Time since a machine's last sample after which there is a gap to backfill.
-const GAP_S: u64 = 3 * SECONDS_A_SAMPLE;
+const GAP_S: u64 = 3 * SAMPLE_INTERVAL_S;
 
 /// A worker is not sampled if its last usage report is older than this.
 const MAX_REPORT_AGE_MS: u64 = 30_000;
@@ -30,7 +30,7 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Takes samples periodically until the future is dropped.
 pub(crate) async fn sample(history: LazyHistory, driver: Handle, delivered: DeliveredUntil) {
-    let mut ticks = tokio::time::interval(Duration::from_secs(SECONDS_A_SAMPLE));
+    let mut ticks = tokio::time::interval(Duration::from_secs(SAMPLE_INTERVAL_S));
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut num_samples = 0;
     loop {
@@ -79,7 +79,7 @@ async fn take(
         samples
     };
     let history = Arc::clone(history);
-    in_background(move || history.note(samples)).await
+    in_background(move || history.record_samples(samples)).await
 }
 
 /// Returns the recent usage reports of connected workers, each with the time in seconds at which
@@ -108,13 +108,13 @@ async fn fill(
     now: u64,
 ) -> Result<(), Status> {
     let (store, name) = (Arc::clone(history), worker.to_owned());
-    let last = in_background(move || store.last_of_worker(&name)).await?;
+    let last = in_background(move || store.last_sample_time(&name)).await?;
     if now.saturating_sub(last) <= GAP_S {
         return Ok(());
     }
     let request = v1::CurvesRequest {
         worker: worker.to_owned(),
-        from: last + SECONDS_A_SAMPLE,
+        from: last + SAMPLE_INTERVAL_S,
         ..v1::CurvesRequest::default()
     };
     let curves = leader.curves(request).await?.into_inner();

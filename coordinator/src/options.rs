@@ -6,7 +6,7 @@ use std::fmt;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-use muster_cluster::command::Understand;
+use muster_cluster::command::ResolveJob;
 use muster_cluster::plan::Timeouts;
 
 use crate::hooks::Hook;
@@ -31,7 +31,7 @@ pub struct Options {
     /// The hooks to notify when a job ends or the cluster needs attention.
     pub hooks: Vec<Hook>,
     /// Parses the jobs that clients submit. The coordinator itself knows nothing about models.
-    pub understand: Understand,
+    pub resolve_job: ResolveJob,
 }
 
 impl fmt::Debug for Options {
@@ -44,7 +44,7 @@ impl fmt::Debug for Options {
             checkpoints,
             timeouts,
             hooks,
-            understand: _,
+            resolve_job: _,
         } = self;
         f.debug_struct("Options")
             .field("data", data)

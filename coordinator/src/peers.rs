@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use muster_cluster::command::Understand;
+use muster_cluster::command::ResolveJob;
 use muster_cluster::error_chain;
 use muster_coordinator_core::Members;
 use muster_coordinator_core::consensus::ReplicaId;
@@ -61,7 +61,7 @@ pub(crate) struct Peers {
     /// The snapshot directory.
     snapshots: PathBuf,
     /// Parses the jobs in snapshots written by older builds.
-    understand: Understand,
+    resolve_job: ResolveJob,
     peers: BTreeMap<ReplicaId, Peer>,
     /// The addresses of all members, this one included.
     addresses: BTreeMap<ReplicaId, String>,
@@ -87,14 +87,14 @@ impl Peers {
         event_files: EventFiles,
         logs: Logs,
         snapshots: PathBuf,
-        understand: Understand,
+        resolve_job: ResolveJob,
     ) -> Self {
         Self {
             reports,
             event_files,
             logs,
             snapshots,
-            understand,
+            resolve_job,
             peers: BTreeMap::new(),
             addresses: BTreeMap::new(),
             handle: None,
@@ -163,7 +163,7 @@ impl Peers {
             index,
             message,
             snapshots: self.snapshots.clone(),
-            understand: Arc::clone(&self.understand),
+            resolve_job: Arc::clone(&self.resolve_job),
             event_files: self.event_files.clone(),
         };
         let reports = self.reports.clone();
@@ -173,9 +173,9 @@ impl Peers {
             if let Err(reason) = &sent {
                 tracing::warn!("cannot send the snapshot to member {}: {reason}", to.0);
             }
-            let is_there = sent.is_ok();
+            let delivered = sent.is_ok();
             // The driver may have stopped.
-            let _ = reports.send(BackgroundReport::SnapshotSent { to, is_there });
+            let _ = reports.send(BackgroundReport::SnapshotSent { to, delivered });
         });
     }
 }

@@ -162,15 +162,15 @@ pub async fn serve_users(
         event_files.clone(),
         logs.clone(),
         storage.snapshots.clone(),
-        Arc::clone(&options.understand),
+        Arc::clone(&options.resolve_job),
     );
     let workers = WorkersService::new(handle.clone(), logs.clone(), refusals.clone());
-    let understand = Arc::clone(&options.understand);
+    let resolve_job = Arc::clone(&options.resolve_job);
     let clients = ClientsService::new(
         handle.clone(),
         event_files.clone(),
         logs,
-        understand,
+        resolve_job,
         history.clone(),
         delivered.clone(),
     );
@@ -283,7 +283,7 @@ async fn open(options: &Options, address: SocketAddr) -> Result<Opened, Error> {
     let recovered = write_genesis(&mut store, recovered, &me)?;
     let start = recovered.start.index;
     let has_snapshot = start > GENESIS_INDEX;
-    let load = || snapshots::load(&snapshot_folder, start, &options.understand);
+    let load = || snapshots::load(&snapshot_folder, start, &options.resolve_job);
     let snapshot = has_snapshot.then(load);
     let snapshot = snapshot.transpose()?;
     let lengths = snapshot.as_ref().map(lengths_of).unwrap_or_default();
@@ -330,7 +330,7 @@ async fn open(options: &Options, address: SocketAddr) -> Result<Opened, Error> {
         event_files.clone(),
         logs.clone(),
         snapshot_folder,
-        Arc::clone(&options.understand),
+        Arc::clone(&options.resolve_job),
     );
     let parts = Parts {
         coordinator,

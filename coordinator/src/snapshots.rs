@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::thread;
 
-use muster_cluster::command::Understand;
+use muster_cluster::command::ResolveJob;
 use muster_coordinator_core::consensus::Mark;
 use muster_coordinator_core::{Snapshot, Taken};
 
@@ -53,27 +53,27 @@ pub(crate) fn path_of(folder: &Path, index: u64) -> PathBuf {
 pub(crate) fn load(
     folder: &Path,
     index: u64,
-    understand: &Understand,
+    resolve_job: &ResolveJob,
 ) -> Result<Snapshot, SnapshotError> {
     let path = path_of(folder, index);
     match fs::read(&path) {
         Ok(bytes) => {
-            parse(&bytes, understand).map_err(|reason| SnapshotError::Damaged { path, reason })
+            parse(&bytes, resolve_job).map_err(|reason| SnapshotError::Damaged { path, reason })
         }
         Err(source) => Err(SnapshotError::Io { path, source }),
     }
 }
 
-/// Verifies and decodes a snapshot file. Older builds stored jobs as text, which `understand`
+/// Verifies and decodes a snapshot file. Older builds stored jobs as text, which `resolve_job`
 /// parses.
-pub(crate) fn parse(bytes: &[u8], understand: &Understand) -> Result<Snapshot, String> {
+pub(crate) fn parse(bytes: &[u8], resolve_job: &ResolveJob) -> Result<Snapshot, String> {
     let end = bytes.len().saturating_sub(HASH_BYTES);
     let (content, hash) = bytes.split_at(end);
     if blake3::hash(content).as_bytes() != hash {
         return Err("checksum mismatch".to_owned());
     }
     match content.strip_prefix(MAGIC) {
-        Some(message) => Snapshot::decode(message, understand),
+        Some(message) => Snapshot::decode(message, resolve_job),
         None => Err("it was written by a different version of muster; use that version".to_owned()),
     }
 }

@@ -18,7 +18,7 @@ pub(crate) fn export(coordinator: &Coordinator, event: &Event) {
     };
     if let Some(trace) = Trace::of(&coordinator.trace_of(&job)) {
         for span in spans(event, &job) {
-            trace.tell(span);
+            trace.export(span);
         }
     }
 }
@@ -54,8 +54,8 @@ fn spans<'a>(event: &'a Event, job: &JobView) -> Vec<Span<'a>> {
         begin: at(world.stamp_ms),
         end: now,
         attributes: vec![
-            ("muster.ranks", Attribute::Whole(world.world_size.into())),
-            ("muster.first_step", Attribute::Whole(world.first_step)),
+            ("muster.ranks", Attribute::Integer(world.world_size.into())),
+            ("muster.first_step", Attribute::Integer(world.first_step)),
             ("muster.reason", Attribute::Text(world.reason.clone())),
         ],
         failed: None,
@@ -75,7 +75,7 @@ fn spans<'a>(event: &'a Event, job: &JobView) -> Vec<Span<'a>> {
             )]
         }
         What::Checkpoint { step, bytes, .. } => vec![Span {
-            attributes: vec![("muster.bytes", Attribute::Whole(*bytes))],
+            attributes: vec![("muster.bytes", Attribute::Integer(*bytes))],
             ..moment(format!("checkpoint of step {step} committed"), present)
         }],
         What::Lost { rank, reason, .. } => vec![Span {
@@ -103,7 +103,7 @@ fn spans<'a>(event: &'a Event, job: &JobView) -> Vec<Span<'a>> {
                 begin: submitted,
                 attributes: vec![
                     ("muster.state", Attribute::Text(state.clone())),
-                    ("muster.step", Attribute::Whole(*step)),
+                    ("muster.step", Attribute::Integer(*step)),
                     ("muster.goodput", Attribute::Number(*goodput)),
                     ("muster.owner", Attribute::Text(job.owner.clone())),
                 ],

@@ -50,7 +50,7 @@ pub fn named_by(status: &Status) -> Option<String> {
 
 /// The initial timeout for an attempt on one of several coordinators. A coordinator that accepts
 /// the connection but never responds must not use up the time for the others.
-pub const PATIENCE: Duration = Duration::from_secs(2);
+pub const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The timing of the next attempt, which goes to the route's current address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -122,7 +122,7 @@ impl Route {
     }
 
     /// Records that the call to the current coordinator failed with this status.
-    pub fn heard(&mut self, status: &Status) -> Next {
+    pub fn record_error(&mut self, status: &Status) -> Next {
         if is_not_leading(status) {
             self.refused(named_by(status).as_deref())
         } else {
@@ -246,10 +246,10 @@ mod tests {
     #[test]
     fn status_distinguishes_redirect_from_failure() {
         let mut route = route(&["a:1", "b:1", "c:1"]);
-        assert_eq!(route.heard(&not_leading(Some("c:1"))), Next::AtOnce);
+        assert_eq!(route.record_error(&not_leading(Some("c:1"))), Next::AtOnce);
         assert_eq!(route.current(), "c:1");
         assert_eq!(
-            route.heard(&Status::unavailable("shutting down")),
+            route.record_error(&Status::unavailable("shutting down")),
             Next::AfterAWait
         );
         assert_eq!(route.current(), "b:1");

@@ -39,7 +39,7 @@ pub enum Attribute {
     /// A floating-point number.
     Number(f64),
     /// An unsigned integer.
-    Whole(u64),
+    Integer(u64),
 }
 
 impl From<Attribute> for Value {
@@ -47,7 +47,7 @@ impl From<Attribute> for Value {
         match attribute {
             Attribute::Text(text) => text.into(),
             Attribute::Number(number) => number.into(),
-            Attribute::Whole(whole) => i64::try_from(whole).unwrap_or(i64::MAX).into(),
+            Attribute::Integer(whole) => i64::try_from(whole).unwrap_or(i64::MAX).into(),
         }
     }
 }
@@ -98,7 +98,7 @@ impl Trace {
     }
 
     /// Queues a span for export, if export is on. Does not block.
-    pub fn tell(&self, span: Span<'_>) {
+    pub fn export(&self, span: Span<'_>) {
         let Some(spans) = PROCESS.get().and_then(|process| process.spans.as_ref()) else {
             return;
         };

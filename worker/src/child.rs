@@ -22,7 +22,7 @@ use crate::memory::OomDetector;
 use crate::probe::{Libraries, own_name};
 use crate::process_handle::{ProcessHandle, ProcessIdentity};
 use crate::roster::{Exit, Roster, TOKEN};
-use crate::shutdown::TO_LEAVE;
+use crate::shutdown::SHUTDOWN_SIGNAL;
 use crate::tail::{Tail, open_log};
 use crate::task_event::{EventSender, LogSender, TaskEvent};
 
@@ -100,9 +100,9 @@ impl RankProcess {
             RankProcess::Child(child) => {
                 let pid = child.id().and_then(|pid| Pid::from_raw(pid.cast_signed()));
                 // The process may have just exited, but its pid is not reused until it is reaped.
-                let _ = pid.map(|pid| kill_process(pid, TO_LEAVE));
+                let _ = pid.map(|pid| kill_process(pid, SHUTDOWN_SIGNAL));
             }
-            RankProcess::Adopted(handle) => handle.signal(TO_LEAVE),
+            RankProcess::Adopted(handle) => handle.signal(SHUTDOWN_SIGNAL),
         }
     }
 
@@ -156,7 +156,7 @@ pub(crate) async fn traced(
     } = run.await;
     let Some(trace) = trace else { return };
     let is_failed = exit_code != Some(0);
-    trace.tell(Span {
+    trace.export(Span {
         part: Part::Process(key.process),
         within: Part::Job,
         name: format!("process {}", key.process),

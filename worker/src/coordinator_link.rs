@@ -71,7 +71,7 @@ pub(crate) async fn keep_connected(
             // the port while its own coordinator was down.
             let _ = events.send(TaskEvent::PermissionDenied(status.message().to_owned()));
         }
-        if route.heard(&status) == Next::AtOnce {
+        if route.record_error(&status) == Next::AtOnce {
             tracing::info!(
                 "connecting to {}, which {address} reports as the leader",
                 route.current()
@@ -107,7 +107,7 @@ async fn connect(
         control: client(&endpoint).await?,
         bulk: client(&endpoint).await?,
         accept_timeout: if route.has_others() {
-            leader::PATIENCE
+            leader::ATTEMPT_TIMEOUT
         } else {
             ACCEPT_TIMEOUT
         },

@@ -48,5 +48,5 @@ mod task_event;
 pub use error::Error;
 pub use options::Options;
 pub use run::run;
-pub use shutdown::{Shutdown, TO_LEAVE};
+pub use shutdown::{SHUTDOWN_SIGNAL, Shutdown};
 pub use state_folder::folder_of;

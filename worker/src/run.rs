@@ -170,7 +170,7 @@ fn claim_gpus(options: &Options) -> Result<GpuOffer, Error> {
     }
     let inventory = Inventory::of_this_machine();
     let offered = devices::offered(&inventory, &options.gpus).map_err(Error::Gpus)?;
-    if let Some(reason) = &inventory.why_none {
+    if let Some(reason) = &inventory.unavailable_reason {
         tracing::info!("offering no GPUs: {reason}");
     }
     for (index, gpu) in offered {

@@ -10,7 +10,7 @@ use tokio_util::sync::CancellationToken;
 /// The signal that a parent sends to ask a Muster process to shut down. Tools that stop a whole
 /// machine, control group or session do not use it, so the process can tell that the request came
 /// from its parent.
-pub const TO_LEAVE: Signal = Signal::POWER;
+pub const SHUTDOWN_SIGNAL: Signal = Signal::POWER;
 
 /// The time limit for writing a final checkpoint. A user who cannot wait can request shutdown
 /// a second time ([`Shutdown::at_once`]).

@@ -161,7 +161,7 @@ impl Caller {
                 .unwrap_or_else(PoisonError::into_inner)
         };
         let mut connection = lock().clone();
-        let mut timeout = leader::PATIENCE;
+        let mut timeout = leader::ATTEMPT_TIMEOUT;
         while start.elapsed() < TIMEOUT {
             let answer = async { connection.client(self.system)?.command(id).await };
             let status = match tokio::time::timeout(timeout, answer).await {
@@ -176,7 +176,7 @@ impl Caller {
                     Status::unavailable("the request timed out")
                 }
             };
-            if connection.route.heard(&status) == Next::AfterAWait {
+            if connection.route.record_error(&status) == Next::AfterAWait {
                 tokio::time::sleep(RETRY_WAIT).await;
             }
         }

@@ -106,7 +106,7 @@ async fn train(muster: &Path, steps: usize, num_kills: usize) -> Result<Outcome,
         let Err(status) = job.follow(&route, &up).await else {
             continue;
         };
-        if route.heard(&status) == Next::AfterAWait {
+        if route.record_error(&status) == Next::AfterAWait {
             tokio::time::sleep(RETRY_WAIT).await;
         }
     }

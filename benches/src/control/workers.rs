@@ -271,7 +271,7 @@ impl Worker {
                 }
             }
             let Err(status) = ended else { return };
-            if route.heard(&status) == Next::AfterAWait {
+            if route.record_error(&status) == Next::AfterAWait {
                 tokio::time::sleep(wait).await;
                 wait = (wait * 2).min(MAX_WAIT);
             }

@@ -179,7 +179,7 @@ fn timed(group: &mut Group, num_elements: usize, times: u32) -> Result<f64, Stri
             if [sum[0], sum[num_elements - 1]] != [size as f32; 2] {
                 return Err("the all-reduce returned a wrong sum".to_owned());
             }
-            group.pool().give_shared(sum);
+            group.pool().recycle_shared(sum);
         }
         Ok(started_at.elapsed().as_secs_f64() * 1e3 / f64::from(times))
     };

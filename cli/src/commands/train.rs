@@ -108,7 +108,7 @@ impl Train {
             0 if prepared.job.is_program() => (all, None),
             // With a partitioned model, fewer ranks need more memory each. The ranks report it if
             // the model does not fit.
-            0 if prepared.job.spec.workers.partition.is_divided() => (all, None),
+            0 if prepared.job.spec.workers.partition.is_partitioned() => (all, None),
             0 => limit_by_memory(&prepared.job.spec, all, &Memory::of_this_process()),
             number => (u32::try_from(number).unwrap_or(u32::MAX), None),
         };

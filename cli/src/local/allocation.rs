@@ -62,21 +62,21 @@ pub(crate) fn allocate(
         .saturating_mul(machines);
     // The command line may ask for fewer ranks than the file's minimum.
     let min = asked.map_or(workers.min, |asked| workers.min.min(asked));
-    let why_none = inventory.why_none.as_deref();
+    let unavailable_reason = inventory.unavailable_reason.as_deref();
     match device {
         DeviceSpec::Cpu => Ok(on_cpu(None)),
         DeviceSpec::Auto if places < min.max(1) => {
-            let why = match why_none {
+            let why = match unavailable_reason {
                 Some(why) => why.to_owned(),
                 None => format!("this machine has {}, but {min} are needed", gpus(number)),
             };
             Ok(on_cpu(Some(format!("training on the CPU: {why}"))))
         }
-        DeviceSpec::Cuda(only) if why_none.is_some() => Err(format!(
+        DeviceSpec::Cuda(only) if unavailable_reason.is_some() => Err(format!(
             "workers.device is \"{}\", but {}; set workers.device = \"cpu\" to train on the \
              CPU, or \"auto\" to use whatever is available",
             DeviceSpec::Cuda(only),
-            why_none.unwrap_or_default()
+            unavailable_reason.unwrap_or_default()
         )),
         DeviceSpec::Cuda(Some(index)) if index >= number => Err(format!(
             "workers.device is \"{device}\", but this machine has {}, numbered from 0",
@@ -152,7 +152,8 @@ mod tests {
             driver: None,
             all: gpus.clone(),
             visible: gpus,
-            why_none: (number == 0).then(|| "this machine has no NVIDIA driver".to_owned()),
+            unavailable_reason: (number == 0)
+                .then(|| "this machine has no NVIDIA driver".to_owned()),
         }
     }
 

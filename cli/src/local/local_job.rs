@@ -100,7 +100,7 @@ impl LocalJob<'_> {
     /// Runs the job until it finishes, then stops all child processes.
     pub(crate) async fn run(self) -> Outcome {
         if self.options.tree {
-            muster_rank::end_with_the_tree()?;
+            muster_rank::exit_with_tree_root()?;
         }
         let prepared = &self.prepared;
         let has_steps = prepared.job.spec.restarts.is_none();

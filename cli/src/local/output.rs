@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use muster_client::Client;
-use muster_program::last_words::without_rank;
+use muster_program::failure::without_rank;
 use muster_proto::v1;
 use tokio::task::JoinHandle;
 

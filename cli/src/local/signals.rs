@@ -15,7 +15,7 @@ use tokio::sync::mpsc;
 use crate::failure::Failure;
 
 /// The signal with which a parent asks a Muster process to exit.
-pub(crate) const PARENT_SIGNAL: Signal = muster_worker::TO_LEAVE;
+pub(crate) const PARENT_SIGNAL: Signal = muster_worker::SHUTDOWN_SIGNAL;
 
 /// The kinds of signals that request a stop.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -18,7 +18,7 @@ use crate::serve::{ApiError, App};
 
 /// A job file that has been parsed and validated.
 #[derive(Clone, Debug)]
-pub struct Understood {
+pub struct ParsedJob {
     /// The job's name.
     pub job: String,
     /// A summary of the job, one line per item.
@@ -28,7 +28,7 @@ pub struct Understood {
 }
 
 /// A function that parses the text of a job file, or returns an error message.
-pub type JobParser = Arc<dyn Fn(&str) -> Result<Understood, String> + Send + Sync>;
+pub type JobParser = Arc<dyn Fn(&str) -> Result<ParsedJob, String> + Send + Sync>;
 
 /// Returns the routes of all actions.
 pub(crate) fn routes(app: &App) -> Router<App> {
@@ -74,12 +74,11 @@ struct JobFile {
     text: String,
 }
 
-async fn parse_job_file(app: &App, file: JobFile) -> Result<Understood, ApiError> {
-    let understands = app.understands.clone();
-    let understands =
-        understands.ok_or_else(|| bad_request("this server cannot parse job files"))?;
+async fn parse_job_file(app: &App, file: JobFile) -> Result<ParsedJob, ApiError> {
+    let parse_job = app.parse_job.clone();
+    let parse_job = parse_job.ok_or_else(|| bad_request("this server cannot parse job files"))?;
     // Parsing may read a large data file.
-    let parsed = tokio::task::spawn_blocking(move || understands(&file.text)).await;
+    let parsed = tokio::task::spawn_blocking(move || parse_job(&file.text)).await;
     let parsed = parsed.map_err(|_| bad_request("failed to parse the job file"))?;
     parsed.map_err(|reason| bad_request(&reason))
 }

@@ -15,5 +15,5 @@ pub mod overview;
 mod serve;
 mod updates;
 
-pub use actions::{JobParser, Understood};
-pub use serve::{Admits, Powers, serve, serve_numbers};
+pub use actions::{JobParser, ParsedJob};
+pub use serve::{Admits, WriteAccess, serve, serve_metrics};

@@ -78,7 +78,7 @@ pub(crate) struct App {
     pub(crate) client: Client,
     /// The key required to modify the cluster; `None` makes the dashboard read-only.
     pub(crate) key: Option<Arc<str>>,
-    pub(crate) understands: Option<JobParser>,
+    pub(crate) parse_job: Option<JobParser>,
     pub(crate) overview: Overview,
     /// The cached timeline and the time at which it was fetched.
     timeline: Arc<Mutex<Option<(Instant, Value)>>>,
@@ -120,17 +120,17 @@ impl axum::serve::Listener for Guarded {
 
 /// The settings that let the dashboard modify the cluster.
 #[derive(Clone)]
-pub struct Powers {
+pub struct WriteAccess {
     /// The access key, which the browser receives in the URL fragment `#key=KEY`.
     pub key: String,
     /// Parses job files.
-    pub understands: JobParser,
+    pub parse_job: JobParser,
 }
 
-impl fmt::Debug for Powers {
+impl fmt::Debug for WriteAccess {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         // The key is secret, and a function cannot be printed.
-        f.debug_struct("Powers").finish_non_exhaustive()
+        f.debug_struct("WriteAccess").finish_non_exhaustive()
     }
 }
 
@@ -143,14 +143,16 @@ pub async fn serve(
     listener: TcpListener,
     client: Client,
     admits: Admits,
-    powers: Option<Powers>,
+    write_access: Option<WriteAccess>,
 ) -> io::Result<()> {
     let is_local = listener.local_addr()?.ip().is_loopback();
     let app = App {
         overview: Overview::of(client.clone()),
         client,
-        key: powers.as_ref().map(|powers| powers.key.as_str().into()),
-        understands: powers.map(|powers| powers.understands),
+        key: write_access
+            .as_ref()
+            .map(|write_access| write_access.key.as_str().into()),
+        parse_job: write_access.map(|write_access| write_access.parse_job),
         timeline: Arc::default(),
     };
     let mut router = Router::new()
@@ -178,7 +180,7 @@ pub async fn serve(
 ///
 /// # Errors
 /// Returns an error if the listener fails permanently.
-pub async fn serve_numbers(
+pub async fn serve_metrics(
     listener: TcpListener,
     admits: Admits,
     render_metrics: impl Fn() -> String + Clone + Send + Sync + 'static,

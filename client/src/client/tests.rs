@@ -324,7 +324,7 @@ async fn client_skips_dead_and_unresponsive_coordinators() {
     let client = client(&[&dead_address().await, &silent, &b.address], DEADLINE);
     let began = Instant::now();
     assert_eq!(answers(&client).await, b.address);
-    assert!(began.elapsed() >= leader::PATIENCE);
+    assert!(began.elapsed() >= leader::ATTEMPT_TIMEOUT);
     assert_eq!(answers(&client).await, b.address);
 }
 
@@ -429,14 +429,15 @@ async fn attempt_cut_short_by_deadline_keeps_earlier_failure() {
         failure_text(&client(&[&a.address], time)).await
     };
     // A coordinator that had a full attempt is reported as timed out, whatever it returned earlier.
-    with_growing_timeout(leader::PATIENCE + Duration::from_secs(2), async |time| {
-        expect(&hangs(time).await, &["request timed out"])
-    })
+    with_growing_timeout(
+        leader::ATTEMPT_TIMEOUT + Duration::from_secs(2),
+        async |time| expect(&hangs(time).await, &["request timed out"]),
+    )
     .await;
     // With a shorter deadline, the attempt was only cut short.
     let mut texts = Vec::new();
     for time in [1_000, 1_500, 1_900].map(Duration::from_millis) {
-        assert!(time < leader::PATIENCE);
+        assert!(time < leader::ATTEMPT_TIMEOUT);
         let text = hangs(time).await;
         if text.contains("there is no leader") {
             return;

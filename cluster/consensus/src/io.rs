@@ -56,7 +56,7 @@ pub enum Input {
         /// The recipient of the snapshot.
         to: ReplicaId,
         /// Whether the snapshot arrived and its message was delivered.
-        is_there: bool,
+        delivered: bool,
     },
     /// A peer is unreachable, and the latest messages to it were lost.
     Unreachable {

@@ -161,8 +161,8 @@ impl Replica {
                 }
             }
             Input::Snapshotted { mark, num_kept } => self.snapshotted(mark, num_kept, outputs),
-            Input::SnapshotSent { to, is_there } => {
-                let status = if is_there {
+            Input::SnapshotSent { to, delivered } => {
+                let status = if delivered {
                     SnapshotStatus::Finish
                 } else {
                     SnapshotStatus::Failure

@@ -59,9 +59,9 @@ impl ClusterState {
             }
             job.set_aside();
         } else if left.is_none() {
-            if changes.iter().any(|change| !change.keeps_the_state()) {
+            if changes.iter().any(|change| !change.is_resumable()) {
                 let incompatible = changes.into_iter();
-                let incompatible = incompatible.filter(|change| !change.keeps_the_state());
+                let incompatible = incompatible.filter(|change| !change.is_resumable());
                 let changes = incompatible.collect();
                 return Err(Refusal::OtherIdentity { job: name, changes });
             }
@@ -107,7 +107,7 @@ impl ClusterState {
         }
         if !job.is_over() {
             // The previous run left the job open, but none of its processes is alive.
-            job.end(job.rest(OutcomeKind::Interrupted, String::new()));
+            job.end(job.outcome_at_checkpoint(OutcomeKind::Interrupted, String::new()));
         }
         job.queue(spec, self.stamp_ms);
         if let Some(left) = left {
@@ -136,7 +136,7 @@ fn new_job(spec: JobSpec, submitted_ms: u64) -> Job {
         aside: None,
         ran_with: None,
         ledger: Vec::new(),
-        num_fruitless_worlds: 0,
+        num_worlds_without_progress: 0,
         num_submissions: 1,
         submitted_ms,
     }
@@ -181,7 +181,7 @@ impl Job {
         self.history = self.history.next();
         self.spec = spec;
         self.phase = Phase::Queued;
-        self.num_fruitless_worlds = 0;
+        self.num_worlds_without_progress = 0;
         self.poison = None;
         self.distrusted.clear();
         self.num_submissions += 1;
@@ -242,7 +242,7 @@ impl Job {
 impl Found {
     /// Returns whether a job can resume from these checkpoints, possibly with different settings.
     fn fits(&self, spec: &JobSpec) -> bool {
-        self.settings.leads_to(&spec.work.table)
+        self.settings.can_resume_with(&spec.work.table)
     }
 
     /// Returns whether running `spec` from the start would reproduce these checkpoints bit for bit.

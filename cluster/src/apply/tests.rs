@@ -229,7 +229,7 @@ fn worlds_without_progress_are_counted_unless_a_rank_was_lost() {
     ] {
         let world = healing(&state.jobs[&job("a")], processes);
         apply(&mut state, start_world("a", world, progressed)).unwrap();
-        counts.push(state.jobs[&job("a")].num_fruitless_worlds);
+        counts.push(state.jobs[&job("a")].num_worlds_without_progress);
     }
     assert_eq!(counts, [1, 2, 2, 3, 0]);
 }

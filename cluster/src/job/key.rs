@@ -95,7 +95,7 @@ pub struct Key {
     pub is_later: bool,
     /// A value that makes the job's state incompatible with every other value, regardless of
     /// [`Key::decides`].
-    pub apart: Option<&'static str>,
+    pub incompatible: Option<&'static str>,
 }
 
 impl Key {
@@ -107,7 +107,7 @@ impl Key {
             about: "",
             decides: Decides::State,
             is_later: false,
-            apart: None,
+            incompatible: None,
         }
     }
 
@@ -208,9 +208,16 @@ impl Key {
     /// Marks `value`, in its table form, as making the job's state incompatible with every other
     /// value.
     #[must_use]
-    pub const fn apart_at(mut self, value: &'static str) -> Self {
-        self.apart = Some(value);
+    pub const fn incompatible_at(mut self, value: &'static str) -> Self {
+        self.incompatible = Some(value);
         self
+    }
+
+    /// Deprecated name of [`Key::incompatible_at`].
+    #[deprecated(note = "renamed to `incompatible_at`")]
+    #[must_use]
+    pub const fn apart_at(self, value: &'static str) -> Self {
+        self.incompatible_at(value)
     }
 
     /// Returns whether the job file template sets the key instead of commenting it out.

@@ -27,7 +27,7 @@ pub struct Resolved<'a> {
 impl JobDraft {
     /// Fills in the defaults. Relative paths are resolved against `base_dir`, the absolute path of
     /// the job file's folder. Missing, out-of-range, unknown and misplaced values are recorded as
-    /// errors: see [`Resolved::is_sound`].
+    /// errors: see [`Resolved::is_valid`].
     #[must_use]
     pub fn resolve<'a>(&'a self, schema: &Schema, base_dir: &Path) -> Resolved<'a> {
         let mut resolver = Resolver {
@@ -59,7 +59,7 @@ impl Resolved<'_> {
 
     /// Returns whether no error has been recorded.
     #[must_use]
-    pub fn is_sound(&self) -> bool {
+    pub fn is_valid(&self) -> bool {
         self.error.is_empty()
     }
 
@@ -148,7 +148,7 @@ impl Resolver<'_, '_> {
         let is_default = matches!(key.default, Default::Is(_)) && key.default.value() == text;
         let decides = if key.is_later && is_default {
             Decides::Nothing
-        } else if key.apart == Some(text.as_str()) {
+        } else if key.incompatible == Some(text.as_str()) {
             Decides::State
         } else {
             key.decides

@@ -230,8 +230,8 @@ impl JobSpec {
             );
         }
         let partition = resolved.table.get("workers.partition");
-        let (is_divided, is_staged) = (partition != Some("whole"), partition == Some("stages"));
-        if is_divided && resolved.draft().value("workers.redundancy").is_none() {
+        let (is_partitioned, is_staged) = (partition != Some("whole"), partition == Some("stages"));
+        if is_partitioned && resolved.draft().value("workers.redundancy").is_none() {
             resolved.table.set(
                 "workers.redundancy",
                 Redundancy::Shadow.name(),
@@ -293,7 +293,7 @@ impl WorkersSpec {
     /// Returns an error message if the partition conflicts with the redundancy.
     fn partition_error(&self) -> Option<String> {
         let name = self.partition.name();
-        (self.partition.is_divided() && !self.redundancy.is_shared()).then(|| {
+        (self.partition.is_partitioned() && !self.redundancy.is_shared()).then(|| {
             format!(
                 "partition = {name:?} shards the model across ranks, but redundancy = \
                  \"full\" replicates all of its state on every rank; set redundancy = \
@@ -382,7 +382,7 @@ impl Partition {
 
     /// Returns whether each rank holds only the parameters of its own segments.
     #[must_use]
-    pub fn is_divided(self) -> bool {
+    pub fn is_partitioned(self) -> bool {
         self != Partition::Whole
     }
 

@@ -172,8 +172,8 @@ impl Table {
 
     /// Returns whether a state that was produced with this table can resume with `new`.
     #[must_use]
-    pub fn leads_to(&self, new: &Self) -> bool {
-        self.changed(new).iter().all(Change::keeps_the_state)
+    pub fn can_resume_with(&self, new: &Self) -> bool {
+        self.changed(new).iter().all(Change::is_resumable)
     }
 }
 
@@ -188,7 +188,7 @@ impl FromIterator<(String, Entry)> for Table {
 impl Change {
     /// Returns whether the job's state stays valid, so that the job can resume with the new value.
     #[must_use]
-    pub fn keeps_the_state(&self) -> bool {
+    pub fn is_resumable(&self) -> bool {
         let mut sides = self.old.iter().chain(&self.new);
         sides.all(|entry| entry.decides != Decides::State)
     }
@@ -279,8 +279,8 @@ mod tests {
             // A key that was added later, at its default value.
             (with("a.other", "1", Nothing), true),
         ] {
-            assert_eq!(old.leads_to(&new), keeps, "{:?}", old.changed(&new));
-            assert_eq!(old.settings().leads_to(&new.settings()), keeps);
+            assert_eq!(old.can_resume_with(&new), keeps, "{:?}", old.changed(&new));
+            assert_eq!(old.settings().can_resume_with(&new.settings()), keeps);
         }
         let message = old.changed(&with("a.rate", "0.2", Steps))[0].to_string();
         assert_eq!(message, "a.rate changed from 0.1 to 0.2");

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use super::memory::{Need, need};
-use super::{Arrangement, Model, Room, Setting, Timings, Way, pipelines, time};
+use super::{Arrangement, MemoryLimit, Model, Setting, Timings, Way, pipelines, time};
 use crate::job::spec::{MAX_STAGES, Partition, Redundancy, WorkersSpec};
 use crate::segments::NUM_SEGMENTS;
 
@@ -138,7 +138,7 @@ impl Candidate {
         let mut ranks = self.needs.iter().zip(&setting.ranks).enumerate();
         let fullest = ranks.find(|(_, (need, rank))| need.fill(rank.room) >= self.fill);
         let (number, (need, rank)) = fullest.expect("invariant: some rank has the maximum fill");
-        let on_host = need.fill(Room {
+        let on_host = need.fill(MemoryLimit {
             device_bytes: None,
             ..rank.room
         });
@@ -190,7 +190,11 @@ impl Choice {
 impl Model {
     /// Returns the minimum number of ranks on which the model fits with a safety margin, or `None`
     /// if no number suffices. `room` maps a world size to the memory of each rank.
-    pub fn fewest_ranks(&self, workers: &WorkersSpec, room: impl Fn(u32) -> Room) -> Option<u32> {
+    pub fn fewest_ranks(
+        &self,
+        workers: &WorkersSpec,
+        room: impl Fn(u32) -> MemoryLimit,
+    ) -> Option<u32> {
         // At this size each rank holds at most one segment, so more ranks do not help.
         let most = self.num_shards.min(2 * NUM_SEGMENTS);
         let fits = |size: &u32| self.fits(workers, *size, room(*size));
@@ -200,8 +204,8 @@ impl Model {
             .or_else(|| (9..=Some(most).filter(fits)?).find(fits))
     }
 
-    fn fits(&self, workers: &WorkersSpec, size: u32, room: Room) -> bool {
-        let setting = Setting::of_equals(size, room, self.num_shards, workers.redundancy);
+    fn fits(&self, workers: &WorkersSpec, size: u32, room: MemoryLimit) -> bool {
+        let setting = Setting::uniform(size, room, self.num_shards, workers.redundancy);
         let state_bytes = (1 + self.num_vectors) * self.parameter_bytes();
         if state_bytes / u64::from(size) > room.host_bytes {
             return false;
@@ -223,7 +227,7 @@ pub fn shortage(model: &Model, setting: &Setting, workers: &WorkersSpec) -> Opti
     let least = all
         .min_by(|one, other| one.fill.total_cmp(&other.fill))
         .filter(|least| !least.fits())?;
-    let room = setting.least_room();
+    let room = setting.min_memory();
     let size = u32::try_from(setting.ranks.len()).unwrap_or(u32::MAX);
     let mut ways = Vec::new();
     let auto = WorkersSpec {

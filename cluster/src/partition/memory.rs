@@ -4,7 +4,7 @@
 use std::ops::Range;
 
 use super::order::num_ahead;
-use super::{Field, Model, Room, SectionSize, Setting, Way};
+use super::{Field, MemoryLimit, Model, SectionSize, Setting, Way};
 use crate::ids::RankId;
 use crate::segments::NUM_SEGMENTS;
 use crate::tree::{self, Run};
@@ -40,7 +40,7 @@ impl Need {
 
     /// Returns the fraction of `room` that is needed. A value above 1 does not fit.
     #[must_use]
-    pub fn fill(self, room: Room) -> f64 {
+    pub fn fill(self, room: MemoryLimit) -> f64 {
         let part = |need: u64, room: u64| need as f64 / room.max(1) as f64;
         let of_device = room
             .device_bytes

@@ -121,7 +121,7 @@ fn blocks(parameter_mb: &[u64], num_shards: u32) -> Model {
 }
 
 fn setting(model: &Model, size: u32, room_mb: u64, link_mb_per_s: f64) -> Setting {
-    let room = Room {
+    let room = MemoryLimit {
         host_bytes: room_mb * MB,
         device_bytes: None,
     };
@@ -130,7 +130,7 @@ fn setting(model: &Model, size: u32, room_mb: u64, link_mb_per_s: f64) -> Settin
             latency_s: 1e-4,
             bytes_per_s: link_mb_per_s * 1e6,
         },
-        ..Setting::of_equals(size, room, model.num_shards, Redundancy::Shadow).unwrap()
+        ..Setting::uniform(size, room, model.num_shards, Redundancy::Shadow).unwrap()
     }
 }
 

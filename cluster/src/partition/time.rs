@@ -142,7 +142,7 @@ impl Step<'_> {
             let field = self.arrangement.field(rank);
             let [_, num_left] = num_sums(self.model, field.shards);
             for (holders, bytes) in self.holders(&field.sections) {
-                fetched.add(holders.lender(rank), rank, bytes);
+                fetched.add(holders.source_for(rank), rank, bytes);
                 sums.add(rank, holders.owner, bytes * num_left as f64);
                 if let Some(shadow) = holders
                     .shadow
@@ -178,7 +178,7 @@ impl Step<'_> {
             let mut fetched = self.no_traffic();
             for (holders, bytes) in self.holders(&(section..section + 1)) {
                 self.ranks()
-                    .for_each(|rank| fetched.add(holders.lender(rank), rank, bytes));
+                    .for_each(|rank| fetched.add(holders.source_for(rank), rank, bytes));
             }
             2.0 * self.sending_s(&fetched) + 3.0 * link.latency_s
         });

@@ -29,7 +29,7 @@ pub(super) fn decide(running: &RunningJob<'_>) -> Verdict {
     let statuses = running.statuses(world);
     let Some(reason) = why_broken(world, &statuses, running.program_failure()) else {
         return match why_reconfigured(running, world, &statuses) {
-            Some(reason) => Verdict::Close(Closing::BehindStep(reason), None),
+            Some(reason) => Verdict::Close(Closing::AfterStep(reason), None),
             None => Verdict::Healthy,
         };
     };

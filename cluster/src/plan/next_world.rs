@@ -418,7 +418,7 @@ impl<'a> NextWorld<'a> {
         if self.progressed() || self.is_planned() || !all_survived {
             0
         } else {
-            self.running.job.num_fruitless_worlds + 1
+            self.running.job.num_worlds_without_progress + 1
         }
     }
 

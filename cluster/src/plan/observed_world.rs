@@ -41,7 +41,7 @@ pub struct ObservedWorld {
     /// The measured speed of the ranks.
     pub speed: Speed,
     /// The last output lines of the process that exited most recently.
-    pub last_words: String,
+    pub log_tail: String,
     /// The first program failure in this world. Failures that follow the loss of a rank are its
     /// consequences, and do not count.
     pub program_failure: Option<ProgramFailure>,

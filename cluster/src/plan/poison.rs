@@ -69,7 +69,7 @@ pub(super) fn end(
     };
     let shards: Vec<String> = poison.shards.iter().map(name).collect();
     let samples = observed_world.map(|seen| samples(seen, poison));
-    let tail = observed_world.map(|seen| log_tail(&seen.last_words));
+    let tail = observed_world.map(|seen| log_tail(&seen.log_tail));
     let reason = format!(
         "{} consecutive attempts lost a rank that was assigned shard {} of step {}{}; last \
          failure: {reason}{}",

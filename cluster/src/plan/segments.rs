@@ -37,7 +37,7 @@ pub(crate) fn initial(redundancy: Redundancy, partition: Partition, size: usize)
         leaves: false,
     };
     let mut holders = divide(redundancy, partition, &vec![everything; size]).holders;
-    if partition.is_divided() {
+    if partition.is_partitioned() {
         // Adjacent segments hold the parameters of adjacent sections, and so tend to belong to one
         // stage.
         holders.sort_by_key(|one| (one.owner, one.shadow));
@@ -141,7 +141,7 @@ impl DivisionBuilder<'_> {
         };
         let average = self.loads.iter().sum::<usize>() / staying.len();
         // The most loaded rank limits the size of a partitioned model, so allow no slack.
-        let slack = if partition.is_divided() {
+        let slack = if partition.is_partitioned() {
             0
         } else {
             average / 2

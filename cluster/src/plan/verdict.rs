@@ -32,7 +32,7 @@ pub enum Closing {
     /// Close immediately, because the world cannot continue.
     Now(String),
     /// Close after the current step, because the next world has different ranks or shards.
-    BehindStep(String),
+    AfterStep(String),
 }
 
 /// The reason why a job has no world yet.
@@ -59,7 +59,7 @@ pub(super) fn closing(statuses: &[RankStatus<'_>], reason: String) -> Closing {
         RankStatus::Gone(_) | RankStatus::Missed(_) => false,
     };
     if statuses.iter().all(is_orderly) {
-        Closing::BehindStep(reason)
+        Closing::AfterStep(reason)
     } else {
         Closing::Now(reason)
     }

@@ -22,7 +22,7 @@ pub struct LedgerEntry {
     pub reason: String,
     /// The start time, in milliseconds since the epoch.
     pub stamp_ms: u64,
-    /// The result of [`LedgerEntry::hash_behind`] for the previous entry's hash.
+    /// The result of [`LedgerEntry::chained_hash`] for the previous entry's hash.
     pub hash: String,
 }
 
@@ -30,7 +30,7 @@ impl LedgerEntry {
     /// Returns BLAKE3, in hex, over this entry and the previous entry's hash. The result identifies
     /// the ledger up to this entry.
     #[must_use]
-    pub fn hash_behind(&self, before: &str) -> String {
+    pub fn chained_hash(&self, before: &str) -> String {
         let mut hasher = Fields::default();
         hasher.text(before);
         let numbers = [

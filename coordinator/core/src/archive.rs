@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use muster_cluster::command::Understand;
+use muster_cluster::command::ResolveJob;
 use muster_cluster::ids::JobName;
 use muster_cluster::state::Job;
 use muster_proto::convert::{self, BadMessage};
@@ -50,7 +50,7 @@ impl Archive {
     pub(crate) fn get(
         &self,
         name: &JobName,
-        resolve_job: &Understand,
+        resolve_job: &ResolveJob,
     ) -> Result<Option<JobAndProgress>, BadMessage> {
         let job = self.jobs.get(name).map(|job| job.decode(resolve_job));
         job.transpose()
@@ -64,7 +64,7 @@ impl Archive {
     pub(crate) fn take(
         &mut self,
         name: &JobName,
-        resolve_job: &Understand,
+        resolve_job: &ResolveJob,
     ) -> Result<Option<JobAndProgress>, BadMessage> {
         let job = self.get(name, resolve_job)?;
         self.jobs.remove(name);
@@ -102,7 +102,7 @@ impl Archive {
 }
 
 impl ArchivedJob {
-    fn decode(&self, resolve_job: &Understand) -> Result<JobAndProgress, BadMessage> {
+    fn decode(&self, resolve_job: &ResolveJob) -> Result<JobAndProgress, BadMessage> {
         let mut state = convert::job_state_of(&self.state)?;
         let progress = state.account.take().unwrap_or_default();
         let (_, job) = convert::job_of(state, &|submission| resolve_job(submission, None))?;

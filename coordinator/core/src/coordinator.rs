@@ -41,7 +41,7 @@ mod send_budget;
 mod snapshots;
 mod submissions;
 
-pub use admission::Stranger;
+pub use admission::AdmissionError;
 use compaction::Snapshots;
 pub use compaction::Thresholds;
 pub use io::{Input, Now, Output, Reply, ReplyTo};
@@ -196,7 +196,7 @@ impl Coordinator {
             }
             // An undecodable job is fatal only when a log entry refers to it.
             None => {
-                let job = self.archive.get(name, &self.options.understand);
+                let job = self.archive.get(name, &self.options.resolve_job);
                 job.ok().flatten()
             }
         }
@@ -263,7 +263,7 @@ impl Coordinator {
 
     /// Whether any worker is shutting down and still waiting for its ranks to leave.
     #[must_use]
-    pub fn is_left(&self) -> bool {
+    pub fn has_leaving_workers(&self) -> bool {
         self.links.iter().any(|(_, link)| link.is_leaving)
     }
 
@@ -377,8 +377,8 @@ impl Coordinator {
             Input::Unreachable(peer) => {
                 self.step_replica(muster_consensus::Input::Unreachable { peer }, outputs);
             }
-            Input::SnapshotSent { to, is_there } => {
-                let sent = muster_consensus::Input::SnapshotSent { to, is_there };
+            Input::SnapshotSent { to, delivered } => {
+                let sent = muster_consensus::Input::SnapshotSent { to, delivered };
                 self.step_replica(sent, outputs);
             }
             Input::Snapshotted { mark, num_bytes } => self.snapshotted(mark, num_bytes, outputs),

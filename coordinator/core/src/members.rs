@@ -98,7 +98,7 @@ impl Members {
 /// Whether an address is a wildcard such as `0.0.0.0:4600`. A machine that connects to such an
 /// address reaches itself.
 #[must_use]
-pub fn is_everywhere(address: &str) -> bool {
+pub fn is_wildcard_address(address: &str) -> bool {
     let address = address.parse::<std::net::SocketAddr>();
     address.is_ok_and(|address| address.ip().is_unspecified())
 }

@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use muster_cluster::command::Understand;
+use muster_cluster::command::ResolveJob;
 use muster_cluster::ids::JobName;
 use muster_cluster::state::ClusterState;
 use muster_consensus::{Mark, ReplicaId};
@@ -91,7 +91,7 @@ impl Snapshot {
     ///
     /// # Errors
     /// Returns an error if the bytes are not a valid snapshot.
-    pub fn decode(bytes: &[u8], resolve_job: &Understand) -> Result<Self, String> {
+    pub fn decode(bytes: &[u8], resolve_job: &ResolveJob) -> Result<Self, String> {
         let mut archive = Archive::default();
         let message = convert::snapshot(bytes, |job| archive.insert_encoded(job));
         let snapshot = message.and_then(|message| Self::of_wire(message, archive, resolve_job));
@@ -105,7 +105,7 @@ impl Snapshot {
     fn of_wire(
         message: v1::Snapshot,
         archive: Archive,
-        resolve_job: &Understand,
+        resolve_job: &ResolveJob,
     ) -> Result<Self, convert::BadMessage> {
         let mut state = ClusterState::default();
         let mut progress = BTreeMap::new();

@@ -97,7 +97,7 @@ impl Coordinator {
 
     /// Returns up to `limit` job names that sort after `name`, and whether more follow.
     #[must_use]
-    pub fn jobs_behind(&self, name: &str, limit: usize) -> (Vec<String>, bool) {
+    pub fn jobs_after(&self, name: &str, limit: usize) -> (Vec<String>, bool) {
         let names = self.job_names();
         let mut names = names.into_iter().filter(|one| one.as_str() > name);
         let found = names.by_ref().take(limit).map(ToString::to_string);

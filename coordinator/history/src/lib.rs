@@ -18,5 +18,5 @@ mod owner;
 mod store;
 
 pub use error::Error;
-pub use machine_samples::SECONDS_A_SAMPLE;
+pub use machine_samples::SAMPLE_INTERVAL_S;
 pub use store::History;

@@ -6,7 +6,7 @@ use crate::error::Error;
 use crate::owner::Owner;
 
 /// The interval between machine usage samples, in seconds.
-pub const SECONDS_A_SAMPLE: u64 = 10;
+pub const SAMPLE_INTERVAL_S: u64 = 10;
 
 /// The number of intervals by which stored samples may be ahead of a new one, to allow for clock
 /// skew between coordinators.

@@ -12,7 +12,7 @@ use prost::Message as _;
 use crate::chunks::{self, Chunks, Key};
 use crate::curve::Curve;
 use crate::error::Error;
-use crate::machine_samples::{SECONDS_A_SAMPLE, Sample};
+use crate::machine_samples::{SAMPLE_INTERVAL_S, Sample};
 use crate::owner::{Metadata, Owner};
 use crate::{job_events, machine_samples};
 
@@ -190,10 +190,10 @@ impl History {
         let name = Name::worker(worker);
         let _locked = self.lock(&name);
         self.flush_buffered(&name, worker)?;
-        match self.read(&name, request, SECONDS_A_SAMPLE) {
+        match self.read(&name, request, SAMPLE_INTERVAL_S) {
             Err(Error::Damaged) => {
                 self.clear(&name)?;
-                self.read(&name, request, SECONDS_A_SAMPLE)
+                self.read(&name, request, SAMPLE_INTERVAL_S)
             }
             other => other,
         }
@@ -204,7 +204,7 @@ impl History {
     ///
     /// # Errors
     /// Returns an error if the store cannot be read.
-    pub fn last_of_worker(&self, worker: &str) -> Result<u64, Error> {
+    pub fn last_sample_time(&self, worker: &str) -> Result<u64, Error> {
         let buffered = lock(&self.buffered);
         let buffered = buffered
             .get(worker)
@@ -218,7 +218,7 @@ impl History {
                 Err(error) => return Err(error),
             },
         };
-        Ok(last.unwrap_or_default() * SECONDS_A_SAMPLE)
+        Ok(last.unwrap_or_default() * SAMPLE_INTERVAL_S)
     }
 
     /// Records machine usage samples. Each has a worker name and a time in seconds since the Unix
@@ -226,12 +226,12 @@ impl History {
     ///
     /// # Errors
     /// Returns an error if the store cannot be written.
-    pub fn note(&self, samples: Vec<(String, u64, MachineUse)>) -> Result<(), Error> {
+    pub fn record_samples(&self, samples: Vec<(String, u64, MachineUse)>) -> Result<(), Error> {
         let mut full = Vec::new();
         let mut buffered = lock(&self.buffered);
         for (worker, time, sample) in samples {
             let known = buffered.entry(worker.clone()).or_default();
-            let at = time / SECONDS_A_SAMPLE;
+            let at = time / SAMPLE_INTERVAL_S;
             if known.last().is_none_or(|last| last.0 != at) {
                 known.push((at, sample));
             }
@@ -258,7 +258,7 @@ impl History {
         self.change(&name, |owner| {
             for curve in &curves.curves {
                 for (at, mean) in curve.at.iter().zip(&curve.mean) {
-                    owner.put(&curve.name, at / SECONDS_A_SAMPLE, f64::from(*mean))?;
+                    owner.put(&curve.name, at / SAMPLE_INTERVAL_S, f64::from(*mean))?;
                 }
             }
             Ok(())

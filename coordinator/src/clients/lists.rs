@@ -31,7 +31,7 @@ pub(super) async fn jobs(
     };
     let after = request.behind;
     let names = driver.read(is_stale, move |coordinator, _| {
-        coordinator.jobs_behind(&after, limit)
+        coordinator.jobs_after(&after, limit)
     });
     let (names, mut more) = names.await?;
     let mut jobs: Vec<v1::JobView> = Vec::new();

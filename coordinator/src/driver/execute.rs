@@ -56,8 +56,8 @@ impl Driver {
                     }
                 }
                 Output::SendSnapshot { to, .. } if self.with_other_rules.contains(&to) => {
-                    let is_there = false;
-                    self.inputs.push(Input::SnapshotSent { to, is_there });
+                    let delivered = false;
+                    self.inputs.push(Input::SnapshotSent { to, delivered });
                 }
                 Output::SendSnapshot { to, index, bytes } => {
                     let hello = self.parts.coordinator.hello_to(to);

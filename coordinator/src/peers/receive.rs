@@ -7,10 +7,10 @@ use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use muster_cluster::command::Understand;
+use muster_cluster::command::ResolveJob;
 use muster_coordinator_core::Snapshot;
 use muster_coordinator_core::consensus::ReplicaId;
-use muster_coordinator_core::coordinator::Stranger;
+use muster_coordinator_core::coordinator::AdmissionError;
 use muster_proto::v1;
 use muster_proto::v1::coordinators_server::Coordinators;
 use tokio::sync::{Mutex, oneshot};
@@ -32,7 +32,7 @@ pub(crate) struct CoordinatorsService {
     logs: Logs,
     snapshots: PathBuf,
     /// Parses the jobs in snapshots written by older builds.
-    understand: Understand,
+    resolve_job: ResolveJob,
     /// Held while receiving a snapshot, so that only one is received at a time.
     receiving: Arc<Mutex<()>>,
 }
@@ -43,14 +43,14 @@ impl CoordinatorsService {
         event_files: EventFiles,
         logs: Logs,
         snapshots: PathBuf,
-        understand: Understand,
+        resolve_job: ResolveJob,
     ) -> Self {
         Self {
             driver,
             event_files,
             logs,
             snapshots,
-            understand,
+            resolve_job,
             receiving: Arc::new(Mutex::new(())),
         }
     }
@@ -78,12 +78,12 @@ impl CoordinatorsService {
 }
 
 /// Builds the status returned to a member that is refused.
-fn refusal(sender_id: u64, rejection: &Stranger) -> Status {
+fn refusal(sender_id: u64, rejection: &AdmissionError) -> Status {
     let is_final = match rejection {
-        Stranger::OtherDisk { id } | Stranger::NoMember(id) => *id == sender_id,
-        Stranger::OtherCluster { .. } | Stranger::NotMe { .. } | Stranger::OtherRules { .. } => {
-            false
-        }
+        AdmissionError::OtherDisk { id } | AdmissionError::NotAMember(id) => *id == sender_id,
+        AdmissionError::OtherCluster { .. }
+        | AdmissionError::WrongRecipient { .. }
+        | AdmissionError::OtherRules { .. } => false,
     };
     let mut status = Status::failed_precondition(rejection.to_string());
     let value = if is_final { "final" } else { "now" };
@@ -171,8 +171,8 @@ impl Coordinators for CoordinatorsService {
             }
         };
         let folder = self.snapshots.clone();
-        let understand = Arc::clone(&self.understand);
-        let finish = move || arriving.finish(&folder, index, &understand);
+        let resolve_job = Arc::clone(&self.resolve_job);
+        let finish = move || arriving.finish(&folder, index, &resolve_job);
         let kept = tokio::task::spawn_blocking(finish).await;
         let kept = kept.map_err(|error| Status::internal(error.to_string()))?;
         let snapshot = Box::new(kept.map_err(Status::data_loss)?);
@@ -242,9 +242,9 @@ impl IncomingSnapshot {
         self,
         folder: &Path,
         index: u64,
-        understand: &Understand,
+        resolve_job: &ResolveJob,
     ) -> Result<Snapshot, String> {
-        let snapshot = snapshots::parse(&self.file, understand)?;
+        let snapshot = snapshots::parse(&self.file, resolve_job)?;
         let lengths = lengths_of(&snapshot);
         for (job, (_, end)) in &self.events {
             if lengths.get(job) != Some(end) {

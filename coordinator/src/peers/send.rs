@@ -6,7 +6,7 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use muster_cluster::command::Understand;
+use muster_cluster::command::ResolveJob;
 use muster_proto::v1;
 use tokio::fs::File;
 use tokio::io::{AsyncReadExt as _, AsyncSeekExt as _, Take};
@@ -35,7 +35,7 @@ pub(super) struct SnapshotTransfer {
     /// The snapshot directory.
     pub(super) snapshots: PathBuf,
     /// Parses the jobs in snapshots written by older builds.
-    pub(super) understand: Understand,
+    pub(super) resolve_job: ResolveJob,
     pub(super) event_files: EventFiles,
 }
 
@@ -43,8 +43,8 @@ impl SnapshotTransfer {
     /// Sends the snapshot. The error describes why the transfer failed.
     pub(super) async fn run(self) -> Result<(), String> {
         let (folder, index) = (self.snapshots.clone(), self.index);
-        let understand = Arc::clone(&self.understand);
-        let load = move || snapshots::load(&folder, index, &understand);
+        let resolve_job = Arc::clone(&self.resolve_job);
+        let load = move || snapshots::load(&folder, index, &resolve_job);
         let snapshot = tokio::task::spawn_blocking(load);
         let snapshot = snapshot.await.map_err(|error| error.to_string())?;
         let snapshot = snapshot.map_err(|error| muster_cluster::error_chain(&error))?;

@@ -122,7 +122,7 @@ impl Cluster {
             checkpoints: None,
             timeouts: muster_cluster::plan::Timeouts::default(),
             hooks: Vec::new(),
-            understand: Arc::new(understand),
+            resolve_job: Arc::new(resolve_job),
         };
         let shutdown = CancellationToken::new();
         let runtime = tokio::runtime::Builder::new_multi_thread()
@@ -379,7 +379,7 @@ pub(crate) fn submit(name: &str) -> v1::Submit {
 }
 
 /// Parses a submission created by `submit`.
-fn understand(submission: &Submission, _known: Option<&JobSpec>) -> Result<JobSpec, job::Error> {
+fn resolve_job(submission: &Submission, _known: Option<&JobSpec>) -> Result<JobSpec, job::Error> {
     let name = JobName::new(&submission.draft);
     Ok(JobSpec {
         name: name.map_err(|error| job::Error::new("the submitted job", error))?,

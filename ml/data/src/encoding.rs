@@ -122,7 +122,7 @@ fn equally_plausible(sample: &[u8], guess: &'static Encoding) -> Option<&'static
 ///
 /// # Errors
 /// Returns a message that locates the problem if the text is neither UTF-8 nor UTF-16.
-pub fn text_of(bytes: &[u8]) -> Result<String, String> {
+pub fn decode_text(bytes: &[u8]) -> Result<String, String> {
     let encoding = Encoding::for_bom(bytes).map(|(encoding, _)| encoding);
     let encoding = encoding
         .or_else(|| utf16_without_mark(bytes))

@@ -129,7 +129,7 @@ pub(crate) fn quoted(text: &str) -> String {
 
 /// Formats the first few strings as a quoted list for a message, with a count of the rest.
 #[must_use]
-pub fn listed(texts: &[String]) -> String {
+pub fn quoted_list(texts: &[String]) -> String {
     const MAX: usize = 8;
     let shown: Vec<String> = texts.iter().take(MAX).map(|text| quoted(text)).collect();
     match texts.len() - shown.len() {

@@ -65,7 +65,7 @@ pub enum Role {
 impl Role {
     /// Returns the role's name for display.
     #[must_use]
-    pub fn words(self) -> &'static str {
+    pub fn display_name(self) -> &'static str {
         match self {
             Role::Number => "number",
             Role::Text => "text",
@@ -80,7 +80,7 @@ impl Found {
     ///
     /// # Errors
     /// Returns the problem recorded in [`Found::fault`], if there is one.
-    pub fn without_fault(self, path: &Path) -> Result<Self, DataError> {
+    pub fn into_usable(self, path: &Path) -> Result<Self, DataError> {
         match self.fault {
             None => Ok(self),
             Some((0, problem)) => Err(DataError::unsuitable(path, problem)),

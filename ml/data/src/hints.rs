@@ -38,7 +38,7 @@ pub fn has_hints(draft: &JobDraft) -> bool {
 
 /// Rejects invalid hints. Also rejects hints if the data file was hashed but not inspected, because
 /// they would be silently ignored.
-pub fn judge(resolved: &mut Resolved<'_>, data_digest: &str) {
+pub fn validate_hints(resolved: &mut Resolved<'_>, data_digest: &str) {
     let named = resolved.table.get("data.format").and_then(Format::named);
     // An unknown format has already been rejected.
     let Some(format) = named else {
@@ -76,7 +76,7 @@ pub fn judge(resolved: &mut Resolved<'_>, data_digest: &str) {
 
 /// Returns a job's hints as key-value pairs. Jobs with equal hints read their files the same way.
 #[must_use]
-pub fn wants(table: &Table) -> Vec<(String, String)> {
+pub fn hint_values(table: &Table) -> Vec<(String, String)> {
     let is_hint = |found: &str| all_hint_keys().any(|key| path(key.name) == found);
     let hints = table.iter().filter(|(key, _)| is_hint(key));
     hints

@@ -45,8 +45,8 @@ mod testing;
 mod unpack;
 
 pub use csv_cell::csv_cell;
-pub use encoding::text_of;
-pub use error::{DataError, listed};
+pub use encoding::decode_text;
+pub use error::{DataError, quoted_list};
 pub use formats::{DataHints, FORMATS, Format};
 pub use samples::{Samples, check_file};
 pub use spec::DataSpec;

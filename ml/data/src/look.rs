@@ -56,7 +56,7 @@ pub fn look(path: &Path, digest: &str, hints: &DataHints) -> Result<Found, DataE
     };
     let read = |bytes: &[u8]| serde_json::from_slice::<Found>(bytes).ok();
     let entry = cache.get(&name, cache_error, |mut file| {
-        let found = find(path, hints)?.without_fault(path)?;
+        let found = find(path, hints)?.into_usable(path)?;
         if digest_file(path)? != digest {
             return Err(DataError::unsuitable(
                 path,
@@ -70,7 +70,7 @@ pub fn look(path: &Path, digest: &str, hints: &DataHints) -> Result<Found, DataE
         Some(found) => Ok(found),
         None => {
             cache.remove(&name);
-            find(path, hints)?.without_fault(path)
+            find(path, hints)?.into_usable(path)
         }
     }
 }

@@ -9,7 +9,7 @@ use muster_cluster::job::{Alternative, Choice, Decides, Key, Kind, Section, Tabl
 
 use crate::formats::{FORMATS, Format};
 
-pub use crate::hints::{has_hints, hints, judge, wants};
+pub use crate::hints::{has_hints, hint_values, hints, validate_hints};
 
 /// The description of a job's samples: rows of a labelled table, or windows of a token sequence.
 #[derive(Clone, Debug, PartialEq)]

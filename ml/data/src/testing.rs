@@ -9,7 +9,7 @@ pub(crate) fn find_in(name: &str, bytes: &[u8], hints: &DataHints) -> Result<Fou
     let folder = tempfile::tempdir().expect("a folder");
     let path = folder.path().join(name);
     std::fs::write(&path, bytes).expect("writable");
-    let found = find(&path, hints).and_then(|found| found.without_fault(&path));
+    let found = find(&path, hints).and_then(|found| found.into_usable(&path));
     found.map_err(|error| {
         error
             .to_string()

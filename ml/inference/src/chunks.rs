@@ -33,7 +33,7 @@ pub(crate) fn held_out(dataset: &Dataset) -> impl Iterator<Item = Result<Chunk, 
     all.zip((0..).step_by(SAMPLES_PER_EVAL_CHUNK as usize))
         .map(|(rows, start)| {
             Ok(Chunk {
-                batch: dataset.heldout_batch(start..start + rows.len() as u64),
+                batch: dataset.validation_batch(start..start + rows.len() as u64),
                 rows: rows.iter().map(|row| row + 1).collect(),
                 read: 0..0,
             })

@@ -62,7 +62,7 @@ pub struct Evaluation {
 
 /// The metrics of one class. A ratio is `None` if its denominator is 0.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub struct OfClass {
+pub struct ClassMetrics {
     /// The number of rows with this true class.
     pub num_rows: u64,
     /// The fraction of predictions of this class that are correct.
@@ -188,7 +188,7 @@ fn evaluate_chunk(model: &Model, chunk: &Chunk) -> Result<Evaluation, Error> {
 impl Evaluation {
     /// Merges the results of all ranks, which must be in rank order.
     #[must_use]
-    pub fn of_shares(shares: Vec<Self>, num_worst: usize) -> Self {
+    pub fn merge(shares: Vec<Self>, num_worst: usize) -> Self {
         let turns = 0..shares.first().map_or(0, |first| first.losses.len());
         let losses = turns.flat_map(|turn| {
             shares
@@ -227,7 +227,7 @@ impl Evaluation {
 
     /// Returns the metrics of each class.
     #[must_use]
-    pub fn classes(&self, num_classes: usize) -> Vec<OfClass> {
+    pub fn classes(&self, num_classes: usize) -> Vec<ClassMetrics> {
         let mut counts = vec![[0; 3]; num_classes];
         for (class, predicted, count) in self.cells() {
             counts[class][0] += count;
@@ -235,7 +235,7 @@ impl Evaluation {
             counts[class][2] += if class == predicted { count } else { 0 };
         }
         let share = |part: u64, whole: u64| (whole > 0).then(|| part as f64 / whole as f64);
-        let of_class = |[num_rows, got, right]: [u64; 3]| OfClass {
+        let of_class = |[num_rows, got, right]: [u64; 3]| ClassMetrics {
             num_rows,
             precision: share(right, got),
             recall: share(right, num_rows),

@@ -9,7 +9,7 @@ use crate::{Error, Model};
 
 /// The settings for sampling the next token.
 #[derive(Clone, Copy, Debug)]
-pub struct Drawing {
+pub struct SamplingOptions {
     /// The divisor applied to the logits. At 0, the most likely token is always chosen.
     pub temperature: f64,
     /// The number of most likely tokens to sample from, at least 1.
@@ -24,7 +24,7 @@ pub struct Drawing {
 /// A generator that extends a prompt one token at a time.
 pub struct Writer<'a> {
     model: &'a Model,
-    drawing: Drawing,
+    drawing: SamplingOptions,
     decoder: Box<dyn Decoder>,
     /// The most recent tokens, of which the decoder has read the first `num_read`.
     window: Vec<u32>,
@@ -41,7 +41,7 @@ impl fmt::Debug for Writer<'_> {
 impl Model {
     /// Whether the model's tokens are text bytes rather than tokenizer ids.
     #[must_use]
-    pub fn is_of_bytes(&self) -> bool {
+    pub fn has_byte_tokens(&self) -> bool {
         self.card()
             .settings
             .get("data.format")
@@ -55,7 +55,7 @@ impl<'a> Writer<'a> {
     /// # Errors
     /// Returns an error if the model does not generate text, or if the prompt is empty or has a
     /// token outside the vocabulary.
-    pub fn new(model: &'a Model, prompt: &[u32], drawing: Drawing) -> Result<Self, Error> {
+    pub fn new(model: &'a Model, prompt: &[u32], drawing: SamplingOptions) -> Result<Self, Error> {
         let (decoder, samples) = (model.decoder()?, model.samples());
         if let Some(at) = prompt
             .iter()
@@ -105,7 +105,7 @@ impl<'a> Writer<'a> {
                     .to_owned(),
             ));
         }
-        if self.model.is_of_bytes() {
+        if self.model.has_byte_tokens() {
             // The vocabulary may be padded beyond the 256 byte values.
             logits.truncate(256);
         }
@@ -124,7 +124,7 @@ impl<'a> Writer<'a> {
     }
 }
 
-impl Drawing {
+impl SamplingOptions {
     /// Picks a token, given a uniform random number in `[0, 1)`.
     fn draw(&self, logits: &[f32], random: f64) -> usize {
         let order = |one: &usize, other: &usize| {
@@ -170,7 +170,7 @@ mod tests {
             (1.0, 3, 0.75, [0, 360, 0, 270]),
         ] {
             let (drawing, mut counts) = (
-                Drawing {
+                SamplingOptions {
                     temperature,
                     top_k,
                     top_p,

@@ -88,7 +88,7 @@ pub(crate) fn inspect(
         ..
     }) = saved
     {
-        inputs.pass_on(classes, source, &mut found)?;
+        inputs.align_with_model(classes, source, &mut found)?;
     }
     let name = source.file_name().unwrap_or_default().to_string_lossy();
     let mut remarks = vec![format!("{}: {}", name.escape_debug(), found.summary)];

@@ -21,7 +21,7 @@ pub(crate) fn resumable_checkpoints(spec: &JobSpec, project: &Path) -> Option<v1
     let folder = spec.checkpoint.folder.as_ref()?;
     let settings = spec.work.table.settings();
     let is_own = |description: &Description| {
-        description.job == spec.name && description.settings.leads_to(&settings)
+        description.job == spec.name && description.settings.can_resume_with(&settings)
     };
     let own = checkpoint::newest(folder, Some(&spec.name), is_own);
     let is_named_after =

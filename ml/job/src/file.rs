@@ -95,6 +95,6 @@ pub fn read_text(path: &Path) -> Result<String, Error> {
         .take(JobDraft::MAX_BYTES as u64 + 1)
         .read_to_end(&mut bytes)
         .map_err(unreadable)?;
-    let text = muster_data::text_of(&bytes);
+    let text = muster_data::decode_text(&bytes);
     text.map_err(|problem| Error(format!("{}: {problem}; expected TOML", path.display())))
 }

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use muster_cluster::command::Understand;
+use muster_cluster::command::ResolveJob;
 use muster_cluster::job::{self, JobDraft, JobSpec, Schema};
 use muster_program::jobs as programs;
 
@@ -46,10 +46,10 @@ impl Kind {
 
 /// Returns the function with which a coordinator resolves submitted jobs of both kinds.
 #[must_use]
-pub fn resolver() -> Understand {
+pub fn resolver() -> ResolveJob {
     Arc::new(
         |submission, known| match programs::is_program(&submission.draft) {
-            true => programs::understand(submission),
+            true => programs::resolve_job(submission),
             false => muster_models::resolve_job(submission, known),
         },
     )

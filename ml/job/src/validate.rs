@@ -22,7 +22,7 @@ pub(crate) fn validate(spec: &JobSpec) -> Result<Vec<String>, Error> {
     }
     let warnings = warnings(&recipe, &dataset);
     let trainer = without_state(&recipe, dataset)?;
-    if spec.workers.partition.is_divided() {
+    if spec.workers.partition.is_partitioned() {
         let model = trainer.sizes().map_err(Error::of)?;
         check_stages(spec.workers.partition, &model)?;
     }
@@ -33,7 +33,7 @@ pub(crate) fn validate(spec: &JobSpec) -> Result<Vec<String>, Error> {
 fn without_state(recipe: &Recipe, dataset: Dataset) -> Result<Trainer, Error> {
     // The check gives the same result on every device, and this machine may have only a CPU.
     let learner = muster_models::build(recipe, Device::Cpu).map_err(Error::of)?;
-    Trainer::divided(recipe, learner, dataset).map_err(Error::of)
+    Trainer::partitioned(recipe, learner, dataset).map_err(Error::of)
 }
 
 /// Checks that there are no more pipeline stages than the model has sections.
@@ -64,7 +64,7 @@ pub fn costs(
     let dataset = Dataset::load(&recipe.data).map_err(Error::of)?;
     let mut trainer = without_state(&recipe, dataset)?;
     let (model, begun) = (trainer.sizes().map_err(Error::of)?, Instant::now());
-    let trial = is_timed(&model).then(|| trainer.try_sections(&|| begun.elapsed()));
+    let trial = is_timed(&model).then(|| trainer.profile_sections(&|| begun.elapsed()));
     let trial = trial.transpose().map_err(Error::of)?;
     Ok((model, trial.map(|trial| trial.timings)))
 }
@@ -72,7 +72,7 @@ pub fn costs(
 /// Returns an error message if a text is shorter than two windows, one for training and one for
 /// validation.
 fn length_error(recipe: &Recipe, dataset: &Dataset) -> Option<String> {
-    let num_windows = dataset.train_len() + dataset.heldout_len();
+    let num_windows = dataset.train_len() + dataset.validation_len();
     let is_short = recipe.data.format.is_tokens() && num_windows < 2;
     let context = recipe.data.shape.first().copied().unwrap_or(1);
     is_short.then(|| {

@@ -5,7 +5,7 @@ use std::ops::Range;
 
 use muster_tensor::{Device, Tensor, Var, read_at_once};
 use muster_trainer::chain::{
-    Activations, Chain, Gradients, Kept, LateMetrics, Parameters, Section, Shard, Tell,
+    Activations, Chain, GradientHook, Gradients, Kept, LateMetrics, Parameters, Section, Shard,
 };
 use muster_trainer::job::Table;
 use muster_trainer::learner::LearnerError;
@@ -146,7 +146,7 @@ impl ClassifierLearner {
         parameters: &Parameters,
         shard: Shard<'_>,
         input: Tensor<2>,
-        on_gradient: Tell<'_>,
+        on_gradient: GradientHook<'_>,
         end: impl FnOnce(Var<2>) -> (Var<2>, Tensor<2>, R),
     ) -> (Gradients, R) {
         let (layout, sections) = (self.network.layout(), self.network.sections());
@@ -162,7 +162,7 @@ impl ClassifierLearner {
         for (entry, values) in pass.buffers() {
             on_gradient(*entry, values);
         }
-        let mut gradients = result.backward_telling(gradient, on_gradient);
+        let mut gradients = result.backward_with_callback(gradient, on_gradient);
         let gradients = Gradients {
             input: if is_first {
                 None
@@ -264,7 +264,7 @@ impl Chain for ClassifierLearner {
         parameters: &Parameters,
         shard: Shard<'a>,
         input: Option<Tensor<2>>,
-        on_gradient: Tell<'_>,
+        on_gradient: GradientHook<'_>,
     ) -> Result<(Gradients, LateMetrics<'a>), LearnerError> {
         let labels = &shard.batch.labels;
         let input = self.input(shard.batch, input)?;

@@ -6,7 +6,7 @@ use std::sync::LazyLock;
 
 use muster_trainer::job::spec::{JobSpec, Partition, sections, top};
 use muster_trainer::job::{Decides, Error, JobDraft, Resolved, Schema, Table, TableError};
-use muster_trainer::recipe::{self, Precision, Recipe, Recompute, judge_stop};
+use muster_trainer::recipe::{self, Precision, Recipe, Recompute, resolve_stop};
 use muster_trainer::{Submission, schedule};
 
 use crate::families::{self, family_of};
@@ -46,7 +46,9 @@ pub fn resolve_job(submission: &Submission, known: Option<&JobSpec>) -> Result<J
         let new = &as_known.work.table;
         let changes = known.changed(new);
         let is_same_data = !changes.iter().any(|change| change.key.starts_with("data."));
-        if is_same_data && muster_trainer::data::wants(known) == muster_trainer::data::wants(new) {
+        if is_same_data
+            && muster_trainer::data::hint_values(known) == muster_trainer::data::hint_values(new)
+        {
             spec = as_known;
         }
     }
@@ -87,10 +89,10 @@ fn check_reading(
     if let Some(message) = format_mismatch(&resolved.table) {
         return Err(Error::new(&draft.place("data.format"), message));
     }
-    judge_stop(&mut resolved);
+    resolve_stop(&mut resolved);
     crate::start::validate(&mut resolved, data_digest);
-    muster_trainer::data::judge(&mut resolved, data_digest);
-    if !resolved.is_sound() {
+    muster_trainer::data::validate_hints(&mut resolved, data_digest);
+    if !resolved.is_valid() {
         return Err(collect_errors(resolved));
     }
     let table = &mut resolved.table;
@@ -108,10 +110,10 @@ fn check_reading(
     if let Some(context) = family.context(table).map_err(|error| job_error(&error))? {
         table.set("data.shape", format!("[{context}]"), Decides::Nothing);
     }
-    schedule::spell_out(&mut resolved.table);
+    schedule::add_implied_keys(&mut resolved.table);
     let recipe = Recipe::read(&resolved.table).map_err(|error| job_error(&error))?;
     check_compute_settings(family, &recipe, &mut resolved);
-    recipe.judge(&mut resolved);
+    recipe.validate(&mut resolved);
     if resolved.table.get("workers.partition") != Some(Partition::Whole.name())
         && recipe.train.audit_every.is_some()
     {
@@ -119,7 +121,7 @@ fn check_reading(
              model has one; remove audit_every, or set partition = \"whole\"";
         resolved.refuse("train.audit_every", message);
     }
-    if resolved.is_sound()
+    if resolved.is_valid()
         && let Err(error) =
             size(&recipe).and_then(|size| limits::check(size, recipe.train.samples_per_shard()))
     {

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use muster_tensor::{Device, Tensor};
 use muster_trainer::checkpoint::{Named, SavedError, SavedModel, Stored};
-use muster_trainer::data::listed;
+use muster_trainer::data::quoted_list;
 use muster_trainer::{Entry, Layout};
 
 use crate::family::{Family, InPytorch};
@@ -67,7 +67,7 @@ impl Matched {
             return Err(saved.fault(format!(
                 "model.rename refers to a layer that does not exist, or maps two layers to \
                  the same name; the file has {}",
-                listed(&names)
+                quoted_list(&names)
             )));
         }
         let wanted = layout.entries().iter().map(|entry| match saved.is_pytorch {
@@ -140,12 +140,12 @@ impl Matched {
                 [] => "use the same model options as the saved model".to_owned(),
                 unused => format!(
                     "the file has {}: use model.rename to rename layers, e.g. [\"0=fc1\"]",
-                    listed(unused)
+                    quoted_list(unused)
                 ),
             };
             return Err(saved.fault(format!(
                 "missing {} for model family {:?}; {advice}",
-                listed(&absent),
+                quoted_list(&absent),
                 family.name()
             )));
         }

@@ -7,7 +7,7 @@ mod families;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
-use muster_tensor::{Convolution, Device, Places, Tape, Tensor, Var};
+use muster_tensor::{Convolution, Device, Indices, Tape, Tensor, Var};
 use muster_trainer::rng::ParamRng;
 
 /// The result of comparing one operation on the device and the host.
@@ -32,7 +32,7 @@ impl Checked {
 
 /// The result of comparing a device kernel with its host implementation.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Twin {
+pub struct KernelCheck {
     /// A description of the kernel.
     pub name: &'static str,
     /// Whether the results are bitwise identical, or the reason that the comparison failed.
@@ -45,18 +45,18 @@ pub struct Twin {
 /// using `num_elements` values.
 #[cfg(feature = "cube")]
 #[must_use]
-pub fn twins(device: &Device, num_elements: usize) -> Vec<Twin> {
+pub fn check_kernels(device: &Device, num_elements: usize) -> Vec<KernelCheck> {
     let checked = catch_panic(|| Ok(muster_trainer::device::check::check(device, num_elements)));
     match checked {
         Ok(kernels) => kernels
             .into_iter()
-            .map(|kernel| Twin {
+            .map(|kernel| KernelCheck {
                 name: kernel.name,
                 is_same: kernel.is_same,
                 time: kernel.time,
             })
             .collect(),
-        Err(reason) => vec![Twin {
+        Err(reason) => vec![KernelCheck {
             name: "all kernels",
             is_same: Err(reason),
             time: Duration::ZERO,
@@ -67,7 +67,7 @@ pub fn twins(device: &Device, num_elements: usize) -> Vec<Twin> {
 /// Returns no results, because this build has no device kernels.
 #[cfg(not(feature = "cube"))]
 #[must_use]
-pub fn twins(_device: &Device, _num_elements: usize) -> Vec<Twin> {
+pub fn check_kernels(_device: &Device, _num_elements: usize) -> Vec<KernelCheck> {
     Vec::new()
 }
 
@@ -208,7 +208,7 @@ fn rows(device: &Device) -> Result<f64, String> {
             .flat_map(|&row| table[row as usize * 17..][..17].iter().copied())
             .collect();
         let table = Tensor::new(table, [300, 17], device);
-        let places = Places::new(places, device);
+        let places = Indices::new(places, device);
         difference(&expected, &read(table.take_rows(&places))?)
     })
 }

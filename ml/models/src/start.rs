@@ -7,7 +7,7 @@ use std::path::Path;
 
 use muster_trainer::chain::Chain;
 use muster_trainer::checkpoint::{SavedModel, Which};
-use muster_trainer::data::listed;
+use muster_trainer::data::quoted_list;
 use muster_trainer::job::{JobSpec, Resolved, Table, TableError};
 use muster_trainer::recipe::Recipe;
 use muster_trainer::{Dataset, Device, Learner, LearnerError, NotFinite};
@@ -162,6 +162,6 @@ pub fn remarks(spec: &JobSpec) -> Result<Vec<String>, LearnerError> {
     ];
     let non_empty = lists.into_iter().filter(|(_, names)| !names.is_empty());
     Ok(non_empty
-        .map(|(what, names)| format!("model.from: {what}: {}", listed(names)))
+        .map(|(what, names)| format!("model.from: {what}: {}", quoted_list(names)))
         .collect())
 }

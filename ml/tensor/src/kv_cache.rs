@@ -5,13 +5,13 @@ use crate::product::{Matrix, multiply};
 
 /// The cached keys and values of all tokens so far.
 #[derive(Clone, Debug)]
-pub struct Attended {
+pub struct KvCache {
     /// The keys and values of each head, with one row per token.
     heads: Vec<[Vec<f32>; 2]>,
     head_width: usize,
 }
 
-impl Attended {
+impl KvCache {
     /// Creates an empty cache. `width` must be a multiple of `num_heads`.
     #[must_use]
     pub fn new(num_heads: usize, width: usize) -> Self {

@@ -1,6 +1,6 @@
 //! Tensors on the host or a GPU, and automatic differentiation for neural networks.
 //!
-//! 1. [`Tensor`]: values and the operations on them. [`Places`] holds indices into a tensor.
+//! 1. [`Tensor`]: values and the operations on them. [`Indices`] holds indices into a tensor.
 //! 2. [`Var`]: a tensor whose operations are recorded on a [`Tape`], from which [`Gradients`] are
 //!    computed.
 //! 3. [`Device`]: the location of a tensor. Host operations are implemented in this crate, with
@@ -38,7 +38,7 @@ mod var;
 
 pub use array::vectorized;
 pub use device::{Device, Unreadable};
-pub use kv_cache::Attended;
-pub use tensor::{Places, Read, Tensor, read_at_once};
+pub use kv_cache::KvCache;
+pub use tensor::{Indices, Read, Tensor, read_at_once};
 pub use threads::{num_threads, use_threads};
 pub use var::{Convolution, Gradients, Tape, Var};

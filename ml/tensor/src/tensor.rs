@@ -26,27 +26,27 @@ pub(crate) enum Kind<const D: usize> {
 
 /// Indices that select either rows or one element in each row.
 #[derive(Clone, Debug)]
-pub struct Places(PlacesKind);
+pub struct Indices(IndicesKind);
 
 #[derive(Clone, Debug)]
-enum PlacesKind {
+enum IndicesKind {
     Host(Vec<u32>),
     #[cfg(feature = "cube")]
     Device(burn::tensor::Tensor<1, Int>),
 }
 
-impl Places {
+impl Indices {
     /// Stores indices on a device.
     #[must_use]
     pub fn new(indices: Vec<u32>, device: &Device) -> Self {
         match device {
-            Device::Host => Self(PlacesKind::Host(indices)),
+            Device::Host => Self(IndicesKind::Host(indices)),
             #[cfg(feature = "cube")]
             Device::Burn(device) => {
                 let indices: Vec<i64> = indices.into_iter().map(i64::from).collect();
                 let len = indices.len();
                 let data = TensorData::new(indices, [len]);
-                Self(PlacesKind::Device(burn::tensor::Tensor::from_data(
+                Self(IndicesKind::Device(burn::tensor::Tensor::from_data(
                     data, device,
                 )))
             }
@@ -304,11 +304,11 @@ impl Tensor<1> {
 impl Tensor<2> {
     /// Gathers the rows at `indices`.
     #[must_use]
-    pub fn take_rows(self, indices: &Places) -> Self {
+    pub fn take_rows(self, indices: &Indices) -> Self {
         match (self.0, &indices.0) {
-            (Kind::Host(x), PlacesKind::Host(indices)) => Self(Kind::Host(x.take_rows(indices))),
+            (Kind::Host(x), IndicesKind::Host(indices)) => Self(Kind::Host(x.take_rows(indices))),
             #[cfg(feature = "cube")]
-            (Kind::Device(x), PlacesKind::Device(indices)) => {
+            (Kind::Device(x), IndicesKind::Device(indices)) => {
                 Self(Kind::Device(x.select(0, indices.clone())))
             }
             #[cfg(feature = "cube")]
@@ -319,13 +319,13 @@ impl Tensor<2> {
     /// Adds each of `rows` to the row at the corresponding index. The indices must be distinct,
     /// because a GPU accumulates into a repeated index in a nondeterministic order.
     #[must_use]
-    pub fn add_rows(self, indices: &Places, rows: Self) -> Self {
+    pub fn add_rows(self, indices: &Indices, rows: Self) -> Self {
         match (self.0, &indices.0, rows.0) {
-            (Kind::Host(x), PlacesKind::Host(indices), Kind::Host(rows)) => {
+            (Kind::Host(x), IndicesKind::Host(indices), Kind::Host(rows)) => {
                 Self(Kind::Host(x.add_rows(indices, rows)))
             }
             #[cfg(feature = "cube")]
-            (Kind::Device(x), PlacesKind::Device(indices), Kind::Device(rows)) => {
+            (Kind::Device(x), IndicesKind::Device(indices), Kind::Device(rows)) => {
                 let added = x.select_assign(0, indices.clone(), rows, IndexingUpdateOp::Add);
                 Self(Kind::Device(added))
             }
@@ -337,11 +337,11 @@ impl Tensor<2> {
     /// Gathers one element per row, from the column given by `indices`. The result has shape
     /// `[rows, 1]`.
     #[must_use]
-    pub fn pick(self, indices: &Places) -> Self {
+    pub fn pick(self, indices: &Indices) -> Self {
         match (self.0, &indices.0) {
-            (Kind::Host(x), PlacesKind::Host(indices)) => Self(Kind::Host(x.pick(indices))),
+            (Kind::Host(x), IndicesKind::Host(indices)) => Self(Kind::Host(x.pick(indices))),
             #[cfg(feature = "cube")]
-            (Kind::Device(x), PlacesKind::Device(indices)) => {
+            (Kind::Device(x), IndicesKind::Device(indices)) => {
                 let indices = indices.clone().reshape([x.dims()[0], 1]);
                 Self(Kind::Device(x.gather(1, indices)))
             }
@@ -352,13 +352,13 @@ impl Tensor<2> {
 
     /// Subtracts 1 from one element per row, in the column given by `indices`.
     #[must_use]
-    pub fn subtract_one_at(self, indices: &Places) -> Self {
+    pub fn subtract_one_at(self, indices: &Indices) -> Self {
         match (self.0, &indices.0) {
-            (Kind::Host(x), PlacesKind::Host(indices)) => {
+            (Kind::Host(x), IndicesKind::Host(indices)) => {
                 Self(Kind::Host(x.subtract_one_at(indices)))
             }
             #[cfg(feature = "cube")]
-            (Kind::Device(x), PlacesKind::Device(indices)) => {
+            (Kind::Device(x), IndicesKind::Device(indices)) => {
                 let indices = indices.clone().reshape([x.dims()[0], 1]);
                 let ones = burn::tensor::Tensor::ones(indices.dims(), (&x.device(), x.dtype()));
                 let taken = x.scatter(1, indices, ones.neg(), IndexingUpdateOp::Add);
@@ -372,11 +372,14 @@ impl Tensor<2> {
     /// Returns the maximum of each row, with shape `[rows, 1]`, and its index. Ties go to the first
     /// element.
     #[must_use]
-    pub fn highest(self) -> (Self, Places) {
+    pub fn highest(self) -> (Self, Indices) {
         match self.0 {
             Kind::Host(x) => {
                 let (values, indices) = x.highest();
-                (Self(Kind::Host(values)), Places(PlacesKind::Host(indices)))
+                (
+                    Self(Kind::Host(values)),
+                    Indices(IndicesKind::Host(indices)),
+                )
             }
             #[cfg(feature = "cube")]
             Kind::Device(x) => {
@@ -384,7 +387,7 @@ impl Tensor<2> {
                 let indices = indices.flatten(0, 1);
                 (
                     Self(Kind::Device(values)),
-                    Places(PlacesKind::Device(indices)),
+                    Indices(IndicesKind::Device(indices)),
                 )
             }
         }
@@ -398,22 +401,22 @@ pub type Read = (Vec<Vec<f32>>, Vec<Vec<u32>>);
 ///
 /// # Errors
 /// Returns an error if reading from the device fails.
-pub fn read_at_once(tensors: Vec<Tensor<2>>, indices: Vec<Places>) -> Result<Read, Unreadable> {
+pub fn read_at_once(tensors: Vec<Tensor<2>>, indices: Vec<Indices>) -> Result<Read, Unreadable> {
     #[cfg(feature = "cube")]
     if let Some(Kind::Device(_)) = tensors.first().map(|tensor| &tensor.0) {
         return read_from_device(tensors, indices);
     }
     let tensors: Result<_, _> = tensors.into_iter().map(Tensor::into_vec).collect();
     let indices = indices.into_iter().map(|indices| match indices.0 {
-        PlacesKind::Host(indices) => indices,
+        IndicesKind::Host(indices) => indices,
         #[cfg(feature = "cube")]
-        PlacesKind::Device(_) => panic!("indices must be on the same device as the tensors"),
+        IndicesKind::Device(_) => panic!("indices must be on the same device as the tensors"),
     });
     Ok((tensors?, indices.collect()))
 }
 
 #[cfg(feature = "cube")]
-fn read_from_device(tensors: Vec<Tensor<2>>, indices: Vec<Places>) -> Result<Read, Unreadable> {
+fn read_from_device(tensors: Vec<Tensor<2>>, indices: Vec<Indices>) -> Result<Read, Unreadable> {
     let num_tensors = tensors.len();
     let mut all = Transaction::default();
     for tensor in tensors {
@@ -422,7 +425,7 @@ fn read_from_device(tensors: Vec<Tensor<2>>, indices: Vec<Places>) -> Result<Rea
         }
     }
     for indices in indices {
-        if let PlacesKind::Device(indices) = indices.0 {
+        if let IndicesKind::Device(indices) = indices.0 {
             all = all.register(indices);
         }
     }

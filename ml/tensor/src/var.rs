@@ -49,7 +49,7 @@ impl Tape {
         self.leaf(None, values)
     }
 
-    /// Registers a parameter whose gradient [`Var::backward_telling`] reports under `name`.
+    /// Registers a parameter whose gradient [`Var::backward_with_callback`] reports under `name`.
     /// Parameters are reported in reverse order of registration.
     #[must_use]
     pub fn named(&self, name: usize, values: Tensor<1>) -> Var<1> {
@@ -239,7 +239,7 @@ impl Var<2> {
     /// Panics if this output does not depend on any parameter.
     #[must_use]
     pub fn backward(self, gradient: Tensor<2>) -> Gradients {
-        self.backward_telling(gradient, &mut |_, _| {})
+        self.backward_with_callback(gradient, &mut |_, _| {})
     }
 
     /// Like [`Self::backward`], but on the host also calls `on_gradient` for each
@@ -248,7 +248,7 @@ impl Var<2> {
     /// # Panics
     /// Panics if this output does not depend on any parameter.
     #[must_use]
-    pub fn backward_telling(
+    pub fn backward_with_callback(
         self,
         gradient: Tensor<2>,
         on_gradient: &mut dyn FnMut(usize, &Tensor<1>),

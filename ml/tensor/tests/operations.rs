@@ -6,7 +6,7 @@
     reason = "a failed unwrap fails the test and reports its location"
 )]
 
-use muster_tensor::{Convolution, Device, Places, Tape, Tensor, Var};
+use muster_tensor::{Convolution, Device, Indices, Tape, Tensor, Var};
 use proptest::prelude::*;
 
 /// Returns seeded pseudorandom integers from -4 to 4.
@@ -271,7 +271,7 @@ fn activation_gradients_match_finite_differences() {
 fn gather_and_scatter_use_the_given_indices() {
     let table = tensor([5, 3], 9);
     let elements = values(&table);
-    let indices = |indices: &[u32]| Places::new(indices.to_vec(), &Device::Host);
+    let indices = |indices: &[u32]| Indices::new(indices.to_vec(), &Device::Host);
     let taken = table.clone().take_rows(&indices(&[4, 0, 4]));
     assert_eq!(
         values(&taken),

@@ -11,7 +11,7 @@
 use std::fmt;
 use std::ops::Range;
 
-use muster_tensor::{Device, Places, Tensor};
+use muster_tensor::{Device, Indices, Tensor};
 
 use crate::arena::{Arena, Entry, Layout};
 use crate::learner::{Batch, Learner, LearnerError, Metrics};
@@ -71,7 +71,7 @@ pub trait Chain: Send + Sync {
         parameters: &Parameters,
         shard: Shard<'a>,
         input: Option<Tensor<2>>,
-        on_gradient: Tell<'_>,
+        on_gradient: GradientHook<'_>,
     ) -> Result<(Gradients, LateMetrics<'a>), LearnerError>;
 
     /// Computes the activations of a run that ends before the last section, without dropout and
@@ -103,9 +103,13 @@ pub trait Chain: Send + Sync {
 
 /// A gradient hook that receives an entry's index and complete contribution during the backward
 /// pass. It is called at most once per entry, and may skip entries.
-pub type Tell<'a> = &'a mut dyn FnMut(usize, &Tensor<1>);
+pub type GradientHook<'a> = &'a mut dyn FnMut(usize, &Tensor<1>);
 
-/// Like [`Tell`], but receives the arena offset of the values instead of an entry index.
+/// Deprecated name of [`GradientHook`].
+#[deprecated(note = "renamed to `GradientHook`")]
+pub type Tell<'a> = GradientHook<'a>;
+
+/// Like [`GradientHook`], but receives the arena offset of the values instead of an entry index.
 pub type PartHook<'a> = &'a mut dyn FnMut(usize, &[f32]);
 
 /// Overwrites an entry's initial values with the saved ones, if there are any.
@@ -171,7 +175,7 @@ pub enum Contribution {
     Values(Tensor<1>),
     /// The nonzero rows of a sparse gradient, such as an embedding table's. Each row appears at
     /// most once. They are added after all dense contributions.
-    Rows(Places, Tensor<2>),
+    Rows(Indices, Tensor<2>),
 }
 
 /// Metrics that may still be on a device. Calling the closure waits for the device.
@@ -303,7 +307,7 @@ fn whole<'a>(
     chain: &'a dyn Chain,
     arena: &Arena,
     shard: Shard<'a>,
-    on_gradient: Tell<'_>,
+    on_gradient: GradientHook<'_>,
 ) -> Result<(Contributions, LateMetrics<'a>), LearnerError> {
     let layout = Chain::layout(chain);
     let parameters = Parameters::whole(arena, layout, Chain::device(chain))?;

@@ -10,8 +10,8 @@ use muster_data::table::Facts;
 
 use crate::learner::{Batch, Inputs};
 
-pub use muster_data::spec::{is_tokens, judge, section, wants};
-pub use muster_data::{DataError, DataSpec, listed};
+pub use muster_data::spec::{hint_values, is_tokens, section, validate_hints};
+pub use muster_data::{DataError, DataSpec, quoted_list};
 
 /// The samples of a job: table rows or token windows. The methods refer to both as rows.
 #[derive(Clone, Debug)]
@@ -82,7 +82,7 @@ impl Dataset {
 
     /// The number of validation samples.
     #[must_use]
-    pub fn heldout_len(&self) -> u64 {
+    pub fn validation_len(&self) -> u64 {
         self.samples.held_out().len() as u64
     }
 
@@ -108,9 +108,9 @@ impl Dataset {
     /// Returns a batch with a range of the validation samples.
     ///
     /// # Panics
-    /// Panics if the range extends past [`Dataset::heldout_len`].
+    /// Panics if the range extends past [`Dataset::validation_len`].
     #[must_use]
-    pub fn heldout_batch(&self, range: Range<u64>) -> Batch {
+    pub fn validation_batch(&self, range: Range<u64>) -> Batch {
         let rows = &self.samples.held_out()[range.start as usize..range.end as usize];
         self.rows(rows.iter().copied())
     }

@@ -67,7 +67,7 @@ impl Rows {
     ///
     /// # Errors
     /// Returns an error if the device cannot be read.
-    pub fn hand_on(&mut self) -> Result<Vec<f32>, LearnerError> {
+    pub fn take_output(&mut self) -> Result<Vec<f32>, LearnerError> {
         Ok(self
             .values
             .take()

@@ -287,7 +287,7 @@ impl Recipe {
     }
 
     /// Rejects combinations of settings that are individually valid but inconsistent.
-    pub fn judge(&self, resolved: &mut Resolved<'_>) {
+    pub fn validate(&self, resolved: &mut Resolved<'_>) {
         let (batch, shards) = (self.train.global_batch_size, self.train.logical_shards);
         if !batch.is_multiple_of(shards) {
             let message =
@@ -295,7 +295,7 @@ impl Recipe {
             let near = nearest_divisors(batch, shards);
             resolved.refuse("train.logical_shards", format!("{message}; {near}"));
         }
-        schedule::judge(&self.schedule, self.train.stop, resolved);
+        schedule::validate(&self.schedule, self.train.stop, resolved);
     }
 }
 
@@ -348,7 +348,7 @@ impl TrainSpec {
 /// Validates the stopping condition and applies its defaults. Setting both `epochs` and `steps` is
 /// an error, and setting neither enables early stopping. A job that uses default batch or optimizer
 /// settings always keeps its best parameters.
-pub fn judge_stop(resolved: &mut Resolved<'_>) {
+pub fn resolve_stop(resolved: &mut Resolved<'_>) {
     let draft = resolved.draft();
     let is_written = |path| draft.value(path).is_some();
     let own = [

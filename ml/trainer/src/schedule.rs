@@ -64,7 +64,7 @@ pub fn section() -> Section {
 }
 
 /// Adds the implied `decay_steps` of a cosine schedule to a job's table.
-pub fn spell_out(table: &mut Table) {
+pub fn add_implied_keys(table: &mut Table) {
     let key = "schedule.decay_steps";
     if table.get("schedule.kind") == Some("cosine") && table.get(key).is_none() {
         table.set(key, WHOLE_JOB, Decides::Steps);
@@ -92,7 +92,7 @@ pub(crate) fn end_of(spec: &ScheduleSpec, stop: StopSpec) -> Option<String> {
 }
 
 /// Rejects a warmup that leaves no steps for the decay.
-pub(crate) fn judge(spec: &ScheduleSpec, stop: StopSpec, resolved: &mut Resolved<'_>) {
+pub(crate) fn validate(spec: &ScheduleSpec, stop: StopSpec, resolved: &mut Resolved<'_>) {
     let ScheduleKind::Cosine { decay_steps, .. } = spec.kind else {
         return;
     };

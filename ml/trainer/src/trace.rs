@@ -72,7 +72,7 @@ pub struct Replay<'a> {
     num_whole_epochs: u64,
     /// Whether each sample has been read in the current epoch.
     seen: Vec<bool>,
-    num_had: u64,
+    num_seen: u64,
 }
 
 impl<'a> Replay<'a> {
@@ -93,7 +93,7 @@ impl<'a> Replay<'a> {
             trace: start(),
             num_whole_epochs: 0,
             seen: vec![false; dataset.train_len() as usize],
-            num_had: 0,
+            num_seen: 0,
         })
     }
 
@@ -126,10 +126,10 @@ impl<'a> Replay<'a> {
                 epoch: self.num_whole_epochs,
             });
         }
-        self.num_had += 1;
-        if self.num_had == self.dataset.train_len() {
+        self.num_seen += 1;
+        if self.num_seen == self.dataset.train_len() {
             self.num_whole_epochs += 1;
-            self.num_had = 0;
+            self.num_seen = 0;
             self.seen.fill(false);
         }
         Ok(())
@@ -155,8 +155,8 @@ impl<'a> Replay<'a> {
 
     /// The number of samples read so far in the current, incomplete epoch.
     #[must_use]
-    pub fn num_had(&self) -> u64 {
-        self.num_had
+    pub fn num_seen(&self) -> u64 {
+        self.num_seen
     }
 }
 
@@ -184,9 +184,9 @@ mod tests {
             );
         }
         // 25 steps of 16 samples are ten epochs of 40.
-        assert_eq!((replay.num_whole_epochs(), replay.num_had()), (10, 0));
+        assert_eq!((replay.num_whole_epochs(), replay.num_seen()), (10, 0));
         replay.advance().expect("each sample once");
-        assert_eq!((replay.num_whole_epochs(), replay.num_had()), (10, 16));
+        assert_eq!((replay.num_whole_epochs(), replay.num_seen()), (10, 16));
     }
 
     #[test]

@@ -107,7 +107,7 @@ impl Trainer {
     /// Creates a job's initial state, with parameters initialized from its seed.
     ///
     /// # Errors
-    /// Returns [`Error::Unfit`] if the data or model does not match the job, and
+    /// Returns [`Error::Incompatible`] if the data or model does not match the job, and
     /// [`Error::WrongInit`] if the learner's initial values do not match its layout.
     pub fn new(
         recipe: &Recipe,
@@ -124,7 +124,7 @@ impl Trainer {
         }
         check_names(&layout)?;
         if let Some(not_finite) = NotFinite::find(&values) {
-            return Err(Error::Unfit(format!(
+            return Err(Error::Incompatible(format!(
                 "the model's initial values are not finite: {}",
                 not_finite.describe(&layout)
             )));
@@ -140,7 +140,7 @@ impl Trainer {
     ///
     /// # Errors
     /// Returns the same errors as [`Self::new`].
-    pub fn divided(
+    pub fn partitioned(
         recipe: &Recipe,
         learner: Box<dyn Learner>,
         dataset: Dataset,
@@ -161,12 +161,12 @@ impl Trainer {
     ) -> Result<Self, Error> {
         let train = &recipe.train;
         let num_samples = dataset.train_len();
-        if num_samples == 0 || dataset.heldout_len() == 0 {
-            return Err(Error::Unfit(format!(
+        if num_samples == 0 || dataset.validation_len() == 0 {
+            return Err(Error::Incompatible(format!(
                 "data.holdout = {} leaves {num_samples} training samples and {} validation \
                  samples; each set needs at least one",
                 recipe.data.holdout,
-                dataset.heldout_len()
+                dataset.validation_len()
             )));
         }
         let total_steps =
@@ -175,7 +175,7 @@ impl Trainer {
                     let epochs = match train.stop {
                         StopSpec::Epochs(number) | StopSpec::Steps(number) => number,
                     };
-                    Error::Unfit(format!(
+                    Error::Incompatible(format!(
                         "train.epochs = {epochs} is too large: the step count overflows"
                     ))
                 },
@@ -330,8 +330,12 @@ impl Trainer {
     /// The number of chunks in the validation set. It does not depend on the number of ranks.
     #[must_use]
     pub fn num_eval_chunks(&self) -> u32 {
-        u32::try_from(self.dataset.heldout_len().div_ceil(SAMPLES_PER_EVAL_CHUNK))
-            .unwrap_or(u32::MAX)
+        u32::try_from(
+            self.dataset
+                .validation_len()
+                .div_ceil(SAMPLES_PER_EVAL_CHUNK),
+        )
+        .unwrap_or(u32::MAX)
     }
 
     /// Computes the metrics of one validation chunk with the current parameters.
@@ -355,8 +359,8 @@ impl Trainer {
             return Err(Error::NoSuchChunk { chunk, num_chunks });
         }
         let start = u64::from(chunk) * SAMPLES_PER_EVAL_CHUNK;
-        let end = (start + SAMPLES_PER_EVAL_CHUNK).min(self.dataset.heldout_len());
-        Ok(self.dataset.heldout_batch(start..end))
+        let end = (start + SAMPLES_PER_EVAL_CHUNK).min(self.dataset.validation_len());
+        Ok(self.dataset.validation_batch(start..end))
     }
 
     /// Returns the BLAKE3 hash of the parameters and buffers, in hex.
@@ -438,7 +442,7 @@ fn check_names(layout: &Layout) -> Result<(), Error> {
         name.is_empty() || name == "__metadata__" || !seen.insert(name)
     });
     bad.map_or(Ok(()), |entry| {
-        Err(Error::Unfit(format!(
+        Err(Error::Incompatible(format!(
             "the model's layout has a duplicate or invalid entry name {:?}; each entry \
              needs a unique name",
             entry.name

@@ -43,7 +43,7 @@ pub trait Training: std::fmt::Debug {
     /// The length of a contribution.
     fn num_elements(&self) -> usize;
     fn contribute(&mut self, shard: ShardId, out: &mut Vector) -> Result<ShardNote, Error>;
-    fn contribute_telling(
+    fn contribute_with_hook(
         &mut self,
         shard: ShardId,
         out: &mut Vector,
@@ -113,7 +113,7 @@ pub trait Training: std::fmt::Debug {
         crate::segments::all().collect()
     }
     fn keep(&mut self, _kept: &BTreeSet<u32>) {}
-    fn go_to(&mut self, _head: Head) {}
+    fn set_head(&mut self, _head: Head) {}
     fn segment(&self, _segment: u32) -> Result<Option<Cow<'_, [f32]>>, DeviceError> {
         Ok(None)
     }
@@ -142,7 +142,7 @@ pub trait Training: std::fmt::Debug {
     fn sizes(&self) -> Result<Model, Error> {
         Err(not_partitioned())
     }
-    fn try_sections(&mut self, _now: &dyn Fn() -> Duration) -> Result<Trial, Error> {
+    fn profile_sections(&mut self, _now: &dyn Fn() -> Duration) -> Result<Trial, Error> {
         Err(not_partitioned())
     }
     fn begin(&mut self) -> Result<(), Error> {
@@ -151,7 +151,7 @@ pub trait Training: std::fmt::Debug {
     fn samples(&mut self, _shard: ShardId) -> Result<ShardSamples, Error> {
         Err(not_partitioned())
     }
-    fn heldout(&self, _chunk: u32) -> Result<Batch, Error> {
+    fn validation_chunk(&self, _chunk: u32) -> Result<Batch, Error> {
         Err(not_partitioned())
     }
     fn apply_sums(
@@ -164,7 +164,7 @@ pub trait Training: std::fmt::Debug {
 }
 
 fn not_partitioned() -> Error {
-    Error::Unfit("a program cannot be partitioned".to_owned())
+    Error::Incompatible("a program cannot be partitioned".to_owned())
 }
 
 /// Forwards each trait method to the inherent method of the same name.
@@ -212,21 +212,21 @@ impl Training for Trainer {
             fn parameters(segment: u32) -> Result<Cow<'_, [f32]>, DeviceError>;
             fn chain() -> Result<&dyn Chain, Error>;
             fn sizes() -> Result<Model, Error>;
-            fn heldout(chunk: u32) -> Result<Batch, Error>;
+            fn validation_chunk(chunk: u32) -> Result<Batch, Error>;
         }
         writes {
             fn contribute(shard: ShardId, out: &mut Vector) -> Result<ShardNote, Error>;
-            fn contribute_telling(shard: ShardId, out: &mut Vector, on_gradient: PartHook<'_>) -> Result<ShardNote, Error>;
+            fn contribute_with_hook(shard: ShardId, out: &mut Vector, on_gradient: PartHook<'_>) -> Result<ShardNote, Error>;
             fn apply(reduced: View<'_>, notes: &[ShardNote]) -> Result<StepReport, Error>;
             fn take_reading_time() -> Duration;
             fn evaluate_chunk(chunk: u32) -> Result<Metrics, Error>;
             fn take_over(head: Head, parts: &[Vec<f32>]) -> Result<(), Error>;
             fn restore(files: &Files, identity: &str) -> Result<(), CheckpointError>;
             fn keep(kept: &BTreeSet<u32>);
-            fn go_to(head: Head);
+            fn set_head(head: Head);
             fn take_segment(segment: u32, values: Vec<f32>) -> Result<(), Error>;
             fn set_parameters(segment: u32, values: &[f32]);
-            fn try_sections(now: &dyn Fn() -> Duration) -> Result<Trial, Error>;
+            fn profile_sections(now: &dyn Fn() -> Duration) -> Result<Trial, Error>;
             fn begin() -> Result<(), Error>;
             fn samples(shard: ShardId) -> Result<ShardSamples, Error>;
             fn apply_sums(sums: &SegmentSums, notes: &[ShardNote]) -> Result<StepReport, Error>;

@@ -125,7 +125,7 @@ pub fn job_state(name: &JobName, job: &Job) -> v1::JobState {
         abandoned: job.abandoned.map(|generation| generation.0),
         manifests: job.manifests.iter().map(Into::into).collect(),
         ledger: job.ledger.iter().map(recorded).collect(),
-        num_fruitless_worlds: job.num_fruitless_worlds,
+        num_fruitless_worlds: job.num_worlds_without_progress,
         num_submissions: job.num_submissions,
         submitted_ms: job.submitted_ms,
         outcome,
@@ -194,7 +194,7 @@ pub fn job_of(
         aside: message.aside.map(Into::into),
         ran_with: message.ran_with.map(table_from),
         ledger,
-        num_fruitless_worlds: message.num_fruitless_worlds,
+        num_worlds_without_progress: message.num_fruitless_worlds,
         num_submissions: message.num_submissions,
         submitted_ms: message.submitted_ms,
     };

@@ -113,7 +113,7 @@ impl Host {
             founders: founders.collect(),
             moved: moved.collect(),
             checkpoints: "/checkpoints".to_owned(),
-            understand: job::resolver(),
+            resolve_job: job::resolver(),
         };
         let mut disk = disk;
         let recovered = disk.recover();

@@ -3,7 +3,7 @@
 
 use std::sync::{Arc, LazyLock};
 
-use muster_cluster::command::{RULES, Submission, Understand};
+use muster_cluster::command::{RULES, ResolveJob, Submission};
 use muster_cluster::job::spec::{StopSpec, sections, top};
 use muster_cluster::job::{Decides, Error, JobDraft, JobSpec, Key, Schema, Section};
 
@@ -38,7 +38,7 @@ pub(crate) fn submission(text: &str) -> Submission {
 }
 
 /// Returns the function that resolves a submission into a job spec.
-pub(crate) fn resolver() -> Understand {
+pub(crate) fn resolver() -> ResolveJob {
     Arc::new(spec_of)
 }
 

@@ -7,8 +7,8 @@ use std::ops::Range;
 
 use muster_tensor::{Device, Tensor};
 use muster_trainer::chain::{
-    Activations, Chain, Contribution, Gradients, Kept, LateMetrics, Parameters, Section, Shard,
-    Tell,
+    Activations, Chain, Contribution, GradientHook, Gradients, Kept, LateMetrics, Parameters,
+    Section, Shard,
 };
 use muster_trainer::rng::ParamRng;
 use muster_trainer::{Batch, Entry, Group, Layout, LearnerError, Metrics};
@@ -203,7 +203,7 @@ impl Chain for Mixer {
         parameters: &Parameters,
         shard: Shard<'a>,
         input: Option<Tensor<2>>,
-        _: Tell<'_>,
+        _: GradientHook<'_>,
     ) -> Result<(Gradients, LateMetrics<'a>), LearnerError> {
         let run = first..self.sections.len();
         let entered = self.pass(run.clone(), parameters, enters(shard, input));

@@ -54,7 +54,7 @@ static JOB: LazyLock<(Recipe, Dataset)> = LazyLock::new(|| {
     let mut table = draft.resolve(&schema, folder.path()).finish().unwrap();
     let digest = Dataset::digest_file(&source).unwrap();
     table.set("data.digest", digest, Decides::State);
-    schedule::spell_out(&mut table);
+    schedule::add_implied_keys(&mut table);
     let recipe = Recipe::read(&table).unwrap();
     let dataset = Dataset::load(&recipe.data).unwrap();
     (recipe, dataset)
@@ -76,7 +76,7 @@ fn trainer(is_partitioned: bool, stops_early: bool) -> Trainer {
         recipe = Recipe::read(&recipe.table).unwrap();
     }
     let new = if is_partitioned {
-        Trainer::divided
+        Trainer::partitioned
     } else {
         Trainer::new
     };
@@ -186,7 +186,7 @@ impl<T> std::fmt::Debug for CheckedTrainer<T> {
 
 impl<T: Fn(u64, Change)> CheckedTrainer<T> {
     pub(crate) fn new(on_change: T, spec: &JobSpec, forgets_parameters: bool) -> Self {
-        let is_partitioned = spec.workers.partition.is_divided();
+        let is_partitioned = spec.workers.partition.is_partitioned();
         Self {
             trainer: trainer(
                 is_partitioned,
@@ -284,7 +284,7 @@ impl<T: Fn(u64, Change)> Training for CheckedTrainer<T> {
         fn parameters(segment: u32) -> Result<Cow<'_, [f32]>, DeviceError>;
         fn chain() -> Result<&dyn Chain, Error>;
         fn sizes() -> Result<Model, Error>;
-        fn heldout(chunk: u32) -> Result<Batch, Error>;
+        fn validation_chunk(chunk: u32) -> Result<Batch, Error>;
     }
 
     fn identity(&self) -> &str {
@@ -314,8 +314,8 @@ impl<T: Fn(u64, Change)> Training for CheckedTrainer<T> {
         Ok(())
     }
 
-    fn try_sections(&mut self, now: &dyn Fn() -> Duration) -> Result<Trial, Error> {
-        self.trainer.try_sections(now)
+    fn profile_sections(&mut self, now: &dyn Fn() -> Duration) -> Result<Trial, Error> {
+        self.trainer.profile_sections(now)
     }
 
     fn samples(&mut self, shard: ShardId) -> Result<ShardSamples, Error> {
@@ -371,8 +371,8 @@ impl<T: Fn(u64, Change)> Training for CheckedTrainer<T> {
         self.notify(Change::Kept(self.trainer.kept().into_iter().collect()));
     }
 
-    fn go_to(&mut self, head: Head) {
-        self.trainer.go_to(head);
+    fn set_head(&mut self, head: Head) {
+        self.trainer.set_head(head);
         self.notify(Change::Received);
     }
 

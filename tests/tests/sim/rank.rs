@@ -16,7 +16,7 @@ use std::task::{Context, Poll, Waker};
 use muster_cluster::ids::ProcessId;
 use muster_cluster::tree::Run;
 use muster_proto::{convert, v1};
-use muster_rank_engine::{Ending, Job, Process as _, live};
+use muster_rank_engine::{Ending, Job, Process as _, run_lifecycle};
 use v1::rank_order::Order;
 use v1::rank_report::Report;
 use v1::step_record::Record;
@@ -90,8 +90,8 @@ async fn run(process: RankProcess, assignment: v1::Assignment, address: String, 
         feed: address.clone(),
         address,
     };
-    let outcome = live(process.clone(), job, &assignment, ready).await;
-    let reason = match process.tell(|control| control.conclude(outcome)) {
+    let outcome = run_lifecycle(process.clone(), job, &assignment, ready).await;
+    let reason = match process.update(|control| control.conclude(outcome)) {
         Ending::Dismissed => "dismissed".to_owned(),
         Ending::Useless => "exit code 1".to_owned(),
         Ending::Fault { message, exit_code } => {
@@ -323,7 +323,7 @@ impl Rank {
             self.was_rank |= assignment.generation > 0;
         }
         match (&self.process, message) {
-            (Some(process), message) => process.tell(|control| control.take(message)),
+            (Some(process), message) => process.update(|control| control.take(message)),
             (None, ToRank::Assignment(assignment)) => {
                 let files = env.files.clone();
                 let process = RankProcess::new(self.pid, env.bug, assignment.clone(), files);

@@ -219,7 +219,7 @@ fn reduce_everywhere(driver: Driver, size: u32, num_shards: u32, lengths: &[usiz
                 .all_reduce(operation, TIMEOUT)
                 .expect("all ranks take part");
             assert_reduced(&group, step, &reduced, expected);
-            group.pool().give_shared(reduced.vector);
+            group.pool().recycle_shared(reduced.vector);
         }
         assert!(group.counters().refused.is_empty());
     });

@@ -150,7 +150,7 @@ impl Group {
     }
 
     /// Returns the pool from which result vectors are taken. Return them with
-    /// [`Pool::give_shared`].
+    /// [`Pool::recycle_shared`].
     #[must_use]
     pub fn pool(&self) -> Pool {
         self.pool.clone()

@@ -56,12 +56,12 @@ impl Summand for Vec<f32> {
             add_into(&mut sum, &left, &right);
             Arc::new(sum)
         };
-        pool.give_shared(right);
+        pool.recycle_shared(right);
         sum
     }
 
     fn give_back(vector: Arc<Self>, pool: &Pool) {
-        pool.give_shared(vector);
+        pool.recycle_shared(vector);
     }
 }
 
@@ -274,7 +274,7 @@ impl Pool {
     }
 
     /// Returns a shared vector to the pool if this is the last reference.
-    pub fn give_shared(&self, values: Arc<Vec<f32>>) {
+    pub fn recycle_shared(&self, values: Arc<Vec<f32>>) {
         if let Ok(values) = Arc::try_unwrap(values) {
             self.give(values);
         }

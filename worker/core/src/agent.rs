@@ -132,7 +132,7 @@ impl Process {
     /// checkpoint files stay valid unless the job rolls back to a checkpoint.
     fn enter(&mut self, key: v1::RankKey) {
         if self.key.history == key.history {
-            self.outbox.enters();
+            self.outbox.enter_world();
         } else {
             self.parts.clear();
             self.outbox = ReportOutbox::default();

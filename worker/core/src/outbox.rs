@@ -24,7 +24,7 @@ impl ReportOutbox {
     }
 
     /// Drops the reports that become obsolete when the process enters another world.
-    pub fn enters(&mut self) {
+    pub fn enter_world(&mut self) {
         self.following = None;
         self.arranged = None;
         self.end.take_if(|end| !matches!(end, Report::Failed(_)));
@@ -62,12 +62,12 @@ mod tests {
         let mut ended = outbox.clone();
         ended.exited();
         assert_eq!(kept(&ended), []);
-        outbox.enters();
+        outbox.enter_world();
         assert_eq!(kept(&outbox), []);
 
         outbox.keep(failed.clone());
         outbox.keep(closed);
-        outbox.enters();
+        outbox.enter_world();
         outbox.exited();
         assert_eq!(kept(&outbox), [failed]);
     }

@@ -70,7 +70,7 @@ impl From<Error> for CallError {
 }
 
 fn invalid_message(error: &io::Error) -> Error {
-    Error::Unfit(format!("invalid message from the program: {error}"))
+    Error::Incompatible(format!("invalid message from the program: {error}"))
 }
 
 fn unavailable(what: impl std::fmt::Display) -> Error {
@@ -198,7 +198,7 @@ impl Attached {
         );
         let hello = self.process.begin()?;
         if hello.tensors != self.hello.tensors {
-            return Err(Error::Unfit(
+            return Err(Error::Incompatible(
                 "the program's model or optimizer has different tensors after a restart: \
                  both must be the same on every start"
                     .to_owned(),
@@ -216,7 +216,7 @@ impl Attached {
                 Ok(request) if request.done == Some(number) => return Ok(request),
                 Ok(request) => {
                     let done = request.done;
-                    return Err(Error::Unfit(format!(
+                    return Err(Error::Incompatible(format!(
                         "the program was asked to compute shard {number} but returned \
                          {done:?}: do not leave the loop over a step early"
                     )));
@@ -322,7 +322,7 @@ impl Training for Attached {
         };
         let next = self.head.step.next();
         if request.step != next.0 {
-            return Err(Error::Unfit(format!(
+            return Err(Error::Incompatible(format!(
                 "the program is at step {} after the update to step {next}: only muster.Run \
                  may advance the step count",
                 request.step

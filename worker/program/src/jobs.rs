@@ -137,7 +137,7 @@ pub fn quoted(text: &str) -> String {
 ///
 /// # Errors
 /// Returns the same errors as [`check`].
-pub fn understand(submission: &Submission) -> Result<JobSpec, Error> {
+pub fn resolve_job(submission: &Submission) -> Result<JobSpec, Error> {
     let draft = JobDraft::parse(schema(), &submission.draft, "the submitted job", "", &[])?;
     let mut spec = check(&draft, &submission.base_dir)?;
     spec.owner.clone_from(&submission.owner);
@@ -168,7 +168,7 @@ pub fn check(draft: &JobDraft, base_dir: &Path) -> Result<JobSpec, Error> {
         };
         table.set("program.threads", threads.text, decides);
     }
-    if resolved.is_sound() {
+    if resolved.is_valid() {
         let table = resolved.table.clone();
         if table.get("workers.redundancy") != Some("full") {
             let message = "each rank of a program holds the full state: remove redundancy";

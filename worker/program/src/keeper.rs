@@ -57,7 +57,7 @@ pub struct Launch {
 
 /// The exit status of a program.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Ending {
+pub enum ExitReason {
     /// The program exited with this code.
     Code(i32),
     /// The program was killed by this signal.
@@ -66,25 +66,25 @@ pub enum Ending {
     NotStarted(String),
 }
 
-impl Ending {
+impl ExitReason {
     /// Returns the exit code as a shell reports it: 128 plus the number for a signal. Returns 0 if
     /// the program did not start.
     #[must_use]
     pub fn exit_code(&self) -> u8 {
         let code = match self {
-            Ending::Code(code) => *code,
-            Ending::Signal(signal) => signal.saturating_add(128),
-            Ending::NotStarted(_) => 0,
+            ExitReason::Code(code) => *code,
+            ExitReason::Signal(signal) => signal.saturating_add(128),
+            ExitReason::NotStarted(_) => 0,
         };
         u8::try_from(code).unwrap_or(1)
     }
 }
 
-impl From<ExitStatus> for Ending {
+impl From<ExitStatus> for ExitReason {
     fn from(status: ExitStatus) -> Self {
         match status.code() {
-            Some(code) => Ending::Code(code),
-            None => Ending::Signal(status.signal().unwrap_or_default()),
+            Some(code) => ExitReason::Code(code),
+            None => ExitReason::Signal(status.signal().unwrap_or_default()),
         }
     }
 }
@@ -141,7 +141,7 @@ impl State {
         }
     }
 
-    fn ended(&mut self, ending: &Ending) {
+    fn ended(&mut self, ending: &ExitReason) {
         self.program = None;
         let interpreter = self.interpreter.as_ref().map(Interpreter::pid);
         sweep(interpreter.as_slice());
@@ -187,7 +187,7 @@ impl Keeper {
                 let starting = state.starting.take();
                 if starting.is_none() && state.program.is_some() {
                     state.signal(Signal::KILL);
-                    state.ended(&Ending::Signal(Signal::KILL.as_raw()));
+                    state.ended(&ExitReason::Signal(Signal::KILL.as_raw()));
                 }
                 // Replace an interpreter that was killed. One that never worked would only fail
                 // again.
@@ -214,7 +214,7 @@ impl Keeper {
         if let Err(error) = self.spawn(&mut state, &launch) {
             let (program, folder) = (&launch.command[0], launch.folder.display());
             let reason = format!("cannot start {program} in {folder}: {error}");
-            report_exit(&Ending::NotStarted(reason));
+            report_exit(&ExitReason::NotStarted(reason));
         }
     }
 
@@ -247,7 +247,7 @@ impl Keeper {
                 let _ = waitid(WaitId::Pid(pid), options);
                 let mut state = keeper.lock();
                 state.signal(Signal::KILL);
-                let ending = child.wait().map_or(Ending::Signal(0), Ending::from);
+                let ending = child.wait().map_or(ExitReason::Signal(0), ExitReason::from);
                 state.ended(&ending);
             })?;
         Ok(())
@@ -265,7 +265,7 @@ impl Keeper {
         // The interpreter is still importing and would start the program afterwards, so replace it.
         state.num_interpreters += 1;
         state.interpreter = None;
-        state.ended(&Ending::Signal(number));
+        state.ended(&ExitReason::Signal(number));
         let prepared = state.prepared.take();
         drop(state);
         if let Some((launch, modules)) = prepared {
@@ -279,7 +279,7 @@ fn log() -> io::Result<Stdio> {
     Ok(io::stderr().as_fd().try_clone_to_owned()?.into())
 }
 
-fn report_exit(ending: &Ending) {
+fn report_exit(ending: &ExitReason) {
     if let Ok(line) = serde_json::to_string(ending) {
         // If the rank has stopped reading, standard input is about to close too.
         let _ = writeln!(io::stdout(), "{line}");

@@ -8,7 +8,7 @@
 //!    behind.
 //! 6. [`attached`]: a program that computes a job's steps and whose state survives a crash.
 //! 7. [`order`]: the sample order of such a program, used to verify a ledger.
-//! 8. [`last_words`]: extracts the cause of a program's failure from its output.
+//! 8. [`failure`]: extracts the cause of a program's failure from its output.
 //!
 //! This crate does not manage worlds or talk to coordinators.
 //!
@@ -20,9 +20,9 @@
 
 pub mod attached;
 pub mod environment;
+pub mod failure;
 pub mod jobs;
 pub mod keeper;
-pub mod last_words;
 pub mod order;
 pub mod pmi;
 mod port;

@@ -10,7 +10,7 @@ use muster_collective::tcp::{self, Token};
 use muster_collective::{Membership, Revoker};
 use muster_proto::v1;
 use muster_rank_engine::process;
-use muster_rank_engine::{Connector, Trouble};
+use muster_rank_engine::{Connector, RankError};
 use muster_trainer::Origin;
 
 use crate::devices;
@@ -50,17 +50,17 @@ pub(crate) fn membership(assignment: &v1::Assignment) -> Membership {
 }
 
 /// Returns the token that authenticates the ranks of a world to each other.
-pub(crate) fn token(assignment: &v1::Assignment) -> Result<Token, Trouble> {
+pub(crate) fn token(assignment: &v1::Assignment) -> Result<Token, RankError> {
     let token: [u8; 16] = assignment.world_token[..]
         .try_into()
-        .map_err(|_| Trouble::Failed("the world's token is not 16 bytes long".to_owned()))?;
+        .map_err(|_| RankError::Failed("the world's token is not 16 bytes long".to_owned()))?;
     Ok(Token(token))
 }
 
 /// Parses the addresses of the ranks.
-pub(crate) fn parse(addresses: &[String]) -> Result<Vec<SocketAddr>, Trouble> {
+pub(crate) fn parse(addresses: &[String]) -> Result<Vec<SocketAddr>, RankError> {
     let parsed: Result<_, _> = addresses.iter().map(|address| address.parse()).collect();
-    parsed.map_err(|_| Trouble::Failed(format!("invalid peer addresses: {addresses:?}")))
+    parsed.map_err(|_| RankError::Failed(format!("invalid peer addresses: {addresses:?}")))
 }
 
 impl Connector for WorldConnector {
@@ -71,7 +71,11 @@ impl Connector for WorldConnector {
         process::Revoker(Box::new(move || revoker.revoke()))
     }
 
-    async fn connect(self, addresses: Vec<String>, has_state: bool) -> Result<WorldLinks, Trouble> {
+    async fn connect(
+        self,
+        addresses: Vec<String>,
+        has_state: bool,
+    ) -> Result<WorldLinks, RankError> {
         let generation = self.membership.generation.0;
         let overlap = transport::overlap()?;
         let mut group = tcp::connect(
@@ -89,11 +93,11 @@ impl Connector for WorldConnector {
         })?;
         failpoints::at(&self.shared, "met");
         if let Some(origin) = self.origin.as_ref().filter(|_| group.world().size > 1)
-            && let Err(trouble) =
+            && let Err(rank_error) =
                 origin::compare(&mut group, origin, has_state, &self.shared, self.timeout)
         {
             group.retire();
-            return Err(trouble);
+            return Err(rank_error);
         }
         let mut links = self
             .device

@@ -19,7 +19,7 @@ use muster_cluster::job::JobSpec;
 use muster_collective::Group;
 use muster_collective::tcp::Token;
 use muster_proto::v1;
-use muster_rank_engine::Trouble;
+use muster_rank_engine::RankError;
 use muster_trainer::Training;
 use muster_trainer::recipe::Reduction;
 
@@ -53,7 +53,7 @@ impl PreparedDevice {
         class: &NumericsClass,
         host: IpAddr,
         (spec, job): (&JobSpec, &Job),
-    ) -> Result<Self, Trouble> {
+    ) -> Result<Self, RankError> {
         // A test build can treat the CPU as a device.
         let is_test = cfg!(feature = "cube-cpu") && std::env::var_os("MUSTER_TEST_CUBE").is_some();
         let known = match job {
@@ -81,7 +81,7 @@ impl PreparedDevice {
         trainer: &dyn Training,
         assignment: &v1::Assignment,
         token: Token,
-    ) -> Result<Connector, Trouble> {
+    ) -> Result<Connector, RankError> {
         let reduction = self.reduction;
         let refusal = shared.update(|control| control.refusal());
         let connect = match trainer.is_on_device() {
@@ -128,7 +128,7 @@ impl Connector {
         has_state: bool,
         shared: &Shared,
         timeout: Duration,
-    ) -> Result<Links, Trouble> {
+    ) -> Result<Links, RankError> {
         let world = group.world();
         if let Some(known) = self.known.as_ref().filter(|_| world.size > 1) {
             let fingerprints =

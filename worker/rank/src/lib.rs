@@ -4,7 +4,7 @@
 //!
 //! 1. [`rank_main`]: the entry point, from environment variables to exit code.
 //! 2. [`class`] and [`probe`]: the properties of the process that affect its results.
-//! 3. [`end_with_the_tree`] exits when the root of the process tree is gone, and [`leave`] exits
+//! 3. [`exit_with_tree_root`] exits when the root of the process tree is gone, and [`leave`] exits
 //!    gracefully at the worker's request.
 //! 4. [`verify`]: checks a ledger against the data and the checkpoints.
 //!
@@ -50,12 +50,12 @@ mod world_links;
 pub mod nccl {
     pub use muster_collective::device::check::CheckOptions;
     pub use muster_collective::nccl::Options;
-    pub use muster_collective::nccl::check::{Ended, check, check_rank};
+    pub use muster_collective::nccl::check::{RankExit, check, check_rank};
 }
 
 pub use class::{class, probe};
 pub use leave::leave;
-pub use parent_watch::end_with_the_tree;
+pub use parent_watch::exit_with_tree_root;
 pub use prepare::Build;
 pub use process::rank_main;
 pub use resources::{FreeMemory, Heap};

@@ -7,7 +7,7 @@ use std::time::Duration;
 use muster_cluster::device::NumericsClass;
 use muster_collective::tcp::Token;
 use muster_proto::v1;
-use muster_rank_engine::Trouble;
+use muster_rank_engine::RankError;
 
 use crate::devices::PreparedDevice;
 use crate::fault_injection::FaultInjector;
@@ -21,18 +21,18 @@ use crate::telemetry;
 use crate::transport::{cannot_listen, listen};
 
 /// Runs a rank until it is dismissed.
-pub(crate) fn live(
+pub(crate) fn run_lifecycle(
     shared: &Arc<Shared>,
     assignment: &v1::Assignment,
     (build, heap): (Build, Heap),
     class: &NumericsClass,
     host: IpAddr,
-) -> Result<(), Trouble> {
+) -> Result<(), RankError> {
     telemetry::begin(assignment);
     let (spec, job) = parse_job(assignment, class)?;
     let job = match job {
         Job::Program(program) if program.num_shards.is_none() => {
-            return program::live(shared, assignment, spec, program, host);
+            return program::run_lifecycle(shared, assignment, spec, program, host);
         }
         job => job,
     };
@@ -62,15 +62,17 @@ pub(crate) fn live(
         train,
         trainer,
     };
-    run(muster_rank_engine::live(process, job, assignment, ready))
+    run(muster_rank_engine::run_lifecycle(
+        process, job, assignment, ready,
+    ))
 }
 
 /// Returns the identity that this process presents to its followers and to the processes it
 /// follows.
-fn identity(assignment: &v1::Assignment) -> Result<FeedIdentity, Trouble> {
+fn identity(assignment: &v1::Assignment) -> Result<FeedIdentity, RankError> {
     let token: [u8; 16] = assignment.feed_token[..]
         .try_into()
-        .map_err(|_| Trouble::Failed("the job's token is not 16 bytes long".to_owned()))?;
+        .map_err(|_| RankError::Failed("the job's token is not 16 bytes long".to_owned()))?;
     Ok(FeedIdentity {
         token: Token(token),
         history: assignment.history,

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use muster_collective::Group;
-use muster_rank_engine::Trouble;
+use muster_rank_engine::RankError;
 use muster_trainer::Origin;
 
 use crate::shared::Shared;
@@ -30,7 +30,7 @@ pub(crate) fn compare(
     has_state: bool,
     shared: &Shared,
     timeout: Duration,
-) -> Result<(), Trouble> {
+) -> Result<(), RankError> {
     let world = group.world();
     let all = group.all_gather(fingerprint(origin, has_state), timeout);
     let all = all
@@ -39,7 +39,7 @@ pub(crate) fn compare(
 }
 
 /// Returns an error describing how rank `own` differs from the reference rank, if it does.
-fn mismatch(all: &[Vec<u8>], own: usize) -> Option<Trouble> {
+fn mismatch(all: &[Vec<u8>], own: usize) -> Option<RankError> {
     let origins: Vec<[String; 4]> = all
         .iter()
         .map(|one| {
@@ -54,19 +54,19 @@ fn mismatch(all: &[Vec<u8>], own: usize) -> Option<Trouble> {
     let [_, numerics, samples, state] = &origins[own];
     let [_, of_first, samples_of_first, state_of_first] = &origins[first];
     if numerics != of_first {
-        return Some(Trouble::Unable(format!(
+        return Some(RankError::Unable(format!(
             "its program uses {numerics}, but that of rank {first} uses {of_first}, which \
              gives different results; install the same versions on this machine"
         )));
     }
     if samples != samples_of_first {
-        return Some(Trouble::Unable(format!(
+        return Some(RankError::Unable(format!(
             "its program has {samples}, but that of rank {first} has {samples_of_first}; \
              provide the same data on this machine"
         )));
     }
     (!state.is_empty() && state != state_of_first).then(|| {
-        Trouble::Failed(format!(
+        RankError::Failed(format!(
             "its program starts with a different model or optimizer than that of rank \
              {first}; initialize them identically on every rank, and call \
              torch.manual_seed(0) before creating the model"
@@ -104,13 +104,13 @@ mod tests {
         ];
         let mismatch: Vec<_> = (0..all.len()).map(|own| mismatch(&all, own)).collect();
         assert!(
-            matches!(&mismatch[0], Some(Trouble::Unable(why)) if why.contains("rank 1 uses torch 2,"))
+            matches!(&mismatch[0], Some(RankError::Unable(why)) if why.contains("rank 1 uses torch 2,"))
         );
         assert!(
-            matches!(&mismatch[3], Some(Trouble::Failed(why)) if why.contains("torch.manual_seed"))
+            matches!(&mismatch[3], Some(RankError::Failed(why)) if why.contains("torch.manual_seed"))
         );
         assert!(
-            matches!(&mismatch[5], Some(Trouble::Unable(why)) if why.contains("has 9 samples"))
+            matches!(&mismatch[5], Some(RankError::Unable(why)) if why.contains("has 9 samples"))
         );
         assert!(mismatch[1].is_none() && mismatch[2].is_none() && mismatch[4].is_none());
     }

@@ -11,7 +11,7 @@ const EXIT_WITHOUT_ROOT: i32 = 3;
 ///
 /// # Errors
 /// Returns an error if the thread cannot be spawned.
-pub fn end_with_the_tree() -> io::Result<()> {
+pub fn exit_with_tree_root() -> io::Result<()> {
     thread::Builder::new().name("tree".to_owned()).spawn(|| {
         // A read error is treated like end of file.
         let _ = io::copy(&mut io::stdin().lock(), &mut io::sink());

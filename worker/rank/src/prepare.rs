@@ -11,7 +11,7 @@ use muster_cluster::{Device, error_chain};
 use muster_program::attached::Attached;
 use muster_program::jobs::ProgramSpec;
 use muster_proto::{convert, v1};
-use muster_rank_engine::{Trouble, trouble};
+use muster_rank_engine::{RankError, rank_error};
 use muster_trainer::checkpoint::{self, Bytes, CheckpointError, FileRef};
 use muster_trainer::recipe::{NotFinitePolicy, Precision, Recipe, Recompute, Reduction, TrainSpec};
 use muster_trainer::{Dataset, Learner, LearnerError, Trainer, Training};
@@ -24,20 +24,20 @@ pub type Build = fn(&Recipe, Device) -> Result<Box<dyn Learner>, LearnerError>;
 /// The error number for a symbolic link loop, which has no stable `ErrorKind`.
 const ELOOP: i32 = 40;
 
-fn failed(text: String) -> Trouble {
-    Trouble::Failed(text)
+fn failed(text: String) -> RankError {
+    RankError::Failed(text)
 }
 
 /// Returns the process-local index of the rank's GPU, if it has one. If possible, the worker makes
 /// only that GPU visible and passes the resulting index in the environment.
-pub(crate) fn gpu(assignment: &v1::Assignment) -> Result<Option<u32>, Trouble> {
+pub(crate) fn gpu(assignment: &v1::Assignment) -> Result<Option<u32>, RankError> {
     let Some(index) = assignment.cuda else {
         return Ok(None);
     };
     match std::env::var("MUSTER_RANK_CUDA") {
         Ok(shown) => shown.parse().map(Some).map_err(|_| {
             let what = format!("MUSTER_RANK_CUDA is {shown:?}; expected a GPU index");
-            Trouble::Fault(what)
+            RankError::Fault(what)
         }),
         Err(_) => Ok(Some(index)),
     }
@@ -54,13 +54,13 @@ pub(crate) enum Job {
 pub(crate) fn parse_job(
     assignment: &v1::Assignment,
     class: &NumericsClass,
-) -> Result<(JobSpec, Job), Trouble> {
+) -> Result<(JobSpec, Job), RankError> {
     check_class(assignment, class)?;
     let Some(job) = assignment.job_spec.clone() else {
         // The job can continue on workers that run the coordinator's build.
         let what = "the coordinator runs an older build of muster than this worker; restart it with \
              the worker's build";
-        return Err(Trouble::Fault(what.to_owned()));
+        return Err(RankError::Fault(what.to_owned()));
     };
     let spec = convert::job_from(job).map_err(|error| failed(error.to_string()))?;
     let program = ProgramSpec::of(&spec.work.table).map_err(|error| failed(error.to_string()))?;
@@ -77,13 +77,13 @@ pub(crate) fn fresh(
     assignment: &v1::Assignment,
     build: Build,
     partition: Partition,
-) -> Result<Trainer, Trouble> {
+) -> Result<Trainer, RankError> {
     let dataset = Dataset::load(&recipe.data).map_err(|error| failed(error_chain(&error)))?;
     let device = Device::of(gpu(assignment)?);
     let learner = build(recipe, device).map_err(|error| failed(error.to_string()))?;
-    let trainer = match partition.is_divided() {
+    let trainer = match partition.is_partitioned() {
         false => Trainer::new(recipe, learner, dataset),
-        true => Trainer::divided(recipe, learner, dataset),
+        true => Trainer::partitioned(recipe, learner, dataset),
     };
     trainer.map_err(|error| failed(error_chain(&error)))
 }
@@ -94,11 +94,11 @@ pub(crate) fn build_trainer(
     build: Build,
     spec: &JobSpec,
     job: Job,
-) -> Result<(TrainSpec, Box<dyn Training>), Trouble> {
+) -> Result<(TrainSpec, Box<dyn Training>), RankError> {
     match job {
         Job::Program(program) => {
             let attached = Attached::start(spec, &program, Path::new(OWN_PROGRAM));
-            let attached = attached.map_err(|error| trouble(&error))?;
+            let attached = attached.map_err(|error| rank_error(&error))?;
             Ok((train_of(spec, &attached), Box::new(attached)))
         }
         Job::Model(recipe) => {
@@ -132,7 +132,7 @@ fn train_of(spec: &JobSpec, program: &Attached) -> TrainSpec {
 
 /// Compares this process with the class that its worker registered. For a GPU rank, only the build
 /// is compared, since the worker got the rest from the GPU driver.
-fn check_class(assignment: &v1::Assignment, class: &NumericsClass) -> Result<(), Trouble> {
+fn check_class(assignment: &v1::Assignment, class: &NumericsClass) -> Result<(), RankError> {
     let assigned: NumericsClass = assignment.class.clone().unwrap_or_default().into();
     let of_gpu = NumericsClass {
         build: class.build.clone(),
@@ -165,7 +165,7 @@ pub(crate) fn folder_of(manifest: &v1::Manifest) -> &Path {
 }
 
 /// Reads a checkpoint file.
-pub(crate) fn read(source: &v1::Manifest, file: &FileRef) -> Result<Bytes, Trouble> {
+pub(crate) fn read(source: &v1::Manifest, file: &FileRef) -> Result<Bytes, RankError> {
     let all: Vec<FileRef> = source.files.iter().cloned().map(Into::into).collect();
     let read = checkpoint::read_part(folder_of(source), file, &all);
     read.map_err(|error| unusable(source, &error))
@@ -173,10 +173,10 @@ pub(crate) fn read(source: &v1::Manifest, file: &FileRef) -> Result<Bytes, Troub
 
 /// Classifies an error in reading a checkpoint. A corrupt file invalidates the checkpoint. Any
 /// other error is attributed to this machine and leaves the checkpoint valid.
-fn unusable(source: &v1::Manifest, error: &CheckpointError) -> Trouble {
+fn unusable(source: &v1::Manifest, error: &CheckpointError) -> RankError {
     let reason = error_chain(error);
     if error.is_damage() {
-        return Trouble::Damaged {
+        return RankError::Damaged {
             history: source.history,
             step: source.step,
             reason,
@@ -192,8 +192,8 @@ fn unusable(source: &v1::Manifest, error: &CheckpointError) -> Trouble {
          readable by this worker, or start over with --fresh"
     );
     match error {
-        CheckpointError::Io { source, .. } if is_persistent(source) => Trouble::Unable(message),
-        _ => Trouble::Fault(message),
+        CheckpointError::Io { source, .. } if is_persistent(source) => RankError::Unable(message),
+        _ => RankError::Fault(message),
     }
 }
 
@@ -212,7 +212,10 @@ mod tests {
     #[test]
     fn assignment_from_an_older_coordinator_fails_only_the_process() {
         let parse_job = parse_job(&v1::Assignment::default(), &NumericsClass::default());
-        let trouble = parse_job.err();
-        assert!(matches!(trouble, Some(Trouble::Fault(_))), "{trouble:?}");
+        let rank_error = parse_job.err();
+        assert!(
+            matches!(rank_error, Some(RankError::Fault(_))),
+            "{rank_error:?}"
+        );
     }
 }

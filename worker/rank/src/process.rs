@@ -22,8 +22,8 @@ use crate::committed;
 use crate::daemon_connection::{DaemonEndpoint, Side};
 use crate::failpoints;
 use crate::leave;
-use crate::lifecycle::live;
-use crate::parent_watch::end_with_the_tree;
+use crate::lifecycle::run_lifecycle;
+use crate::parent_watch::exit_with_tree_root;
 use crate::prepare::Build;
 use crate::records;
 use crate::resources::Heap;
@@ -55,7 +55,7 @@ fn start(build: Build, heap: Heap, canary: fn() -> String) -> anyhow::Result<End
             .with_context(|| format!("{name} is not set; ranks are started by `muster worker`"))
     };
     if std::env::var_os("MUSTER_TREE").is_some() {
-        end_with_the_tree()?;
+        exit_with_tree_root()?;
     }
     raise_oom_score();
     let host: IpAddr = variable("MUSTER_RANK_HOST")?
@@ -125,7 +125,7 @@ fn run_rank(
         .name("orders".to_owned())
         .spawn(move || receive_orders(&of_reader, control, &through, folder.as_ref()))?;
     records::start(&shared, records, bulk, daemon.clone())?;
-    let lived = live(&shared, &assignment, (build, heap), class, host);
+    let lived = run_lifecycle(&shared, &assignment, (build, heap), class, host);
     match shared.update(|control| control.conclude(lived)) {
         Ending::Reported => {
             shared.wait(|control| control.is_dismissed().then_some(()));

@@ -13,11 +13,11 @@ use std::time::{Duration, Instant};
 use muster_cluster::job::JobSpec;
 use muster_collective::tcp;
 use muster_program::jobs::ProgramSpec;
-use muster_program::keeper::{Ending, Launch, Program};
+use muster_program::keeper::{ExitReason, Launch, Program};
 use muster_proto::v1;
-use muster_rank_engine::control::News;
+use muster_rank_engine::control::StandbyMessage;
 use muster_rank_engine::machine::Rules;
-use muster_rank_engine::{Control, Trouble};
+use muster_rank_engine::{Control, RankError};
 use rustix::process::Signal;
 use v1::rank_report::Report;
 
@@ -33,7 +33,7 @@ const RULES: Rules = Rules {
     evaluate_every: None,
     num_files: 0,
     is_shared: false,
-    is_divided: false,
+    is_partitioned: false,
 };
 
 /// A rank and its program, across all worlds.
@@ -50,23 +50,23 @@ struct Runner<'a> {
 /// Passes the program's exit status from the thread that observes it.
 #[derive(Default)]
 struct Endings {
-    last: Mutex<Option<io::Result<Ending>>>,
+    last: Mutex<Option<io::Result<ExitReason>>>,
     changed: Condvar,
 }
 
 impl Endings {
-    fn put(&self, ending: io::Result<Ending>) {
+    fn put(&self, ending: io::Result<ExitReason>) {
         *self.last.lock().unwrap_or_else(PoisonError::into_inner) = Some(ending);
         self.changed.notify_all();
     }
 
-    fn take(&self) -> Option<io::Result<Ending>> {
+    fn take(&self) -> Option<io::Result<ExitReason>> {
         let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
         last.take()
     }
 
     /// Returns the program's exit status if it exits before `until`.
-    fn wait(&self, until: Instant) -> Option<io::Result<Ending>> {
+    fn wait(&self, until: Instant) -> Option<io::Result<ExitReason>> {
         let last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
         let left = until.saturating_duration_since(Instant::now());
         let waited = self
@@ -78,13 +78,13 @@ impl Endings {
 }
 
 /// Runs a rank until it is dismissed.
-pub(crate) fn live(
+pub(crate) fn run_lifecycle(
     shared: &Arc<Shared>,
     assignment: &v1::Assignment,
     spec: JobSpec,
     work: ProgramSpec,
     host: IpAddr,
-) -> Result<(), Trouble> {
+) -> Result<(), RankError> {
     shared.update(|control| control.machine().prepared(RULES, Some(0)));
     let listener = listen(host)?;
     let address = listener.addr().to_string();
@@ -125,8 +125,8 @@ pub(crate) fn live(
     while let Some(assignment) = next {
         match runner.run(&assignment) {
             Ok(()) => return Ok(()),
-            Err(Trouble::Closed) => {}
-            Err(trouble) => return Err(trouble),
+            Err(RankError::Closed) => {}
+            Err(rank_error) => return Err(rank_error),
         }
         next = next_world()?;
     }
@@ -136,13 +136,13 @@ pub(crate) fn live(
 impl Runner<'_> {
     /// Waits on standby for the next world. There is no state to follow, so the process is always
     /// ready to join.
-    fn stand_by(&self) -> Result<Option<v1::Assignment>, Trouble> {
+    fn stand_by(&self) -> Result<Option<v1::Assignment>, RankError> {
         let next = loop {
             match self.shared.wait_for(|control| control.news().map(Ok))? {
-                News::World(assignment) => break Some(assignment),
-                News::Dismissed => break None,
-                News::Event(_) => {}
-                News::Follow(follow) => {
+                StandbyMessage::World(assignment) => break Some(assignment),
+                StandbyMessage::Dismissed => break None,
+                StandbyMessage::Event(_) => {}
+                StandbyMessage::Follow(follow) => {
                     let others = follow.ranks.iter().chain(&follow.others);
                     let following = Report::Following(v1::Following {
                         step: Some(0),
@@ -153,7 +153,7 @@ impl Runner<'_> {
                 }
             }
         };
-        self.shared.update(Control::close_mail);
+        self.shared.update(Control::close_mailbox);
         Ok(next)
     }
 
@@ -171,7 +171,7 @@ impl Runner<'_> {
 
     /// Terminates the running program by sending each signal and waiting for its grace period, and
     /// finally kills it.
-    fn end(&mut self, signals: &[(Signal, Duration)]) -> Result<(), Trouble> {
+    fn end(&mut self, signals: &[(Signal, Duration)]) -> Result<(), RankError> {
         let last = [(Signal::KILL, KILLED)];
         for (signal, grace) in signals.iter().chain(&last).copied() {
             let sent = self.program.signal(signal);
@@ -181,7 +181,7 @@ impl Runner<'_> {
             }
         }
         let what = "its program did not exit after being killed";
-        Err(Trouble::Fault(what.to_owned()))
+        Err(RankError::Fault(what.to_owned()))
     }
 }
 
@@ -189,8 +189,8 @@ impl Runner<'_> {
 /// on a disk or a device.
 const KILLED: Duration = Duration::from_secs(60);
 
-fn keeper_lost(error: &io::Error) -> Trouble {
-    Trouble::Fault(format!(
+fn keeper_lost(error: &io::Error) -> RankError {
+    RankError::Fault(format!(
         "lost the keeper process that supervises its program: {error}"
     ))
 }

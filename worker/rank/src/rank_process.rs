@@ -17,8 +17,8 @@ use muster_proto::v1;
 use muster_rank_engine::applied_step::AppliedStep;
 use muster_rank_engine::feed::{Ask, Feed};
 use muster_rank_engine::offer::Resources;
-use muster_rank_engine::process::{Lengths, Place, Seam};
-use muster_rank_engine::{Control, OutgoingPart, Process, Task, Trouble, failed};
+use muster_rank_engine::process::{FaultSite, Lengths, Place};
+use muster_rank_engine::{Control, OutgoingPart, Process, RankError, Task, failed};
 use muster_trainer::Training;
 use muster_trainer::checkpoint::{self, Bytes, CheckpointError, Content, File};
 
@@ -80,7 +80,7 @@ impl Process for RankProcess {
     type Links = WorldLinks;
     type Connector = WorldConnector;
 
-    fn tell<T>(&self, change: impl FnOnce(&mut Control<WorldLinks>) -> T) -> T {
+    fn update<T>(&self, change: impl FnOnce(&mut Control<WorldLinks>) -> T) -> T {
         self.0.shared.update(change)
     }
 
@@ -88,12 +88,13 @@ impl Process for RankProcess {
         self.0.shared.wait(ready)
     }
 
-    fn start(&self, task: Task<Self>) -> Result<(), Trouble> {
+    fn start(&self, task: Task<Self>) -> Result<(), RankError> {
         let (process, name) = (self.clone(), task.name());
         let started = thread::Builder::new()
             .name(name.to_owned())
             .spawn(move || run(task.run(process)));
-        let no_thread = |error| Trouble::Fault(format!("cannot spawn the {name} thread: {error}"));
+        let no_thread =
+            |error| RankError::Fault(format!("cannot spawn the {name} thread: {error}"));
         started.map(drop).map_err(no_thread)
     }
 
@@ -126,7 +127,7 @@ impl Process for RankProcess {
         &self,
         assignment: &v1::Assignment,
         trainer: &dyn Training,
-    ) -> Result<WorldConnector, Trouble> {
+    ) -> Result<WorldConnector, RankError> {
         let parts = &*self.0;
         let token = token(assignment)?;
         Ok(WorldConnector {
@@ -148,11 +149,11 @@ impl Process for RankProcess {
         self.0.feed.change(change)
     }
 
-    fn call(&self, process: ProcessId, address: &str, lengths: Lengths) -> Result<(), Trouble> {
+    fn call(&self, process: ProcessId, address: &str, lengths: Lengths) -> Result<(), RankError> {
         let (address, identity) = (address.to_owned(), self.0.identity);
         let call = FeedClient::start(process, address, identity, lengths, &self.0.shared);
         let call = call.map_err(|error| {
-            Trouble::Fault(format!(
+            RankError::Fault(format!(
                 "cannot spawn a thread to follow the ranks: {error}"
             ))
         })?;
@@ -174,7 +175,7 @@ impl Process for RankProcess {
         }
     }
 
-    async fn read(&self, checkpoint: &v1::Manifest, file: &FileRef) -> Result<Bytes, Trouble> {
+    async fn read(&self, checkpoint: &v1::Manifest, file: &FileRef) -> Result<Bytes, RankError> {
         read(checkpoint, file)
     }
 
@@ -208,8 +209,8 @@ impl Process for RankProcess {
         self.0.shared.exit_now()
     }
 
-    fn interfere(&self, seam: Seam<'_>) {
-        if let Seam::Contribution {
+    fn interfere(&self, seam: FaultSite<'_>) {
+        if let FaultSite::Contribution {
             step,
             is_audited: true,
             values,

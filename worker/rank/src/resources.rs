@@ -51,7 +51,7 @@ pub(crate) fn of(free: &FreeMemory) -> Resources {
         .find(|line| line.starts_with("Cpus_allowed:"));
     let num_cpus = std::thread::available_parallelism().map_or(1, NonZero::get);
     Resources {
-        processors: device.map_or(number(&format!("{machine}{allowed:?}")), |device| {
+        compute_id: device.map_or(number(&format!("{machine}{allowed:?}")), |device| {
             device.pool
         }),
         num_places: device.map_or(num_cpus / muster_trainer::num_threads(), |_| 1) as u64,

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use muster_proto::{frame, v1};
 use muster_rank_engine::control::Event;
-use muster_rank_engine::{Control, Trouble};
+use muster_rank_engine::{Control, RankError};
 
 use crate::world_links::WorldLinks;
 
@@ -124,9 +124,9 @@ impl Shared {
     /// Like [`Self::wait`], but returns an error if another thread fails.
     pub(crate) fn wait_for<T>(
         &self,
-        mut ready: impl FnMut(&mut Control<WorldLinks>) -> Option<Result<T, Trouble>>,
-    ) -> Result<T, Trouble> {
-        self.wait(|control| ready(control).or_else(|| control.trouble().map(Err)))
+        mut ready: impl FnMut(&mut Control<WorldLinks>) -> Option<Result<T, RankError>>,
+    ) -> Result<T, RankError> {
+        self.wait(|control| ready(control).or_else(|| control.rank_error().map(Err)))
     }
 
     /// Wakes all waiting threads after a change outside the shared state.

@@ -30,7 +30,7 @@ pub(crate) fn begin(assignment: &v1::Assignment) {
 /// Exports the preparation span.
 pub(crate) fn prepared() {
     if let (Some(trace), Some((process, begin))) = (TRACE.get(), PREPARES.get()) {
-        trace.tell(span(
+        trace.export(span(
             (Part::Leaf, Part::Process(*process)),
             "prepare".to_owned(),
             (*begin, SystemTime::now()),
@@ -71,7 +71,7 @@ pub(crate) fn applied(record: &v1::StepRecord) {
     *last = Some(Instant::now());
     drop(last);
     for span in spans(key, step, record.time) {
-        trace.tell(span);
+        trace.export(span);
     }
 }
 
@@ -84,7 +84,7 @@ fn spans(key: &v1::RankKey, step: &v1::StepApplied, time: f64) -> Vec<Span<'stat
     let whole = Part::Step(key.process, step.step);
     let mut spans = vec![Span {
         attributes: vec![
-            ("muster.rank", Attribute::Whole(key.rank.into())),
+            ("muster.rank", Attribute::Integer(key.rank.into())),
             ("muster.loss", Attribute::Number(step.loss)),
         ],
         ..span(

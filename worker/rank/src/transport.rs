@@ -4,10 +4,10 @@ use std::io;
 use std::net::IpAddr;
 
 use muster_collective::tcp::Listener;
-use muster_rank_engine::Trouble;
+use muster_rank_engine::RankError;
 
 /// Binds the listener on which other ranks reach this one.
-pub(crate) fn listen(host: IpAddr) -> Result<Listener, Trouble> {
+pub(crate) fn listen(host: IpAddr) -> Result<Listener, RankError> {
     let mut listener = Listener::bind(host).map_err(|error| cannot_listen(host, &error))?;
     if switch("MUSTER_SHARED_MEMORY")? == Some(false) {
         listener = listener.without_shared_memory();
@@ -22,22 +22,22 @@ pub(crate) fn listen(host: IpAddr) -> Result<Listener, Trouble> {
 
 /// Classifies a failure to listen on `host`, which the worker detected at startup or the user set.
 /// If the machine has lost that address, the job continues on other machines.
-pub(crate) fn cannot_listen(host: IpAddr, error: &io::Error) -> Trouble {
+pub(crate) fn cannot_listen(host: IpAddr, error: &io::Error) -> RankError {
     if error.kind() != io::ErrorKind::AddrNotAvailable {
-        return Trouble::Fault(format!("ranks cannot listen on {host}: {error}"));
+        return RankError::Fault(format!("ranks cannot listen on {host}: {error}"));
     }
-    Trouble::Unable(format!(
+    RankError::Unable(format!(
         "ranks cannot listen on {host}, the address of their worker: {error}; if this machine \
          does not have that address any more, restart the worker"
     ))
 }
 
 /// Returns whether reductions start during the backward pass, or `None` to let the rank decide.
-pub(crate) fn overlap() -> Result<Option<bool>, Trouble> {
+pub(crate) fn overlap() -> Result<Option<bool>, RankError> {
     switch("MUSTER_OVERLAP")
 }
 
-fn switch(name: &str) -> Result<Option<bool>, Trouble> {
+fn switch(name: &str) -> Result<Option<bool>, RankError> {
     variable(name, "on or off", |text| match text {
         "on" | "1" | "true" => Some(true),
         "off" | "0" | "false" => Some(false),
@@ -49,12 +49,12 @@ fn variable<T>(
     name: &str,
     expected: &str,
     read: impl Fn(&str) -> Option<T>,
-) -> Result<Option<T>, Trouble> {
+) -> Result<Option<T>, RankError> {
     let Some(text) = std::env::var_os(name).filter(|text| !text.is_empty()) else {
         return Ok(None);
     };
     let wrong = || {
-        Trouble::Failed(format!(
+        RankError::Failed(format!(
             "{name} is {text:?} on this worker; set it to {expected}, or unset it"
         ))
     };
@@ -68,9 +68,9 @@ mod tests {
     #[test]
     fn lost_address_excludes_the_machine_without_failing_the_job() {
         let error = io::Error::from(io::ErrorKind::AddrNotAvailable);
-        let trouble = cannot_listen([10, 0, 0, 7].into(), &error);
-        let Trouble::Unable(reason) = trouble else {
-            panic!("{trouble:?}");
+        let rank_error = cannot_listen([10, 0, 0, 7].into(), &error);
+        let RankError::Unable(reason) = rank_error else {
+            panic!("{rank_error:?}");
         };
         assert!(
             reason.starts_with("ranks cannot listen on 10.0.0.7, "),

@@ -205,7 +205,7 @@ fn count(
         trace: replay.trace(),
         num_samples: dataset.train_len(),
         num_whole_epochs: replay.num_whole_epochs(),
-        num_of_next_epoch: replay.num_had(),
+        num_of_next_epoch: replay.num_seen(),
         checkpoints: Vec::new(),
     })
 }

@@ -101,9 +101,11 @@ impl process::Links for WorldLinks {
         }
     }
 
-    fn bring_ahead(&mut self, held: &Held, at: usize, values: &[f32]) {
+    fn supply_ahead(&mut self, held: &Held, at: usize, values: &[f32]) {
         if let Held::Host(sums) = held {
-            self.links.group().bring_ahead(&sums.subtrees(), at, values);
+            self.links
+                .group()
+                .supply_ahead(&sums.subtrees(), at, values);
         }
     }
 

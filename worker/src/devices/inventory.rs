@@ -17,7 +17,7 @@ pub struct Inventory {
     /// The GPUs visible to this process, in index order.
     pub visible: Vec<Gpu>,
     /// The reason this process cannot use any GPU, or `None` if it can use one.
-    pub why_none: Option<String>,
+    pub unavailable_reason: Option<String>,
 }
 
 impl Inventory {
@@ -52,12 +52,13 @@ impl Inventory {
             }
             Err(_) => seen_through_env,
         };
-        let why_none = why_none(nvml, cuda, &visible, all.len(), picked.by.as_deref());
+        let unavailable_reason =
+            unavailable_reason(nvml, cuda, &visible, all.len(), picked.by.as_deref());
         Self {
             driver,
             all,
             visible,
-            why_none,
+            unavailable_reason,
         }
     }
 
@@ -65,7 +66,7 @@ impl Inventory {
     /// cannot use them.
     #[must_use]
     pub fn usable(&self) -> &[Gpu] {
-        match self.why_none {
+        match self.unavailable_reason {
             Some(_) => &[],
             None => &self.visible,
         }
@@ -89,7 +90,7 @@ fn completed(gpu: &Gpu, all: &[Gpu]) -> Gpu {
         uuid: part.clone(),
         pci: whole.pci.clone(),
         minor: whole.minor,
-        is_divided: true,
+        is_mig: true,
         is_persistent: whole.is_persistent,
         ..gpu.clone()
     }
@@ -118,7 +119,7 @@ impl Pick {
 
 /// Explains in one sentence why this process cannot use any GPU. If there are several causes,
 /// reports the one closest to the hardware.
-fn why_none(
+fn unavailable_reason(
     nvml: &Result<Seen, Absent>,
     cuda: &Result<Seen, Absent>,
     visible: &[Gpu],

@@ -65,7 +65,7 @@ fn gpu(device: &Device<'_>, all: &[Device<'_>]) -> Result<Gpu, NvmlError> {
     let compute = device.cuda_compute_capability()?;
     let memory = device.memory_info();
     let positive = |number: i32| u32::try_from(number).unwrap_or_default();
-    let is_divided = device.mig_mode().is_ok_and(|mode| mode.current != 0);
+    let is_mig = device.mig_mode().is_ok_and(|mode| mode.current != 0);
     let uuid = device.uuid()?;
     let is_linked = |other: &&Device<'_>| {
         let status = device.p2p_status(other, P2pCapabilitiesIndex::NvLink);
@@ -80,12 +80,8 @@ fn gpu(device: &Device<'_>, all: &[Device<'_>]) -> Result<Gpu, NvmlError> {
         pci: device.pci_info().ok().map(|pci| pci.bus_id),
         minor: device.minor_number().ok(),
         compute: (positive(compute.major), positive(compute.minor)),
-        is_divided,
-        parts: if is_divided {
-            parts(device)
-        } else {
-            Vec::new()
-        },
+        is_mig,
+        parts: if is_mig { parts(device) } else { Vec::new() },
         is_persistent: device.is_in_persistent_mode().ok(),
         nvlinks: linked.filter(|other| *other != uuid).collect(),
         uuid,

@@ -52,7 +52,7 @@ pub fn offered(inventory: &Inventory, choice: &Choice) -> Result<Vec<(u32, Gpu)>
         Choice::All => return Ok(usable.collect()),
         Choice::Only(indices) => indices,
     };
-    if let Some(why) = &inventory.why_none {
+    if let Some(why) = &inventory.unavailable_reason {
         return Err(format!("cannot offer any GPU: {why}"));
     }
     let usable: Vec<(u32, Gpu)> = usable.collect();

@@ -18,7 +18,7 @@ pub struct Gpu {
     /// The compute capability: major and minor.
     pub compute: (u32, u32),
     /// Whether the GPU is partitioned into instances (MIG mode).
-    pub is_divided: bool,
+    pub is_mig: bool,
     /// The UUIDs of its MIG instances.
     pub parts: Vec<String>,
     /// Whether the driver keeps the GPU initialized while no process uses it (persistence mode).

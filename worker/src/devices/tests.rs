@@ -62,7 +62,7 @@ fn build_without_cuda_lists_the_gpus_it_cannot_use() {
     assert_eq!(uuids(&inventory.visible), ["GPU-a", "GPU-b"]);
     assert_eq!(inventory.usable(), []);
     assert_eq!(
-        inventory.why_none.as_deref(),
+        inventory.unavailable_reason.as_deref(),
         Some(
             "this machine has NVIDIA H200 and 1 more, but this build of muster has no CUDA \
              support: build it with `cargo build --release --features cuda`"
@@ -123,7 +123,7 @@ fn missing_gpu_is_explained_by_the_cause_closest_to_the_hardware() {
     ];
     for (nvml, cuda, env, expected) in table {
         let inventory = Inventory::of(&nvml, &cuda, env);
-        let why = inventory.why_none.clone().unwrap_or_default();
+        let why = inventory.unavailable_reason.clone().unwrap_or_default();
         assert!(why.contains(expected), "{why:?} for {expected:?}");
         assert_eq!(inventory.usable(), []);
     }
@@ -139,7 +139,7 @@ fn cuda_determines_the_order_and_nvml_adds_details() {
         inventory.visible[0].pci.as_deref(),
         Some("00000000:18:00.0")
     );
-    assert_eq!(inventory.why_none, None);
+    assert_eq!(inventory.unavailable_reason, None);
     assert_eq!(
         uuids_by_index(&inventory),
         ["GPU-c", "GPU-a"],
@@ -163,7 +163,7 @@ fn cuda_determines_the_order_and_nvml_adds_details() {
 #[test]
 fn mig_instance_keeps_its_name_and_uuid() {
     let mut mig = seen(&["GPU-a"]);
-    mig.gpus[0].is_divided = true;
+    mig.gpus[0].is_mig = true;
     mig.gpus[0].parts = vec!["MIG-b".to_owned(), "MIG-c".to_owned()];
     // CUDA reports an instance's UUID with the prefix of a whole GPU.
     let mut cuda = by_cuda(&["GPU-c"]);

@@ -105,13 +105,10 @@ fn everything(all: &[Gpu]) -> Vec<Pick> {
     let whole = |(gpu, _): (usize, &Gpu)| Pick { gpu, part: None };
     match parts {
         // A GPU in MIG mode cannot be used as a whole, and a process sees only one instance.
-        Some((gpu, _)) if all.iter().all(|gpu| gpu.is_divided) => vec![Pick { gpu, part: Some(0) }],
+        Some((gpu, _)) if all.iter().all(|gpu| gpu.is_mig) => vec![Pick { gpu, part: Some(0) }],
         _ => {
             let indexed = all.iter().enumerate();
-            indexed
-                .filter(|(_, gpu)| !gpu.is_divided)
-                .map(whole)
-                .collect()
+            indexed.filter(|(_, gpu)| !gpu.is_mig).map(whole).collect()
         }
     }
 }
@@ -158,7 +155,7 @@ fn named(word: &str, all: &[Gpu]) -> Option<Pick> {
         return only(gpus.filter(|(_, uuid)| uuid.starts_with(word)));
     }
     let gpu: usize = word.parse().ok()?;
-    let first_part = all.get(gpu)?.is_divided.then_some(0);
+    let first_part = all.get(gpu)?.is_mig.then_some(0);
     Some(Pick {
         gpu,
         part: first_part,
@@ -209,7 +206,7 @@ mod tests {
     fn machine() -> Vec<Gpu> {
         let gpu = |uuid: &str, parts: &[&str]| Gpu {
             uuid: uuid.to_owned(),
-            is_divided: !parts.is_empty(),
+            is_mig: !parts.is_empty(),
             parts: parts.iter().map(|&part| part.to_owned()).collect(),
             ..Gpu::default()
         };

@@ -113,7 +113,7 @@ impl Coordinator {
     pub(crate) async fn run(self) -> Outcome {
         prepare_process();
         if self.tree {
-            muster_rank::end_with_the_tree()?;
+            muster_rank::exit_with_tree_root()?;
         }
         if self.fallback_after_ms < 2 * self.detect_ms {
             let (after, detect) = (self.fallback_after_ms, self.detect_ms);
@@ -149,7 +149,7 @@ impl Coordinator {
                 fallback_after_ms: self.fallback_after_ms,
             },
             hooks: self.hook,
-            understand: muster_job::resolver(),
+            resolve_job: muster_job::resolver(),
         };
         let dashboard = Dashboard::listen(self.dashboard.as_deref(), self.tree).await?;
         // While the coordinator runs, commands can find it without an address.
@@ -251,7 +251,7 @@ impl Worker {
     pub(crate) async fn run(self) -> Outcome {
         prepare_process();
         if self.tree {
-            muster_rank::end_with_the_tree()?;
+            muster_rank::exit_with_tree_root()?;
         }
         let name = self.name.unwrap_or_else(startup::machine_name);
         // The name is also used as a directory name.
@@ -264,7 +264,7 @@ impl Worker {
         };
         let machine = tokio::sync::watch::Sender::default();
         if let Some(address) = &self.metrics {
-            dashboard::serve_numbers(address, &name, machine.subscribe()).await?;
+            dashboard::serve_metrics(address, &name, machine.subscribe()).await?;
         }
         let options = muster_worker::Options {
             join: self.join,

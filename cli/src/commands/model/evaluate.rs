@@ -148,7 +148,7 @@ impl Evaluate {
     }
 
     fn report(&self, model: &Model, samples: Samples<'_>, shares: Vec<Evaluation>) -> Outcome {
-        let (evaluation, card) = (Evaluation::of_shares(shares, self.worst), model.card());
+        let (evaluation, card) = (Evaluation::merge(shares, self.worst), model.card());
         if evaluation.num_samples == 0 {
             let (Samples::HeldOut(path) | Samples::All(path)) = samples;
             let expected = if card.vocabulary.is_some() {

@@ -6,7 +6,7 @@ use std::num::NonZero;
 
 use clap::Args;
 use muster_inference::Error;
-use muster_inference::sample::{Drawing, Writer};
+use muster_inference::sample::{SamplingOptions, Writer};
 
 use super::{ModelArguments, ended};
 use crate::arguments::at_least_one;
@@ -75,7 +75,8 @@ impl Sample {
             .map_or(&[][..], |text| text.as_encoded_bytes());
         let mut prompt = self.ids.clone();
         if prompt.is_empty() {
-            if let Some(size @ 257..) = model.card().vocabulary.filter(|_| !model.is_of_bytes()) {
+            if let Some(size @ 257..) = model.card().vocabulary.filter(|_| !model.has_byte_tokens())
+            {
                 return Err(Failure::bad_input(format!(
                     "the model's vocabulary consists of {size} tokenizer ids, not bytes; \
                      pass the prompt as ids, e.g. --ids 464,3290"
@@ -88,7 +89,7 @@ impl Sample {
                     .map(u32::from),
             );
         }
-        let drawing = Drawing {
+        let drawing = SamplingOptions {
             temperature: self.temperature,
             top_k: self.top_k.map_or(usize::MAX, NonZero::get),
             top_p: self.top_p,

@@ -10,7 +10,7 @@ use std::time::Duration;
 use clap::Args;
 use muster_client::{Client, Options};
 use muster_coordinator::Users;
-use muster_dashboard::{Powers, Understood, metrics};
+use muster_dashboard::{ParsedJob, WriteAccess, metrics};
 use muster_proto::v1::MachineUse;
 use tokio::sync::watch;
 
@@ -62,14 +62,14 @@ impl DashboardCommand {
         })?;
         let (address, key) = (listener.local_addr()?, secret()?);
         print_lines([format!("http://{address}/#key={key}")]);
-        let powers = Powers {
+        let write_access = WriteAccess {
             key,
-            understands: Arc::new(resolve_job),
+            parse_job: Arc::new(resolve_job),
         };
         let admits = Arc::new(|stream: &_| muster_coordinator::admits(Users::Own, stream));
         let mut signals = Signals::new()?;
         tokio::select! {
-            served = muster_dashboard::serve(listener, client, admits, Some(powers)) => served?,
+            served = muster_dashboard::serve(listener, client, admits, Some(write_access)) => served?,
             _ = signals.next() => {}
         }
         Ok(ExitCode::SUCCESS)
@@ -78,7 +78,7 @@ impl DashboardCommand {
 
 /// Resolves a job file entered in the dashboard. Its paths are relative to this command's working
 /// directory.
-fn resolve_job(text: &str) -> Result<Understood, String> {
+fn resolve_job(text: &str) -> Result<ParsedJob, String> {
     let arguments = JobArguments {
         file: "job.toml".into(),
         ..JobArguments::default()
@@ -94,7 +94,7 @@ fn resolve_job(text: &str) -> Result<Understood, String> {
     let settings = spec.work.table.settings();
     let settings = settings.iter().filter(|(key, _)| *key != "data.digest");
     let settings = settings.map(|(key, entry)| format!("{key} = {}", entry.text));
-    Ok(Understood {
+    Ok(ParsedJob {
         job: spec.name.to_string(),
         facts: [workers]
             .into_iter()
@@ -182,7 +182,7 @@ impl Dashboard {
 }
 
 /// Starts serving a worker's machine metrics in the background.
-pub(crate) async fn serve_numbers(
+pub(crate) async fn serve_metrics(
     address: &str,
     worker: &str,
     machine: watch::Receiver<MachineUse>,
@@ -201,7 +201,7 @@ pub(crate) async fn serve_numbers(
     let numbers = move || metrics::of_worker(&worker, &machine.borrow()).unwrap_or_default();
     let admits = Arc::new(|stream: &_| muster_coordinator::admits(Users::All, stream));
     tokio::spawn(async move {
-        if let Err(error) = muster_dashboard::serve_numbers(listener, admits, numbers).await {
+        if let Err(error) = muster_dashboard::serve_metrics(listener, admits, numbers).await {
             tracing::warn!("the metrics server stopped: {error}");
         }
     });

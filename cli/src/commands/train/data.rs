@@ -133,7 +133,7 @@ fn as_text(file: &Path, found: &Found, section: &str) -> String {
             let name = column.name.escape_debug().to_string();
             vec![
                 name,
-                column.role.words().to_owned(),
+                column.role.display_name().to_owned(),
                 missing,
                 column.values.clone(),
             ]

@@ -7,7 +7,7 @@ use std::process::ExitCode;
 use clap::Args;
 use muster_cluster::job::spec::{DeviceSpec, Partition, Redundancy, WorkersSpec};
 use muster_cluster::partition::{
-    self, Candidate, Choice, Link, Model, Room, Setting, Timings, bytes, seconds,
+    self, Candidate, Choice, Link, MemoryLimit, Model, Setting, Timings, bytes, seconds,
 };
 use muster_worker::memory::Memory;
 use serde_json::{Value, json};
@@ -105,13 +105,12 @@ impl Plan {
             .map_or((cores / num_sharing).max(1), |threads| threads.get().into());
         let is_timed = |model: &Model| self.gpu_memory.is_none() && can_be_profiled(model, free);
         let (model, timings) = muster_job::costs(spec, threads as usize, is_timed)?;
-        let room = Room {
+        let room = MemoryLimit {
             host_bytes: self.memory.unwrap_or(free / u64::from(num_sharing)),
             device_bytes: self.gpu_memory,
         };
-        let mut setting =
-            Setting::of_equals(workers.max, room, spec.num_shards, workers.redundancy)
-                .expect("invariant: a job has a shard for each rank");
+        let mut setting = Setting::uniform(workers.max, room, spec.num_shards, workers.redundancy)
+            .expect("invariant: a job has a shard for each rank");
         setting.link = Link {
             latency_s: LATENCY_S,
             bytes_per_s: self.link as f64,
@@ -144,7 +143,7 @@ impl Plan {
 /// Returns the job's `[workers]` settings, with `partition = "auto"` if the model is not
 /// partitioned.
 fn with_partitioning(mut workers: WorkersSpec) -> WorkersSpec {
-    if !workers.partition.is_divided() {
+    if !workers.partition.is_partitioned() {
         workers.partition = Partition::Auto;
     }
     if !workers.redundancy.is_shared() {
@@ -178,7 +177,7 @@ impl Planned<'_> {
             0 => bytes(host),
             _ => format!("{} host, {} GPU", bytes(host), bytes(device)),
         };
-        let (model, best, room) = (self.model, &self.choice.best, self.setting.least_room());
+        let (model, best, room) = (self.model, &self.choice.best, self.setting.min_memory());
         let mut text = format!(
             "parameters: {}; ranks: {}, each with {}; links: {}/s\n\n",
             bytes(model.parameter_bytes()),

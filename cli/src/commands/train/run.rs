@@ -216,7 +216,7 @@ impl Run {
         let gpus = || {
             let inventory = Inventory::of_this_machine();
             let number = u32::try_from(inventory.usable().len()).unwrap_or(u32::MAX);
-            (number, inventory.why_none)
+            (number, inventory.unavailable_reason)
         };
         let on_all = |number: u32| number.saturating_mul(num_machines);
         match self.nproc_per_node {

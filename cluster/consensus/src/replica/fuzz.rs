@@ -132,7 +132,7 @@ fn arbitrary_messages_never_cause_a_panic() {
                     2 => Input::Unreachable { peer: PEER },
                     3 => Input::SnapshotSent {
                         to: PEER,
-                        is_there: draw(2) == 0,
+                        delivered: draw(2) == 0,
                     },
                     4 => Input::Change {
                         request: 1,

@@ -233,7 +233,7 @@ impl Simulation {
             } else if let Packet::Snapshot { .. } = packet {
                 let failed = Input::SnapshotSent {
                     to,
-                    is_there: false,
+                    delivered: false,
                 };
                 self.handle(from, failed);
             }
@@ -248,13 +248,13 @@ impl Simulation {
                 content,
                 bytes,
             } => {
-                let is_there = self.machines[&to].replica.is_some();
-                if is_there {
+                let delivered = self.machines[&to].replica.is_some();
+                if delivered {
                     let machine = self.machines.get_mut(&to).unwrap();
                     machine.snapshots.insert(index, content);
                     self.handle(to, Input::Message { from, bytes });
                 }
-                self.handle(from, Input::SnapshotSent { to, is_there });
+                self.handle(from, Input::SnapshotSent { to, delivered });
             }
         }
     }

@@ -68,7 +68,7 @@ fn job_resumes_with_new_settings_and_the_ledger_lists_them() {
         "a test; optimizer.learning_rate was 0.1 and is 0.01 now, train.clip_norm was not set and is \
          1.0 now, train.not_finite was not set and is skip now"
     );
-    assert_eq!(last.hash, last.hash_behind(&known.ledger[0].hash));
+    assert_eq!(last.hash, last.chained_hash(&known.ledger[0].hash));
     commit(&mut state, 60);
     let names = state.jobs[&job("a")].manifests.iter();
     let names: Vec<&str> = names.map(|known| known.identity.as_str()).collect();

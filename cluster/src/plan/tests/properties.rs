@@ -242,13 +242,13 @@ impl Cluster {
             }
         }
         for (name, closing) in &decided.closing {
-            if let (Closing::BehindStep(why), None) = (closing, decided.waits.get(name)) {
+            if let (Closing::AfterStep(why), None) = (closing, decided.waits.get(name)) {
                 self.check_purpose(name, why)?;
             }
         }
         for name in self.state.jobs.keys() {
             let seen = self.observed.worlds.entry(name.clone()).or_default();
-            decided.note_in(seen, name, self.now_ms);
+            decided.record_in(seen, name, self.now_ms);
         }
         Ok(num_decisions)
     }

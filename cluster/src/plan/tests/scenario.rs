@@ -152,7 +152,9 @@ impl Scene {
             ),
             "gone" => {
                 let rank = line.rank();
-                self.seen(name).gone.insert(rank, line.rest());
+                self.seen(name)
+                    .gone
+                    .insert(rank, line.outcome_at_checkpoint());
             }
             "closed" => {
                 let seen = self.seen(name);
@@ -187,7 +189,7 @@ impl Scene {
                 let why = line.words[2..].join(" ");
                 self.seen(name).unable.insert(host, why);
             }
-            "broken" => self.seen(name).broken = Some(line.rest()),
+            "broken" => self.seen(name).broken = Some(line.outcome_at_checkpoint()),
             "failed" => self.fail(name, &line, out),
             "progress" => {
                 let seen = self.seen(name);
@@ -204,7 +206,7 @@ impl Scene {
             }
             "printed" => {
                 let line = line.words[1..].join(" ");
-                self.seen(name).last_words += &(line + "\n");
+                self.seen(name).log_tail += &(line + "\n");
             }
             "abandon" => self.command(Command::AbandonState { job: job(name) }, out),
             "pace" => self.pace(name, &line),
@@ -315,11 +317,11 @@ impl Scene {
     /// Fails a job with the message of one of its ranks, as the coordinator does.
     fn fail(&mut self, name: &str, line: &Line<'_>, out: &mut String) {
         let known = &self.state.jobs[&job(name)];
-        let reason = format!("rank {}: {}", line.rank(), line.rest());
+        let reason = format!("rank {}: {}", line.rank(), line.outcome_at_checkpoint());
         let end = Command::Finish {
             job: job(name),
             generation: known.generation,
-            outcome: known.rest(OutcomeKind::Failed, reason),
+            outcome: known.outcome_at_checkpoint(OutcomeKind::Failed, reason),
         };
         self.carry_out(end, out);
     }
@@ -396,7 +398,7 @@ impl Scene {
             let now_ms = self.now_ms;
             let decided = plan(&self.state, &self.observed, Timeouts::default(), now_ms);
             if decided.commands.is_empty() {
-                self.rest(&decided, out);
+                self.outcome_at_checkpoint(&decided, out);
                 self.assert_phases();
                 return;
             }
@@ -408,11 +410,11 @@ impl Scene {
     }
 
     /// Prints the closing worlds and the waiting jobs, once the leader has nothing left to propose.
-    fn rest(&mut self, decided: &Plan, out: &mut String) {
+    fn outcome_at_checkpoint(&mut self, decided: &Plan, out: &mut String) {
         for (name, closing) in &decided.closing {
             let (how, why) = match closing {
                 Closing::Now(why) => ("now", why),
-                Closing::BehindStep(why) => ("after the step", why),
+                Closing::AfterStep(why) => ("after the step", why),
             };
             // The reason for waiting already starts with the reason for closing.
             let why = decided.waits.get(name).map_or(why, |wait| &wait.why);
@@ -428,7 +430,7 @@ impl Scene {
         }
         for name in self.state.jobs.keys() {
             let seen = self.observed.worlds.entry(name.clone()).or_default();
-            decided.note_in(seen, name, self.now_ms);
+            decided.record_in(seen, name, self.now_ms);
         }
     }
 

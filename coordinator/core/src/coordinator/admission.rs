@@ -8,7 +8,7 @@ use super::{Coordinator, Options};
 
 /// The reason that a peer is refused as a member of the group.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Stranger {
+pub enum AdmissionError {
     /// The peer belongs to another cluster, or its group was founded with different members.
     #[error(
         "member {from} belongs to cluster {theirs}, but this member belongs to cluster \
@@ -27,7 +27,7 @@ pub enum Stranger {
         "member {from} tried to reach member {to}, but this is member {id}: two members \
          have the same ID, or an address points to the wrong member"
     )]
-    NotMe {
+    WrongRecipient {
         /// The ID of the connecting member.
         from: u64,
         /// The ID that the peer is trying to reach.
@@ -60,7 +60,7 @@ pub enum Stranger {
         "member {0} does not belong to the group or was removed from it: add it under a new \
          ID with `muster coordinator add`"
     )]
-    NoMember(u64),
+    NotAMember(u64),
 }
 
 impl Coordinator {
@@ -82,7 +82,7 @@ impl Coordinator {
     ///
     /// # Errors
     /// Returns an error if the peer must be refused.
-    pub fn admit(&self, hello: v1::PeerHello) -> Result<v1::Member, Stranger> {
+    pub fn admit(&self, hello: v1::PeerHello) -> Result<v1::Member, AdmissionError> {
         let from = hello.from.unwrap_or_default();
         let Options {
             id,
@@ -91,7 +91,7 @@ impl Coordinator {
             ..
         } = &self.options;
         if hello.cluster_id != cluster_id {
-            return Err(Stranger::OtherCluster {
+            return Err(AdmissionError::OtherCluster {
                 from: from.id,
                 theirs: short(&hello.cluster_id),
                 ours: short(cluster_id),
@@ -99,30 +99,32 @@ impl Coordinator {
         }
         if hello.to != id.0 || from.id == id.0 {
             let (to, id) = (hello.to, id.0);
-            return Err(Stranger::NotMe {
+            return Err(AdmissionError::WrongRecipient {
                 from: from.id,
                 to,
                 id,
             });
         }
         if hello.rules != RULES {
-            return Err(Stranger::OtherRules { from: from.id });
+            return Err(AdmissionError::OtherRules { from: from.id });
         }
         if !hello.to_store_id.is_empty() && hello.to_store_id != store_id {
-            return Err(Stranger::OtherDisk { id: id.0 });
+            return Err(AdmissionError::OtherDisk { id: id.0 });
         }
         let member = self.members.get(ReplicaId(from.id));
         // A coordinator that is joining a group does not know any members yet.
         let has_no_members = self.members.iter().next().is_none();
         match member {
             Some(member) => match member.store_id {
-                Some(known) if from.store_id != known => Err(Stranger::OtherDisk { id: from.id }),
+                Some(known) if from.store_id != known => {
+                    Err(AdmissionError::OtherDisk { id: from.id })
+                }
                 _ => Ok(from),
             },
             None if has_no_members => Ok(from),
             // The log entry that adds the peer may not have arrived yet.
             None if from.id > self.members.newest() => Ok(from),
-            None => Err(Stranger::NoMember(from.id)),
+            None => Err(AdmissionError::NotAMember(from.id)),
         }
     }
 }

@@ -57,7 +57,7 @@ impl Coordinator {
             let gathers = plan.waits.get(name).is_some_and(|wait| wait.gathers);
             if gathers || self.worlds.contains_key(name) {
                 let world = self.worlds.entry(name.clone()).or_default();
-                plan.note_in(&mut world.watch, name, now.monotonic_ms);
+                plan.record_in(&mut world.watch, name, now.monotonic_ms);
             }
         }
         self.waits = plan.waits;
@@ -317,7 +317,7 @@ fn outcome_of(job: &Job, watch: &WorldWatch, world: &World) -> Option<Outcome> {
             };
             return watch.cannot_have_started(world).then(|| {
                 let reason = "the job was stopped before all of its ranks were ready";
-                job.rest(why.into(), reason.to_owned())
+                job.outcome_at_checkpoint(why.into(), reason.to_owned())
             });
         }
     };

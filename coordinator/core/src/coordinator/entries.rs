@@ -75,7 +75,7 @@ impl Coordinator {
 
     /// Moves a job that a command refers to from the archive back into the state.
     fn unarchive(&mut self, name: &JobName) -> Result<(), BadMessage> {
-        if let Some((job, progress)) = self.archive.take(name, &self.options.understand)? {
+        if let Some((job, progress)) = self.archive.take(name, &self.options.resolve_job)? {
             self.state
                 .restore_job(name.clone(), Arc::unwrap_or_clone(job));
             self.progress.insert(name.clone(), progress);

@@ -10,7 +10,7 @@ use muster_proto::convert::LogEntry;
 use muster_proto::{convert, v1};
 
 use super::{Coordinator, Duty, Options, Output, PendingReply, Reply, ReplyTo};
-use crate::members::{Members, is_everywhere};
+use crate::members::{Members, is_wildcard_address};
 use crate::ranks::WorldWatch;
 use crate::snapshot::Snapshot;
 
@@ -133,7 +133,7 @@ impl Coordinator {
                 newest.saturating_add(1)
             )));
         }
-        if is_everywhere(address) {
+        if is_wildcard_address(address) {
             return Some(Reply::Refused(format!(
                 "{address} is a wildcard listen address that other members cannot connect \
                  to; specify the address of the member's host"
@@ -142,7 +142,7 @@ impl Coordinator {
         let unreachable_member = self
             .members
             .iter()
-            .find(|(_, one)| is_everywhere(&one.address));
+            .find(|(_, one)| is_wildcard_address(&one.address));
         unreachable_member.map(|(ReplicaId(other), member)| {
             let address = &member.address;
             Reply::Refused(format!(

@@ -89,7 +89,7 @@ pub enum Input {
         /// The receiver of the snapshot.
         to: ReplicaId,
         /// Whether the snapshot was delivered.
-        is_there: bool,
+        delivered: bool,
     },
     /// The snapshot from an [`Output::Snapshot`] is durable, and the log starts after it.
     Snapshotted {

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use muster_cluster::command::Understand;
+use muster_cluster::command::ResolveJob;
 use muster_cluster::state::ClusterState;
 use muster_consensus::ReplicaId;
 use muster_proto::v1;
@@ -39,7 +39,7 @@ pub struct Options {
     pub checkpoints: String,
     /// Resolves submitted jobs. The caller supplies this function because this crate has no
     /// knowledge of models.
-    pub understand: Understand,
+    pub resolve_job: ResolveJob,
 }
 
 impl fmt::Debug for Options {
@@ -53,7 +53,7 @@ impl fmt::Debug for Options {
             founders,
             moved,
             checkpoints,
-            understand: _,
+            resolve_job: _,
         } = self;
         f.debug_struct("Options")
             .field("id", id)

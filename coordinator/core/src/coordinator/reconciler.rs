@@ -97,7 +97,7 @@ impl Coordinator {
                     .is_some_and(|watch| watch.done.contains_key(process));
                 if done && !last.contains_key(name) {
                     let ended = || {
-                        let ended = self.archive.get(name, &self.options.understand);
+                        let ended = self.archive.get(name, &self.options.resolve_job);
                         ended.ok().flatten().map(|(job, _)| job)
                     };
                     let job = job.cloned().or_else(ended);
@@ -243,7 +243,7 @@ impl Reconciler<'_> {
                 let reason = reason.clone();
                 messages.push(order(&key, Order::Close(v1::Close { reason })));
             }
-            Some(Closing::BehindStep(reason)) if is_new(&mut sent.pause) => {
+            Some(Closing::AfterStep(reason)) if is_new(&mut sent.pause) => {
                 let reason = reason.clone();
                 messages.push(order(&key, Order::Pause(v1::Pause { reason })));
             }

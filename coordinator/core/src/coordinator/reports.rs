@@ -342,7 +342,7 @@ impl Coordinator {
             return self.process_cannot_run(&job, &worker, role, key, exited.repeats, now);
         }
         if !exited.log_tail.trim().is_empty() {
-            self.watch(&job).watch.last_words = exited.log_tail;
+            self.watch(&job).watch.log_tail = exited.log_tail;
         }
         match role {
             ProcessRole::Rank(rank) => {

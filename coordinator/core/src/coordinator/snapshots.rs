@@ -42,8 +42,8 @@ impl Coordinator {
         let is_wanted = !wanted_by.is_empty();
         for to in wanted_by {
             // Report the snapshot as lost, so that the replica requests it again shortly.
-            let is_there = false;
-            let sent = muster_consensus::Input::SnapshotSent { to, is_there };
+            let delivered = false;
+            let sent = muster_consensus::Input::SnapshotSent { to, delivered };
             self.step_replica(sent, outputs);
         }
         let mark = self.replica.mark();

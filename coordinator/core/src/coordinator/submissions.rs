@@ -18,7 +18,7 @@ impl Coordinator {
         submission: &Submission,
         spec: Option<Box<JobSpec>>,
     ) -> Result<Box<JobSpec>, Error> {
-        let resolve_job = &self.options.understand;
+        let resolve_job = &self.options.resolve_job;
         let spec = match spec {
             Some(spec) => spec,
             None => Box::new(resolve_job(submission, None)?),

@@ -133,17 +133,18 @@ fn machine_samples_are_readable_immediately_and_can_be_backfilled() {
             processors: f64::from(number) / 100.0,
             ..MachineUse::default()
         };
-        let time = 1_800_000_000 + u64::from(number) * SECONDS_A_SAMPLE;
-        one.note(vec![("gpu-1".to_owned(), time, sample)]).unwrap();
+        let time = 1_800_000_000 + u64::from(number) * SAMPLE_INTERVAL_S;
+        one.record_samples(vec![("gpu-1".to_owned(), time, sample)])
+            .unwrap();
     }
     let last = 1_800_000_990;
-    assert_eq!(one.last_of_worker("gpu-1").unwrap(), last);
+    assert_eq!(one.last_sample_time("gpu-1").unwrap(), last);
     let all = one.worker("gpu-1", &CurvesRequest::default()).unwrap();
     let processors = points(&all, "processors");
     assert_eq!((processors.len(), processors[99]), (100, (last, 0.99)));
-    assert_eq!(other.last_of_worker("gpu-1").unwrap(), 0);
+    assert_eq!(other.last_sample_time("gpu-1").unwrap(), 0);
     other.fill("gpu-1", &all).unwrap();
-    assert_eq!(other.last_of_worker("gpu-1").unwrap(), last);
+    assert_eq!(other.last_sample_time("gpu-1").unwrap(), last);
     let copied = other.worker("gpu-1", &CurvesRequest::default()).unwrap();
     assert_eq!(points(&copied, "processors"), processors);
 }

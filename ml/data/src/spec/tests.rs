@@ -20,7 +20,7 @@ fn draft(keys: &str) -> JobDraft {
 fn resolve(keys: &str, digest: &str) -> Result<Table, Error> {
     let draft = draft(keys);
     let mut resolved = draft.resolve(&schema(), Path::new("/jobs"));
-    judge(&mut resolved, digest);
+    validate_hints(&mut resolved, digest);
     resolved.finish()
 }
 
@@ -110,17 +110,17 @@ fn hints_require_inspecting_the_file() {
 
 #[test]
 fn hint_pairs_differ_only_if_the_hints_differ() {
-    let wants = |hint: &str| {
+    let hint_values = |hint: &str| {
         let keys = format!("shape = [2]\nnum_classes = 3\n{hint}");
-        wants(&resolve(&keys, "").expect("sound"))
+        hint_values(&resolve(&keys, "").expect("sound"))
     };
-    assert_eq!(wants(""), wants("holdout = 0.5"));
+    assert_eq!(hint_values(""), hint_values("holdout = 0.5"));
     assert_eq!(
-        wants("label = 2"),
+        hint_values("label = 2"),
         [("data.label".to_owned(), "2".to_owned())]
     );
-    assert_ne!(wants("label = 2"), wants("label = \"2\""));
-    assert_ne!(wants(""), wants("missing = \"mean\""));
+    assert_ne!(hint_values("label = 2"), hint_values("label = \"2\""));
+    assert_ne!(hint_values(""), hint_values("missing = \"mean\""));
 }
 
 /// The JSON form of hints is hashed into the names of cached findings, so it must stay stable.

@@ -6,9 +6,10 @@ use std::ops::Range;
 
 use muster_tensor::{Device, Tensor};
 use muster_trainer::chain::{
-    Activations, Chain, Gradients, Kept, LateMetrics, Parameters, SavedValues, Section, Shard, Tell,
+    Activations, Chain, GradientHook, Gradients, Kept, LateMetrics, Parameters, SavedValues,
+    Section, Shard,
 };
-use muster_trainer::data::listed;
+use muster_trainer::data::quoted_list;
 use muster_trainer::recipe::Recipe;
 use muster_trainer::{Batch, Entry, Group, Layout, Learner, LearnerError, Metrics};
 
@@ -44,7 +45,7 @@ impl FineTuningLearner {
             return Err(LearnerError(format!(
                 "model.freeze includes {unknown:?}, which is not a layer; expected one or \
                  more of {}",
-                listed(&layers)
+                quoted_list(&layers)
             )));
         }
         let is_frozen = |entry: &Entry| {
@@ -148,7 +149,7 @@ impl Chain for FineTuningLearner {
         parameters: &Parameters,
         shard: Shard<'a>,
         input: Option<Tensor<2>>,
-        on_gradient: Tell<'_>,
+        on_gradient: GradientHook<'_>,
     ) -> Result<(Gradients, LateMetrics<'a>), LearnerError> {
         let mut on_gradient = |entry: usize, values: &Tensor<1>| {
             if !self.is_frozen[entry] {

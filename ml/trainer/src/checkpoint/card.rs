@@ -114,7 +114,7 @@ impl Card {
             ));
         }
         let card: Self = serde_json::from_value(json).map_err(|error| damaged(&error))?;
-        match card.inputs.as_ref().is_none_or(Preparation::is_sound) {
+        match card.inputs.as_ref().is_none_or(Preparation::is_valid) {
             true => Ok(card),
             false => Err(damaged(&"its inputs are inconsistent")),
         }

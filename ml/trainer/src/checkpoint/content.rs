@@ -21,7 +21,7 @@ pub enum Content {
     /// For a partitioned model: the metadata of [`Content::Params`] without the arena.
     Head,
     /// For a partitioned model: the parameters and optimizer state of one segment.
-    Divided(u32),
+    Partitioned(u32),
 }
 
 impl Content {
@@ -40,8 +40,8 @@ impl Content {
 
     /// Lists the files of a partitioned model's checkpoint.
     #[must_use]
-    pub fn all_divided() -> Vec<Self> {
-        let segments = (0..NUM_SEGMENTS).map(Content::Divided);
+    pub fn all_partitioned() -> Vec<Self> {
+        let segments = (0..NUM_SEGMENTS).map(Content::Partitioned);
         std::iter::once(Content::Head).chain(segments).collect()
     }
 
@@ -59,7 +59,7 @@ impl Content {
                     .ok()
                     .filter(|segment| *segment < NUM_SEGMENTS)?;
                 let mut contents =
-                    [Content::Segment(segment), Content::Divided(segment)].into_iter();
+                    [Content::Segment(segment), Content::Partitioned(segment)].into_iter();
                 contents.find(|content| content.to_string() == name)
             }
         }
@@ -73,7 +73,7 @@ impl fmt::Display for Content {
             Content::Optimizer => f.write_str("optimizer"),
             Content::Segment(segment) => write!(f, "optimizer.{segment:02}"),
             Content::Head => f.write_str("head"),
-            Content::Divided(segment) => write!(f, "segment.{segment:02}"),
+            Content::Partitioned(segment) => write!(f, "segment.{segment:02}"),
         }
     }
 }

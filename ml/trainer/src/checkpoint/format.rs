@@ -95,7 +95,7 @@ pub fn encode<'a>(snapshot: &'a Snapshot, content: Content, meta: &Meta) -> File
         }
         Content::Segment(segment) => state_of(snapshot, segment).collect(),
         Content::Head => Vec::new(),
-        Content::Divided(segment) => {
+        Content::Partitioned(segment) => {
             let range = Cut::new(layout.len()).range(segment);
             let parameters = tensors_of(layout, None, range, &snapshot.partitioned[&segment]);
             parameters.chain(state_of(snapshot, segment)).collect()
@@ -112,7 +112,7 @@ pub fn encode<'a>(snapshot: &'a Snapshot, content: Content, meta: &Meta) -> File
         trace: snapshot.trace(),
         data: match content {
             Content::Params | Content::Head => snapshot.facts.clone(),
-            Content::Optimizer | Content::Segment(_) | Content::Divided(_) => Facts::default(),
+            Content::Optimizer | Content::Segment(_) | Content::Partitioned(_) => Facts::default(),
         },
     };
     let header =
@@ -141,7 +141,7 @@ fn best_of(snapshot: &Snapshot, content: Content) -> Vec<Named<'_>> {
             };
             layout.entries().iter().map(tensor).collect()
         }
-        Content::Segment(segment) | Content::Divided(segment) => tensors_of(
+        Content::Segment(segment) | Content::Partitioned(segment) => tensors_of(
             layout,
             Some(BEST),
             Cut::new(layout.len()).range(segment),

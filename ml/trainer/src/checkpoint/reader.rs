@@ -83,7 +83,7 @@ impl<'a> Reader<'a> {
         for segment in segments::all() {
             let range = Cut::new(layout.len()).range(segment);
             if !common(&range, &wanted).is_empty() {
-                self.open(Content::Divided(segment))?.read(
+                self.open(Content::Partitioned(segment))?.read(
                     pieces(layout, None, range),
                     &wanted,
                     &mut values,
@@ -164,7 +164,7 @@ impl<'a> Reader<'a> {
             .count()
         };
         let (content, num_parameters) = match self.first.file {
-            Content::Head => (Content::Divided(segment), count(None)),
+            Content::Head => (Content::Partitioned(segment), count(None)),
             _ => (Content::Segment(segment), 0),
         };
         let file = self.open(content)?;

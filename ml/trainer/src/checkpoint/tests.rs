@@ -232,7 +232,7 @@ fn partitioned_checkpoint_round_trips_and_each_segment_is_readable_alone() {
             encode(&snapshot, content, &meta()).into(),
         )
     };
-    let mut files: Files = Content::all_divided().into_iter().map(file).collect();
+    let mut files: Files = Content::all_partitioned().into_iter().map(file).collect();
     let read = decode_kept(&files, &snapshot.layout, &snapshot.optimizer).expect("complete files");
     assert_eq!(
         (&read.arena, &read.segments),
@@ -286,7 +286,7 @@ fn logical_names_round_trip() {
     for content in Content::all(true)
         .into_iter()
         .chain(Content::all(false))
-        .chain(Content::all_divided())
+        .chain(Content::all_partitioned())
     {
         assert_eq!(Content::of_logical(&content.to_string()), Some(content));
     }

@@ -27,7 +27,7 @@ pub const LISTED: Listed = Listed {
         Key::fraction("momentum", "0.0")
             .or_example()
             .decides(Decides::Steps)
-            .apart_at("0.0")
+            .incompatible_at("0.0")
             .about("Momentum factor: the fraction of the previous update that is carried over."),
     ],
     rule: |table| {

@@ -7,7 +7,7 @@
 //! ```
 //! All fields are little-endian 32-bit words.
 
-use muster_tensor::{Device, Places, Tensor, read_at_once};
+use muster_tensor::{Device, Indices, Tensor, read_at_once};
 
 use super::Passage;
 use crate::chain::Contribution;
@@ -18,7 +18,7 @@ impl Passage<'_> {
     ///
     /// # Errors
     /// Returns an error if the device cannot be read.
-    pub fn hand_on_tied(&mut self, number: usize) -> Result<Vec<u8>, LearnerError> {
+    pub fn take_tied(&mut self, number: usize) -> Result<Vec<u8>, LearnerError> {
         let mut bytes = Vec::new();
         for part in self.contributions.take_parts(number) {
             encode(part, &mut bytes)?;
@@ -26,7 +26,7 @@ impl Passage<'_> {
         Ok(bytes)
     }
 
-    /// Adds the contribution in a message from [`Self::hand_on_tied`].
+    /// Adds the contribution in a message from [`Self::take_tied`].
     ///
     /// # Errors
     /// Returns an error if the message is not valid for this entry.
@@ -85,7 +85,7 @@ fn decode(bytes: &mut &[u8], len: usize, device: &Device) -> Option<Contribution
         len.is_multiple_of(width) && places.iter().all(|place| (*place as usize) < len / width);
     fits.then(|| {
         Contribution::Rows(
-            Places::new(places, device),
+            Indices::new(places, device),
             Tensor::new(rows, [num_rows, width], device),
         )
     })
@@ -101,7 +101,7 @@ mod tests {
         let rows = Tensor::new(vec![1.0, 2.0, 3.0, 4.0], [2, 2], host);
         let (mut bytes, mut again) = (Vec::new(), Vec::new());
         encode(
-            Contribution::Rows(Places::new(vec![0, 4], host), rows),
+            Contribution::Rows(Indices::new(vec![0, 4], host), rows),
             &mut bytes,
         )
         .unwrap();

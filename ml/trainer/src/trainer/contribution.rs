@@ -17,7 +17,7 @@ impl Trainer {
     /// Returns an error if the shard does not exist, `out` has a different length than the arena,
     /// or the learner rejects the samples.
     pub fn contribute(&mut self, shard: ShardId, out: &mut Vector) -> Result<ShardNote, Error> {
-        self.contribute_telling(shard, out, &mut |_, _| {})
+        self.contribute_with_hook(shard, out, &mut |_, _| {})
     }
 
     /// Like [`Self::contribute`], but a chain on the host passes parts of the contribution to a
@@ -25,7 +25,7 @@ impl Trainer {
     ///
     /// # Errors
     /// Returns the same errors as [`Self::contribute`].
-    pub fn contribute_telling(
+    pub fn contribute_with_hook(
         &mut self,
         shard: ShardId,
         out: &mut Vector,

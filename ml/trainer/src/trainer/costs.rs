@@ -60,11 +60,11 @@ impl Trainer {
         if num_uses != self.layout.entries().len() + tied.len() {
             let what = "this model cannot be partitioned because sections other than the first and \
                  last share parameters: set workers.partition = \"whole\"";
-            return Err(Error::Unfit(what.to_owned()));
+            return Err(Error::Incompatible(what.to_owned()));
         }
-        let heldout = |num_chunks: usize| {
+        let validation_chunk = |num_chunks: usize| {
             self.dataset
-                .heldout_len()
+                .validation_len()
                 .min(num_chunks as u64 * SAMPLES_PER_EVAL_CHUNK) as usize
         };
         let sections = chain
@@ -75,7 +75,8 @@ impl Trainer {
                 let mut entries = passage::entries(chain, number..number + 1);
                 entries.retain(|entry| number == 0 || !tied.contains(entry));
                 let of_shard = chain.activations(number, self.samples_per_shard);
-                let between = (heldout(CHUNKS_AT_ONCE) + 2 * heldout(1)) * section.num_inputs;
+                let between = (validation_chunk(CHUNKS_AT_ONCE) + 2 * validation_chunk(1))
+                    * section.num_inputs;
                 SectionSize {
                     name: section.name.clone(),
                     parameter_bytes: bytes_of(&entries),
@@ -84,7 +85,7 @@ impl Trainer {
                     recorded_bytes: bytes(of_shard.recorded),
                     passing_bytes: bytes(of_shard.passing),
                     evaluation_bytes: bytes(
-                        chain.activations(number, heldout(1)).evaluating + between,
+                        chain.activations(number, validation_chunk(1)).evaluating + between,
                     ),
                 }
             });
@@ -100,7 +101,7 @@ impl Trainer {
     ///
     /// # Errors
     /// Returns an error if the model cannot be partitioned or rejects the samples.
-    pub fn try_sections(&mut self, now: &dyn Fn() -> Duration) -> Result<Trial, Error> {
+    pub fn profile_sections(&mut self, now: &dyn Fn() -> Duration) -> Result<Trial, Error> {
         let (step, shard) = (self.step, ShardId(0));
         let samples = self.samples(shard)?;
         let chain = self.chain()?;
@@ -186,7 +187,7 @@ fn try_section(
         }
         let rows = timed(now, &mut forward_s, || {
             passage.forward(run.clone(), &parameters)?;
-            passage.rows.hand_on()
+            passage.rows.take_output()
         })?;
         timed(now, &mut backward_s, || {
             if !is_last {
@@ -197,7 +198,7 @@ fn try_section(
                 *sum = sums::add(std::mem::take(sum).into(), passage.take(*entry)?.into())
                     .into_owned();
             }
-            passage.rows.hand_on()
+            passage.rows.take_output()
         })?;
     }
     for (_, sum) in &sums {

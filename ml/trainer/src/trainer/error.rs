@@ -11,7 +11,7 @@ use crate::vector::DeviceError;
 pub enum Error {
     /// The job is incompatible with its data or model.
     #[error("{0}")]
-    Unfit(String),
+    Incompatible(String),
     /// A learner's layout and its initial values differ in length.
     #[error("the model's layout has {expected} elements but its initial values have {found}")]
     WrongInit {

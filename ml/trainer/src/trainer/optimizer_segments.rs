@@ -129,7 +129,7 @@ impl Trainer {
 
     /// Adopts the step and trace of another rank of the same job. The caller must then also copy
     /// that rank's parameters and segments.
-    pub fn go_to(&mut self, head: Head) {
+    pub fn set_head(&mut self, head: Head) {
         self.step = head.step;
         self.trace = head.trace;
         self.evaluations.best = head.best.filter(|_| self.keeps_evaluations());

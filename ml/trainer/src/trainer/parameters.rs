@@ -62,7 +62,7 @@ pub(super) fn place_state(
         Ok((Arena::Device(arena), optimizer))
     }
     #[cfg(not(feature = "cube"))]
-    Err(Error::Unfit(format!(
+    Err(Error::Incompatible(format!(
         "the model runs on {device:?}, but this binary was built without device kernels; \
          rebuild it with the \"cuda\" feature"
     )))

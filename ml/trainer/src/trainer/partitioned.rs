@@ -27,10 +27,10 @@ impl Trainer {
     /// held.
     ///
     /// # Errors
-    /// Returns [`Error::Unfit`] if a value is not finite or the saved model cannot be read.
+    /// Returns [`Error::Incompatible`] if a value is not finite or the saved model cannot be read.
     pub fn begin(&mut self) -> Result<(), Error> {
         let saved = self.learner.chain().map_or(Ok(None), Chain::saved_values);
-        let saved = saved.map_err(|error| Error::Unfit(error.0))?;
+        let saved = saved.map_err(|error| Error::Incompatible(error.0))?;
         let segments = match (&mut self.arena, &saved) {
             (Storage::Partitioned(segments), _) => segments,
             (Storage::Whole(_), None) => return Ok(()),
@@ -73,7 +73,7 @@ impl Trainer {
                 let at = found.at + range.start as u64;
                 let what = NotFinite { at, ..found }.describe(&self.layout);
                 let what = format!("the model's initial values are not finite: {what}");
-                return Err(Error::Unfit(what));
+                return Err(Error::Incompatible(what));
             }
             for (segment, parameters) in &mut *segments {
                 let (start, inside) = inside(*segment);
@@ -105,7 +105,7 @@ impl Trainer {
     ///
     /// # Errors
     /// Returns an error if the chunk does not exist.
-    pub fn heldout(&self, chunk: u32) -> Result<Batch, Error> {
+    pub fn validation_chunk(&self, chunk: u32) -> Result<Batch, Error> {
         self.chunk(chunk)
     }
 
@@ -132,6 +132,6 @@ impl Trainer {
 
 fn chain_of(learner: &dyn Learner) -> Result<&dyn Chain, Error> {
     let whole = "this model cannot be partitioned: set workers.partition = \"whole\"";
-    let unfit = || Error::Unfit(whole.to_owned());
+    let unfit = || Error::Incompatible(whole.to_owned());
     learner.chain().ok_or_else(unfit)
 }

@@ -108,7 +108,7 @@ impl Trainer {
         };
         self.optimizer.take(state);
         self.evaluations.parameters = best.into_iter().collect();
-        self.go_to(reader.head());
+        self.set_head(reader.head());
         Ok(())
     }
 }

@@ -70,7 +70,7 @@ impl Trainer {
         });
         let segments = segments.collect();
         self.optimizer.take(segments);
-        self.go_to(head);
+        self.set_head(head);
         Ok(())
     }
 }

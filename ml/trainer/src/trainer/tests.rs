@@ -99,7 +99,7 @@ pub(crate) fn job(folder: &Path, optimizer: &str) -> Recipe {
     let mut table = draft.resolve(&schema, folder).finish().expect("a job");
     let digest = Dataset::digest_file(&source).expect("a readable file");
     table.set("data.digest", digest, Decides::State);
-    schedule::spell_out(&mut table);
+    schedule::add_implied_keys(&mut table);
     Recipe::read(&table).expect("a complete table")
 }
 

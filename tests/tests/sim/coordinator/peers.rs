@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use muster_coordinator_core::consensus::ReplicaId;
-use muster_coordinator_core::coordinator::Stranger;
+use muster_coordinator_core::coordinator::AdmissionError;
 use muster_coordinator_core::{Input, Members, Snapshot};
 
 use muster_proto::v1::PeerHello;
@@ -84,7 +84,7 @@ impl Host {
             self.input(
                 Input::SnapshotSent {
                     to,
-                    is_there: is_stored,
+                    delivered: is_stored,
                 },
                 env,
             );
@@ -278,7 +278,7 @@ impl Host {
             self.input(
                 Input::SnapshotSent {
                     to,
-                    is_there: is_stored,
+                    delivered: is_stored,
                 },
                 env,
             );
@@ -299,10 +299,12 @@ impl Host {
             }
             Err(error) => {
                 let is_final = match &error {
-                    Stranger::OtherDisk { id: who } | Stranger::NoMember(who) => *who == id,
-                    Stranger::OtherCluster { .. }
-                    | Stranger::NotMe { .. }
-                    | Stranger::OtherRules { .. } => false,
+                    AdmissionError::OtherDisk { id: who } | AdmissionError::NotAMember(who) => {
+                        *who == id
+                    }
+                    AdmissionError::OtherCluster { .. }
+                    | AdmissionError::WrongRecipient { .. }
+                    | AdmissionError::OtherRules { .. } => false,
                 };
                 let reason = error.to_string();
                 self.answer(from, hello, Payload::Refused { reason, is_final }, env);

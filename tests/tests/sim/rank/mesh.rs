@@ -13,7 +13,7 @@ use muster_cluster::ids::{Generation, History, RankId};
 use muster_collective::{Error, Membership, Pool};
 use muster_proto::v1;
 use muster_rank_engine::process::{Connector, Revoker};
-use muster_rank_engine::{Process as _, Trouble};
+use muster_rank_engine::{Process as _, RankError};
 
 use super::super::env::{Env, PlantedBug};
 use super::super::group::{Group, Incoming};
@@ -114,7 +114,11 @@ impl Connector for SimConnector {
         Revoker(Box::new(move || is_revoked.store(true, Ordering::Relaxed)))
     }
 
-    async fn connect(self, addresses: Vec<String>, _has_state: bool) -> Result<SimLinks, Trouble> {
+    async fn connect(
+        self,
+        addresses: Vec<String>,
+        _has_state: bool,
+    ) -> Result<SimLinks, RankError> {
         let higher = self.membership.rank.0 + 1..self.membership.size;
         let timer = {
             let mut port = self.process.port();
@@ -132,7 +136,7 @@ impl Connector for SimConnector {
         let mesh = connected.await.map_err(|error| {
             let generation = self.membership.generation.0;
             self.process
-                .tell(|control| control.closed_by(generation, &error))
+                .update(|control| control.closed_by(generation, &error))
         })?;
         let admits_all = self.process.port().bug == PlantedBug::AnyGeneration;
         let is_revoked = Arc::clone(&self.is_revoked);

@@ -14,9 +14,9 @@ use muster_proto::v1;
 use muster_rank_engine::applied_step::AppliedStep;
 use muster_rank_engine::feed::{Ask, Feed};
 use muster_rank_engine::offer::{Memory, Resources};
-use muster_rank_engine::process::{Lengths, Place, Seam};
+use muster_rank_engine::process::{FaultSite, Lengths, Place};
 use muster_rank_engine::segments::SegmentPlan;
-use muster_rank_engine::{Control, OutgoingPart, Process, Task, Trouble};
+use muster_rank_engine::{Control, OutgoingPart, Process, RankError, Task};
 use muster_trainer::checkpoint::{Bytes, CheckpointError, Content, File, file_ref};
 use muster_trainer::{Training, Vector};
 
@@ -75,7 +75,7 @@ impl Process for RankProcess {
     type Links = SimLinks;
     type Connector = SimConnector;
 
-    fn tell<T>(&self, change: impl FnOnce(&mut Control<SimLinks>) -> T) -> T {
+    fn update<T>(&self, change: impl FnOnce(&mut Control<SimLinks>) -> T) -> T {
         let mut port = self.port();
         let result = change(&mut port.control);
         port.settle();
@@ -98,7 +98,7 @@ impl Process for RankProcess {
         })
     }
 
-    fn start(&self, task: Task<Self>) -> Result<(), Trouble> {
+    fn start(&self, task: Task<Self>) -> Result<(), RankError> {
         let task = Box::pin(task.run(self.clone()));
         self.port().tasks.push(task);
         Ok(())
@@ -149,7 +149,7 @@ impl Process for RankProcess {
         &self,
         assignment: &v1::Assignment,
         _trainer: &dyn Training,
-    ) -> Result<SimConnector, Trouble> {
+    ) -> Result<SimConnector, RankError> {
         self.port().segments = SegmentPlan::of(assignment).ok().flatten();
         Ok(SimConnector::new(self.clone(), assignment))
     }
@@ -158,7 +158,7 @@ impl Process for RankProcess {
         change(&mut self.port().feed)
     }
 
-    fn call(&self, process: ProcessId, address: &str, _lengths: Lengths) -> Result<(), Trouble> {
+    fn call(&self, process: ProcessId, address: &str, _lengths: Lengths) -> Result<(), RankError> {
         self.request(Request::Call(process, address.to_owned()));
         Ok(())
     }
@@ -174,7 +174,7 @@ impl Process for RankProcess {
         self.request(Request::HangUp(process));
     }
 
-    async fn read(&self, checkpoint: &v1::Manifest, file: &FileRef) -> Result<Bytes, Trouble> {
+    async fn read(&self, checkpoint: &v1::Manifest, file: &FileRef) -> Result<Bytes, RankError> {
         let port = self.port();
         let files = port.files.borrow();
         if let Some(bytes) = files.read(&file.name) {
@@ -182,13 +182,13 @@ impl Process for RankProcess {
         }
         let exists = |file: &v1::FileRef| files.read(&file.name).is_some();
         match checkpoint.files.iter().any(exists) {
-            true => Err(Trouble::Damaged {
+            true => Err(RankError::Damaged {
                 history: checkpoint.history,
                 step: checkpoint.step,
                 reason: "its files are gone".to_owned(),
             }),
             // A newer checkpoint may have replaced this one before the process was ready to read it.
-            false => Err(Trouble::Fault("checkpoint files are absent".to_owned())),
+            false => Err(RankError::Fault("checkpoint files are absent".to_owned())),
         }
     }
 
@@ -221,7 +221,7 @@ impl Process for RankProcess {
         let pid = u64::from(self.port().pid);
         let free_bytes = 1 << 30;
         Resources {
-            processors: pid,
+            compute_id: pid,
             num_places: 1,
             host: Memory {
                 pool: pid,
@@ -238,14 +238,14 @@ impl Process for RankProcess {
         pending().await
     }
 
-    fn interfere(&self, seam: Seam<'_>) {
+    fn interfere(&self, seam: FaultSite<'_>) {
         let mut port = self.port();
         match (port.bug, seam) {
-            (PlantedBug::ApplyWhenClosed, Seam::Update(may_apply)) => *may_apply = true,
-            (PlantedBug::ForgetSums, Seam::Sums(sums)) => *sums = None,
+            (PlantedBug::ApplyWhenClosed, FaultSite::Update(may_apply)) => *may_apply = true,
+            (PlantedBug::ForgetSums, FaultSite::Sums(sums)) => *sums = None,
             (
                 PlantedBug::CountTheDead,
-                Seam::Contribution {
+                FaultSite::Contribution {
                     step,
                     values: Vector::Host(values),
                     ..
@@ -256,7 +256,7 @@ impl Process for RankProcess {
                     values.iter_mut().for_each(|value| *value *= 2.0);
                 }
             }
-            (bug, Seam::Segments(actions)) => {
+            (bug, FaultSite::Segments(actions)) => {
                 let kept = port.segments.as_ref().map(SegmentPlan::kept);
                 let kept: BTreeSet<u32> = kept.unwrap_or_default();
                 planted_bugs::alter(bug, &kept, actions);

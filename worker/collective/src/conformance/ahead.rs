@@ -25,7 +25,7 @@ fn ahead(group: &mut Group, step: u64, num_parts: usize) -> Operation {
         .rev()
         .take(num_parts)
     {
-        group.bring_ahead(&held.subtrees(), number * PART, part);
+        group.supply_ahead(&held.subtrees(), number * PART, part);
     }
     operation
 }
@@ -73,7 +73,7 @@ pub(super) fn early_send_errors_are_reported_by_the_operation(driver: Driver) {
     on_ranks(driver(2, Generation(1)), |mut group| {
         ahead(&mut group, 0, 0);
         if group.world().rank == RankId(1) {
-            group.bring_ahead(&[], LEN, &[0.0]);
+            group.supply_ahead(&[], LEN, &[0.0]);
         }
         let other = group.barrier(TIMEOUT);
         assert!(matches!(other, Err(Error::Invalid { .. })), "{other:?}");

@@ -47,7 +47,7 @@ impl Group {
 
     /// Supplies `values` as the last shard's contribution starting at element `at`. Each element
     /// may be supplied at most once. `held` contains the sums of this rank's other shards.
-    pub fn bring_ahead(&mut self, held: &[Subtree], at: usize, values: &[f32]) {
+    pub fn supply_ahead(&mut self, held: &[Subtree], at: usize, values: &[f32]) {
         let Some(mut ahead) = self.ahead.take().filter(|_| self.check_usable().is_ok()) else {
             return;
         };

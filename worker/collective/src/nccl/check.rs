@@ -224,7 +224,7 @@ fn read_address(stream: &mut TcpStream) -> io::Result<SocketAddr> {
 
 /// The exit status and output of a rank's process.
 #[derive(Debug)]
-pub struct Ended {
+pub struct RankExit {
     /// The rank that the process ran.
     pub rank: RankId,
     /// The exit status. If the check kills a rank, the last rank exits by a signal.
@@ -246,7 +246,7 @@ pub fn check(
     on_one_device: bool,
     deadline: Duration,
     mut command: impl FnMut(RankId, SocketAddr) -> Command,
-) -> io::Result<Vec<Ended>> {
+) -> io::Result<Vec<RankExit>> {
     let until = Instant::now() + deadline;
     // The port is only known to be free at this moment. If another program takes it, rank 0 fails.
     let local = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
@@ -295,7 +295,7 @@ pub fn check(
                     None => pause(until)?,
                 }
             };
-            Ok(Ended {
+            Ok(RankExit {
                 rank,
                 status,
                 output,

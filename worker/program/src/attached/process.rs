@@ -14,9 +14,9 @@ use rustix::process::{Signal, getuid};
 
 use super::unavailable;
 use super::wire::Hello;
+use crate::failure::{describe, log_length, log_since};
 use crate::jobs::ProgramSpec;
-use crate::keeper::{Ending, Launch, Program};
-use crate::last_words::{describe, log_length, log_since};
+use crate::keeper::{ExitReason, Launch, Program};
 
 /// A program that is killed this many times without responding in between is not restarted.
 const MAX_KILLS: u32 = 5;
@@ -28,7 +28,7 @@ const KILL_TIMEOUT: Duration = Duration::from_secs(60);
 #[derive(Debug)]
 enum Event {
     Connected(UnixStream),
-    Ended(io::Result<Ending>),
+    Ended(io::Result<ExitReason>),
 }
 
 #[derive(Debug)]
@@ -49,7 +49,7 @@ fn listen() -> io::Result<(UnixListener, String)> {
 }
 
 fn no_step_error() -> Error {
-    Error::Unfit(
+    Error::Incompatible(
         "the program exited without running a step: with shards, it must train in `for step \
          in muster.Run(...).steps(...)`; otherwise run it without --shards"
             .to_owned(),
@@ -127,12 +127,12 @@ impl Process {
                         }
                         Err(error) => {
                             let what = format!("the program's first message is invalid: {error}");
-                            return Err(Error::Unfit(what));
+                            return Err(Error::Incompatible(what));
                         }
                     }
                 }
-                Ok(Event::Ended(Ok(Ending::Code(0)))) => return Err(no_step_error()),
-                Ok(Event::Ended(Ok(Ending::Signal(_)))) if self.may_restart() => {}
+                Ok(Event::Ended(Ok(ExitReason::Code(0)))) => return Err(no_step_error()),
+                Ok(Event::Ended(Ok(ExitReason::Signal(_)))) if self.may_restart() => {}
                 Ok(Event::Ended(ending)) => return Err(self.describe(ending)),
                 Err(error) => return Err(unavailable(error)),
             }
@@ -154,7 +154,7 @@ impl Process {
         self.num_kills = 0;
     }
 
-    fn describe(&self, ending: io::Result<Ending>) -> Error {
+    fn describe(&self, ending: io::Result<ExitReason>) -> Error {
         let ending = match ending {
             Ok(ending) => ending,
             Err(error) => {
@@ -167,11 +167,11 @@ impl Process {
         Error::Program {
             message: describe(&ending, &log),
             exit_code: ending.exit_code(),
-            was_killed: matches!(ending, Ending::Signal(_)),
+            was_killed: matches!(ending, ExitReason::Signal(_)),
         }
     }
 
-    fn ending(&mut self) -> io::Result<Ending> {
+    fn ending(&mut self) -> io::Result<ExitReason> {
         loop {
             match self.events.recv() {
                 Ok(Event::Ended(ending)) => return ending,
@@ -192,8 +192,8 @@ impl Process {
     /// program itself would only recur.
     pub(super) fn check_restartable(&mut self) -> Result<(), Error> {
         match self.ending() {
-            Ok(Ending::Signal(_)) if self.may_restart() => Ok(()),
-            Ok(Ending::Code(0)) => Err(Error::Unfit(
+            Ok(ExitReason::Signal(_)) if self.may_restart() => Ok(()),
+            Ok(ExitReason::Code(0)) => Err(Error::Incompatible(
                 "the program exited before its last step: the loop over steps must run to \
                  completion"
                     .to_owned(),
@@ -205,7 +205,7 @@ impl Process {
     /// Waits for the program to exit on its own.
     pub(super) fn wait(&mut self) -> Result<(), Error> {
         match self.ending() {
-            Ok(Ending::Code(0)) => Ok(()),
+            Ok(ExitReason::Code(0)) => Ok(()),
             ending => Err(self.describe(ending)),
         }
     }

@@ -9,7 +9,7 @@ use std::thread;
 
 use rustix::process::Signal;
 
-use super::{Ending, Launch, Order};
+use super::{ExitReason, Launch, Order};
 
 /// A rank's program. Dropping it kills the program and all of its descendants.
 #[derive(Debug)]
@@ -27,7 +27,7 @@ impl Program {
     /// Returns an error if the process or its reader thread cannot be spawned.
     pub fn new(
         binary: &Path,
-        on_end: impl Fn(io::Result<Ending>) + Send + 'static,
+        on_end: impl Fn(io::Result<ExitReason>) + Send + 'static,
     ) -> io::Result<Self> {
         let mut keeper = Command::new(binary)
             .arg0("muster")

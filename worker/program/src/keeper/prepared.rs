@@ -9,7 +9,7 @@ use std::thread;
 use rustix::process::Pid;
 use serde::Deserialize;
 
-use super::{Ending, Launch, log};
+use super::{ExitReason, Launch, log};
 
 /// The interpreter's script. It is sent as the first line of input to keep it out of process
 /// listings.
@@ -21,7 +21,7 @@ const READ_PROGRAM: &str = "import json; exec(json.loads(open(0, 'rb', 0, closef
 #[serde(rename_all = "snake_case")]
 pub(super) enum Event {
     Started(i32),
-    Ended(Ending),
+    Ended(ExitReason),
 }
 
 /// A running interpreter. Dropping it kills the process.

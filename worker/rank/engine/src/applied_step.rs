@@ -5,7 +5,7 @@ use muster_proto::v1;
 use muster_trainer::{ShardNote, Training};
 use v1::step_record::Record;
 
-use crate::error::{Trouble, trouble};
+use crate::error::{RankError, rank_error};
 use crate::held::Reduced;
 
 /// Everything that another rank or a follower needs to apply the same step.
@@ -35,13 +35,13 @@ pub struct StepContext {
 impl StepContext {
     /// Passes the preceding evaluation, which ran on other ranks, to a trainer that is about to
     /// apply the step.
-    pub(crate) fn learn(&self, trainer: &mut dyn Training) -> Result<(), Trouble> {
+    pub(crate) fn learn(&self, trainer: &mut dyn Training) -> Result<(), RankError> {
         let record = self.evaluation.as_ref();
         match record.and_then(|record| record.record.as_ref()) {
             // A rank that received a step may forward that step's evaluation with the next step.
             Some(Record::Evaluated(evaluated)) if evaluated.step == trainer.step().0 => trainer
                 .evaluated(&evaluated.metrics)
-                .map_err(|error| trouble(&error)),
+                .map_err(|error| rank_error(&error)),
             _ => Ok(()),
         }
     }

@@ -12,7 +12,7 @@ use muster_trainer::{DeviceError, Snapshot};
 use v1::rank_report::Report;
 
 use crate::control::Control;
-use crate::error::{Trouble, failed};
+use crate::error::{RankError, failed};
 use crate::process::task::{Purpose, Writing};
 use crate::process::{Place, Process, Task, wait_for};
 use crate::work::Work;
@@ -69,7 +69,7 @@ impl<P: Process> Work<P> {
         snapshot: impl FnOnce() -> Result<Snapshot, DeviceError>,
         files: Vec<Content>,
         purpose: Purpose,
-    ) -> Result<(), Trouble> {
+    ) -> Result<(), RankError> {
         self.process.at(Place::Snapshot).await;
         wait_for(&self.process, Control::begin_writing).await?;
         let snapshot = snapshot().map_err(|error| failed(&error))?;
@@ -95,7 +95,7 @@ impl Writing {
                     "cannot write the final checkpoint, of step {step}: {reason}; fix this \
                      and run the job again to resume from the previous checkpoint"
                 );
-                process.tell(|control| control.fail(Trouble::Failed(what)));
+                process.update(|control| control.fail(RankError::Failed(what)));
             }
         } else if let Err(error) = self.write(process).await {
             let reason = error_chain(&error);
@@ -104,11 +104,11 @@ impl Writing {
             if self.purpose == Purpose::Alone {
                 let again_at = process.now() + FIRST_PAUSE;
                 process.wait_until(again_at, |_| None::<()>).await;
-                process.tell(|control| control.machine().not_saved());
+                process.update(|control| control.machine().not_saved());
             }
         }
         drop(self);
-        process.tell(Control::has_written);
+        process.update(Control::has_written);
     }
 
     /// Writes the final checkpoint, retrying as needed: the state is intact and has no other copy.
@@ -124,10 +124,13 @@ impl Writing {
                 since: process.now(),
                 // The stop request may reach this rank through its peers first.
                 was_stopped: process
-                    .tell(|control| control.is_stopped() || control.machine().is_stopping()),
+                    .update(|control| control.is_stopped() || control.machine().is_stopping()),
             });
             let is_over = || {
-                failing.should_give_up(process.tell(|control| control.is_stopped()), process.now())
+                failing.should_give_up(
+                    process.update(|control| control.is_stopped()),
+                    process.now(),
+                )
             };
             if reported.as_ref() != Some(&reason) && !is_over() {
                 tracing::warn!(step, reason, "cannot write the final checkpoint yet");
@@ -188,7 +191,7 @@ impl Writing {
                 segment_digests: segment_digests.clone(),
                 trace: snapshot.trace(),
             };
-            process.tell(|control| control.machine().part_written(part));
+            process.update(|control| control.machine().part_written(part));
         }
         Ok(())
     }
@@ -205,7 +208,7 @@ fn report_unwritten<P: Process>(process: &P, step: u64, reason: String, error: &
         reason,
         out_of_space,
     };
-    process.tell(|control| control.mention(Report::CheckpointUnwritten(unwritten)));
+    process.update(|control| control.mention(Report::CheckpointUnwritten(unwritten)));
 }
 
 #[cfg(test)]

@@ -15,17 +15,17 @@ use muster_proto::v1;
 use v1::rank_order::Order;
 use v1::rank_report::Report;
 
-use crate::error::Trouble;
+use crate::error::RankError;
 use crate::machine::{Cause, RankMachine, RankPlan};
 use crate::outbox::Outbox;
 use activity::Activity;
-pub use activity::Doing;
+pub use activity::ActivityKind;
 use handoff::Handoff;
 pub(crate) use handoff::{Next, Received, RendezvousResult};
 pub use leaving::Leaving;
 pub(crate) use leaving::Outside;
 use mailbox::Mailbox;
-pub use mailbox::{Event, News, ReceivedPart};
+pub use mailbox::{Event, ReceivedPart, StandbyMessage};
 pub use turn::Turn;
 
 /// The maximum number of unacknowledged records. A rank that reaches it blocks.
@@ -61,7 +61,7 @@ pub struct Control<L> {
     is_dismissed: bool,
     /// Whether a snapshot is being written.
     is_writing: bool,
-    trouble: Option<Trouble>,
+    rank_error: Option<RankError>,
     /// The device-to-device transport failure that makes later worlds send vectors through the
     /// host.
     refusal: Option<String>,
@@ -126,7 +126,7 @@ impl<L> Control<L> {
             leaves_since: None,
             is_dismissed: false,
             is_writing: false,
-            trouble: None,
+            rank_error: None,
             refusal: None,
             activity: Activity::default(),
         }
@@ -147,7 +147,7 @@ impl<L> Control<L> {
     }
 
     /// Records the start of an activity after `step` steps.
-    pub(crate) fn begin(&mut self, doing: Doing, step: u64, now: Duration) {
+    pub(crate) fn begin(&mut self, doing: ActivityKind, step: u64, now: Duration) {
         self.activity = Activity {
             doing,
             step,
@@ -222,7 +222,7 @@ impl<L> Control<L> {
                 // Orders for this world come after the assignment, possibly before the rank enters
                 // it.
                 self.pause = None;
-                self.outbox.enters(&self.key);
+                self.outbox.enter_world(&self.key);
                 self.machine.assigned(assignment.generation);
                 self.assignment = Some(assignment);
             }
@@ -272,17 +272,17 @@ impl<L> Control<L> {
     ///
     /// # Errors
     /// Returns an error if another task has failed or the world is closed.
-    pub fn check(&self) -> Result<(), Trouble> {
-        match &self.trouble {
-            Some(trouble) => Err(trouble.clone()),
-            None if !self.machine.is_open() => Err(Trouble::Closed),
+    pub fn check(&self) -> Result<(), RankError> {
+        match &self.rank_error {
+            Some(rank_error) => Err(rank_error.clone()),
+            None if !self.machine.is_open() => Err(RankError::Closed),
             None => Ok(()),
         }
     }
 
     /// Aborts the rank's work. Only the first error is kept.
-    pub(crate) fn fail(&mut self, trouble: Trouble) {
-        self.trouble.get_or_insert(trouble);
+    pub(crate) fn fail(&mut self, rank_error: RankError) {
+        self.rank_error.get_or_insert(rank_error);
         if let Some(Revoker(revoke)) = &self.revoker {
             revoke();
         }
@@ -290,22 +290,22 @@ impl<L> Control<L> {
 
     /// Returns the error of another task of this rank, if one has failed.
     #[must_use]
-    pub fn trouble(&self) -> Option<Trouble> {
-        self.trouble.clone()
+    pub fn rank_error(&self) -> Option<RankError> {
+        self.rank_error.clone()
     }
 
     /// Handles a failed exchange and returns the resulting error. In most cases this closes the
     /// world and reports the unresponsive ranks as lost.
-    pub fn closed_by(&mut self, generation: u64, error: &Error) -> Trouble {
+    pub fn closed_by(&mut self, generation: u64, error: &Error) -> RankError {
         if let Error::Stuck { .. } = error {
-            return Trouble::Fault(error.to_string());
+            return RankError::Fault(error.to_string());
         }
         // If another task revoked the connections, its error is the root cause.
-        if let Err(trouble) = self.check() {
-            return trouble;
+        if let Err(rank_error) = self.check() {
+            return rank_error;
         }
         if let Error::Invalid { .. } = error {
-            return Trouble::Failed(error.to_string());
+            return RankError::Failed(error.to_string());
         }
         if let Error::Device { what } = error {
             // Every rank's holdings are intact, so the next world can continue through the host.
@@ -317,7 +317,7 @@ impl<L> Control<L> {
             ..Cause::default()
         };
         self.machine.close(generation, cause);
-        Trouble::Closed
+        RankError::Closed
     }
 
     /// Makes later worlds send vectors through the host. Only the first reason is kept.
@@ -352,23 +352,23 @@ impl<L> Control<L> {
     }
 
     /// Returns the addresses of a world's ranks once they are known.
-    pub fn peers(&self, generation: u64) -> Option<Result<v1::Peers, Trouble>> {
+    pub fn peers(&self, generation: u64) -> Option<Result<v1::Peers, RankError>> {
         if !self.machine.is_open() {
-            return Some(Err(Trouble::Closed));
+            return Some(Err(RankError::Closed));
         }
         let peers = self.peers.as_ref().filter(|(of, _)| *of == generation);
         peers.map(|(_, peers)| Ok(peers.clone()))
     }
 
     /// Wait condition for an idle world: ready once the world is closed.
-    pub(crate) fn rests(&self) -> Option<Result<(), Trouble>> {
-        (!self.machine.is_open()).then_some(Err(Trouble::Closed))
+    pub(crate) fn is_suspended(&self) -> Option<Result<(), RankError>> {
+        (!self.machine.is_open()).then_some(Err(RankError::Closed))
     }
 
     /// Acquires the right to write a checkpoint, which only one task holds at a time.
-    pub(crate) fn begin_writing(&mut self) -> Option<Result<(), Trouble>> {
+    pub(crate) fn begin_writing(&mut self) -> Option<Result<(), RankError>> {
         if !self.machine.is_open() && !self.machine.is_saving() {
-            return Some(Err(Trouble::Closed));
+            return Some(Err(RankError::Closed));
         }
         (!std::mem::replace(&mut self.is_writing, true)).then_some(Ok(()))
     }
@@ -379,32 +379,32 @@ impl<L> Control<L> {
     }
 
     /// Wait condition: ready when no checkpoint is being written.
-    pub(crate) fn writes_nothing(&self) -> Option<Result<(), Trouble>> {
+    pub(crate) fn writes_nothing(&self) -> Option<Result<(), RankError>> {
         if !self.machine.is_open() {
-            return Some(Err(Trouble::Closed));
+            return Some(Err(RankError::Closed));
         }
         (!self.is_writing).then_some(Ok(()))
     }
 
     /// Wait condition: ready when there is capacity for another step record.
-    pub(crate) fn has_record_capacity(&self) -> Option<Result<(), Trouble>> {
+    pub(crate) fn has_record_capacity(&self) -> Option<Result<(), RankError>> {
         if !self.machine.is_open() {
-            return Some(Err(Trouble::Closed));
+            return Some(Err(RankError::Closed));
         }
         (self.machine.num_unacked() < MAX_UNACKED).then_some(Ok(()))
     }
 
     /// Converts the result of the rank's lifecycle into an [`Ending`], and queues a report if one
     /// is needed.
-    pub fn conclude(&mut self, lived: Result<(), Trouble>) -> Ending {
+    pub fn conclude(&mut self, lived: Result<(), RankError>) -> Ending {
         let report = match lived {
             Ok(()) => return Ending::Dismissed,
-            Err(Trouble::Closed) => return Ending::Useless,
-            Err(Trouble::Fault(message)) => {
+            Err(RankError::Closed) => return Ending::Useless,
+            Err(RankError::Fault(message)) => {
                 let exit_code = 1;
                 return Ending::Fault { message, exit_code };
             }
-            Err(Trouble::Program {
+            Err(RankError::Program {
                 message,
                 exit_code,
                 was_killed,
@@ -414,11 +414,11 @@ impl<L> Control<L> {
                     false => self.end_the_job(message, Vec::new(), exit_code),
                 };
             }
-            Err(Trouble::Unable(reason)) => {
+            Err(RankError::Unable(reason)) => {
                 tracing::error!(reason, "this machine cannot run a rank of the job");
                 Report::Unable(v1::Unable { reason })
             }
-            Err(Trouble::Damaged {
+            Err(RankError::Damaged {
                 history,
                 step,
                 reason,
@@ -430,8 +430,8 @@ impl<L> Control<L> {
                     reason,
                 })
             }
-            Err(Trouble::Failed(message)) => return self.end_the_job(message, Vec::new(), 0),
-            Err(Trouble::Undecided { message, ranks }) => {
+            Err(RankError::Failed(message)) => return self.end_the_job(message, Vec::new(), 0),
+            Err(RankError::Undecided { message, ranks }) => {
                 return self.end_the_job(message, ranks, 0);
             }
         };

@@ -5,7 +5,7 @@ use muster_trainer::Error as TrainerError;
 
 /// The reason why a rank's work was interrupted.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Trouble {
+pub enum RankError {
     /// This world is closed, and another one will follow.
     Closed,
     /// The checkpoint to start from is corrupt.
@@ -45,14 +45,14 @@ pub enum Trouble {
 
 /// Classifies a trainer error. If only this process is affected, the other ranks continue.
 #[must_use]
-pub fn trouble(error: &TrainerError) -> Trouble {
+pub fn rank_error(error: &TrainerError) -> RankError {
     match error {
-        TrainerError::Gone(what) => Trouble::Fault(what.clone()),
+        TrainerError::Gone(what) => RankError::Fault(what.clone()),
         TrainerError::Program {
             message,
             exit_code,
             was_killed,
-        } => Trouble::Program {
+        } => RankError::Program {
             message: message.clone(),
             exit_code: *exit_code,
             was_killed: *was_killed,
@@ -63,14 +63,14 @@ pub fn trouble(error: &TrainerError) -> Trouble {
 
 /// Converts an error that is fatal to the whole job.
 #[must_use]
-pub fn failed(error: &(dyn std::error::Error + 'static)) -> Trouble {
+pub fn failed(error: &(dyn std::error::Error + 'static)) -> RankError {
     let message = error_chain(error);
     match error.downcast_ref() {
-        Some(TrainerError::Program { exit_code, .. }) => Trouble::Program {
+        Some(TrainerError::Program { exit_code, .. }) => RankError::Program {
             message,
             exit_code: *exit_code,
             was_killed: false,
         },
-        _ => Trouble::Failed(message),
+        _ => RankError::Failed(message),
     }
 }

@@ -1,20 +1,20 @@
 //! Copies parts of a rank's state for its followers. [`crate::feed`] decides which follower
 //! receives which part.
 
-use crate::error::{Trouble, failed};
+use crate::error::{RankError, failed};
 use crate::feed::{OutgoingPart, Ticket};
 use crate::process::{Place, Process, part_range};
 use crate::work::Work;
 
 impl<P: Process> Work<P> {
     /// Copies the state parts that all ranks agreed to send after this step.
-    pub(crate) async fn copy_parts(&self, tickets: &[Ticket]) -> Result<(), Trouble> {
+    pub(crate) async fn copy_parts(&self, tickets: &[Ticket]) -> Result<(), RankError> {
         let agreed = self.process.feed(|feed| feed.agreed(tickets));
         if agreed.is_empty() {
             return Ok(());
         }
         self.process.at(Place::Copy).await;
-        let (records, acked) = self.process.tell(|control| {
+        let (records, acked) = self.process.update(|control| {
             let machine = control.machine();
             let records: Vec<_> = machine.unacked().cloned().collect();
             (records, machine.last_acked())

@@ -10,8 +10,8 @@ use muster_trainer::Head;
 use v1::rank_report::Report;
 
 use crate::applied_step::{AppliedStep, StepContext};
-use crate::control::{Control, Event, News, ReceivedPart};
-use crate::error::{Trouble, failed, trouble};
+use crate::control::{Control, Event, ReceivedPart, StandbyMessage};
+use crate::error::{RankError, failed, rank_error};
 use crate::follower::{Follower, Input, Output};
 use crate::machine::RankMachine;
 use crate::process::{Lengths, Place, Process, wait_for};
@@ -32,7 +32,7 @@ struct Following<'a, P: Process> {
 pub(crate) async fn follow<P: Process>(
     work: &mut Work<P>,
     me: ProcessId,
-) -> Result<Option<v1::Assignment>, Trouble> {
+) -> Result<Option<v1::Assignment>, RankError> {
     let process = work.process.clone();
     let mut following = Following {
         work,
@@ -43,31 +43,31 @@ pub(crate) async fn follow<P: Process>(
         parts: BTreeMap::new(),
     };
     let result = following.until_a_world().await;
-    process.tell(Control::close_mail);
+    process.update(Control::close_mailbox);
     for call in &following.calls {
         process.hang_up(*call);
     }
     match result {
         // The assigned world is already closed. Keep the holdings as reported, and wait for the
         // next world.
-        Err(Trouble::Closed) => wait_for(&process, |control| control.next_world().map(Ok)).await,
+        Err(RankError::Closed) => wait_for(&process, |control| control.next_world().map(Ok)).await,
         result => result,
     }
 }
 
 impl<P: Process> Following<'_, P> {
-    async fn until_a_world(&mut self) -> Result<Option<v1::Assignment>, Trouble> {
+    async fn until_a_world(&mut self) -> Result<Option<v1::Assignment>, RankError> {
         loop {
             match wait_for(&self.work.process, |control| control.news().map(Ok)).await? {
-                News::World(assignment) => return Ok(Some(assignment)),
-                News::Dismissed => return Ok(None),
-                News::Follow(follow) => self.set_peers(follow).await?,
-                News::Event(event) => self.happened(event).await?,
+                StandbyMessage::World(assignment) => return Ok(Some(assignment)),
+                StandbyMessage::Dismissed => return Ok(None),
+                StandbyMessage::Follow(follow) => self.set_peers(follow).await?,
+                StandbyMessage::Event(event) => self.happened(event).await?,
             }
         }
     }
 
-    async fn set_peers(&mut self, follow: v1::Follow) -> Result<(), Trouble> {
+    async fn set_peers(&mut self, follow: v1::Follow) -> Result<(), RankError> {
         let mut set = |feeds: Vec<v1::Feed>| -> BTreeSet<ProcessId> {
             // A process without a feed address cannot be followed.
             let feeds = feeds.into_iter().filter(|feed| !feed.address.is_empty());
@@ -79,10 +79,10 @@ impl<P: Process> Following<'_, P> {
             feeds.collect()
         };
         let (ranks, others) = (set(follow.ranks), set(follow.others));
-        self.handle(Input::Told { ranks, others }, None).await
+        self.handle(Input::Peers { ranks, others }, None).await
     }
 
-    async fn happened(&mut self, event: Event) -> Result<(), Trouble> {
+    async fn happened(&mut self, event: Event) -> Result<(), RankError> {
         let mut step = None;
         let input = match event {
             Event::Reached(process) => Input::Reached(process),
@@ -137,7 +137,11 @@ impl<P: Process> Following<'_, P> {
         self.handle(input, step).await
     }
 
-    async fn handle(&mut self, input: Input, mut step: Option<AppliedStep>) -> Result<(), Trouble> {
+    async fn handle(
+        &mut self,
+        input: Input,
+        mut step: Option<AppliedStep>,
+    ) -> Result<(), RankError> {
         let mut outputs = Vec::new();
         self.machine.handle(input, &mut outputs);
         let mut outputs = outputs.into_iter();
@@ -165,14 +169,14 @@ impl<P: Process> Following<'_, P> {
                 }
                 Output::Report(following) => {
                     let report = Report::Following(following);
-                    self.work.process.tell(|control| control.report(report));
+                    self.work.process.update(|control| control.report(report));
                 }
             }
         }
         Ok(())
     }
 
-    fn call(&mut self, process: ProcessId) -> Result<(), Trouble> {
+    fn call(&mut self, process: ProcessId) -> Result<(), RankError> {
         let Some(address) = self.addresses.get(&process) else {
             return Ok(());
         };
@@ -186,7 +190,7 @@ impl<P: Process> Following<'_, P> {
     }
 
     /// Adopts the state whose parts these senders sent. Returns `false` if the parts do not match.
-    async fn take_over(&mut self, senders: &[ProcessId], attempt: u64) -> Result<bool, Trouble> {
+    async fn take_over(&mut self, senders: &[ProcessId], attempt: u64) -> Result<bool, RankError> {
         let mut parts = Vec::new();
         let mut heads = Vec::new();
         let mut acked = (0, false);
@@ -231,26 +235,26 @@ impl<P: Process> Following<'_, P> {
     }
 
     /// Starts a change to this process's holdings, unless they have already been reported.
-    async fn begin(&self, place: Place) -> Result<(), Trouble> {
+    async fn begin(&self, place: Place) -> Result<(), RankError> {
         if !self.work.machine(RankMachine::begin_follow) {
-            return Err(Trouble::Closed);
+            return Err(RankError::Closed);
         }
         self.work.process.at(place).await;
         Ok(())
     }
 
-    async fn apply(&mut self, last: AppliedStep) -> Result<(), Trouble> {
+    async fn apply(&mut self, last: AppliedStep) -> Result<(), RankError> {
         self.begin(Place::Follow).await?;
         let work = &mut *self.work;
         last.context.learn(&mut *work.trainer)?;
         let report = work.trainer.apply(last.vector.view(), &last.notes);
-        let report = report.map_err(|error| trouble(&error))?;
+        let report = report.map_err(|error| rank_error(&error))?;
         let StepContext {
             generation,
             acked,
             evaluation,
         } = last.context.clone();
-        let key = work.process.tell(|control| control.key_in(generation));
+        let key = work.process.update(|control| control.key_in(generation));
         let times = Times::empty(work.process.now());
         let record = work.record_of(report, &times, key);
         let last = Arc::new(last);

@@ -26,7 +26,7 @@ const REPORTS_OF_A_STATE: u64 = 16;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Input {
     /// The leader names the ranks to follow and the other processes to connect to.
-    Told {
+    Peers {
         /// The ranks of the newest world.
         ranks: BTreeSet<ProcessId>,
         /// The other standby processes.
@@ -163,7 +163,7 @@ impl Follower {
     /// Handles one input.
     pub fn handle(&mut self, input: Input, outputs: &mut Vec<Output>) {
         match input {
-            Input::Told { ranks, others } => self.set_peers(ranks, others, outputs),
+            Input::Peers { ranks, others } => self.set_peers(ranks, others, outputs),
             Input::Reached(process) if self.is_known(process) => {
                 self.unreached.remove(&process);
                 self.reached.insert(process);

@@ -10,9 +10,9 @@ use muster_trainer::{DeviceError, Vector, View};
 
 /// A device vector that an accumulator can sum.
 #[derive(Debug)]
-pub struct There(pub Vector);
+pub struct DeviceSummand(pub Vector);
 
-impl Summand for There {
+impl Summand for DeviceSummand {
     fn num_elements(&self) -> usize {
         self.0.len()
     }
@@ -30,7 +30,7 @@ impl Summand for There {
 #[derive(Debug)]
 pub enum Held {
     Host(Accumulator),
-    Device(Accumulator<There>),
+    Device(Accumulator<DeviceSummand>),
 }
 
 impl Held {
@@ -65,7 +65,7 @@ impl Held {
     pub fn push(&mut self, shard: ShardId, values: Vector) -> Result<(), Refused> {
         match (self, values) {
             (Held::Host(sums), values) => Ok(sums.push(shard, values.into_host()?)?),
-            (Held::Device(sums), values) => Ok(sums.push(shard, There(values))?),
+            (Held::Device(sums), values) => Ok(sums.push(shard, DeviceSummand(values))?),
         }
     }
 

@@ -5,7 +5,7 @@
 //! The logic is sequential async code. A [`Process`] performs everything that it awaits: a real
 //! process uses threads, sockets and files, and a simulated one uses a virtual clock.
 //!
-//! 1. [`live`] runs from the first assignment to dismissal. `world` runs one world, `rendezvous`
+//! 1. [`run_lifecycle`] runs from the first assignment to dismissal. `world` runs one world, `rendezvous`
 //!    connects the ranks of a new world, `follow` runs on standby, and `checkpoints` writes files.
 //! 2. [`Control`] is the state shared by a rank's tasks, including the coordinator's orders.
 //!    [`Process`] is their interface to the environment.
@@ -49,9 +49,9 @@ mod work;
 mod world;
 
 pub use control::{Control, Effects, Ending};
-pub use error::{Trouble, failed, trouble};
+pub use error::{RankError, failed, rank_error};
 pub use feed::OutgoingPart;
-pub use held::{Held, Reduced, There};
-pub use lifecycle::{Job, live};
+pub use held::{DeviceSummand, Held, Reduced};
+pub use lifecycle::{Job, run_lifecycle};
 pub use process::{Connector, Links, Process, Task};
 pub use restore::identity_of;

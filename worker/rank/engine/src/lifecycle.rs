@@ -14,7 +14,7 @@ use muster_trainer::recipe::TrainSpec;
 use v1::rank_report::Report;
 
 use crate::control::Outside;
-use crate::error::Trouble;
+use crate::error::RankError;
 use crate::follow::follow;
 use crate::held::Held;
 use crate::machine::{RankMachine, Rules};
@@ -39,16 +39,16 @@ pub struct Job {
 ///
 /// # Errors
 /// Returns an error if the rank's work ends before it is dismissed.
-pub async fn live<P: Process>(
+pub async fn run_lifecycle<P: Process>(
     process: P,
     job: Job,
     assignment: &v1::Assignment,
     ready: v1::Ready,
-) -> Result<(), Trouble> {
+) -> Result<(), RankError> {
     let mut work = prepare(process, job, assignment).await?;
     let process = work.process.clone();
     process.at(Place::Ready).await;
-    process.tell(|control| control.report(Report::Ready(ready)));
+    process.update(|control| control.report(Report::Ready(ready)));
     let follows = assignment.generation == 0 && work.spec.standbys_follow();
     let mut next = if follows {
         follow(&mut work, ProcessId(assignment.process)).await?
@@ -58,8 +58,8 @@ pub async fn live<P: Process>(
     while let Some(assignment) = next {
         match work.run(&assignment).await {
             Ok(()) => {}
-            Err(Trouble::Closed) => process.at(Place::Closed).await,
-            Err(trouble) => return Err(trouble),
+            Err(RankError::Closed) => process.at(Place::Closed).await,
+            Err(rank_error) => return Err(rank_error),
         }
         next = outside(&work).await?;
     }
@@ -80,16 +80,16 @@ async fn prepare<P: Process>(
     process: P,
     job: Job,
     assignment: &v1::Assignment,
-) -> Result<Work<P>, Trouble> {
+) -> Result<Work<P>, RankError> {
     let Job {
         spec,
         train,
         mut trainer,
     } = job;
     let is_shared = spec.workers.redundancy.is_shared();
-    let is_divided = spec.workers.partition.is_divided();
-    let files = if is_divided {
-        Content::all_divided()
+    let is_partitioned = spec.workers.partition.is_partitioned();
+    let files = if is_partitioned {
+        Content::all_partitioned()
     } else {
         Content::all(is_shared)
     };
@@ -101,7 +101,7 @@ async fn prepare<P: Process>(
         evaluate_every: train.evaluate_every_steps,
         num_files: u32::try_from(files.len()).unwrap_or(u32::MAX),
         is_shared,
-        is_divided,
+        is_partitioned,
     };
     let state = has_state.then(|| trainer.step().0);
     let kept = if is_shared {
@@ -109,14 +109,14 @@ async fn prepare<P: Process>(
     } else {
         Vec::new()
     };
-    process.tell(|control| {
+    process.update(|control| {
         let machine = control.machine();
         machine.prepared(rules, state);
         if trainer.keeps_evaluations() {
             machine.evaluates_again();
         }
-        if rests_on_another_log(assignment) {
-            machine.rests_on_another_log();
+        if has_foreign_checkpoint(assignment) {
+            machine.has_foreign_checkpoint();
         }
         machine.keeps(kept);
     });
@@ -157,14 +157,14 @@ async fn prepare<P: Process>(
 
 /// Whether the world starts from a checkpoint committed by another cluster's log, which is marked
 /// by history 0.
-fn rests_on_another_log(assignment: &v1::Assignment) -> bool {
+fn has_foreign_checkpoint(assignment: &v1::Assignment) -> bool {
     let source = assignment.source.as_ref();
     source.is_some_and(|source| source.history == 0)
 }
 
 /// Waits for the next world, or returns `None` on dismissal. If the process is asked to exit in the
 /// meantime, it saves any state that it may be the only one to hold.
-async fn outside<P: Process>(work: &Work<P>) -> Result<Option<v1::Assignment>, Trouble> {
+async fn outside<P: Process>(work: &Work<P>) -> Result<Option<v1::Assignment>, RankError> {
     loop {
         match wait_for(&work.process, |control| control.outside().map(Ok)).await? {
             Outside::Enters(assignment) => return Ok(Some(assignment)),
@@ -180,7 +180,7 @@ async fn outside<P: Process>(work: &Work<P>) -> Result<Option<v1::Assignment>, T
                 match work.write(snapshot, files, Purpose::Alone).await {
                     // An earlier attempt has only just failed, and its failure was attributed to
                     // this one.
-                    Err(Trouble::Closed) => {}
+                    Err(RankError::Closed) => {}
                     saved => saved?,
                 }
             }

@@ -57,7 +57,7 @@ pub enum Next {
     /// Run no more steps.
     End {
         /// Whether the work ends before the job's last step, because of a stop or because the world
-        /// is [suspended](RankMachine::rests).
+        /// is [suspended](RankMachine::is_suspended).
         stopped: bool,
     },
 }
@@ -123,13 +123,13 @@ impl RankMachine {
                 evaluate_every: None,
                 num_files: 0,
                 is_shared: false,
-                is_divided: false,
+                is_partitioned: false,
             },
             plan: RankPlan::default(),
             phase: Phase::Waiting { generation },
             holdings: Holdings::default(),
             stopping: false,
-            leaving: Leaving::Nobody,
+            leaving: Leaving::NoRank,
             saving: Saving::No,
             restored: None,
             snapshots: Snapshots::default(),
@@ -162,7 +162,7 @@ impl RankMachine {
 
     /// Records that the restored checkpoint was committed by another cluster's log. That cluster
     /// may delete it, so the job writes its own checkpoint after the first step.
-    pub fn rests_on_another_log(&mut self) {
+    pub fn has_foreign_checkpoint(&mut self) {
         self.snapshots.taken_over();
     }
 
@@ -182,7 +182,7 @@ impl RankMachine {
 
     /// Records that the rank is about to free all other segments. Returns `false` if the world is
     /// closed, in which case the rank must keep every segment that it reported.
-    pub fn gives_up_all_but(&mut self, segments: Vec<Run>) -> bool {
+    pub fn releases_all_but(&mut self, segments: Vec<Run>) -> bool {
         let is_open = self.phase == Phase::Open;
         if is_open {
             self.holdings.kept = segments;
@@ -276,7 +276,7 @@ impl RankMachine {
         // A rank that was ordered to stop announces it again in this world, so that all ranks stop
         // after the same step.
         self.stopping = false;
-        self.leaving = Leaving::Nobody;
+        self.leaving = Leaving::NoRank;
         self.saving = Saving::No;
         self.plan = plan;
         self.phase = Phase::Open;
@@ -323,7 +323,7 @@ impl RankMachine {
         if wants_evaluation && !self.holdings.evaluated {
             return Next::Evaluate;
         }
-        let ends = is_last || self.stopping || self.leaving == Leaving::Rests;
+        let ends = is_last || self.stopping || self.leaving == Leaving::Suspended;
         if self.snapshots.wants(step, ends, &self.rules) {
             return match self.snapshots.is_full(&self.rules) && !ends {
                 true => Next::LeaveOut,

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use muster_cluster::partition::{Link, Rank, Room, SectionTime, Timings};
+use muster_cluster::partition::{Link, MemoryLimit, Rank, SectionTime, Timings};
 use muster_cluster::segments::NUM_SEGMENTS;
 use muster_cluster::tree::Run;
 
@@ -11,7 +11,7 @@ use muster_cluster::tree::Run;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Resources {
     /// An id that is equal for ranks that share the same CPUs or the same GPU.
-    pub processors: u64,
+    pub compute_id: u64,
     /// The number of ranks that those CPUs or that GPU can run at once.
     pub num_places: u64,
     /// The host memory.
@@ -45,7 +45,7 @@ pub(crate) struct Offer {
 impl Offer {
     pub(crate) fn encode(&self) -> Vec<u64> {
         let Resources {
-            processors,
+            compute_id,
             num_places,
             host,
             device,
@@ -54,7 +54,7 @@ impl Offer {
         let memory = |memory: Memory| [memory.pool, memory.free_bytes, memory.own_bytes];
         let link = self.link.unwrap_or(Link::FREE);
         [
-            [processors, num_places, kept],
+            [compute_id, num_places, kept],
             [self.is_stopped, self.has_timings, device.is_some()].map(u64::from),
             [
                 self.link.is_some().into(),
@@ -68,7 +68,7 @@ impl Offer {
     }
 
     pub(crate) fn decode(words: &[u64]) -> Option<Self> {
-        let (&[[processors, num_places, kept], flags, link, host, device], []) = words.as_chunks()
+        let (&[[compute_id, num_places, kept], flags, link, host, device], []) = words.as_chunks()
         else {
             return None;
         };
@@ -80,7 +80,7 @@ impl Offer {
         };
         Some(Self {
             resources: Resources {
-                processors,
+                compute_id,
                 num_places,
                 host: memory(host),
                 device: has_device.then(|| memory(device)),
@@ -100,9 +100,9 @@ impl Offer {
 
 impl Resources {
     /// Returns the memory available to this rank if it does not share its pools.
-    pub(crate) fn room(&self) -> Room {
+    pub(crate) fn room(&self) -> MemoryLimit {
         let all = |memory: Memory| memory.free_bytes.saturating_add(memory.own_bytes);
-        Room {
+        MemoryLimit {
             host_bytes: all(self.host),
             device_bytes: self.device.map(all),
         }
@@ -119,16 +119,16 @@ pub(crate) fn ranks(offers: &[Offer], shards: &[Run]) -> Vec<Rank> {
     );
     let mut crowds: BTreeMap<u64, f64> = BTreeMap::new();
     for one in all() {
-        *crowds.entry(one.processors).or_default() += 1.0 / one.num_places.max(1) as f64;
+        *crowds.entry(one.compute_id).or_default() += 1.0 / one.num_places.max(1) as f64;
     }
     let ranks = offers.iter().zip(shards).map(|(offer, &shards)| Rank {
-        room: Room {
+        room: MemoryLimit {
             host_bytes: hosts[&offer.resources.host.pool],
             device_bytes: offer.resources.device.map(|device| devices[&device.pool]),
         },
         shards,
         num_kept: offer.kept.len() as u32,
-        crowd: crowds[&offer.resources.processors].max(1.0),
+        crowd: crowds[&offer.resources.compute_id].max(1.0),
     });
     ranks.collect()
 }
@@ -198,7 +198,7 @@ mod tests {
         };
         Offer {
             resources: Resources {
-                processors: pool,
+                compute_id: pool,
                 num_places: 1,
                 host,
                 device: None,

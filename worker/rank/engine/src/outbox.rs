@@ -34,8 +34,8 @@ impl Outbox {
     }
 
     /// Drops the reports that become obsolete when the rank is assigned to a new world.
-    pub(crate) fn enters(&mut self, key: &v1::RankKey) {
-        self.progress.enters();
+    pub(crate) fn enter_world(&mut self, key: &v1::RankKey) {
+        self.progress.enter_world();
         self.parts.retain(|(of, _)| of.history == key.history);
     }
 
@@ -106,10 +106,10 @@ mod tests {
         ];
         assert_eq!(outbox.again(&key(1, 2)), expected);
         outbox.committed(5);
-        outbox.enters(&key(1, 3));
+        outbox.enter_world(&key(1, 3));
         let expected = [sent(key(1, 3), ready.clone()), sent(key(1, 2), part(10))];
         assert_eq!(outbox.again(&key(1, 3)), expected);
-        outbox.enters(&key(2, 4));
+        outbox.enter_world(&key(2, 4));
         assert_eq!(outbox.again(&key(2, 4)), [sent(key(2, 4), ready)]);
     }
 }

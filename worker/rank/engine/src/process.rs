@@ -21,7 +21,7 @@ use muster_trainer::{Training, Vector};
 
 use crate::applied_step::AppliedStep;
 use crate::control::Control;
-use crate::error::Trouble;
+use crate::error::RankError;
 use crate::feed::{Ask, Feed, OutgoingPart};
 use crate::held::{Held, Reduced};
 use crate::offer::Resources;
@@ -38,7 +38,7 @@ pub trait Process: Clone {
     type Connector: Connector<Links = Self::Links>;
 
     /// Applies `change` to the shared state and carries out its effects ([`Control::settle`]).
-    fn tell<T>(&self, change: impl FnOnce(&mut Control<Self::Links>) -> T) -> T;
+    fn update<T>(&self, change: impl FnOnce(&mut Control<Self::Links>) -> T) -> T;
 
     /// Waits until `ready` returns a value. It is called again after each change.
     fn wait<T>(
@@ -49,8 +49,8 @@ pub trait Process: Clone {
     /// Starts a background task.
     ///
     /// # Errors
-    /// Returns [`Trouble::Fault`] if a thread cannot be spawned.
-    fn start(&self, task: Task<Self>) -> Result<(), Trouble>;
+    /// Returns [`RankError::Fault`] if a thread cannot be spawned.
+    fn start(&self, task: Task<Self>) -> Result<(), RankError>;
 
     /// Signals that a task has reached the given point in the lifecycle.
     fn at(&self, place: Place) -> impl Future<Output = ()>;
@@ -76,7 +76,7 @@ pub trait Process: Clone {
         &self,
         assignment: &v1::Assignment,
         trainer: &dyn Training,
-    ) -> Result<Self::Connector, Trouble>;
+    ) -> Result<Self::Connector, RankError>;
 
     /// Applies `change` to the feed and sends any new messages to followers.
     fn feed<T>(&self, change: impl FnOnce(&mut Feed<OutgoingPart, Arc<AppliedStep>>) -> T) -> T;
@@ -85,8 +85,8 @@ pub trait Process: Clone {
     /// Incoming events go to the mailbox ([`Control::offer`]).
     ///
     /// # Errors
-    /// Returns [`Trouble::Fault`] if a thread cannot be spawned.
-    fn call(&self, process: ProcessId, address: &str, lengths: Lengths) -> Result<(), Trouble>;
+    /// Returns [`RankError::Fault`] if a thread cannot be spawned.
+    fn call(&self, process: ProcessId, address: &str, lengths: Lengths) -> Result<(), RankError>;
 
     /// Sends a request to a followed process.
     fn ask(&self, process: ProcessId, ask: Ask);
@@ -97,13 +97,13 @@ pub trait Process: Clone {
     /// Reads a checkpoint file.
     ///
     /// # Errors
-    /// Returns [`Trouble::Damaged`] if the checkpoint is corrupt, or another error if the file is
+    /// Returns [`RankError::Damaged`] if the checkpoint is corrupt, or another error if the file is
     /// inaccessible.
     fn read(
         &self,
         checkpoint: &v1::Manifest,
         file: &FileRef,
-    ) -> impl Future<Output = Result<Bytes, Trouble>>;
+    ) -> impl Future<Output = Result<Bytes, RankError>>;
 
     /// Writes a checkpoint file.
     ///
@@ -134,7 +134,7 @@ pub trait Process: Clone {
     fn exit(&self) -> impl Future<Output = Infallible>;
 
     /// A hook for fault injection, used only by tests to check that faults are detected.
-    fn interfere(&self, _seam: Seam<'_>) {}
+    fn interfere(&self, _seam: FaultSite<'_>) {}
 }
 
 /// Connects a rank to the other ranks of one world.
@@ -154,7 +154,7 @@ pub trait Connector {
         self,
         addresses: Vec<String>,
         has_state: bool,
-    ) -> impl Future<Output = Result<Self::Links, Trouble>>;
+    ) -> impl Future<Output = Result<Self::Links, RankError>>;
 }
 
 /// A rank's connections to the other ranks of its world.
@@ -190,7 +190,7 @@ pub trait Links: fmt::Debug {
     fn begin_ahead(&mut self, _sum: StepSum<'_>, _last: ShardId) {}
 
     /// Supplies a finished part of that shard's contribution, starting at element `at`.
-    fn bring_ahead(&mut self, _held: &Held, _at: usize, _values: &[f32]) {}
+    fn supply_ahead(&mut self, _held: &Held, _at: usize, _values: &[f32]) {}
 
     /// Returns the rank that the last reduction waited for longest, and the duration of that wait.
     fn awaited(&mut self) -> Option<(RankId, Duration)>;
@@ -289,7 +289,7 @@ pub enum Place {
 
 /// A value that a test may modify to inject a fault.
 #[derive(Debug)]
-pub enum Seam<'a> {
+pub enum FaultSite<'a> {
     /// The contribution of a shard to a step.
     Contribution {
         /// The step.
@@ -310,9 +310,9 @@ pub enum Seam<'a> {
 /// Waits until `ready` returns a value or another task of the rank fails.
 pub(crate) async fn wait_for<P: Process, T>(
     process: &P,
-    mut ready: impl FnMut(&mut Control<P::Links>) -> Option<Result<T, Trouble>>,
-) -> Result<T, Trouble> {
-    let wait = process.wait(|control| ready(control).or_else(|| control.trouble().map(Err)));
+    mut ready: impl FnMut(&mut Control<P::Links>) -> Option<Result<T, RankError>>,
+) -> Result<T, RankError> {
+    let wait = process.wait(|control| ready(control).or_else(|| control.rank_error().map(Err)));
     wait.await
 }
 

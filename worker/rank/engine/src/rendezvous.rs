@@ -22,7 +22,7 @@ use muster_cluster::state::{Finish, Heal};
 use muster_proto::{convert, v1};
 
 use crate::control::RendezvousResult;
-use crate::error::{Trouble, failed};
+use crate::error::{RankError, failed};
 use crate::process::task::{OutgoingTransfer, Rendezvous, TransferRequest};
 use crate::process::{Connector, Links, Place, Process, wait_for};
 use crate::work::Work;
@@ -34,13 +34,13 @@ impl<P: Process> Work<P> {
         &self,
         assignment: &v1::Assignment,
         connector: P::Connector,
-    ) -> Result<Rendezvous<P>, Trouble> {
+    ) -> Result<Rendezvous<P>, RankError> {
         let own = RankId(assignment.rank);
         let finish = assignment.finish.clone().map(Finish::try_from);
         let finish = finish.transpose().map_err(|error| failed(&error))?;
         let step = assignment.first_step;
         let last = self.last.clone().filter(|last| last.step + 1 == step);
-        let (at, records) = self.process.tell(|control| {
+        let (at, records) = self.process.update(|control| {
             let machine = control.machine();
             let records: Vec<_> = machine.unacked().cloned().collect();
             (machine.state(), records)
@@ -61,7 +61,7 @@ impl<P: Process> Work<P> {
             records,
             need: None,
             request,
-            num_elements: match self.rules.is_divided {
+            num_elements: match self.rules.is_partitioned {
                 true => 0,
                 false => self.trainer.num_elements(),
             },
@@ -77,7 +77,7 @@ impl<P: Process> Work<P> {
                 heal if rank == own => rendezvous.need = heal.clone(),
                 Some(Heal::Reduced { from }) if *from == own => {
                     let last = rendezvous.last.clone().ok_or_else(|| {
-                        Trouble::Failed(format!(
+                        RankError::Failed(format!(
                             "rank {rank} needs the reduced vector of the step before step \
                              {step}, but this rank does not have it"
                         ))
@@ -112,7 +112,7 @@ impl<P: Process> Rendezvous<P> {
     pub(crate) async fn run(self, process: &P) {
         let generation = self.generation;
         let outcome = self.run_rendezvous(process).await;
-        let unwanted = process.tell(|control| control.end_rendezvous(generation, outcome));
+        let unwanted = process.update(|control| control.end_rendezvous(generation, outcome));
         if let Some(Ok((links, _))) = unwanted {
             links.retire();
         }
@@ -141,9 +141,9 @@ impl<P: Process> Rendezvous<P> {
                 process.at(Place::Healed).await;
                 Ok((links, received))
             }
-            Err(trouble) => {
+            Err(rank_error) => {
                 links.retire();
-                Err(trouble)
+                Err(rank_error)
             }
         }
     }

@@ -11,7 +11,7 @@ use muster_proto::v1;
 use muster_trainer::Training;
 use muster_trainer::checkpoint::Content;
 
-use crate::error::{Trouble, failed};
+use crate::error::{RankError, failed};
 use crate::process::{Place, Process};
 use crate::segments::SegmentPlan;
 use crate::world::arranging::{needing, report};
@@ -23,10 +23,10 @@ pub(crate) async fn restore<P: Process>(
     assignment: &v1::Assignment,
     workers: &WorkersSpec,
     trainer: &mut dyn Training,
-) -> Result<bool, Trouble> {
+) -> Result<bool, RankError> {
     // A process that joins a running job receives its state from the other ranks.
     let has_state = assignment.generation > 0 && assignment.finish.is_none();
-    let is_divided = workers.partition.is_divided();
+    let is_partitioned = workers.partition.is_partitioned();
     if workers.redundancy.is_shared() {
         let plan = if has_state {
             SegmentPlan::of(assignment).map_err(|error| failed(&error))?
@@ -36,7 +36,7 @@ pub(crate) async fn restore<P: Process>(
         let kept = plan.map(|plan| plan.kept());
         trainer.keep(&kept.unwrap_or_default());
     }
-    if is_divided {
+    if is_partitioned {
         check_memory(process, assignment, workers, trainer)?;
     }
     process.at(Place::Restore).await;
@@ -46,7 +46,7 @@ pub(crate) async fn restore<P: Process>(
             let is_kept = |segment| trainer.kept().contains(&segment);
             let content = Content::of_file(&file.name).filter(|content| match content {
                 Content::Segment(segment) => is_kept(*segment),
-                Content::Divided(segment) => !is_divided || is_kept(*segment),
+                Content::Partitioned(segment) => !is_partitioned || is_kept(*segment),
                 Content::Params | Content::Optimizer | Content::Head => true,
             });
             if let Some(content) = content {
@@ -63,7 +63,7 @@ pub(crate) async fn restore<P: Process>(
     }
     if has_state && trainer.step().0 != assignment.first_step {
         let (step, first) = (trainer.step(), assignment.first_step);
-        return Err(Trouble::Failed(format!(
+        return Err(RankError::Failed(format!(
             "the assignment starts at step {first}, but its checkpoint is at step {step}"
         )));
     }
@@ -77,7 +77,7 @@ fn check_memory<P: Process>(
     assignment: &v1::Assignment,
     workers: &WorkersSpec,
     trainer: &dyn Training,
-) -> Result<(), Trouble> {
+) -> Result<(), RankError> {
     let (model, room) = (
         trainer.sizes().map_err(|error| failed(&error))?,
         process.resources().room(),
@@ -89,7 +89,7 @@ fn check_memory<P: Process>(
     } else {
         assignment.num_ranks()
     };
-    let Some(setting) = Setting::of_equals(size, room, model.num_shards, workers.redundancy) else {
+    let Some(setting) = Setting::uniform(size, room, model.num_shards, workers.redundancy) else {
         return Ok(());
     };
     let segment_bytes = (1 + model.num_vectors) * model.parameter_bytes() / u64::from(NUM_SEGMENTS);
@@ -101,12 +101,12 @@ fn check_memory<P: Process>(
     };
     Err(match model.fewest_ranks(workers, |_| room) {
         // Other ranks hold the state and can continue without this process.
-        _ if is_standby || assignment.finish.is_some() => Trouble::Fault(why),
+        _ if is_standby || assignment.finish.is_some() => RankError::Fault(why),
         Some(fewest) if fewest <= workers.max => {
             report(process, assignment.generation, needing(fewest));
-            Trouble::Fault(why)
+            RankError::Fault(why)
         }
-        _ => Trouble::Failed(why),
+        _ => RankError::Failed(why),
     })
 }
 

@@ -29,7 +29,7 @@ pub struct BadSegments;
 /// One action in a rank's ordered plan.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Action {
-    /// Notify the state machine through [`Notice::tell`]. If it refuses, the world is closed and
+    /// Notify the state machine through [`Notice::update`]. If it refuses, the world is closed and
     /// the remaining actions are skipped.
     Notify(Notice),
     /// Free all segments except the listed ones.
@@ -57,7 +57,7 @@ pub enum Action {
     /// rank has started.
     Gather {
         /// The segments whose parameters each rank sends, indexed by rank.
-        tellers: Vec<Vec<u32>>,
+        senders: Vec<Vec<u32>>,
     },
 }
 
@@ -76,9 +76,9 @@ impl Notice {
     /// Applies the notice. Returns `false` if the world is closed and the reported holdings must
     /// not change.
     #[must_use]
-    pub fn tell(self, machine: &mut RankMachine) -> bool {
+    pub fn update(self, machine: &mut RankMachine) -> bool {
         match self {
-            Self::Left(segments) => return machine.gives_up_all_but(segments),
+            Self::Left(segments) => return machine.releases_all_but(segments),
             Self::Kept(segments) => machine.keeps(segments),
             Self::Gathered => machine.gathered(),
         }
@@ -97,7 +97,7 @@ pub struct SegmentPlan {
     /// Whether some rank is missing parameters when the world starts.
     gather: bool,
     /// Whether ranks keep only the parameters of their segments, and so do not gather after a step.
-    is_divided: bool,
+    is_partitioned: bool,
 }
 
 impl SegmentPlan {
@@ -118,17 +118,17 @@ impl SegmentPlan {
             holders: segments.map(Into::into).collect(),
             moves: moves.copied().map(Into::into).collect(),
             gather: finish.is_some_and(|finish| finish.gather),
-            is_divided: false,
+            is_partitioned: false,
         };
         plan.is_possible().then_some(Some(plan)).ok_or(BadSegments)
     }
 
     /// Adapts the plan to ranks that keep only the parameters of their segments.
     #[must_use]
-    pub fn of_divided(self) -> Self {
+    pub fn into_partitioned(self) -> Self {
         Self {
             gather: false,
-            is_divided: true,
+            is_partitioned: true,
             ..self
         }
     }
@@ -154,8 +154,8 @@ impl SegmentPlan {
     /// Whether the ranks need a barrier after the world's first step before they release copied
     /// segments. A partitioned model has no gather to serve as that barrier.
     #[must_use]
-    pub fn meets_behind_first_step(&self) -> bool {
-        self.is_divided && !self.moves.is_empty()
+    pub fn needs_barrier_after_first_step(&self) -> bool {
+        self.is_partitioned && !self.moves.is_empty()
     }
 
     /// Whether this rank writes the checkpoint file that belongs to no segment.
@@ -172,8 +172,8 @@ impl SegmentPlan {
 
     /// Whether ranks keep only the parameters of their segments.
     #[must_use]
-    pub fn is_divided(&self) -> bool {
-        self.is_divided
+    pub fn is_partitioned(&self) -> bool {
+        self.is_partitioned
     }
 
     /// Returns all ranks of the world.
@@ -235,8 +235,8 @@ impl SegmentPlan {
     /// Returns the actions to run after each update. `here` lists the segments that this rank
     /// holds.
     #[must_use]
-    pub fn behind_step(&self, here: &BTreeSet<u32>) -> Vec<Action> {
-        let mut actions = match self.is_divided {
+    pub fn after_step(&self, here: &BTreeSet<u32>) -> Vec<Action> {
+        let mut actions = match self.is_partitioned {
             true => Vec::new(),
             false => self.gather(),
         };
@@ -250,11 +250,11 @@ impl SegmentPlan {
 
     /// Returns the actions by which each owner sends the parameters of its segments.
     fn gather(&self) -> Vec<Action> {
-        let mut tellers = vec![Vec::new(); self.size];
+        let mut senders = vec![Vec::new(); self.size];
         for (segment, holders) in (0u32..).zip(&self.holders) {
-            tellers[holders.owner.0 as usize].push(segment);
+            senders[holders.owner.0 as usize].push(segment);
         }
-        vec![Action::Gather { tellers }, Action::Notify(Notice::Gathered)]
+        vec![Action::Gather { senders }, Action::Notify(Notice::Gathered)]
     }
 }
 
@@ -276,12 +276,12 @@ fn release_all_but(kept: &BTreeSet<u32>, here: &BTreeSet<u32>) -> Vec<Action> {
 /// The result lists the segments in order, indexed by round and then by rank.
 #[must_use]
 pub fn rounds(
-    tellers: &[Vec<u32>],
+    senders: &[Vec<u32>],
     max_elements: usize,
     num_elements: impl Fn(u32) -> usize,
 ) -> Vec<Vec<Vec<u32>>> {
-    let mut rounds = vec![vec![Vec::new(); tellers.len()]];
-    for (rank, segments) in tellers.iter().enumerate() {
+    let mut rounds = vec![vec![Vec::new(); senders.len()]];
+    for (rank, segments) in senders.iter().enumerate() {
         let (mut round, mut num_sent) = (0, 0);
         for segment in segments {
             let len = num_elements(*segment);
@@ -290,7 +290,7 @@ pub fn rounds(
             }
             num_sent += len;
             if round == rounds.len() {
-                rounds.push(vec![Vec::new(); tellers.len()]);
+                rounds.push(vec![Vec::new(); senders.len()]);
             }
             rounds[round][rank].push(*segment);
         }

@@ -31,7 +31,7 @@ pub(crate) fn report<P: Process>(process: &P, trainer: &dyn Training, suspect: &
             "ranks crashed while this shard was assigned to them"
         );
     }
-    process.tell(|control| {
+    process.update(|control| {
         if control.key().rank == 0 {
             control.report(Report::SuspectSamples(v1::SuspectSamples { step, shards }));
         }

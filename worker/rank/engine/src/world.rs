@@ -22,13 +22,15 @@ use muster_proto::v1;
 use muster_trainer::passage;
 
 use crate::applied_step::{AppliedStep, StepContext};
-use crate::control::{Control, Doing, Next as RendezvousEvent, Received};
-use crate::error::{Trouble, failed, trouble};
+use crate::control::{ActivityKind, Control, Next as RendezvousEvent, Received};
+use crate::error::{RankError, failed, rank_error};
 use crate::feed::Feed;
 use crate::held::Reduced;
 use crate::machine::{Leaving, Next, RankMachine};
 use crate::note::StepNote;
-use crate::process::{Connector as _, Links as _, Place, Process, Seam, StepSum, Task, wait_for};
+use crate::process::{
+    Connector as _, FaultSite, Links as _, Place, Process, StepSum, Task, wait_for,
+};
 use crate::segments::SegmentPlan;
 use crate::suspects;
 use crate::work::{Spent, Work};
@@ -42,7 +44,7 @@ const LEAVE_DELAY: Duration = Duration::from_secs(1);
 
 impl<P: Process> Work<P> {
     /// Runs a world until its work is finished or it is closed.
-    pub(crate) async fn run(&mut self, assignment: &v1::Assignment) -> Result<(), Trouble> {
+    pub(crate) async fn run(&mut self, assignment: &v1::Assignment) -> Result<(), RankError> {
         let mut world = self.world(assignment)?;
         self.since = self.process.now();
         self.spent = Spent::default();
@@ -50,9 +52,9 @@ impl<P: Process> Work<P> {
         let revoker = connector.revoker();
         if !self
             .process
-            .tell(|control| control.enter(world.plan, revoker))
+            .update(|control| control.enter(world.plan, revoker))
         {
-            return Err(Trouble::Closed);
+            return Err(RankError::Closed);
         }
         self.process.at(Place::Enter).await;
         if let Some(suspect) = &assignment.suspect {
@@ -62,13 +64,13 @@ impl<P: Process> Work<P> {
         self.trainer.entered(world.plan.rank, world.plan.size);
         let outcome = self.run_rendezvous(assignment, connector, &world).await;
         if outcome.is_err()
-            && let Some(Ok((links, _))) = self.process.tell(Control::abandon_rendezvous)
+            && let Some(Ok((links, _))) = self.process.update(Control::abandon_rendezvous)
         {
             links.retire();
         }
         let (mut links, received) = outcome?;
         let result = self.run_steps(&mut links, received, &mut world).await;
-        self.begin(Doing::Nothing);
+        self.begin(ActivityKind::Nothing);
         // The next world must not wait for the goodbye to reach every peer.
         links.retire();
         self.release_if_tight(world.arranged.as_ref());
@@ -81,14 +83,14 @@ impl<P: Process> Work<P> {
         assignment: &v1::Assignment,
         connector: P::Connector,
         world: &WorldPlan,
-    ) -> Result<(P::Links, Option<Received>), Trouble> {
+    ) -> Result<(P::Links, Option<Received>), RankError> {
         let rendezvous = self.rendezvous(assignment, connector)?;
         let lacks_parameters = world.segments.as_ref();
         let lacks_parameters = lacks_parameters.is_some_and(SegmentPlan::begins_with_gathering)
-            || self.rules.is_divided;
+            || self.rules.is_partitioned;
         let may_compute = !rendezvous.needs() && !lacks_parameters;
         self.process
-            .tell(|control| control.begin_rendezvous(assignment.generation));
+            .update(|control| control.begin_rendezvous(assignment.generation));
         self.process.start(Task::Meet(rendezvous))?;
         if may_compute {
             // Start early: the other ranks are connecting, and some will wait for these
@@ -97,7 +99,7 @@ impl<P: Process> Work<P> {
             self.contribute(assigned.map_or(&[], Vec::as_slice), None)
                 .await?;
         }
-        self.begin(Doing::Meets);
+        self.begin(ActivityKind::Meets);
         loop {
             match self.process.wait(Control::next_rendezvous_event).await {
                 RendezvousEvent::StateRequest(range) => self.provide_state(range)?,
@@ -111,11 +113,11 @@ impl<P: Process> Work<P> {
         links: &mut P::Links,
         received: Option<Received>,
         world: &mut WorldPlan,
-    ) -> Result<(), Trouble> {
+    ) -> Result<(), RankError> {
         self.receive(received, world).await?;
         let at = self.trainer.step().0;
         if at != world.plan.first_step {
-            return Err(Trouble::Failed(format!(
+            return Err(RankError::Failed(format!(
                 "this world starts at step {}, but the rank is at step {at}",
                 world.plan.first_step
             )));
@@ -128,7 +130,7 @@ impl<P: Process> Work<P> {
         }
         world.arranged = self.arrange(links, world).await?;
         loop {
-            let next = self.process.tell(|control| {
+            let next = self.process.update(|control| {
                 control.check()?;
                 Ok(control.machine().next())
             });
@@ -152,13 +154,13 @@ impl<P: Process> Work<P> {
                     );
                     self.machine(RankMachine::left_out);
                 }
-                Next::End { .. } if self.machine(|machine| machine.rests()) => {
-                    return wait_for(&self.process, |control| control.rests()).await;
+                Next::End { .. } if self.machine(|machine| machine.is_suspended()) => {
+                    return wait_for(&self.process, |control| control.is_suspended()).await;
                 }
                 Next::End { stopped } => {
                     self.trainer
                         .finish(stopped)
-                        .map_err(|error| trouble(&error))?;
+                        .map_err(|error| rank_error(&error))?;
                     return self.end(links, world, stopped).await;
                 }
             }
@@ -170,7 +172,7 @@ impl<P: Process> Work<P> {
         &mut self,
         received: Option<Received>,
         world: &WorldPlan,
-    ) -> Result<(), Trouble> {
+    ) -> Result<(), RankError> {
         match received {
             Some(Received::State {
                 head,
@@ -178,7 +180,7 @@ impl<P: Process> Work<P> {
                 records,
             }) => {
                 if !self.machine(RankMachine::begin_apply) {
-                    return Err(Trouble::Closed);
+                    return Err(RankError::Closed);
                 }
                 self.process.at(Place::TakeOver).await;
                 self.forget();
@@ -186,7 +188,7 @@ impl<P: Process> Work<P> {
                 if world.segments.is_some() {
                     // The local segments belong to a different step, so all of them are sent again.
                     self.trainer.keep(&BTreeSet::new());
-                    self.trainer.go_to(head);
+                    self.trainer.set_head(head);
                 } else {
                     self.trainer
                         .take_over(head, &parts)
@@ -211,7 +213,7 @@ impl<P: Process> Work<P> {
         Ok(())
     }
 
-    async fn step(&mut self, links: &mut P::Links, world: &WorldPlan) -> Result<(), Trouble> {
+    async fn step(&mut self, links: &mut P::Links, world: &WorldPlan) -> Result<(), RankError> {
         if world.plan.rank == 0 {
             wait_for(&self.process, |control| control.has_record_capacity()).await?;
         }
@@ -234,16 +236,16 @@ impl<P: Process> Work<P> {
                 hashes[1] = Some(self.hash_again(audit.shard)?);
             }
         }
-        let contributed = match self.rules.is_divided {
+        let contributed = match self.rules.is_partitioned {
             // The rest of the time was spent communicating.
             true => begun + self.spent.contributing,
             false => self.process.now(),
         };
-        self.begin(Doing::Sums);
+        self.begin(ActivityKind::Sums);
         self.process.at(Place::Reduce).await;
         let pace = self.pace();
         let tickets = self.process.feed(|feed| feed.tickets());
-        let (mut note, leaves_since) = self.process.tell(|control| {
+        let (mut note, leaves_since) = self.process.update(|control| {
             let note = StepNote {
                 stop: control.is_stopped(),
                 pause: control.pause(),
@@ -260,7 +262,7 @@ impl<P: Process> Work<P> {
         if leaves_since.is_some() {
             self.leaves_at.get_or_insert(step.0);
         }
-        let (vector, notes) = if self.rules.is_divided {
+        let (vector, notes) = if self.rules.is_partitioned {
             // No rank applies the step until all have confirmed that they have the sums of their
             // segments.
             let notes = links.all_gather(note.encode()).await;
@@ -272,7 +274,7 @@ impl<P: Process> Work<P> {
         };
         self.process.at(Place::Reduced).await;
         let mut notes = StepNote::merge(&notes).map_err(|error| failed(&error))?;
-        if self.rules.is_divided {
+        if self.rules.is_partitioned {
             passage::join_notes(&mut notes.shards);
         }
         self.spent.awaited = links.awaited();
@@ -309,15 +311,15 @@ impl<P: Process> Work<P> {
         self.copy_parts(&notes.tickets).await?;
         let is_late = |since: Duration| self.process.now() > since + LEAVE_DELAY;
         let has_announced = self.leaves_at.is_some_and(|at| at < step.0);
-        if leaving == Leaving::Spared && has_announced && leaves_since.is_some_and(is_late) {
+        if leaving == Leaving::Continues && has_announced && leaves_since.is_some_and(is_late) {
             match self.process.exit().await {}
         }
         match &world.segments {
             Some(plan) => {
-                if step.0 == world.plan.first_step && plan.meets_behind_first_step() {
+                if step.0 == world.plan.first_step && plan.needs_barrier_after_first_step() {
                     self.all_gather_words(links, &[]).await?;
                 }
-                let actions = plan.behind_step(&self.local_segments());
+                let actions = plan.after_step(&self.local_segments());
                 self.run_actions(links, actions).await
             }
             None => Ok(()),
@@ -346,21 +348,21 @@ impl<P: Process> Work<P> {
         stop: bool,
         pause: Option<String>,
         times: &Times,
-    ) -> Result<(), Trouble> {
+    ) -> Result<(), RankError> {
         let (step, now) = (self.trainer.step().0, self.process.now());
         // A rank that received the step records the generation that computed it.
         let generation = last.context.generation;
-        let (mut may_apply, key) = self.process.tell(|control| {
-            control.begin(Doing::Updates, step, now);
+        let (mut may_apply, key) = self.process.update(|control| {
+            control.begin(ActivityKind::Updates, step, now);
             (control.machine().begin_apply(), control.key_in(generation))
         });
-        self.process.interfere(Seam::Update(&mut may_apply));
+        self.process.interfere(FaultSite::Update(&mut may_apply));
         if !may_apply {
-            return Err(Trouble::Closed);
+            return Err(RankError::Closed);
         }
         self.process.at(Place::Update).await;
         if last.step != step {
-            return Err(Trouble::Failed(format!(
+            return Err(RankError::Failed(format!(
                 "cannot apply the reduced vector of step {} at step {step}",
                 last.step
             )));
@@ -368,26 +370,26 @@ impl<P: Process> Work<P> {
         let last = Arc::new(last);
         // Followers apply the step concurrently.
         self.feed_step(&last);
-        let report = if self.rules.is_divided {
+        let report = if self.rules.is_partitioned {
             // A lagging rank has its own sums too, so none are sent to it.
             if !times.is_own() {
-                self.process.interfere(Seam::Sums(&mut self.sums));
+                self.process.interfere(FaultSite::Sums(&mut self.sums));
             }
             let sums = self.sums.take().ok_or_else(|| {
-                Trouble::Failed(format!("the sums of step {step} are missing on this rank"))
+                RankError::Failed(format!("the sums of step {step} are missing on this rank"))
             })?;
             self.trainer.apply_sums(&sums, &last.notes)
         } else {
             self.trainer.apply(last.vector.view(), &last.notes)
         };
-        let report = report.map_err(|error| trouble(&error))?;
+        let report = report.map_err(|error| rank_error(&error))?;
         self.process.at(Place::Updated).await;
         self.forget();
         if let Some(old) = self.last.replace(last)
             && let Ok(old) = Arc::try_unwrap(old)
             && let Reduced::Host(vector) = old.vector
         {
-            self.pool.give_shared(vector);
+            self.pool.recycle_shared(vector);
         }
         let record = self.record_of(report, times, key);
         if times.is_own() {
@@ -410,17 +412,18 @@ impl<P: Process> Work<P> {
 
     /// Updates or queries the state machine.
     pub(crate) fn machine<T>(&self, change: impl FnOnce(&mut RankMachine) -> T) -> T {
-        self.process.tell(|control| change(control.machine()))
+        self.process.update(|control| change(control.machine()))
     }
 
-    fn begin(&self, doing: Doing) {
+    fn begin(&self, doing: ActivityKind) {
         let (step, now) = (self.trainer.step().0, self.process.now());
-        self.process.tell(|control| control.begin(doing, step, now));
+        self.process
+            .update(|control| control.begin(doing, step, now));
     }
 
-    fn closed_by(&self, world: &WorldPlan, error: &Error) -> Trouble {
+    fn closed_by(&self, world: &WorldPlan, error: &Error) -> RankError {
         let generation = world.plan.generation;
         self.process
-            .tell(|control| control.closed_by(generation, error))
+            .update(|control| control.closed_by(generation, error))
     }
 }

@@ -25,7 +25,7 @@ use muster_cluster::ids::ShardId;
 use muster_cluster::job::JobSpec;
 use muster_proto::v1;
 use muster_rank_engine::audit::{self, Hash};
-use muster_rank_engine::{Trouble, failed};
+use muster_rank_engine::{RankError, failed};
 use muster_trainer::recipe::Recipe;
 use muster_trainer::{ShardNote, Trainer, Vector};
 
@@ -54,11 +54,11 @@ pub(super) fn learn(
     class: &NumericsClass,
     spec: &JobSpec,
     recipe: &Recipe,
-) -> Result<Known, Trouble> {
+) -> Result<Known, RankError> {
     // Activation checkpointing uses different kernels, so that setting is part of the cache key.
     let recompute = recipe.table.get("train.recompute").unwrap_or_default();
     let partition = spec.workers.partition;
-    let partitioned = if partition.is_divided() {
+    let partitioned = if partition.is_partitioned() {
         " divided"
     } else {
         ""
@@ -134,10 +134,10 @@ fn of(root: &Path, assignment: &v1::Assignment, class: &NumericsClass) -> PathBu
 const NUM_WARMUP_STEPS: u32 = 3;
 
 /// Runs the warm-up steps and returns the hash of the last one's contribution.
-fn hash_of(spec: &JobSpec, mut trainer: Trainer) -> Result<Hash, Trouble> {
-    if spec.workers.partition.is_divided() {
+fn hash_of(spec: &JobSpec, mut trainer: Trainer) -> Result<Hash, RankError> {
+    if spec.workers.partition.is_partitioned() {
         // A rank may be assigned any section, but none has the memory for all at once.
-        let trial = trainer.try_sections(&Duration::default);
+        let trial = trainer.profile_sections(&Duration::default);
         return Ok(trial.map_err(|error| failed(&error))?.hash);
     }
     if spec.workers.redundancy.is_shared() {
@@ -168,10 +168,10 @@ fn hash_of(spec: &JobSpec, mut trainer: Trainer) -> Result<Hash, Trouble> {
             }
         }
     }
-    last.ok_or_else(|| Trouble::Failed("no warm-up step was run".to_owned()))
+    last.ok_or_else(|| RankError::Failed("no warm-up step was run".to_owned()))
 }
 
-fn contribution(trainer: &mut Trainer, shard: ShardId) -> Result<(Vector, ShardNote), Trouble> {
+fn contribution(trainer: &mut Trainer, shard: ShardId) -> Result<(Vector, ShardNote), RankError> {
     // A learner may compute on the host even if its process has a device.
     let len = match trainer.is_on_device() {
         true => 0,
@@ -218,12 +218,12 @@ pub(super) fn mismatched_ranks(fingerprints: &[Vec<u8>]) -> Vec<usize> {
 }
 
 /// Builds the error for a rank that is one of the [`mismatched_ranks`].
-pub(super) fn mismatch_error(num_mismatched: usize, size: usize, known: &Known) -> Trouble {
+pub(super) fn mismatch_error(num_mismatched: usize, size: usize, known: &Known) -> RankError {
     let folder = known.folder.as_ref().map_or_else(
         || "is not cached".to_owned(),
         |folder| format!("is cached in {}", folder.display()),
     );
-    Trouble::Fault(format!(
+    RankError::Fault(format!(
         "this rank's contributions are not bitwise identical to those of {} of {size} ranks \
          on the same kind of device, because tuning selected different kernels; this \
          machine's selection {folder}: stop the ranks here and replace that whole directory \

@@ -9,7 +9,7 @@ use muster_cluster::job::JobSpec;
 use muster_collective::tcp::Token;
 use muster_collective::{Error, Group};
 use muster_proto::v1;
-use muster_rank_engine::Trouble;
+use muster_rank_engine::RankError;
 use muster_rank_engine::process::{StepSum, Summed};
 use muster_trainer::Training;
 
@@ -26,7 +26,7 @@ impl PreparedDevice {
         _: &NumericsClass,
         _: IpAddr,
         _: (&JobSpec, &Job),
-    ) -> Result<Self, Trouble> {
+    ) -> Result<Self, RankError> {
         Ok(Self)
     }
 
@@ -36,7 +36,7 @@ impl PreparedDevice {
         _: &dyn Training,
         _: &v1::Assignment,
         _: Token,
-    ) -> Result<Connector, Trouble> {
+    ) -> Result<Connector, RankError> {
         Ok(Connector)
     }
 }
@@ -50,7 +50,7 @@ impl Connector {
         _: bool,
         _: &Shared,
         _: Duration,
-    ) -> Result<Links, Trouble> {
+    ) -> Result<Links, RankError> {
         Ok(Links(group))
     }
 }

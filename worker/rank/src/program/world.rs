@@ -12,15 +12,15 @@ use muster_cluster::ids::RankId;
 use muster_collective::tcp;
 use muster_collective::{Error as CollectiveError, Group, Revoker};
 use muster_program::environment::{Framework, Place, Start, variables};
-use muster_program::keeper::Ending;
-use muster_program::last_words::{describe, log_length, log_since};
+use muster_program::failure::{describe, log_length, log_since};
+use muster_program::keeper::ExitReason;
 use muster_program::pmi::Pmi;
 use muster_program::store::Store;
 use muster_proto::{convert, v1};
 use muster_rank_engine::control::Turn;
 use muster_rank_engine::machine::{Cause, RankPlan};
 use muster_rank_engine::process;
-use muster_rank_engine::{Trouble, failed};
+use muster_rank_engine::{RankError, failed};
 use rustix::process::Signal;
 use v1::rank_report::Report;
 
@@ -73,9 +73,9 @@ impl Introduction {
 }
 
 impl Runner<'_> {
-    /// Runs the program in a world until the job ends. Returns [`Trouble::Closed`] if another world
+    /// Runs the program in a world until the job ends. Returns [`RankError::Closed`] if another world
     /// will follow.
-    pub(super) fn run(&mut self, assignment: &v1::Assignment) -> Result<(), Trouble> {
+    pub(super) fn run(&mut self, assignment: &v1::Assignment) -> Result<(), RankError> {
         let generation = assignment.generation;
         let plan = RankPlan {
             generation,
@@ -89,7 +89,7 @@ impl Runner<'_> {
         let of_control = revoker.clone();
         let revoke = process::Revoker(Box::new(move || of_control.revoke()));
         if !self.shared.update(|control| control.enter(plan, revoke)) {
-            return Err(Trouble::Closed);
+            return Err(RankError::Closed);
         }
         let peers = self.shared.wait_for(|control| control.peers(generation))?;
         let addresses = parse(&convert::addresses(&peers).map_err(|error| failed(&error))?)?;
@@ -97,7 +97,7 @@ impl Runner<'_> {
         let is_first = assignment.rank == 0;
         let store = is_first.then(|| Store::start(self.host)).transpose();
         let store = store.map_err(|error| {
-            Trouble::Fault(format!("cannot start the rendezvous store: {error}"))
+            RankError::Fault(format!("cannot start the rendezvous store: {error}"))
         })?;
         let hosts: Vec<IpAddr> = addresses.iter().map(SocketAddr::ip).collect();
         let is_mpi = self.work.framework == Some(Framework::Mpi);
@@ -134,7 +134,7 @@ impl Runner<'_> {
             .name("watch".to_owned())
             .spawn(move || watch.monitor(group))
             .map_err(|error| {
-                Trouble::Fault(format!(
+                RankError::Fault(format!(
                     "cannot spawn a thread to monitor the peers: {error}"
                 ))
             })?;
@@ -156,7 +156,7 @@ impl Runner<'_> {
         assignment: &v1::Assignment,
         addresses: &[SocketAddr],
         revoker: &Revoker,
-    ) -> Result<Group, Trouble> {
+    ) -> Result<Group, RankError> {
         let group = tcp::connect(
             &self.listener,
             membership(assignment),
@@ -169,7 +169,7 @@ impl Runner<'_> {
         group.map_err(|error| self.closed_by(assignment.generation, &error))
     }
 
-    fn closed_by(&self, generation: u64, error: &CollectiveError) -> Trouble {
+    fn closed_by(&self, generation: u64, error: &CollectiveError) -> RankError {
         self.shared
             .update(|control| control.closed_by(generation, error))
     }
@@ -180,13 +180,13 @@ impl Runner<'_> {
         assignment: &v1::Assignment,
         hosts: &[IpAddr],
         all: &[Vec<u8>],
-    ) -> Result<Vec<(String, String)>, Trouble> {
+    ) -> Result<Vec<(String, String)>, RankError> {
         let all: Option<Vec<Introduction>> =
             all.iter().map(|one| Introduction::decode(one)).collect();
         let all = all.unwrap_or_default();
         let store = all.first().and_then(|first| first.store);
         let store = store.ok_or_else(|| {
-            Trouble::Fault("rank 0 did not send the address of this world's store".to_owned())
+            RankError::Fault("rank 0 did not send the address of this world's store".to_owned())
         })?;
         let place = Place::among(hosts, assignment.rank);
         let error_file = error_file().display().to_string();
@@ -220,7 +220,7 @@ impl Runner<'_> {
         assignment: &v1::Assignment,
         have_met: &AtomicBool,
         log_start: u64,
-    ) -> Result<(), Trouble> {
+    ) -> Result<(), RankError> {
         let (generation, begun) = (assignment.generation, Instant::now());
         let mut runs = true;
         loop {
@@ -233,17 +233,17 @@ impl Runner<'_> {
                 Ok(Turn::Ended(ending)) => {
                     runs = false;
                     let ending = ending.map_err(|error| keeper_lost(&error))?;
-                    if ending == Ending::Code(0) {
+                    if ending == ExitReason::Code(0) {
                         self.done(false);
                         continue;
                     }
                     let log = log_since(log_start).unwrap_or_default();
                     let reason = describe(&ending, &log);
                     match ending {
-                        Ending::NotStarted(_) => return Err(Trouble::Unable(reason)),
+                        ExitReason::NotStarted(_) => return Err(RankError::Unable(reason)),
                         // The program failed before it contacted its peers, so a restart would fail
                         // again.
-                        Ending::Code(_)
+                        ExitReason::Code(_)
                             if assignment.finish.is_none()
                                 && !have_met.load(Ordering::SeqCst)
                                 && !self.may_have_met(begun.elapsed()) =>
@@ -257,7 +257,7 @@ impl Runner<'_> {
                                 .update(|control| control.report(Report::Failed(failed)));
                             continue;
                         }
-                        Ending::Code(_) | Ending::Signal(_) => {}
+                        ExitReason::Code(_) | ExitReason::Signal(_) => {}
                     }
                     let cause = Cause {
                         reason,
@@ -282,11 +282,11 @@ impl Runner<'_> {
                     self.done(true);
                     runs = false;
                 }
-                Err(trouble) => {
+                Err(rank_error) => {
                     if runs {
                         self.end(AFTER_FAILURE)?;
                     }
-                    return Err(trouble);
+                    return Err(rank_error);
                 }
             }
         }

@@ -2,7 +2,7 @@
 //! are checked separately, without computing anything.
 
 use muster_cluster::Device;
-use muster_models::{Checked, Twin};
+use muster_models::{Checked, KernelCheck};
 
 use super::finding::{Finding, Status};
 
@@ -20,9 +20,9 @@ pub(super) fn findings(device: Device) -> Vec<Finding> {
         }],
         Ok(tensors) => {
             let checked = muster_models::smoke(&tensors);
-            let twins = muster_models::twins(&tensors, NUM_ELEMENTS);
+            let check_kernels = muster_models::check_kernels(&tensors, NUM_ELEMENTS);
             let operations = checked.iter().map(|one| of_operation(device, one));
-            let kernels = twins.iter().map(|one| of_kernel(device, one));
+            let kernels = check_kernels.iter().map(|one| of_kernel(device, one));
             operations.chain(kernels).collect()
         }
     }
@@ -57,7 +57,7 @@ fn of_operation(device: Device, checked: &Checked) -> Finding {
     }
 }
 
-fn of_kernel(device: Device, twin: &Twin) -> Finding {
+fn of_kernel(device: Device, twin: &KernelCheck) -> Finding {
     let name = twin.name;
     let (status, found) = match &twin.is_same {
         Ok(true) => (
@@ -113,7 +113,7 @@ mod tests {
             (Ok(false), Status::Fail),
             (Err("gone".to_owned()), Status::Fail),
         ] {
-            let twin = Twin {
+            let twin = KernelCheck {
                 name: "hash",
                 is_same,
                 time: Duration::from_millis(3),

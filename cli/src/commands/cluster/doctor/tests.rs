@@ -37,7 +37,7 @@ fn plain() -> Facts {
                 driver: None,
                 all: Vec::new(),
                 visible: Vec::new(),
-                why_none: Some("this machine has no NVIDIA driver".to_owned()),
+                unavailable_reason: Some("this machine has no NVIDIA driver".to_owned()),
             },
             libraries: ["libcuda", "libnvidia-ml", "libnvrtc", "libnccl"]
                 .map(|name| Library {
@@ -94,7 +94,7 @@ fn with_gpus() -> Facts {
         }),
         visible: all.clone(),
         all,
-        why_none: None,
+        unavailable_reason: None,
     };
     facts
 }
@@ -197,7 +197,7 @@ fn gpu_problems_come_with_advice() {
     let advice = "export CUDA_PATH=/venv/nvidia/cu13";
     assert_eq!(only_problem(&facts, advice), (Status::Warn, "libdevice"));
 
-    let facts = with(|facts| facts.gpus.inventory.visible[1].is_divided = true);
+    let facts = with(|facts| facts.gpus.inventory.visible[1].is_mig = true);
     assert_eq!(only_problem(&facts, "-mig 0"), (Status::Warn, "MIG"));
     let facts = with(|facts| facts.gpus.inventory.visible[1].is_persistent = Some(false));
     assert_eq!(
@@ -220,7 +220,7 @@ fn gpu_problems_come_with_advice() {
 fn unusable_gpus_are_a_problem_only_if_expected() {
     let mut facts = with_gpus();
     facts.gpus.has_cuda = false;
-    facts.gpus.inventory.why_none = Some("this build of muster has no CUDA".to_owned());
+    facts.gpus.inventory.unavailable_reason = Some("this build of muster has no CUDA".to_owned());
     assert_eq!(
         only_problem(&facts, "a build with CUDA"),
         (Status::Warn, "GPUs")
@@ -228,7 +228,8 @@ fn unusable_gpus_are_a_problem_only_if_expected() {
 
     let mut facts = with_gpus();
     facts.gpus.inventory.visible.clear();
-    facts.gpus.inventory.why_none = Some("CUDA_VISIBLE_DEVICES=\"\" hides all".to_owned());
+    facts.gpus.inventory.unavailable_reason =
+        Some("CUDA_VISIBLE_DEVICES=\"\" hides all".to_owned());
     assert_eq!(
         only_problem(&facts, "unset or correct"),
         (Status::Warn, "GPUs")

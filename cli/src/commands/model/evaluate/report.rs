@@ -1,7 +1,7 @@
 //! Formats an evaluation as text or JSON.
 
 use muster_inference::Card;
-use muster_inference::evaluate::{Evaluation, Mistake, OfClass};
+use muster_inference::evaluate::{ClassMetrics, Evaluation, Mistake};
 use serde_json::{Value, json};
 
 use crate::render::output::plain;
@@ -37,7 +37,7 @@ pub(super) fn text(card: &Card, found: &Evaluation, is_held_out: bool) -> String
         number => format!("; skipped because of missing values: {number}"),
     };
     let names: Vec<String> = card.classes.iter().map(|name| plain(name)).collect();
-    let class = |(name, one): (&String, OfClass)| {
+    let class = |(name, one): (&String, ClassMetrics)| {
         let shares =
             [one.precision, one.recall, one.f1].map(|share| share.map_or("-".to_owned(), percent));
         [name.clone(), one.num_rows.to_string()]
@@ -121,7 +121,7 @@ pub(super) fn json(card: &Card, found: &Evaluation) -> Value {
         all["perplexity"] = found.loss().exp().into();
         return all;
     }
-    let class = |(name, one): (&String, OfClass)| {
+    let class = |(name, one): (&String, ClassMetrics)| {
         json!({
             "class": name, "rows": one.num_rows,
             "precision": one.precision, "recall": one.recall, "f1": one.f1,

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use muster_data::formats::csv::{Fill, Label};
 use muster_data::look::{self, Found, Role};
-use muster_data::{DataHints, Format, listed};
+use muster_data::{DataHints, Format, quoted_list};
 use muster_job::image_shape;
 
 use crate::failure::Failure;
@@ -108,7 +108,7 @@ impl DraftOptions<'_> {
                 &format!(
                     "Excluded because they look like names, identifiers or copies of the \
                      label: {}.",
-                    listed(&unfit)
+                    quoted_list(&unfit)
                 ),
                 &format!(
                     "columns = [{}]",
@@ -121,7 +121,7 @@ impl DraftOptions<'_> {
             hints.columns = used;
             found = look(&hints)?;
         }
-        let found = found.without_fault(self.data)?;
+        let found = found.into_usable(self.data)?;
         let image = image_shape(found.num_features)
             .filter(|[.., side]| *side >= 8)
             .zip(found.brightest);
@@ -193,7 +193,7 @@ fn missing(found: &Found, is_image: bool) -> String {
     let reason = match &names[..] {
         [] if is_image => return String::new(),
         [] => "No values are missing. If new rows have missing values".to_owned(),
-        names => format!("If values are missing, as in {}", listed(names)),
+        names => format!("If values are missing, as in {}", quoted_list(names)),
     };
     with_comment(
         &format!("{reason}, they are replaced by the column mean."),

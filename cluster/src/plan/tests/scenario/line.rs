@@ -82,7 +82,7 @@ impl<'a> Line<'a> {
     }
 
     /// Returns the plain words after the job's name.
-    pub(super) fn rest(&self) -> String {
+    pub(super) fn outcome_at_checkpoint(&self) -> String {
         let plain = self.words[1..].iter().filter(|word| !word.contains('='));
         plain.copied().collect::<Vec<_>>().join(" ")
     }

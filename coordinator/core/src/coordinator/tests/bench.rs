@@ -29,7 +29,7 @@ pub(super) fn options() -> Options {
         founders: BTreeMap::from([(ReplicaId(1), address)]),
         moved: BTreeMap::new(),
         checkpoints: "/checkpoints".to_owned(),
-        understand: Arc::new(resolve_job),
+        resolve_job: Arc::new(resolve_job),
     }
 }
 

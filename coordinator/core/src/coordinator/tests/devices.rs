@@ -91,7 +91,7 @@ fn snapshot_preserves_gpus_and_their_allocation() {
     bench.request(1, on_gpus());
     bench.pass(3_000, &[session]);
     let bytes = bench.coordinator.snapshot().encode();
-    let back = crate::Snapshot::decode(&bytes, &bench::options().understand).unwrap();
+    let back = crate::Snapshot::decode(&bytes, &bench::options().resolve_job).unwrap();
     let state = bench.coordinator.state();
     assert_eq!(
         format!("{:?}", back.state.nodes),

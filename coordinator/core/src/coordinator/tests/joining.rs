@@ -79,8 +79,8 @@ impl Pair {
                 Output::SendSnapshot { to, index, bytes } => {
                     let snapshot = Some(Box::new(self.snapshots[&index].clone()));
                     inputs.extend(self.peer(id, to, bytes, snapshot));
-                    let is_there = true;
-                    inputs.push_back((id, Input::SnapshotSent { to, is_there }));
+                    let delivered = true;
+                    inputs.push_back((id, Input::SnapshotSent { to, delivered }));
                 }
                 Output::Snapshot(taken) => {
                     let Taken { mark, snapshot } = *taken;

@@ -48,12 +48,12 @@ fn cancel(job: &str) -> Command {
 }
 
 fn decode(bytes: &[u8]) -> Snapshot {
-    Snapshot::decode(bytes, &bench::options().understand).unwrap()
+    Snapshot::decode(bytes, &bench::options().resolve_job).unwrap()
 }
 
 /// Returns an archived job and its progress.
 fn archived(snapshot: &Snapshot, name: &JobName) -> JobAndProgress {
-    let job = snapshot.archive.get(name, &bench::options().understand);
+    let job = snapshot.archive.get(name, &bench::options().resolve_job);
     job.unwrap().unwrap()
 }
 

@@ -13,7 +13,7 @@ use super::options::Fill;
 use super::preparation::Preparation;
 use super::reading::Separator;
 use super::records::{Record, Records};
-use crate::error::{DataError, listed, quoted};
+use crate::error::{DataError, quoted, quoted_list};
 use crate::humanize::counted;
 use crate::table::prepared;
 
@@ -57,7 +57,7 @@ impl<'a> Texts<'a> {
             None if cell(text, false) != Cell::Missing => Err(format!(
                 "is {}, which the model has never seen; expected one of {}",
                 quoted(text),
-                listed(self.0)
+                quoted_list(self.0)
             )),
             found => Ok(found),
         }

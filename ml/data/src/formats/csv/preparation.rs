@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use super::cell::{folded, number};
 use super::options::Fill;
 use super::reading::{MAX_READING, Reading};
-use crate::error::{DataError, listed, quoted};
+use crate::error::{DataError, quoted, quoted_list};
 use crate::findings::{Found, Role};
 
 /// The maximum feature count for which preprocessing is stored, because a model file's header has
@@ -68,7 +68,7 @@ impl Preparation {
 
     /// Whether the fields are consistent. The value is loaded from a file, so this must be checked.
     #[must_use]
-    pub fn is_sound(&self) -> bool {
+    pub fn is_valid(&self) -> bool {
         [0, self.num_features()].contains(&self.means.len())
             && [0, self.means.len()].contains(&self.deviations.len())
             && self.label.place < self.width
@@ -91,7 +91,7 @@ impl Preparation {
     ///
     /// # Errors
     /// Returns an error if a feature would take the position of a different one.
-    pub fn pass_on(
+    pub fn align_with_model(
         &self,
         classes: &[String],
         path: &Path,
@@ -134,7 +134,7 @@ impl Preparation {
                 return Err(to_error(format!(
                     "{shown} contains numbers, but the model in model.from expects {}; use \
                      those values",
-                    listed(&own.texts)
+                    quoted_list(&own.texts)
                 )));
             }
             let texts = reading.texts.remove(&position).unwrap_or_default();

@@ -1,6 +1,6 @@
 //! Incremental GPT decoding with a key-value cache, for text generation. Runs on the host in f32.
 
-use muster_tensor::{Attended, Device, Places, Tensor};
+use muster_tensor::{Device, Indices, KvCache, Tensor};
 use muster_trainer::LearnerError;
 use muster_trainer::chain::Parameters;
 use muster_trainer::recipe::Precision;
@@ -13,7 +13,7 @@ use crate::family::Decoder;
 
 pub(super) struct GptDecoder {
     tables: Embeddings,
-    blocks: Vec<(Block, Attended)>,
+    blocks: Vec<(Block, KvCache)>,
     output: Output,
     casts: Casts,
     num_read: usize,
@@ -25,7 +25,7 @@ impl GptDecoder {
         let block = |number| {
             (
                 Block::of(parameters, number, config, casts),
-                Attended::new(config.heads, config.width),
+                KvCache::new(config.heads, config.width),
             )
         };
         Self {
@@ -40,7 +40,7 @@ impl GptDecoder {
 
 impl Decoder for GptDecoder {
     fn read(&mut self, tokens: &[u32]) -> Result<Vec<f32>, LearnerError> {
-        let (len, places) = (tokens.len(), Places::new(tokens.to_vec(), &Device::Host));
+        let (len, places) = (tokens.len(), Indices::new(tokens.to_vec(), &Device::Host));
         let positions = self
             .tables
             .wpe

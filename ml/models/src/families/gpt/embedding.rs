@@ -11,7 +11,7 @@
 
 use std::collections::BTreeMap;
 
-use muster_tensor::{Places, Tensor};
+use muster_tensor::{Indices, Tensor};
 use muster_trainer::chain::Contribution;
 
 use super::ops::masked;
@@ -21,7 +21,7 @@ use crate::dropout::Dropout;
 /// Returns one embedded row per token, and the dropout mask that was applied.
 pub(super) fn forward(
     tables: &Embeddings,
-    tokens: &Places,
+    tokens: &Indices,
     num_tokens: usize,
     dropout: Dropout<'_>,
 ) -> (Tensor<2>, Option<Tensor<2>>) {
@@ -50,7 +50,7 @@ pub(super) fn backward(
     [
         (
             WTE,
-            Contribution::Rows(Places::new(distinct, &device), sums),
+            Contribution::Rows(Indices::new(distinct, &device), sums),
         ),
         (WPE, Contribution::Values(grad_positions.flat())),
     ]
@@ -77,11 +77,11 @@ fn sum_by_token(rows: Tensor<2>, tokens: &[u32]) -> (Vec<u32>, Tensor<2>) {
             }
             *places = (first as u32..left.len() as u32).collect();
         }
-        let left = rows.clone().take_rows(&Places::new(left, &device));
-        rows = left + rows.take_rows(&Places::new(right, &device));
+        let left = rows.clone().take_rows(&Indices::new(left, &device));
+        rows = left + rows.take_rows(&Indices::new(right, &device));
     }
     let last = places.values().map(|places| places[0]).collect();
-    let sums = rows.take_rows(&Places::new(last, &device));
+    let sums = rows.take_rows(&Indices::new(last, &device));
     (places.keys().copied().collect(), sums)
 }
 

@@ -5,7 +5,7 @@
 //! twice, so the device's execution order does not matter. (One-hot targets would be as large as
 //! the logits.)
 
-use muster_tensor::{Places, Tensor, read_at_once};
+use muster_tensor::{Indices, Tensor, read_at_once};
 use muster_trainer::learner::LearnerError;
 
 use super::ops::Casts;
@@ -21,7 +21,7 @@ pub(super) struct Measured {
     /// The highest logit minus the target's logit.
     gaps: Vec<Tensor<2>>,
     /// The token with the highest logit. Ties go to the lowest token.
-    predictions: Vec<Places>,
+    predictions: Vec<Indices>,
 }
 
 impl Measured {
@@ -106,14 +106,14 @@ pub(super) fn forward_and_backward(
 fn for_each_chunk(
     activations: &Tensor<2>,
     targets: &[u32],
-    mut work: impl FnMut(Tensor<2>, &Places),
+    mut work: impl FnMut(Tensor<2>, &Indices),
 ) {
     let [num_rows, _] = activations.dims();
     for start in (0..num_rows).step_by(ROWS_PER_CHUNK) {
         let part = start..(start + ROWS_PER_CHUNK).min(num_rows);
         work(
             activations.clone().slice_dim(0, part.clone()),
-            &Places::new(targets[part].to_vec(), &activations.device()),
+            &Indices::new(targets[part].to_vec(), &activations.device()),
         );
     }
 }
@@ -123,7 +123,7 @@ fn logits(rows: Tensor<2>, wte: &Tensor<2>) -> Tensor<2> {
 }
 
 /// Returns the softmax of each row, and appends the losses and predictions to `measured`.
-fn softmax(logits: Tensor<2>, targets: &Places, measured: &mut Measured) -> Tensor<2> {
+fn softmax(logits: Tensor<2>, targets: &Indices, measured: &mut Measured) -> Tensor<2> {
     let (highest, predictions) = logits.clone().highest();
     let target = logits.clone().pick(targets);
     let powers = (logits - highest.clone()).exp();

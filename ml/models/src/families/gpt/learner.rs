@@ -5,8 +5,8 @@ use std::ops::Range;
 
 use muster_tensor::{Device, Tensor};
 use muster_trainer::chain::{
-    Activations, Chain, Contribution, Gradients, Kept, LateMetrics, Parameters, Section, Shard,
-    Tell,
+    Activations, Chain, Contribution, GradientHook, Gradients, Kept, LateMetrics, Parameters,
+    Section, Shard,
 };
 use muster_trainer::learner::LearnerError;
 use muster_trainer::recipe::Recompute;
@@ -297,7 +297,7 @@ impl Chain for GptLearner {
         parameters: &Parameters,
         shard: Shard<'a>,
         input: Option<Tensor<2>>,
-        on_gradient: Tell<'_>,
+        on_gradient: GradientHook<'_>,
     ) -> Result<(Gradients, LateMetrics<'a>), LearnerError> {
         let tokens = self.check(shard.batch)?;
         if tokens.is_empty() {

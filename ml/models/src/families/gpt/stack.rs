@@ -2,8 +2,8 @@
 //! but not the head). Implements activation checkpointing, which decides what stays in memory
 //! between the two passes.
 
-use muster_tensor::{Places, Tensor};
-use muster_trainer::chain::{Contribution, Gradients, Tell};
+use muster_tensor::{Indices, Tensor};
+use muster_trainer::chain::{Contribution, GradientHook, Gradients};
 use muster_trainer::recipe::Recompute;
 
 use super::attention::Attention;
@@ -43,7 +43,7 @@ impl Stack<'_> {
     fn enter(&self, tokens: &[u32], input: Option<Tensor<2>>) -> (Tensor<2>, Option<Tensor<2>>) {
         match &self.embeddings {
             Some(tables) => {
-                let places = Places::new(tokens.to_vec(), &tables.wte.device());
+                let places = Indices::new(tokens.to_vec(), &tables.wte.device());
                 embedding::forward(tables, &places, tokens.len(), self.dropout)
             }
             None => {
@@ -96,7 +96,7 @@ impl Stack<'_> {
         mut gradient: Tensor<2>,
         saved: SavedRun,
         tokens: &[u32],
-        on_gradient: Tell<'_>,
+        on_gradient: GradientHook<'_>,
     ) -> Gradients {
         let mut entries = Vec::new();
         for ((number, block), saved) in self.blocks.iter().zip(saved.blocks).rev() {

@@ -113,7 +113,7 @@ fn only_compatible_changes_keep_the_training_state() {
         let changes = old.table.changed(&new.table);
         let words = changes
             .iter()
-            .map(|change: &Change| match change.keeps_the_state() {
+            .map(|change: &Change| match change.is_resumable() {
                 true => format!("{change}"),
                 false => format!("NOT {change}"),
             });

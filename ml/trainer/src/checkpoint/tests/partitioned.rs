@@ -28,21 +28,23 @@ fn recorded_segments_of_version_1_are_read_and_written() {
     };
     snapshot.partitioned.insert(segment, parameters.clone());
     snapshot.best = Some((score, best.clone().into()));
-    let files = Files::from([Content::Head, Content::Divided(segment)].map(|content| {
-        let path = format!(
-            "{}/testdata/checkpoint-v1/{content}.safetensors",
-            env!("CARGO_MANIFEST_DIR")
-        );
-        let written = encode(&snapshot, content, &meta());
-        if std::env::var_os("UPDATE_EXPECT").is_some() {
-            fs::write(&path, &written).expect("a writable checkout");
-        }
-        assert!(
-            fs::read(path).expect("a recorded file") == written,
-            "{content}"
-        );
-        (content.to_string(), written.into())
-    }));
+    let files = Files::from(
+        [Content::Head, Content::Partitioned(segment)].map(|content| {
+            let path = format!(
+                "{}/testdata/checkpoint-v1/{content}.safetensors",
+                env!("CARGO_MANIFEST_DIR")
+            );
+            let written = encode(&snapshot, content, &meta());
+            if std::env::var_os("UPDATE_EXPECT").is_some() {
+                fs::write(&path, &written).expect("a writable checkout");
+            }
+            assert!(
+                fs::read(path).expect("a recorded file") == written,
+                "{content}"
+            );
+            (content.to_string(), written.into())
+        }),
+    );
     let reader = Reader::new(&files, &snapshot.layout, IDENTITY).expect("a valid head file");
     assert_eq!(reader.head().best, Some(score));
     assert_eq!(

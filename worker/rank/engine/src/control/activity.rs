@@ -11,7 +11,7 @@ const LONG: Duration = Duration::from_secs(10);
 
 /// An activity of a rank.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Doing {
+pub enum ActivityKind {
     /// Waiting for a world or for dismissal.
     #[default]
     Nothing,
@@ -31,7 +31,7 @@ pub enum Doing {
     Saves,
 }
 
-impl Doing {
+impl ActivityKind {
     fn description(self) -> String {
         match self {
             Self::Nothing => String::new(),
@@ -49,7 +49,7 @@ impl Doing {
 /// A rank's current activity, with its step and start time.
 #[derive(Debug, Default)]
 pub(super) struct Activity {
-    pub(super) doing: Doing,
+    pub(super) doing: ActivityKind,
     pub(super) step: u64,
     pub(super) since: Duration,
 }
@@ -59,11 +59,14 @@ impl Activity {
     pub(super) fn busy(&self, now: Duration) -> Option<v1::Busy> {
         let Activity { doing, step, since } = *self;
         let so_long = now.saturating_sub(since);
-        (doing != Doing::Nothing && so_long >= LONG).then(|| v1::Busy {
+        (doing != ActivityKind::Nothing && so_long >= LONG).then(|| v1::Busy {
             doing: doing.description(),
             step,
             for_ms: u64::try_from(so_long.as_millis()).unwrap_or(u64::MAX),
-            waits: matches!(doing, Doing::Meets | Doing::Sums | Doing::Passes),
+            waits: matches!(
+                doing,
+                ActivityKind::Meets | ActivityKind::Sums | ActivityKind::Passes
+            ),
         })
     }
 }
@@ -78,14 +81,14 @@ mod tests {
         let (begin, later) = (Duration::from_secs(100), Duration::from_secs(120));
         let mut control = Control::<()>::new(v1::Assignment::default());
         assert_eq!(control.busy(later), None);
-        control.begin(Doing::Computes(3), 7, begin);
+        control.begin(ActivityKind::Computes(3), 7, begin);
         assert_eq!(control.busy(begin), None);
         let busy = control.busy(later).unwrap();
         assert_eq!(
             (busy.doing.as_str(), busy.step, busy.for_ms, busy.waits),
             ("has been computing shard 3", 7, 20_000, false)
         );
-        control.begin(Doing::Sums, 7, begin);
+        control.begin(ActivityKind::Sums, 7, begin);
         assert!(control.busy(later).unwrap().waits);
     }
 }

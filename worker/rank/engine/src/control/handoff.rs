@@ -8,7 +8,7 @@ use muster_trainer::Head;
 
 use super::Control;
 use crate::applied_step::AppliedStep;
-use crate::error::Trouble;
+use crate::error::RankError;
 
 /// The data that a rank received during the rendezvous.
 #[derive(Debug)]
@@ -30,7 +30,7 @@ pub(crate) enum Received {
 }
 
 /// The result of a rendezvous: the connections and any data that this rank received.
-pub(crate) type RendezvousResult<L> = Result<(L, Option<Received>), Trouble>;
+pub(crate) type RendezvousResult<L> = Result<(L, Option<Received>), RankError>;
 
 /// A message from the rendezvous task to the main task.
 #[derive(Debug)]

@@ -85,7 +85,7 @@ pub struct ReceivedPart {
 
 /// The next message for a standby process.
 #[derive(Debug)]
-pub enum News {
+pub enum StandbyMessage {
     /// Enter this world.
     World(v1::Assignment),
     /// The job does not need the process any more.
@@ -141,19 +141,19 @@ impl Mailbox {
 
 impl<L> Control<L> {
     /// Takes the next message for a standby process.
-    pub fn news(&mut self) -> Option<News> {
+    pub fn news(&mut self) -> Option<StandbyMessage> {
         let mailbox = &self.mailbox;
         let enters = self
             .assignment
             .take_if(|assignment| !mailbox.has_step_before(assignment.first_step));
         if let Some(assignment) = enters {
-            return Some(News::World(assignment));
+            return Some(StandbyMessage::World(assignment));
         }
         if self.is_dismissed {
-            return Some(News::Dismissed);
+            return Some(StandbyMessage::Dismissed);
         }
-        let follow = self.follow.take().map(News::Follow);
-        follow.or_else(|| self.mailbox.take().map(News::Event))
+        let follow = self.follow.take().map(StandbyMessage::Follow);
+        follow.or_else(|| self.mailbox.take().map(StandbyMessage::Event))
     }
 
     /// Queues an event and returns whether the mailbox is still open. If the mailbox is full,
@@ -175,7 +175,7 @@ impl<L> Control<L> {
     }
 
     /// Closes the mailbox when the process stops following.
-    pub fn close_mail(&mut self) {
+    pub fn close_mailbox(&mut self) {
         self.mailbox = Mailbox {
             is_open: false,
             ..Mailbox::default()

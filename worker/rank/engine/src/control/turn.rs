@@ -1,7 +1,7 @@
 //! The events that a rank running a program waits for: the program's exit, or an order.
 
 use super::Control;
-use crate::error::Trouble;
+use crate::error::RankError;
 
 /// The next event for a rank that runs a program.
 #[derive(Debug)]
@@ -19,9 +19,9 @@ pub enum Turn<T> {
 impl<L> Control<L> {
     /// Returns the next event. A stop order is returned only while the program `runs`. `ended` is
     /// the program's exit status, once it has exited.
-    pub fn turn<T>(&mut self, runs: bool, ended: Option<T>) -> Option<Result<Turn<T>, Trouble>> {
+    pub fn turn<T>(&mut self, runs: bool, ended: Option<T>) -> Option<Result<Turn<T>, RankError>> {
         if !self.machine.is_open() {
-            return Some(Err(Trouble::Closed));
+            return Some(Err(RankError::Closed));
         }
         if let Some(ended) = ended {
             return Some(Ok(Turn::Ended(ended)));

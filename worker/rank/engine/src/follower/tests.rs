@@ -46,7 +46,7 @@ impl Scene {
     }
 
     fn set_peers(&mut self, ranks: &[u64], others: &[u64]) -> Vec<Output> {
-        self.handle(Input::Told {
+        self.handle(Input::Peers {
             ranks: ids(ranks),
             others: ids(others),
         })

@@ -7,12 +7,12 @@ use super::{Phase, RankMachine};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Leaving {
     /// No rank is leaving.
-    Nobody,
+    NoRank,
     /// The remaining ranks hold the complete state, and there are enough of them to continue.
-    Spared,
+    Continues,
     /// All ranks write a checkpoint and run no more steps. The leaving ranks exit once it is
     /// committed, and the others wait for a new world.
-    Rests,
+    Suspended,
 }
 
 /// The progress of a process in saving its state alone.
@@ -34,9 +34,9 @@ impl Leaving {
     pub fn of(size: u32, num_leaving: u32, min: u32, is_shared: bool) -> Self {
         let num_staying = size.saturating_sub(num_leaving);
         match num_leaving {
-            0 => Self::Nobody,
-            _ if is_shared || num_staying < min.max(1) => Self::Rests,
-            _ => Self::Spared,
+            0 => Self::NoRank,
+            _ if is_shared || num_staying < min.max(1) => Self::Suspended,
+            _ => Self::Continues,
         }
     }
 }
@@ -56,8 +56,8 @@ impl RankMachine {
     /// Whether only this world's work ends while the job continues. If so, completion is not
     /// reported at [`Next::End`](super::Next::End).
     #[must_use]
-    pub fn rests(&self) -> bool {
-        self.leaving == Leaving::Rests && !self.stopping && self.step() < self.rules.total_steps
+    pub fn is_suspended(&self) -> bool {
+        self.leaving == Leaving::Suspended && !self.stopping && self.step() < self.rules.total_steps
     }
 
     /// Whether this process can exit without losing anything, because its state is not needed or is
@@ -114,10 +114,10 @@ mod tests {
     #[test]
     fn world_is_suspended_if_too_few_ranks_remain_or_the_state_is_sharded() {
         let of = |num_leaving, min| Leaving::of(3, num_leaving, min, false);
-        assert_eq!(of(0, 3), Leaving::Nobody);
-        assert_eq!(of(1, 1), Leaving::Spared);
-        assert_eq!(of(1, 3), Leaving::Rests);
-        assert_eq!(of(3, 0), Leaving::Rests);
-        assert_eq!(Leaving::of(3, 1, 1, true), Leaving::Rests);
+        assert_eq!(of(0, 3), Leaving::NoRank);
+        assert_eq!(of(1, 1), Leaving::Continues);
+        assert_eq!(of(1, 3), Leaving::Suspended);
+        assert_eq!(of(3, 0), Leaving::Suspended);
+        assert_eq!(Leaving::of(3, 1, 1, true), Leaving::Suspended);
     }
 }

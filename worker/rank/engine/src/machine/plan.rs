@@ -18,7 +18,7 @@ pub struct Rules {
     /// Whether the optimizer state is sharded, so that each rank keeps only some segments.
     pub is_shared: bool,
     /// Whether each rank also keeps only the parameters of those segments.
-    pub is_divided: bool,
+    pub is_partitioned: bool,
 }
 
 /// A rank's parameters for one world.
@@ -42,7 +42,7 @@ pub struct RankPlan {
 impl Rules {
     /// Whether a rank is missing the parameters updated by other ranks after it applies a step.
     pub(super) fn is_partial(&self) -> bool {
-        self.is_shared && !self.is_divided
+        self.is_shared && !self.is_partitioned
     }
 }
 

@@ -15,7 +15,7 @@ const RULES: Rules = Rules {
     evaluate_every: Some(3),
     num_files: 2,
     is_shared: false,
-    is_divided: false,
+    is_partitioned: false,
 };
 
 const PLAN: RankPlan = RankPlan {
@@ -199,7 +199,7 @@ fn resumed_rank_does_not_rewrite_the_restored_checkpoint() {
 fn foreign_checkpoint_is_replaced_after_the_first_step() {
     let mut machine = RankMachine::new(1);
     machine.prepared(RULES, Some(2));
-    machine.rests_on_another_log();
+    machine.has_foreign_checkpoint();
     assert!(machine.enter(RankPlan {
         first_step: 2,
         committed: 2,
@@ -429,20 +429,20 @@ fn leaving_ranks_may_exit_once_the_suspended_worlds_checkpoint_is_committed() {
         machine.may_leave(),
         "other ranks also have the initial values"
     );
-    machine.leave(Leaving::Rests);
+    machine.leave(Leaving::Suspended);
     step(&mut machine, false);
     assert_eq!(machine.next(), LAST);
     machine.snapped();
     assert_eq!(machine.next(), Next::End { stopped: true });
-    assert!(machine.rests() && !machine.may_leave());
+    assert!(machine.is_suspended() && !machine.may_leave());
     machine.committed(1);
     assert!(machine.may_leave());
 
     // A stop request ends the job even if ranks are leaving.
     let mut machine = rank_at(0);
-    machine.leave(Leaving::Rests);
+    machine.leave(Leaving::Suspended);
     step(&mut machine, true);
-    assert!(!machine.rests());
+    assert!(!machine.is_suspended());
 }
 
 #[test]

@@ -8,7 +8,7 @@ use muster_trainer::Head;
 
 use crate::applied_step::AppliedStep;
 use crate::control::Received;
-use crate::error::{Trouble, failed};
+use crate::error::{RankError, failed};
 use crate::machine::Cause;
 use crate::process::task::{OutgoingTransfer, TransferRequest};
 use crate::process::{Links, Place, Process, part_range};
@@ -32,7 +32,7 @@ impl<P: Process> Exchange<'_, P> {
         outgoing: &[(RankId, OutgoingTransfer)],
         need: Option<&Heal>,
         request: TransferRequest,
-    ) -> Result<Option<Received>, Trouble> {
+    ) -> Result<Option<Received>, RankError> {
         for (to, transfer) in outgoing {
             self.process.at(Place::Give).await;
             match transfer {
@@ -54,28 +54,33 @@ impl<P: Process> Exchange<'_, P> {
         }
     }
 
-    fn closed(&self, error: &Error) -> Trouble {
+    fn closed(&self, error: &Error) -> RankError {
         let close =
             |control: &mut crate::Control<P::Links>| control.closed_by(self.generation, error);
-        self.process.tell(close)
+        self.process.update(close)
     }
 
-    fn broken(&self, reason: String) -> Trouble {
+    fn broken(&self, reason: String) -> RankError {
         let cause = Cause {
             reason,
             ..Cause::default()
         };
         self.process
-            .tell(|control| control.machine().close(self.generation, cause));
-        Trouble::Closed
+            .update(|control| control.machine().close(self.generation, cause));
+        RankError::Closed
     }
 
-    async fn send(&self, links: &mut P::Links, to: RankId, bytes: Vec<u8>) -> Result<(), Trouble> {
+    async fn send(
+        &self,
+        links: &mut P::Links,
+        to: RankId,
+        bytes: Vec<u8>,
+    ) -> Result<(), RankError> {
         let sent = links.send(to, bytes).await;
         sent.map_err(|error| self.closed(&error))
     }
 
-    async fn recv(&self, links: &mut P::Links, from: RankId) -> Result<Vec<u8>, Trouble> {
+    async fn recv(&self, links: &mut P::Links, from: RankId) -> Result<Vec<u8>, RankError> {
         let bytes = links.recv(from).await;
         bytes.map_err(|error| self.closed(&error))
     }
@@ -85,7 +90,7 @@ impl<P: Process> Exchange<'_, P> {
         links: &mut P::Links,
         to: RankId,
         values: &[f32],
-    ) -> Result<(), Trouble> {
+    ) -> Result<(), RankError> {
         let sent = links.send_vector(to, values).await;
         sent.map_err(|error| self.closed(&error))
     }
@@ -95,7 +100,7 @@ impl<P: Process> Exchange<'_, P> {
         links: &mut P::Links,
         from: RankId,
         len: usize,
-    ) -> Result<Vec<f32>, Trouble> {
+    ) -> Result<Vec<f32>, RankError> {
         let values = links.recv_vector(from, len).await;
         values.map_err(|error| self.closed(&error))
     }
@@ -105,7 +110,7 @@ impl<P: Process> Exchange<'_, P> {
         links: &mut P::Links,
         to: RankId,
         last: &AppliedStep,
-    ) -> Result<(), Trouble> {
+    ) -> Result<(), RankError> {
         self.send(links, to, StepHeader::of(last).encode()).await?;
         let vector = last.vector.view().host().map_err(|error| failed(&error))?;
         self.send_vector(links, to, &vector).await
@@ -115,7 +120,7 @@ impl<P: Process> Exchange<'_, P> {
         &self,
         links: &mut P::Links,
         from: RankId,
-    ) -> Result<AppliedStep, Trouble> {
+    ) -> Result<AppliedStep, RankError> {
         let head = self.recv(links, from).await?;
         let vector = self.recv_vector(links, from, self.num_elements).await?;
         let step = StepHeader::decode(&head).map(|header| header.with_vector(vector));
@@ -128,7 +133,7 @@ impl<P: Process> Exchange<'_, P> {
         to: RankId,
         place: usize,
         count: usize,
-    ) -> Result<(), Trouble> {
+    ) -> Result<(), RankError> {
         let records = || encode_records(self.records);
         loop {
             match TransferRequest::of(&self.recv(links, to).await?) {
@@ -165,12 +170,16 @@ impl<P: Process> Exchange<'_, P> {
     }
 
     /// Requests a part of the state from the main task, which owns it.
-    async fn part_of_state(&self, place: usize, count: usize) -> Result<(Head, Vec<f32>), Trouble> {
+    async fn part_of_state(
+        &self,
+        place: usize,
+        count: usize,
+    ) -> Result<(Head, Vec<f32>), RankError> {
         let range = part_range(self.num_state_values, place, count);
         self.process
-            .tell(|control| control.want(self.generation, range));
+            .update(|control| control.want(self.generation, range));
         let given = self.process.wait(|control| control.given(self.generation));
-        given.await.ok_or(Trouble::Closed)
+        given.await.ok_or(RankError::Closed)
     }
 
     async fn request_missing(
@@ -178,7 +187,7 @@ impl<P: Process> Exchange<'_, P> {
         links: &mut P::Links,
         from: &[RankId],
         mut request: TransferRequest,
-    ) -> Result<Received, Trouble> {
+    ) -> Result<Received, RankError> {
         let Some(first) = from.first() else {
             return Err(self.broken("no rank is assigned to send the missing data".to_owned()));
         };
@@ -209,7 +218,7 @@ impl<P: Process> Exchange<'_, P> {
         &self,
         links: &mut P::Links,
         from: RankId,
-    ) -> Result<Vec<v1::StepRecord>, Trouble> {
+    ) -> Result<Vec<v1::StepRecord>, RankError> {
         let bytes = self.recv(links, from).await?;
         decode_records(&bytes)
             .ok_or_else(|| self.broken(format!("rank {from} sent invalid records")))
@@ -219,7 +228,7 @@ impl<P: Process> Exchange<'_, P> {
         &self,
         links: &mut P::Links,
         from: &[RankId],
-    ) -> Result<Received, Trouble> {
+    ) -> Result<Received, RankError> {
         let mut whole = None;
         let mut records = Vec::new();
         let mut parts = Vec::new();

@@ -50,8 +50,8 @@ fn kept(runs: &[(u32, u32)]) -> Action {
 
 /// Returns the actions after a step when no segment is released.
 fn gathering() -> [Action; 2] {
-    let tellers = vec![(0..16).collect(), (16..32).collect(), Vec::new()];
-    [Action::Gather { tellers }, Action::Notify(Notice::Gathered)]
+    let senders = vec![(0..16).collect(), (16..32).collect(), Vec::new()];
+    [Action::Gather { senders }, Action::Notify(Notice::Gathered)]
 }
 
 #[test]
@@ -77,9 +77,9 @@ fn copied_segments_are_released_only_after_the_first_step() {
     let [gather, notify] = gathering();
     let all_but = set(0..16);
     let after_step = [gather, notify, left(&[(0, 16)]), Action::Free { all_but }];
-    assert_eq!(rank.behind_step(&here), after_step);
+    assert_eq!(rank.after_step(&here), after_step);
     assert_eq!(
-        rank.behind_step(&set(0..16)),
+        rank.after_step(&set(0..16)),
         gathering(),
         "segments are released once"
     );
@@ -95,7 +95,7 @@ fn departing_holder_keeps_sent_segments_until_the_first_step() {
     let [gather, notify] = gathering();
     let all_but = BTreeSet::new();
     let after_step = [gather, notify, left(&[]), Action::Free { all_but }];
-    assert_eq!(plan(2).behind_step(&set([3])), after_step);
+    assert_eq!(plan(2).after_step(&set([3])), after_step);
 }
 
 #[test]
@@ -113,7 +113,7 @@ fn missing_parameters_are_gathered_after_the_copies() {
     ];
     let here = set((16..32).filter(|segment| *segment != 20));
     assert_eq!(rank.begin(&here), begin);
-    assert_eq!(rank.behind_step(&set(16..32)), gathering());
+    assert_eq!(rank.after_step(&set(16..32)), gathering());
 }
 
 #[test]
@@ -139,29 +139,29 @@ fn no_segment_is_released_in_a_closed_world() {
         evaluate_every: None,
         num_files: 2,
         is_shared: true,
-        is_divided: false,
+        is_partitioned: false,
     };
     let mut machine = RankMachine::new(1);
     machine.prepared(rules, Some(0));
-    assert!(Notice::Kept(vec![Run::new(0, 32)]).tell(&mut machine));
+    assert!(Notice::Kept(vec![Run::new(0, 32)]).update(&mut machine));
     assert!(machine.enter(RankPlan {
         generation: 1,
         size: 2,
         ..RankPlan::default()
     }));
-    assert!(Notice::Left(vec![Run::new(0, 16)]).tell(&mut machine));
+    assert!(Notice::Left(vec![Run::new(0, 16)]).update(&mut machine));
     machine.close(1, Cause::default());
-    assert!(!Notice::Left(vec![Run::new(0, 8)]).tell(&mut machine));
+    assert!(!Notice::Left(vec![Run::new(0, 8)]).update(&mut machine));
 }
 
 #[test]
 fn rounds_are_filled_up_to_the_limit() {
-    let tellers = [vec![0, 1, 2, 3], vec![], vec![4]];
+    let senders = [vec![0, 1, 2, 3], vec![], vec![4]];
     let len = |segment: u32| [2, 2, 0, 9, 1][segment as usize];
     let expected = vec![
         vec![vec![0, 1, 2], vec![], vec![4]],
         vec![vec![3], vec![], vec![]],
     ];
-    assert_eq!(rounds(&tellers, 4, len), expected);
+    assert_eq!(rounds(&senders, 4, len), expected);
     assert_eq!(rounds(&[vec![], vec![]], 4, len), [[vec![0; 0], vec![]]]);
 }

@@ -6,14 +6,14 @@ use std::cmp::Reverse;
 
 use muster_cluster::ids::RankId;
 use muster_cluster::partition::{
-    self, Arrangement, Choice, Link, Model, Need, Room, Setting, Timings,
+    self, Arrangement, Choice, Link, MemoryLimit, Model, Need, Setting, Timings,
 };
 use muster_proto::v1;
 use v1::rank_report::Report;
 
 use super::assignment::WorldPlan;
-use crate::control::Doing;
-use crate::error::{Trouble, trouble};
+use crate::control::ActivityKind;
+use crate::error::{RankError, rank_error};
 use crate::machine::{Cause, RankMachine};
 use crate::offer::{self, Offer};
 use crate::process::Process;
@@ -48,13 +48,13 @@ impl<P: Process> Work<P> {
         &mut self,
         links: &mut P::Links,
         world: &WorldPlan,
-    ) -> Result<Option<Arranged>, Trouble> {
-        let Some(segments) = world.segments.clone().filter(SegmentPlan::is_divided) else {
+    ) -> Result<Option<Arranged>, RankError> {
+        let Some(segments) = world.segments.clone().filter(SegmentPlan::is_partitioned) else {
             return Ok(None);
         };
-        self.begin(Doing::Meets);
+        self.begin(ActivityKind::Meets);
         let mut offers = self.offers(links).await?;
-        let model = self.trainer.sizes().map_err(|error| trouble(&error))?;
+        let model = self.trainer.sizes().map_err(|error| rank_error(&error))?;
         let mut setting = Setting {
             ranks: offer::ranks(&offers, &world.then.concat()),
             holders: segments.holders().to_vec(),
@@ -94,7 +94,7 @@ impl<P: Process> Work<P> {
             {
                 // The offers prove that all copies have arrived, and there is no memory to keep a
                 // third copy for one step.
-                self.run_actions(links, segments.behind_step(&self.local_segments()))
+                self.run_actions(links, segments.after_step(&self.local_segments()))
                     .await?;
                 for (rank, offer) in segments.ranks().zip(&mut offers) {
                     offer
@@ -115,7 +115,7 @@ impl<P: Process> Work<P> {
         report(&self.process, world.plan.generation, reported);
 
         let (best, own) = (choice.best, segments.rank());
-        let chain = self.trainer.chain().map_err(|error| trouble(&error))?;
+        let chain = self.trainer.chain().map_err(|error| rank_error(&error))?;
         let kept: Vec<_> = offers.iter().map(|offer| &offer.kept).collect();
         let is_surplus = |rank, segment: &u32| !setting.holders[*segment as usize].has(rank);
         Ok(Some(Arranged {
@@ -138,13 +138,13 @@ impl<P: Process> Work<P> {
         }))
     }
 
-    async fn offers(&self, links: &mut P::Links) -> Result<Vec<Offer>, Trouble> {
+    async fn offers(&self, links: &mut P::Links) -> Result<Vec<Offer>, RankError> {
         // Segments received in a closed world were never reported, so they must not be offered.
-        self.process.tell(|control| control.check())?;
+        self.process.update(|control| control.check())?;
         let mine = Offer {
             resources: self.process.resources(),
             kept: self.local_segments(),
-            is_stopped: self.process.tell(|control| control.is_stopped()),
+            is_stopped: self.process.update(|control| control.is_stopped()),
             has_timings: self.measurements.timings.is_some(),
             link: self.measurements.link,
         };
@@ -161,7 +161,7 @@ impl<P: Process> Work<P> {
     /// Returns the minimum number of ranks with enough memory for the model. Uses the largest ranks
     /// first, and assumes that additional ones are like the smallest.
     fn fewest_ranks(&self, model: &Model, setting: &Setting, offers: &[Offer]) -> Option<u32> {
-        let mut rooms: Vec<Room> = setting.ranks.iter().map(|rank| rank.room).collect();
+        let mut rooms: Vec<MemoryLimit> = setting.ranks.iter().map(|rank| rank.room).collect();
         rooms.sort_by_key(|room| Reverse((room.device_bytes, room.host_bytes)));
         let is_one_pool = offers
             .iter()
@@ -188,7 +188,7 @@ impl<P: Process> Work<P> {
         setting: &Setting,
         offers: &[Offer],
         world: &WorldPlan,
-    ) -> Result<bool, Trouble> {
+    ) -> Result<bool, RankError> {
         let has_worked = offers.iter().any(|offer| offer.has_timings);
         let is_too_small = |rank: usize| {
             has_worked
@@ -197,7 +197,7 @@ impl<P: Process> Work<P> {
         };
         if is_too_small(world.plan.rank as usize) {
             let why = partition::shortage(model, setting, &self.spec.workers);
-            return Err(Trouble::Fault(why.unwrap_or_else(|| {
+            return Err(RankError::Fault(why.unwrap_or_else(|| {
                 "this rank does not have enough memory for its part of the model".to_owned()
             })));
         }
@@ -206,15 +206,15 @@ impl<P: Process> Work<P> {
 
     /// Ends a new world that has too little memory. The job waits for more ranks if it is allowed
     /// to have them, and fails otherwise.
-    fn out_of_memory(&self, world: &WorldPlan, fewest: Option<u32>, reason: String) -> Trouble {
+    fn out_of_memory(&self, world: &WorldPlan, fewest: Option<u32>, reason: String) -> RankError {
         let fewest = match fewest {
             Some(fewest) if fewest < world.plan.size => {
                 let advice =
                     format!("; or run {fewest} of these ranks, with --workers or workers.max");
-                return Trouble::Failed(reason + &advice);
+                return RankError::Failed(reason + &advice);
             }
             Some(fewest) if fewest > world.plan.size && fewest <= self.spec.workers.max => fewest,
-            _ => return Trouble::Failed(reason),
+            _ => return RankError::Failed(reason),
         };
         report(&self.process, world.plan.generation, needing(fewest));
         // Every rank reaches this decision independently, and none may be ordered to close before
@@ -225,13 +225,13 @@ impl<P: Process> Work<P> {
             ..Cause::default()
         };
         self.machine(|machine| machine.close(world.plan.generation, cause));
-        Trouble::Closed
+        RankError::Closed
     }
 }
 
 /// Reports an arrangement to the coordinator, unless a newer world has been assigned.
 pub(crate) fn report<P: Process>(process: &P, generation: u64, arrangement: v1::Arrangement) {
-    process.tell(|control| {
+    process.update(|control| {
         if control.key().generation == generation {
             control.report(Report::Arranged(arrangement));
         }

@@ -4,7 +4,7 @@ use muster_cluster::tree::{self, Run};
 use muster_proto::{convert, v1};
 
 use super::arranging::Arranged;
-use crate::error::{Trouble, failed};
+use crate::error::{RankError, failed};
 use crate::machine::RankPlan;
 use crate::process::Process;
 use crate::segments::SegmentPlan;
@@ -34,12 +34,12 @@ impl WorldPlan {
 }
 
 impl<P: Process> Work<P> {
-    pub(super) fn world(&self, assignment: &v1::Assignment) -> Result<WorldPlan, Trouble> {
+    pub(super) fn world(&self, assignment: &v1::Assignment) -> Result<WorldPlan, RankError> {
         let num_shards = self.spec.num_shards;
         let runs = convert::runs_of(&assignment.layout).map_err(|error| failed(&error))?;
         let size = u32::try_from(runs.len()).unwrap_or(u32::MAX);
         if !tree::is_division(num_shards, &runs) || assignment.rank >= size {
-            return Err(Trouble::Failed(format!(
+            return Err(RankError::Failed(format!(
                 "the assignment does not split {num_shards} shards correctly across {size} \
                  ranks"
             )));
@@ -69,8 +69,8 @@ impl<P: Process> Work<P> {
             first,
             then,
             arranged: None,
-            segments: match self.rules.is_divided {
-                true => segments.map(SegmentPlan::of_divided),
+            segments: match self.rules.is_partitioned {
+                true => segments.map(SegmentPlan::into_partitioned),
                 false => segments,
             },
         })

@@ -10,7 +10,7 @@ use muster_trainer::Vector;
 
 use super::assignment::WorldPlan;
 use crate::audit::{self, Audit, Hash, Verdict, Vote};
-use crate::error::{Trouble, failed};
+use crate::error::{RankError, failed};
 use crate::machine::Cause;
 use crate::process::{Links as _, Process};
 use crate::work::Work;
@@ -31,8 +31,8 @@ impl<P: Process> Work<P> {
     }
 
     /// Computes a shard's contribution and returns only its hash.
-    pub(super) fn hash_again(&mut self, shard: u32) -> Result<Hash, Trouble> {
-        self.process.tell(|control| control.check())?;
+    pub(super) fn hash_again(&mut self, shard: u32) -> Result<Hash, RankError> {
+        self.process.update(|control| control.check())?;
         let (values, note) = self.compute(ShardId(shard), None)?;
         let hash = audit::hash(&values, &note).map_err(|error| failed(&error))?;
         if let Vector::Host(values) = values {
@@ -48,9 +48,9 @@ impl<P: Process> Work<P> {
         hashes: [Option<Hash>; 2],
         links: &mut P::Links,
         world: &WorldPlan,
-    ) -> Result<(), Trouble> {
+    ) -> Result<(), RankError> {
         let [Some(brought), Some(audited)] = hashes else {
-            return Err(Trouble::Failed(format!(
+            return Err(RankError::Failed(format!(
                 "a rank sent no hash for the audit of shard {}",
                 audit.shard
             )));
@@ -81,7 +81,7 @@ impl<P: Process> Work<P> {
                      the model's results depend on more than its samples",
                     names.join(" and "),
                 );
-                return Err(Trouble::Undecided { message, ranks });
+                return Err(RankError::Undecided { message, ranks });
             }
         };
         let names: Vec<String> = suspects.iter().map(u32::to_string).collect();
@@ -96,6 +96,6 @@ impl<P: Process> Work<P> {
             ..Cause::default()
         };
         self.machine(|machine| machine.close(world.plan.generation, cause));
-        Err(Trouble::Closed)
+        Err(RankError::Closed)
     }
 }

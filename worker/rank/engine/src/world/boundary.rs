@@ -9,8 +9,8 @@ use muster_trainer::checkpoint::Content;
 use v1::step_record::Record;
 
 use super::assignment::WorldPlan;
-use crate::control::Doing;
-use crate::error::{Trouble, failed, trouble};
+use crate::control::ActivityKind;
+use crate::error::{RankError, failed, rank_error};
 use crate::machine::RankMachine;
 use crate::process::task::Purpose;
 use crate::process::{Links as _, Place, Process};
@@ -23,7 +23,7 @@ impl<P: Process> Work<P> {
         links: &mut P::Links,
         world: &WorldPlan,
         is_last: bool,
-    ) -> Result<(), Trouble> {
+    ) -> Result<(), RankError> {
         let purpose = match is_last {
             true => Purpose::Last,
             false => Purpose::Fallback,
@@ -35,7 +35,7 @@ impl<P: Process> Work<P> {
             Some(arranged) => Some(self.partitioned_hash(links, &arranged.segments).await?),
             None => None,
         };
-        self.begin(Doing::Saves);
+        self.begin(ActivityKind::Saves);
         if !files.is_empty() {
             let has_params = files.contains(&Content::Params);
             let snapshot = || match &world.segments {
@@ -55,8 +55,8 @@ impl<P: Process> Work<P> {
     /// Returns the checkpoint files that this rank writes.
     fn files(&self, world: &WorldPlan) -> Vec<Content> {
         if let Some(plan) = &world.segments {
-            let (first, of_segment): (_, fn(u32) -> Content) = match plan.is_divided() {
-                true => (Content::Head, Content::Divided),
+            let (first, of_segment): (_, fn(u32) -> Content) = match plan.is_partitioned() {
+                true => (Content::Head, Content::Partitioned),
                 false => (Content::Params, Content::Segment),
             };
             let segments = plan.owned().into_iter().map(of_segment);
@@ -79,10 +79,10 @@ impl<P: Process> Work<P> {
         &mut self,
         links: &mut P::Links,
         world: &WorldPlan,
-    ) -> Result<(), Trouble> {
+    ) -> Result<(), RankError> {
         self.free_memory(world.arranged.as_ref()).await?;
         let begun = self.process.now();
-        self.begin(Doing::Evaluates);
+        self.begin(ActivityKind::Evaluates);
         let plan = world.plan;
         let num_chunks = self.trainer.num_eval_chunks();
         let mut mine = Vec::new();
@@ -93,16 +93,16 @@ impl<P: Process> Work<P> {
                 .for_each(|metrics| metrics.encode(&mut mine));
         } else {
             for chunk in plan.chunks(plan.rank, num_chunks) {
-                self.process.tell(|control| control.check())?;
+                self.process.update(|control| control.check())?;
                 self.process.at(Place::Evaluate(chunk)).await;
                 let metrics = self
                     .trainer
                     .evaluate_chunk(chunk)
-                    .map_err(|error| trouble(&error))?;
+                    .map_err(|error| rank_error(&error))?;
                 metrics.encode(&mut mine);
             }
         }
-        self.begin(Doing::Sums);
+        self.begin(ActivityKind::Sums);
         let all = links.all_gather(mine).await;
         let all = all.map_err(|error| self.closed_by(world, &error))?;
         let mut chunks = BTreeMap::new();
@@ -122,12 +122,12 @@ impl<P: Process> Work<P> {
         let means = sum.means();
         self.trainer
             .evaluated(&means)
-            .map_err(|error| trouble(&error))?;
+            .map_err(|error| rank_error(&error))?;
         let evaluated = Record::Evaluated(v1::Evaluated {
             step: self.trainer.step().0,
             metrics: means.clone(),
         });
-        let key = self.process.tell(|control| control.key().clone());
+        let key = self.process.update(|control| control.key().clone());
         let record = self.record(evaluated, key);
         self.evaluation = Some(record.clone());
         let ends_early = self.trainer.standing().early_end.is_some();
@@ -148,13 +148,13 @@ impl<P: Process> Work<P> {
         links: &mut P::Links,
         world: &WorldPlan,
         stopped: bool,
-    ) -> Result<(), Trouble> {
+    ) -> Result<(), RankError> {
         let optimizer_hash = match &world.segments {
             Some(plan) => self.shared_hash(links, plan).await?,
             None => {
                 let hash = self.trainer.optimizer_hash();
                 hash.map_err(|error| failed(&error))?.ok_or_else(|| {
-                    Trouble::Failed("the optimizer state on this rank is incomplete".to_owned())
+                    RankError::Failed("the optimizer state on this rank is incomplete".to_owned())
                 })?
             }
         };

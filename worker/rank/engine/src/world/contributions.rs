@@ -8,10 +8,10 @@ use muster_trainer::{ShardNote, Vector};
 
 use super::assignment::WorldPlan;
 use crate::audit;
-use crate::control::Doing;
-use crate::error::{Trouble, failed, trouble};
+use crate::control::ActivityKind;
+use crate::error::{RankError, failed, rank_error};
 use crate::machine::RankMachine;
-use crate::process::{Links as _, Place, Process, Seam};
+use crate::process::{FaultSite, Links as _, Place, Process};
 use crate::work::Work;
 
 impl<P: Process> Work<P> {
@@ -22,7 +22,7 @@ impl<P: Process> Work<P> {
         &mut self,
         assigned: &[Run],
         mut ahead: Option<(&mut P::Links, &WorldPlan)>,
-    ) -> Result<(), Trouble> {
+    ) -> Result<(), RankError> {
         if self.trainer.step().0 >= self.rules.total_steps {
             return Ok(());
         }
@@ -41,12 +41,12 @@ impl<P: Process> Work<P> {
             .filter(|last| self.audited_shard() != Some(*last));
         for shard in missing.into_iter().flat_map(Run::shards) {
             let (step, now) = (self.trainer.step().0, self.process.now());
-            let (may_begin, wanted) = self.process.tell(|control| {
-                control.begin(Doing::Computes(shard), step, now);
+            let (may_begin, wanted) = self.process.update(|control| {
+                control.begin(ActivityKind::Computes(shard), step, now);
                 (control.machine().begin_shard(shard), control.wanted())
             });
             if !may_begin {
-                return Err(Trouble::Closed);
+                return Err(RankError::Closed);
             }
             if let Some(range) = wanted {
                 self.provide_state(range)?;
@@ -79,18 +79,18 @@ impl<P: Process> Work<P> {
         &mut self,
         shard: ShardId,
         mut ahead: Option<&mut P::Links>,
-    ) -> Result<(Vector, ShardNote), Trouble> {
+    ) -> Result<(Vector, ShardNote), RankError> {
         let mut values = self.held.buffer();
         let mut on_gradient = |at, part: &[f32]| {
             if let Some(links) = &mut ahead {
-                links.bring_ahead(&self.held, at, part);
+                links.supply_ahead(&self.held, at, part);
             }
         };
         let note = self
             .trainer
-            .contribute_telling(shard, &mut values, &mut on_gradient)
-            .map_err(|error| trouble(&error))?;
-        self.process.interfere(Seam::Contribution {
+            .contribute_with_hook(shard, &mut values, &mut on_gradient)
+            .map_err(|error| rank_error(&error))?;
+        self.process.interfere(FaultSite::Contribution {
             step: self.trainer.step().0,
             is_audited: self.audited_shard() == Some(shard.0),
             values: &mut values,
@@ -106,10 +106,10 @@ impl<P: Process> Work<P> {
     }
 
     /// Provides the requested part of the state to the rendezvous task.
-    pub(super) fn provide_state(&self, range: Range<usize>) -> Result<(), Trouble> {
+    pub(super) fn provide_state(&self, range: Range<usize>) -> Result<(), RankError> {
         let values = self.trainer.values(range).map_err(|error| failed(&error))?;
         let head = self.trainer.head();
-        self.process.tell(|control| control.give(head, values));
+        self.process.update(|control| control.give(head, values));
         Ok(())
     }
 }

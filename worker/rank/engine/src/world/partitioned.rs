@@ -16,8 +16,8 @@ use muster_trainer::sums::IncomingSums;
 use muster_trainer::{Error, LearnerError, Metrics, ShardNote};
 
 use super::arranging::Arranged;
-use crate::control::Doing;
-use crate::error::{Trouble, trouble};
+use crate::control::ActivityKind;
+use crate::error::{RankError, rank_error};
 use crate::process::{Place, Process, wait_for};
 use crate::work::Work;
 
@@ -41,14 +41,14 @@ impl<P: Process> Work<P> {
         &mut self,
         links: &mut P::Links,
         arranged: &Arranged,
-    ) -> Result<(), Trouble> {
+    ) -> Result<(), RankError> {
         let begun = self.process.now();
         let shards = arranged.arrangement.field(arranged.segments.rank()).shards;
         let samples: Result<Vec<_>, _> = shards
             .shards()
             .map(|shard| self.trainer.samples(ShardId(shard)))
             .collect();
-        let samples = samples.map_err(|error| trouble(&error))?;
+        let samples = samples.map_err(|error| rank_error(&error))?;
         let reading = self.process.now() - begun;
 
         let mut at = FieldRunner::new(self, links, arranged)?;
@@ -68,7 +68,7 @@ impl<P: Process> Work<P> {
             computing, notes, ..
         } = at;
         let sums = sums.finish().ok_or_else(|| {
-            Trouble::Failed("the ranks' sums for the step are incomplete".to_owned())
+            RankError::Failed("the ranks' sums for the step are incomplete".to_owned())
         })?;
         self.sums = Some(sums);
         self.notes = notes;
@@ -83,7 +83,7 @@ impl<P: Process> Work<P> {
         &self,
         links: &mut P::Links,
         arranged: &Arranged,
-    ) -> Result<Vec<Metrics>, Trouble> {
+    ) -> Result<Vec<Metrics>, RankError> {
         let mut at = FieldRunner::new(self, links, arranged)?;
         let chunks = arranged.chunks(at.own, self.trainer.num_eval_chunks());
         match arranged.arrangement.way {
@@ -94,10 +94,13 @@ impl<P: Process> Work<P> {
 
     /// Waits until the checkpoint snapshot is written and freed, if there is not enough memory to
     /// compute while it exists.
-    pub(super) async fn free_memory(&mut self, arranged: Option<&Arranged>) -> Result<(), Trouble> {
+    pub(super) async fn free_memory(
+        &mut self,
+        arranged: Option<&Arranged>,
+    ) -> Result<(), RankError> {
         if arranged.is_some_and(|arranged| arranged.waits_for_checkpoints) {
             let begun = self.process.now();
-            self.begin(Doing::Saves);
+            self.begin(ActivityKind::Saves);
             wait_for(&self.process, |control| control.writes_nothing()).await?;
             self.spent.snapshot += self.process.now() - begun;
         }
@@ -137,13 +140,13 @@ impl<'a, P: Process> FieldRunner<'a, P> {
         work: &'a Work<P>,
         links: &'a mut P::Links,
         arranged: &'a Arranged,
-    ) -> Result<Self, Trouble> {
+    ) -> Result<Self, RankError> {
         let own = arranged.segments.rank();
         Ok(Self {
             work,
             links,
             arranged,
-            chain: work.trainer.chain().map_err(|error| trouble(&error))?,
+            chain: work.trainer.chain().map_err(|error| rank_error(&error))?,
             own,
             field: arranged.arrangement.field(own),
             computing: Duration::ZERO,
@@ -164,15 +167,15 @@ impl<'a, P: Process> FieldRunner<'a, P> {
         &mut self,
         shard: ShardId,
         compute: impl FnOnce() -> Result<T, LearnerError>,
-    ) -> Result<T, Trouble> {
+    ) -> Result<T, RankError> {
         let (process, step) = (&self.work.process, self.work.trainer.step());
-        self.work.begin(Doing::Computes(shard.0));
-        process.tell(|control| control.check())?;
+        self.work.begin(ActivityKind::Computes(shard.0));
+        process.update(|control| control.check())?;
         let begun = process.now();
         let result = compute();
         self.computing += process.now() - begun;
         result.map_err(|source| {
-            trouble(&Error::Learner {
+            rank_error(&Error::Learner {
                 step,
                 shard,
                 source,
@@ -180,13 +183,13 @@ impl<'a, P: Process> FieldRunner<'a, P> {
         })
     }
 
-    async fn read_chunk(&self, chunk: u32) -> Result<InEvaluation, Trouble> {
+    async fn read_chunk(&self, chunk: u32) -> Result<InEvaluation, RankError> {
         self.work.process.at(Place::Evaluate(chunk)).await;
         let batch = self
             .work
             .trainer
-            .heldout(chunk)
-            .map_err(|error| trouble(&error))?;
+            .validation_chunk(chunk)
+            .map_err(|error| rank_error(&error))?;
         Ok(InEvaluation::new(batch))
     }
 
@@ -195,12 +198,12 @@ impl<'a, P: Process> FieldRunner<'a, P> {
         &self,
         chunk: u32,
         evaluate: impl FnOnce() -> Result<T, LearnerError>,
-    ) -> Result<T, Trouble> {
+    ) -> Result<T, RankError> {
         let step = self.work.trainer.step();
-        self.work.begin(Doing::Evaluates);
-        self.work.process.tell(|control| control.check())?;
+        self.work.begin(ActivityKind::Evaluates);
+        self.work.process.update(|control| control.check())?;
         evaluate().map_err(|source| {
-            trouble(&Error::Evaluation {
+            rank_error(&Error::Evaluation {
                 step,
                 chunk,
                 source,

@@ -8,8 +8,8 @@ use muster_cluster::partition::{Link, Model, Timings};
 
 use super::assignment::WorldPlan;
 use super::transfers::Transfers;
-use crate::control::Doing;
-use crate::error::{Trouble, trouble};
+use crate::control::ActivityKind;
+use crate::error::{RankError, rank_error};
 use crate::offer::{self, Offer};
 use crate::process::Process;
 use crate::segments::SegmentPlan;
@@ -29,7 +29,7 @@ impl<P: Process> Work<P> {
         plan: &SegmentPlan,
         offers: &[Offer],
         model: &Model,
-    ) -> Result<Timings, Trouble> {
+    ) -> Result<Timings, RankError> {
         let knowing = plan
             .ranks()
             .zip(offers)
@@ -39,10 +39,10 @@ impl<P: Process> Work<P> {
             _ if profiler != plan.rank() => Vec::new(),
             Some(timings) => offer::encode_timings(timings),
             None => {
-                self.begin(Doing::Computes(0));
-                let trial = self.trainer.try_sections(&|| self.process.now());
-                self.begin(Doing::Meets);
-                offer::encode_timings(&trial.map_err(|error| trouble(&error))?.timings)
+                self.begin(ActivityKind::Computes(0));
+                let trial = self.trainer.profile_sections(&|| self.process.now());
+                self.begin(ActivityKind::Meets);
+                offer::encode_timings(&trial.map_err(|error| rank_error(&error))?.timings)
             }
         };
         let all = self.all_gather_words(links, &mine).await?;
@@ -56,7 +56,7 @@ impl<P: Process> Work<P> {
         &self,
         links: &mut P::Links,
         world: &WorldPlan,
-    ) -> Result<Link, Trouble> {
+    ) -> Result<Link, RankError> {
         let latency_s = self.probe_ring(links, world, 1).await?;
         let mut link = Link {
             latency_s,
@@ -80,7 +80,7 @@ impl<P: Process> Work<P> {
         links: &mut P::Links,
         world: &WorldPlan,
         len: usize,
-    ) -> Result<f64, Trouble> {
+    ) -> Result<f64, RankError> {
         let (rank, size) = (world.plan.rank, world.plan.size);
         let (sent, mut received) = (vec![0.0; len], vec![0.0; len]);
         let mut best_ns = u64::MAX;

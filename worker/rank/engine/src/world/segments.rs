@@ -15,8 +15,8 @@ use muster_cluster::ids::RankId;
 use muster_cluster::segments::{NUM_SEGMENTS, optimizer_hash};
 use muster_collective::Error;
 
-use crate::error::{Trouble, failed};
-use crate::process::{Links as _, Place, Process, Seam};
+use crate::error::{RankError, failed};
+use crate::process::{FaultSite, Links as _, Place, Process};
 use crate::segments::{Action, SegmentPlan, rounds};
 use crate::work::Work;
 
@@ -35,14 +35,14 @@ impl<P: Process> Work<P> {
         &mut self,
         links: &mut P::Links,
         mut actions: Vec<Action>,
-    ) -> Result<(), Trouble> {
-        self.process.interfere(Seam::Segments(&mut actions));
+    ) -> Result<(), RankError> {
+        self.process.interfere(FaultSite::Segments(&mut actions));
         for action in actions {
             match action {
                 Action::Notify(notice) => {
-                    if !self.machine(|machine| notice.tell(machine)) {
-                        self.process.tell(|control| control.check())?;
-                        return Err(Trouble::Closed);
+                    if !self.machine(|machine| notice.update(machine)) {
+                        self.process.update(|control| control.check())?;
+                        return Err(RankError::Closed);
                     }
                 }
                 Action::Free { all_but } => self.trainer.keep(&all_but),
@@ -50,15 +50,15 @@ impl<P: Process> Work<P> {
                 Action::Take { segment, from } => {
                     self.receive_segment(links, segment, from).await?;
                 }
-                Action::Gather { tellers } => self.gather(links, &tellers).await?,
+                Action::Gather { senders } => self.gather(links, &senders).await?,
             }
         }
         Ok(())
     }
 
     /// Handles a failed exchange in the current world and returns the resulting error.
-    pub(super) fn closed(&self, error: &Error) -> Trouble {
-        self.process.tell(|control| {
+    pub(super) fn closed(&self, error: &Error) -> RankError {
+        self.process.update(|control| {
             let generation = control.machine().generation();
             control.closed_by(generation, error)
         })
@@ -69,15 +69,15 @@ impl<P: Process> Work<P> {
         links: &mut P::Links,
         segment: u32,
         to: RankId,
-    ) -> Result<(), Trouble> {
-        self.process.tell(|control| control.check())?;
+    ) -> Result<(), RankError> {
+        self.process.update(|control| control.check())?;
         self.process.at(Place::Move).await;
         let values = self
             .trainer
             .segment(segment)
             .map_err(|error| failed(&error))?;
         let values = values.ok_or_else(|| {
-            Trouble::Failed(format!(
+            RankError::Failed(format!(
                 "rank {to} needs segment {segment} of the optimizer state, but this rank \
                  does not have it"
             ))
@@ -96,8 +96,8 @@ impl<P: Process> Work<P> {
         links: &mut P::Links,
         segment: u32,
         from: RankId,
-    ) -> Result<(), Trouble> {
-        self.process.tell(|control| control.check())?;
+    ) -> Result<(), RankError> {
+        self.process.update(|control| control.check())?;
         self.process.at(Place::Move).await;
         let num_values = self.trainer.num_segment_values(segment);
         let num_parameters = self.trainer.num_parameters(segment);
@@ -114,10 +114,14 @@ impl<P: Process> Work<P> {
 
     /// Gathers the parameters that other ranks have updated. No rank finishes before every rank has
     /// applied its own update.
-    async fn gather(&mut self, links: &mut P::Links, tellers: &[Vec<u32>]) -> Result<(), Trouble> {
+    async fn gather(
+        &mut self,
+        links: &mut P::Links,
+        senders: &[Vec<u32>],
+    ) -> Result<(), RankError> {
         self.process.at(Place::Gather).await;
         let num_elements = |segment| self.trainer.num_parameters(segment);
-        let rounds = rounds(tellers, ROUND_ELEMENTS, num_elements);
+        let rounds = rounds(senders, ROUND_ELEMENTS, num_elements);
         let own = self.machine(|machine| machine.plan().rank) as usize;
         for round in rounds {
             let mut mine: Vec<u8> = Vec::new();
@@ -143,7 +147,7 @@ impl<P: Process> Work<P> {
                     .map(|segment| self.trainer.num_parameters(*segment) * size_of::<f32>())
                     .collect();
                 if bytes.len() != lens.iter().sum::<usize>() {
-                    return Err(Trouble::Failed(format!(
+                    return Err(RankError::Failed(format!(
                         "rank {rank} sent parameters whose length does not match its segments"
                     )));
                 }
@@ -165,7 +169,7 @@ impl<P: Process> Work<P> {
         &self,
         links: &mut P::Links,
         plan: &SegmentPlan,
-    ) -> Result<String, Trouble> {
+    ) -> Result<String, RankError> {
         let mut mine = Vec::new();
         for segment in plan.owned() {
             let digest = self.trainer.segment_digest(segment);
@@ -197,8 +201,8 @@ impl<P: Process> Work<P> {
     }
 }
 
-fn missing_digest(segment: u32) -> Trouble {
-    Trouble::Failed(format!(
+fn missing_digest(segment: u32) -> RankError {
+    RankError::Failed(format!(
         "no rank has the digest of segment {segment} of the optimizer state"
     ))
 }

@@ -10,8 +10,8 @@ use muster_trainer::chain::{Chain, Parameters};
 use muster_trainer::segments::Cut;
 use muster_trainer::{arena_hash, passage};
 
-use crate::control::Doing;
-use crate::error::{Trouble, failed};
+use crate::control::ActivityKind;
+use crate::error::{RankError, failed};
 use crate::process::{Links as _, Place, Process};
 use crate::segments::SegmentPlan;
 use crate::work::Work;
@@ -78,7 +78,7 @@ impl<P: Process> Work<P> {
         &self,
         links: &mut P::Links,
         transfers: Transfers<'_>,
-    ) -> Result<(), Trouble> {
+    ) -> Result<(), RankError> {
         let Transfers {
             mut outgoing,
             mut incoming,
@@ -108,7 +108,7 @@ impl<P: Process> Work<P> {
         &self,
         links: &mut P::Links,
         mine: &[u64],
-    ) -> Result<Vec<Vec<u64>>, Trouble> {
+    ) -> Result<Vec<Vec<u64>>, RankError> {
         let all = links.all_gather(bytemuck::cast_slice(mine).to_vec()).await;
         let all = all.map_err(|error| self.closed(&error))?;
         Ok(all
@@ -117,7 +117,7 @@ impl<P: Process> Work<P> {
             .collect())
     }
 
-    pub(super) fn protocol_error(&self, rank: RankId, what: &str) -> Trouble {
+    pub(super) fn protocol_error(&self, rank: RankId, what: &str) -> RankError {
         self.closed(&Error::Protocol {
             rank,
             what: what.to_owned(),
@@ -132,9 +132,9 @@ impl<P: Process> Work<P> {
         plan: &SegmentPlan,
         chain: &dyn Chain,
         wants: impl Fn(RankId) -> Range<usize>,
-    ) -> Result<Parameters, Trouble> {
+    ) -> Result<Parameters, RankError> {
         self.process.at(Place::Gather).await;
-        self.begin(Doing::Passes);
+        self.begin(ActivityKind::Passes);
         let (own, entries) = (plan.rank(), chain.layout().entries());
         let cut = Cut::new(chain.layout().len());
         let mut kept = BTreeMap::new();
@@ -149,7 +149,7 @@ impl<P: Process> Work<P> {
         let here = |segment: u32, part: Range<usize>| {
             &kept[&segment][part.start - cut.range(segment).start..][..part.len()]
         };
-        let lender = |segment: u32, to| plan.holders()[segment as usize].lender(to);
+        let lender = |segment: u32, to| plan.holders()[segment as usize].source_for(to);
 
         let mut transfers = Transfers::default();
         for to in plan.ranks().filter(|rank| *rank != own) {
@@ -184,7 +184,7 @@ impl<P: Process> Work<P> {
         &self,
         links: &mut P::Links,
         plan: &SegmentPlan,
-    ) -> Result<String, Trouble> {
+    ) -> Result<String, RankError> {
         let (num_elements, mut mine) = (self.trainer.num_elements(), Vec::new());
         for segment in plan.owned() {
             let parameters = self
@@ -193,7 +193,7 @@ impl<P: Process> Work<P> {
                 .map_err(|error| failed(&error))?;
             mine.extend(arena_hash::of_segment(num_elements, segment, &parameters));
         }
-        self.begin(Doing::Sums);
+        self.begin(ActivityKind::Sums);
         let all = links
             .all_gather(mine)
             .await
@@ -206,7 +206,7 @@ impl<P: Process> Work<P> {
             received[plan.holders()[segment as usize].owner.0 as usize].next()
         });
         hash.ok_or_else(|| {
-            Trouble::Failed("a rank did not send the hashes of all its segments".to_owned())
+            RankError::Failed("a rank did not send the hashes of all its segments".to_owned())
         })
     }
 }

@@ -16,7 +16,7 @@ pub(super) fn gpus(gpus: &Gpus) -> Vec<Finding> {
         libdevice: device_code,
     } = gpus;
     let mut findings = Vec::new();
-    if let Some(why) = &inventory.why_none {
+    if let Some(why) = &inventory.unavailable_reason {
         findings.push(none(why, *has_cuda, inventory));
     }
     if let Some(driver) = driver(inventory, *has_cuda) {
@@ -102,7 +102,7 @@ fn one(index: usize, gpu: &Gpu, inventory: &Inventory) -> Vec<Finding> {
         pci.unwrap_or_default(),
     );
     let mut findings = vec![ok("GPU", found)];
-    if gpu.is_divided {
+    if gpu.is_mig {
         findings.push(warn(
             "MIG",
             format!(

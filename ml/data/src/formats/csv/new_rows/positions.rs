@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::path::Path;
 
 use crate::encoding::encoding_of;
-use crate::error::{DataError, listed};
+use crate::error::{DataError, quoted_list};
 use crate::formats::csv::cell::{composed, folded, number};
 use crate::formats::csv::look::{dialect, unsupported};
 use crate::formats::csv::preparation::{Field, Preparation};
@@ -125,8 +125,8 @@ fn by_name(names: &[String], wanted: &Preparation) -> Result<Positions, String> 
         return Err(format!(
             "the table is missing {}, which the model was trained on; it has {}: add or \
              rename columns",
-            listed(&absent),
-            listed(names)
+            quoted_list(&absent),
+            quoted_list(names)
         ));
     }
     Ok(Positions {

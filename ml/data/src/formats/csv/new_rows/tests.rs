@@ -20,10 +20,11 @@ fn samples(text: &str, missing: Fill, earlier: Option<&Samples>) -> Result<Sampl
     };
     let mut found = look::find(&source, &hints)?;
     if let Some(earlier) = earlier {
-        earlier
-            .preparation()
-            .unwrap()
-            .pass_on(&earlier.facts().classes, &source, &mut found)?;
+        earlier.preparation().unwrap().align_with_model(
+            &earlier.facts().classes,
+            &source,
+            &mut found,
+        )?;
     }
     let spec = DataSpec {
         digest: digest_file(&source)?,

@@ -42,7 +42,7 @@ fn records_are_inherited_with_the_state() {
 fn sharded_state_is_partial_until_parameters_are_gathered() {
     let rules = Rules {
         is_shared: true,
-        is_divided: false,
+        is_partitioned: false,
         ..RULES
     };
     let mut machine = RankMachine::new(1);
@@ -85,9 +85,9 @@ fn rank_keeps_every_segment_that_it_has_reported() {
     machine.prepared(RULES, Some(0));
     machine.keeps(vec![Run::new(0, 32)]);
     assert!(machine.enter(PLAN));
-    assert!(machine.gives_up_all_but(vec![Run::new(0, 16)]));
+    assert!(machine.releases_all_but(vec![Run::new(0, 16)]));
     machine.close(1, Cause::default());
-    assert!(!machine.gives_up_all_but(vec![Run::new(0, 8)]));
+    assert!(!machine.releases_all_but(vec![Run::new(0, 8)]));
     let kept = vec![v1::Shards { start: 0, end: 16 }];
     assert_eq!(closed(&mut machine).kept, kept);
 }

@@ -10,8 +10,8 @@ use muster_trainer::sums::{self, IncomingSums};
 
 use super::FieldRunner;
 use super::staged::StageSums;
-use crate::control::Doing;
-use crate::error::Trouble;
+use crate::control::ActivityKind;
+use crate::error::RankError;
 use crate::process::{Place, Process};
 use crate::routes::Piece;
 use crate::world::transfers::Transfers;
@@ -28,7 +28,7 @@ impl Own {
 type Totals<'a> = Vec<(&'a Piece, Cow<'a, [f32]>)>;
 
 impl<P: Process> FieldRunner<'_, P> {
-    pub(super) async fn deliver(&mut self, held: &StageSums) -> Result<IncomingSums, Trouble> {
+    pub(super) async fn deliver(&mut self, held: &StageSums) -> Result<IncomingSums, RankError> {
         let subtrees = held.iter().flat_map(|(entry, sums)| {
             sums.subtrees()
                 .into_iter()
@@ -39,7 +39,7 @@ impl<P: Process> FieldRunner<'_, P> {
             &self.arranged.routes,
             Run::new(0, self.work.spec.num_shards),
         );
-        self.work.begin(Doing::Sums);
+        self.work.begin(ActivityKind::Sums);
         for round in &routes.rounds {
             let totals = self.add_up(round, &own).await?;
             self.work.process.at(Place::Sum).await;
@@ -82,7 +82,7 @@ impl<P: Process> FieldRunner<'_, P> {
         &mut self,
         round: &'a [Piece],
         own: &'a Own,
-    ) -> Result<Totals<'a>, Trouble> {
+    ) -> Result<Totals<'a>, RankError> {
         let (mut transfers, mut leaves) = (Transfers::default(), Vec::new());
         for piece in round {
             for &(run, rank) in self.arranged.routes.leaves(piece) {

@@ -15,8 +15,8 @@ use muster_trainer::sums::IncomingSums;
 use muster_trainer::{Metrics, Vector};
 
 use super::FieldRunner;
-use crate::control::Doing;
-use crate::error::{Trouble, failed};
+use crate::control::ActivityKind;
+use crate::error::{RankError, failed};
 use crate::held::Held;
 use crate::process::{Links as _, Place, Process, StepSum};
 
@@ -24,7 +24,7 @@ impl<P: Process> FieldRunner<'_, P> {
     pub(super) async fn sum_sharded(
         &mut self,
         mut passages: Vec<Passage<'_>>,
-    ) -> Result<IncomingSums, Trouble> {
+    ) -> Result<IncomingSums, RankError> {
         let (chain, last) = (self.chain, self.field.sections.end - 1);
         for passage in &passages {
             self.work
@@ -86,9 +86,9 @@ impl<P: Process> FieldRunner<'_, P> {
         held: &Held,
         entries: &BTreeSet<usize>,
         sums: &mut IncomingSums,
-    ) -> Result<(), Trouble> {
+    ) -> Result<(), RankError> {
         let (work, num_shards) = (self.work, self.work.spec.num_shards);
-        work.begin(Doing::Sums);
+        work.begin(ActivityKind::Sums);
         work.process.at(Place::Sum).await;
         let fields = self.arranged.arrangement.fields.iter();
         let sum = StepSum {
@@ -126,7 +126,7 @@ impl<P: Process> FieldRunner<'_, P> {
     pub(super) async fn evaluate_sharded(
         &mut self,
         chunks: &[u32],
-    ) -> Result<Vec<Metrics>, Trouble> {
+    ) -> Result<Vec<Metrics>, RankError> {
         let most = (self.work.trainer.num_eval_chunks() as usize)
             .div_ceil(self.arranged.arrangement.fields.len());
         let (mut waves, mut measured) = (chunks.chunks(CHUNKS_AT_ONCE), Vec::new());
@@ -147,7 +147,7 @@ impl<P: Process> FieldRunner<'_, P> {
         Ok(measured)
     }
 
-    async fn gather_section(&mut self, section: usize) -> Result<Parameters, Trouble> {
+    async fn gather_section(&mut self, section: usize) -> Result<Parameters, RankError> {
         self.work
             .gather_parameters(self.links, &self.arranged.segments, self.chain, |_| {
                 section..section + 1
@@ -157,8 +157,8 @@ impl<P: Process> FieldRunner<'_, P> {
 
     /// Gathers a section after a barrier. Without it, a fast holder could fill the memory of a slow
     /// rank.
-    async fn gather_after_barrier(&mut self, section: usize) -> Result<Parameters, Trouble> {
-        self.work.begin(Doing::Passes);
+    async fn gather_after_barrier(&mut self, section: usize) -> Result<Parameters, RankError> {
+        self.work.begin(ActivityKind::Passes);
         self.work.all_gather_words(self.links, &[]).await?;
         self.gather_section(section).await
     }

@@ -11,8 +11,8 @@ use muster_trainer::chain::Parameters;
 use muster_trainer::passage::{self, Passage, Rows};
 
 use super::FieldRunner;
-use crate::control::Doing;
-use crate::error::{Trouble, failed};
+use crate::control::ActivityKind;
+use crate::error::{RankError, failed};
 use crate::process::{Links as _, Place, Process};
 use crate::routes::summed_entries;
 
@@ -28,7 +28,7 @@ impl<P: Process> FieldRunner<'_, P> {
         &mut self,
         passages: Vec<Passage<'_>>,
         lead: u32,
-    ) -> Result<StageSums, Trouble> {
+    ) -> Result<StageSums, RankError> {
         let (process, chain) = (&self.work.process, self.chain);
         let (ranks, stage) = self.arranged.arrangement.stage_of(self.own);
         let (first, last) = (ranks[0], ranks[ranks.len() - 1]);
@@ -59,7 +59,7 @@ impl<P: Process> FieldRunner<'_, P> {
                 Op::Backward(_) => {
                     self.backward(passage, &parameters).await?;
                     for entry in &tied {
-                        let message = self.compute(shard, || passage.hand_on_tied(*entry))?;
+                        let message = self.compute(shard, || passage.take_tied(*entry))?;
                         self.send(last, message).await?;
                     }
                     self.add(passage, &mut sums, |_| true)?;
@@ -91,7 +91,7 @@ impl<P: Process> FieldRunner<'_, P> {
         &mut self,
         passage: &mut Passage<'_>,
         parameters: &Parameters,
-    ) -> Result<(), Trouble> {
+    ) -> Result<(), RankError> {
         let ([before, next], sections) = (self.neighbours(), self.field.sections.clone());
         self.receive_rows(before, &mut passage.rows).await?;
         self.work
@@ -100,7 +100,7 @@ impl<P: Process> FieldRunner<'_, P> {
             .await;
         let rows = self.compute(passage.shard(), || {
             passage.forward(sections, parameters)?;
-            passage.rows.hand_on()
+            passage.rows.take_output()
         })?;
         self.send_rows(next.or(before), &rows).await
     }
@@ -109,7 +109,7 @@ impl<P: Process> FieldRunner<'_, P> {
         &mut self,
         passage: &mut Passage<'_>,
         parameters: &Parameters,
-    ) -> Result<(), Trouble> {
+    ) -> Result<(), RankError> {
         let [before, next] = self.neighbours();
         self.receive_rows(next, &mut passage.rows).await?;
         self.work
@@ -118,7 +118,7 @@ impl<P: Process> FieldRunner<'_, P> {
             .await;
         let rows = self.compute(passage.shard(), || {
             passage.backward(parameters);
-            passage.rows.hand_on()
+            passage.rows.take_output()
         })?;
         self.send_rows(before, &rows).await
     }
@@ -145,7 +145,7 @@ impl<P: Process> FieldRunner<'_, P> {
         passage: &mut Passage<'_>,
         sums: &mut StageSums,
         is_complete: impl Fn(&usize) -> bool,
-    ) -> Result<(), Trouble> {
+    ) -> Result<(), RankError> {
         let pushed = self.compute(passage.shard(), || {
             let mut pushed = Ok(());
             for (entry, sums) in sums.iter_mut().filter(|(entry, _)| is_complete(entry)) {
@@ -161,7 +161,7 @@ impl<P: Process> FieldRunner<'_, P> {
     pub(super) async fn evaluate_staged(
         &mut self,
         chunks: &[u32],
-    ) -> Result<Vec<Metrics>, Trouble> {
+    ) -> Result<Vec<Metrics>, RankError> {
         let ([before, next], mut measured) = (self.neighbours(), Vec::new());
         let parameters = self.gather_stage().await?;
         for &chunk in chunks {
@@ -176,7 +176,7 @@ impl<P: Process> FieldRunner<'_, P> {
                     self.field.sections.clone(),
                     &parameters,
                 )?);
-                samples.rows.hand_on()
+                samples.rows.take_output()
             })?;
             if let Some((next, _)) = next {
                 self.receive(next).await?;
@@ -186,7 +186,7 @@ impl<P: Process> FieldRunner<'_, P> {
         Ok(measured)
     }
 
-    async fn gather_stage(&mut self) -> Result<Parameters, Trouble> {
+    async fn gather_stage(&mut self) -> Result<Parameters, RankError> {
         let wants = |rank| self.arranged.arrangement.field(rank).sections.clone();
         self.work
             .gather_parameters(self.links, &self.arranged.segments, self.chain, wants)
@@ -207,11 +207,11 @@ impl<P: Process> FieldRunner<'_, P> {
         ]
     }
 
-    async fn receive_rows(&mut self, from: Neighbour, rows: &mut Rows) -> Result<(), Trouble> {
+    async fn receive_rows(&mut self, from: Neighbour, rows: &mut Rows) -> Result<(), RankError> {
         let Some((from, cut)) = from else {
             return Ok(());
         };
-        self.work.begin(Doing::Passes);
+        self.work.begin(ActivityKind::Passes);
         let values = self
             .links
             .recv_vector(from, rows.len_at(self.chain, cut))
@@ -223,24 +223,24 @@ impl<P: Process> FieldRunner<'_, P> {
         Ok(())
     }
 
-    async fn send_rows(&mut self, to: Neighbour, rows: &[f32]) -> Result<(), Trouble> {
+    async fn send_rows(&mut self, to: Neighbour, rows: &[f32]) -> Result<(), RankError> {
         let Some((to, _)) = to else { return Ok(()) };
-        self.work.begin(Doing::Passes);
+        self.work.begin(ActivityKind::Passes);
         self.links
             .send_vector(to, rows)
             .await
             .map_err(|error| self.work.closed(&error))
     }
 
-    async fn receive(&mut self, from: RankId) -> Result<Vec<u8>, Trouble> {
-        self.work.begin(Doing::Passes);
+    async fn receive(&mut self, from: RankId) -> Result<Vec<u8>, RankError> {
+        self.work.begin(ActivityKind::Passes);
         self.links
             .recv(from)
             .await
             .map_err(|error| self.work.closed(&error))
     }
 
-    async fn send(&mut self, to: RankId, message: Vec<u8>) -> Result<(), Trouble> {
+    async fn send(&mut self, to: RankId, message: Vec<u8>) -> Result<(), RankError> {
         self.links
             .send(to, message)
             .await

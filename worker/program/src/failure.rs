@@ -4,7 +4,7 @@ use std::fs::File;
 use std::io::{self, Read as _, Seek as _, SeekFrom};
 use std::path::Path;
 
-use crate::keeper::Ending;
+use crate::keeper::ExitReason;
 
 /// The maximum number of bytes read from the end of a log.
 const MAX_BYTES: u64 = 256 << 10;
@@ -14,11 +14,11 @@ const MAX_CHARS: usize = 400;
 
 /// Describes how a program exited, including the last error in its log, if any.
 #[must_use]
-pub fn describe(ending: &Ending, log: &str) -> String {
+pub fn describe(ending: &ExitReason, log: &str) -> String {
     let how = match ending {
-        Ending::NotStarted(reason) => return reason.clone(),
-        Ending::Code(code) => format!("its program exited with code {code}"),
-        Ending::Signal(signal) => return format!("its program was killed by signal {signal}"),
+        ExitReason::NotStarted(reason) => return reason.clone(),
+        ExitReason::Code(code) => format!("its program exited with code {code}"),
+        ExitReason::Signal(signal) => return format!("its program was killed by signal {signal}"),
     };
     match error_of(log) {
         Some(error) => format!("{how}: {error}"),
@@ -103,30 +103,31 @@ mod tests {
         let log = "epoch 1\nTraceback (most recent call last):\n  File \"/a/b.py\", line 3, in <module>\n    f()\n  \
                    File \"/a/train.py\", line 12, in f\n    raise ValueError(\"bad\")\nValueError: bad\nafter\n";
         assert_eq!(
-            describe(&Ending::Code(1), log),
+            describe(&ExitReason::Code(1), log),
             "its program exited with code 1: ValueError: bad (train.py, line 12)"
         );
         assert_eq!(
-            describe(&Ending::Code(3), "one\nno such file\n\n"),
+            describe(&ExitReason::Code(3), "one\nno such file\n\n"),
             "its program exited with code 3: no such file"
         );
         assert_eq!(
-            describe(&Ending::Code(3), ""),
+            describe(&ExitReason::Code(3), ""),
             "its program exited with code 3"
         );
         assert_eq!(
-            describe(&Ending::Code(3), "\r 1%\r 2%\r\n"),
+            describe(&ExitReason::Code(3), "\r 1%\r 2%\r\n"),
             "its program exited with code 3: 2%"
         );
         let prefixed = log.replace("\n", "\n[rank1]: ");
         assert!(
-            describe(&Ending::Code(1), &prefixed).ends_with("ValueError: bad (train.py, line 12)")
+            describe(&ExitReason::Code(1), &prefixed)
+                .ends_with("ValueError: bad (train.py, line 12)")
         );
         assert_eq!(
-            describe(&Ending::Signal(9), log),
+            describe(&ExitReason::Signal(9), log),
             "its program was killed by signal 9"
         );
-        assert_eq!(Ending::Code(3).exit_code(), 3);
-        assert_eq!(Ending::Signal(9).exit_code(), 137);
+        assert_eq!(ExitReason::Code(3).exit_code(), 3);
+        assert_eq!(ExitReason::Signal(9).exit_code(), 137);
     }
 }
