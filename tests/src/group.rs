@@ -249,7 +249,7 @@ impl Group {
     pub fn refused_at(&self, id: u64, timeout_s: u32, arguments: &[&str]) -> Output {
         for _ in 1..ATTEMPTS {
             let output = self.at_member_within(id, timeout_s, arguments);
-            if !String::from_utf8_lossy(&output.stderr).contains("it is silent") {
+            if !String::from_utf8_lossy(&output.stderr).contains("request timed out") {
                 return output;
             }
         }
