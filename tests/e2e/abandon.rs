@@ -44,7 +44,7 @@ fn job_waits_for_last_state_holder_until_operator_abandons_it() {
     let stderr = String::from_utf8(refused.stderr).unwrap();
     assert_eq!(refused.status.code(), Some(2));
     assert!(
-        stderr.contains("waits for no rank that is missed"),
+        stderr.contains("is not waiting for an unreachable rank"),
         "{stderr}"
     );
 
@@ -57,11 +57,13 @@ fn job_waits_for_last_state_holder_until_operator_abandons_it() {
         let job = show(&cluster);
         let reason = job["reason"].as_str().unwrap();
         let nodes = cluster.text(&["nodes"]);
-        (reason.contains("waits for what rank") && nodes.contains("silent for")).then_some(())
+        let is_waiting =
+            reason.contains("waiting for rank") && reason.contains("to report its state");
+        (is_waiting && nodes.contains("silent for")).then_some(())
     });
     let reply = cluster.json(&["job", "abandon-state", JOB, "--json"]);
     let message = reply["message"].as_str().unwrap();
-    assert!(message.contains("waits no longer"), "{message}");
+    assert!(message.contains("has stopped waiting"), "{message}");
     let job = eventually(DEADLINE, "steps from the checkpoint", || {
         let job = show(&cluster);
         let has_advanced = job["step"].as_u64() > reply["committed_step"].as_u64();
@@ -71,7 +73,7 @@ fn job_waits_for_last_state_holder_until_operator_abandons_it() {
     let reason = worlds.iter().find(|world| world["history"] == 2).unwrap()["reason"].clone();
     let reason = reason.as_str().unwrap();
     assert!(
-        reason.contains("an operator said that the ranks which are missed will not"),
+        reason.contains("an operator abandoned the unreachable ranks"),
         "{reason}"
     );
 

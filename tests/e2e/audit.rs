@@ -53,7 +53,7 @@ fn check_excluded(finished: &Finished, num_workers: u32, what: &str) {
     let at = at.unwrap_or_else(|| panic!("{what}: no worker is distrusted: {events:#?}"));
     assert_eq!(events[at]["worker"], FAULTY_WORKER, "{what}");
     let reason = events[at]["reason"].as_str().unwrap();
-    let words = "what rank 1 computes of shard ";
+    let words = "the result of rank 1 for shard ";
     assert!(reason.contains(words), "{what}: {reason}");
     let later = &events[at + 1..];
     assert!(!later.iter().any(is_distrust), "{what}: {later:#?}");

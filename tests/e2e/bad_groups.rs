@@ -66,12 +66,15 @@ fn invalid_peer_lists_are_rejected_before_anything_is_written() {
     let cases: [(&[&str], &[&str]); 9] = [
         (
             &["--id", "1", "--peers", "1=a:1,1=b:1,2=c:1"],
-            &["a:1 and b:1 are both member 1", "a number of its own"],
+            &[
+                "a:1 and b:1 are both member 1",
+                "member numbers must be unique",
+            ],
         ),
         (&["--peers", three], &["--peers needs --id"]),
         (
             &["--id", "4", "--peers", three],
-            &["does not have member 4", "this one included"],
+            &["does not include member 4", "including this one"],
         ),
         (
             &["--id", "1", "--peers", "1=a:1,2=b:1"],
@@ -83,7 +86,7 @@ fn invalid_peer_lists_are_rejected_before_anything_is_written() {
         ),
         (
             &["--id", "1", "--peers", "1=a:1,2=b:1,3=c"],
-            &["--peers", "there is no port"],
+            &["--peers", "missing port"],
         ),
         (
             &["--id", "1", "--peers", "a:1,b:1,c:1"],
@@ -121,17 +124,17 @@ fn member_started_with_wrong_identity_is_rejected() {
     };
     let peers = [1, 2, 3].map(|id| format!("{id}={}", group.address(id)));
     let output = identity("2", &peers.join(","));
-    check(
-        &output,
-        2,
-        &["--id 2", "that of member 1", "leave --id out"],
-    );
+    check(&output, 2, &["--id 2", "belongs to member 1", "omit --id"]);
     let others = [&peers[0], "2=127.0.0.1:1", &peers[2]].join(",");
     let output = identity("1", &others);
     check(
         &output,
         2,
-        &["disagrees with the group", "--moved", "coordinator add"],
+        &[
+            "does not match the founding members",
+            "--moved",
+            "coordinator add",
+        ],
     );
 
     let file = data.join("identity.json");
@@ -236,7 +239,7 @@ fn minority_rejects_membership_changes() {
     eventually(Duration::from_secs(60), "the leader to step down", || {
         let status = group.at_member(leader, &["coordinator", "status"]);
         let status = String::from_utf8(status.stdout).unwrap();
-        status.contains("nobody leads").then_some(())
+        status.contains(": no leader,").then_some(())
     });
     let gone = others[0].to_string();
     let asked = [
@@ -278,7 +281,7 @@ fn restore_rejects_invalid_backup_and_nonempty_directory() {
         command.arg(data).args(arguments).output().unwrap()
     };
     let used = group.data(1);
-    check(&restore(&used, &[]), 2, &["it is not empty"]);
+    check(&restore(&used, &[]), 2, &["the directory is not empty"]);
     let new = group.cluster.sandbox.path().join("new");
     let even = ["--id", "1", "--peers", "1=a:1,2=b:1"];
     check(&restore(&new, &even), 2, &["1, 3 or 5"]);
@@ -296,7 +299,7 @@ fn restore_rejects_invalid_backup_and_nonempty_directory() {
         2,
         &[
             "snapshot",
-            "expected what `muster coordinator backup` writes",
+            "expected a backup written by `muster coordinator backup`",
         ],
     );
     assert!(!new.exists(), "no files are written");

@@ -68,8 +68,8 @@ fn gpu_job_is_rejected_immediately_without_usable_gpu() {
     }
     for device in ["cuda", "cuda:0"] {
         let set = format!("workers.device={device}");
-        let message = format!("job.toml: workers.device is \"{device}\", and this machine has");
-        let words = [message.as_str(), "write workers.device = \"cpu\""];
+        let message = format!("job.toml: workers.device is \"{device}\", but this machine has");
+        let words = [message.as_str(), "set workers.device = \"cpu\""];
         refused(&["--set", &set], &words);
     }
 }
@@ -287,7 +287,7 @@ fn invalid_log_filter_is_rejected_before_anything_runs() {
     let stderr = String::from_utf8(output.stderr).unwrap();
     assert_eq!(output.status.code(), Some(2), "{stderr}");
     assert!(
-        stderr.contains("MUSTER_LOG: \"verbose\" is no level"),
+        stderr.contains("MUSTER_LOG: \"verbose\" is not a log level"),
         "{stderr}"
     );
     assert_eq!(std::fs::read_dir(sandbox.state_dir()).unwrap().count(), 0);

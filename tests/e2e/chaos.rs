@@ -225,10 +225,10 @@ fn chaos(sandbox: &Sandbox, held: HeldRank, arguments: &[String], num: u64) -> V
     let end = actions.pop().unwrap_or_else(|| panic!("{}", context()));
     let reason = end["reason"].as_str().unwrap();
     let is_expected = match reason {
-        "it was enough" => output.status.success() && actions.len() as u64 == num,
-        "the job has ended (completed)" => output.status.success(),
+        "the fault limit was reached" => output.status.success() && actions.len() as u64 == num,
+        "the job has finished (completed)" => output.status.success(),
         // The coordinator exits with the job, possibly before it notifies the command.
-        reason => reason.contains("did not answer"),
+        reason => reason.contains("did not respond within"),
     };
     assert!(is_expected, "{}", context());
     assert_eq!(end["acts"], actions.len(), "{}", context());

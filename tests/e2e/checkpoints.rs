@@ -106,9 +106,9 @@ fn inaccessible_checkpoint_fails_job_with_one_message_and_is_kept() {
     let name = format!("step-{step:08}-");
     let fails = |why: &str| {
         let finished = job(&sandbox, 3).start().finish();
-        check_has_failed(&finished, &[&name, why, "still counts", "--fresh"]);
+        check_has_failed(&finished, &[&name, why, "is still valid", "--fresh"]);
         let reason = finished.end()["reason"].as_str().unwrap();
-        assert_eq!(reason.matches("still counts").count(), 1, "{reason}");
+        assert_eq!(reason.matches("is still valid").count(), 1, "{reason}");
         assert_eq!(
             from_steps(&finished),
             [step],
@@ -120,7 +120,7 @@ fn inaccessible_checkpoint_fails_job_with_one_message_and_is_kept() {
     };
     // The directory is missing, as if its file system were not mounted.
     fs::rename(&folder, &aside).unwrap();
-    fails("its folder is not there");
+    fails("its folder does not exist");
     fs::rename(&aside, &folder).unwrap();
     // No user, not even root, can open a symlink that points to itself.
     fs::rename(&file, &aside).unwrap();
@@ -146,7 +146,7 @@ fn job_with_only_a_corrupt_checkpoint_fails_instead_of_restarting() {
     let name = file.file_name().unwrap().to_str().unwrap();
     let whole = fs::read(&file).unwrap();
     alter(&file);
-    let only = format!("its only checkpoint, of step {step}, is damaged");
+    let only = format!("the job's only checkpoint (step {step}) is damaged");
     for _ in 0..2 {
         let finished = job(&sandbox, 1).start().finish();
         check_has_failed(&finished, &[&only, name, "--fresh"]);
@@ -270,7 +270,7 @@ fn stopped_job_resumes_from_previous_checkpoint_if_final_write_fails() {
     // The job has run all its steps, and waits for the disk until it is interrupted.
     train.interrupt();
     let finished = train.finish();
-    let last = format!("the last checkpoint, of step {STEPS}");
+    let last = format!("the final checkpoint, of step {STEPS}");
     check_has_failed(&finished, &[&last, "Not a directory", "run the job again"]);
     let stopped_at = finished.end()["step"].as_u64();
     assert_eq!(stopped_at, Some(EVERY));
@@ -294,7 +294,7 @@ fn stopped_run_exits_if_disk_fails_permanently() {
         train.interrupt();
     });
     let finished = train.finish();
-    let words = ["the last checkpoint, of step", "Not a directory"];
+    let words = ["the final checkpoint, of step", "Not a directory"];
     check_has_failed(&finished, &words);
     assert_eq!(finished.end()["step"].as_u64(), Some(EVERY));
 }

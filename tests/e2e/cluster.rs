@@ -38,7 +38,7 @@ fn submitted_job_queues_with_a_reason_then_runs_and_is_shown() {
         (&"digits-mlp".into(), &"queued".into())
     );
     let ps = cluster.text(&["ps"]);
-    assert!(ps.contains("waits for workers: 0 free, 3 needed"), "{ps}");
+    assert!(ps.contains("waiting for workers: 0 free, 3 needed"), "{ps}");
     assert_eq!(
         submit(&cluster, &["--set", "workers.min=3"])["status"],
         "already_running"
@@ -63,7 +63,7 @@ fn submitted_job_queues_with_a_reason_then_runs_and_is_shown() {
     let is_real = |peak: &Value| peak.as_u64() > Some(4 << 20);
     assert!(peaks.len() == 3 && peaks.iter().all(is_real), "{job:#}");
     let shown = cluster.text(&["show", "digits-mlp"]);
-    assert!(shown.contains("first world"), "{shown}");
+    assert!(shown.contains("job started"), "{shown}");
     let events = cluster.text(&["logs", "digits-mlp", "--events"]);
     let last: Value = serde_json::from_str(events.lines().last().unwrap()).unwrap();
     assert_eq!(
@@ -86,7 +86,7 @@ fn gpu_job_is_queued_until_a_worker_offers_a_gpu() {
         let node: Value = serde_json::from_str(nodes.lines().next()?).unwrap();
         assert_eq!(node["gpus"], serde_json::json!([]));
         let ps = cluster.text(&["ps"]);
-        let why = "waits for GPUs: 0 free, 1 needed; no worker lends one";
+        let why = "waiting for GPUs: 0 free, 1 needed; no worker has such a GPU";
         (node["connected"] == true && ps.contains(why)).then_some(())
     });
     // The device is not part of a job's identity, so this is the same job on CPUs.
@@ -99,7 +99,7 @@ fn gpu_job_is_queued_until_a_worker_offers_a_gpu() {
     let job = cluster.json(&["show", "digits-mlp", "--json"]);
     let why = job["worlds"][0]["reason"].as_str().unwrap();
     assert!(
-        why.contains("on processors, since the cluster has 0 GPUs"),
+        why.contains("using CPUs (the job needs 1 GPU of the same class, and the cluster has 0)"),
         "{why}"
     );
 }
@@ -139,7 +139,7 @@ fn doctor_checks_clocks_and_connectivity() {
         of("disk sync")[0]["found"]
             .as_str()
             .unwrap()
-            .contains("reaches the disk")
+            .contains("a small synced write takes")
     );
     assert_eq!(report["ok"], false);
 }
@@ -215,10 +215,10 @@ fn cancelled_job_stops_and_survives_coordinator_restart() {
     eventually(DEADLINE, "the job's wait reason", || {
         cluster
             .text(&["ps"])
-            .contains("waits for workers: 0 free, 1 needed")
+            .contains("waiting for workers: 0 free, 1 needed")
             .then_some(())
     });
-    assert_eq!(cluster.run(&["show", "nobody"]).status.code(), Some(2));
+    assert_eq!(cluster.run(&["show", "unknown"]).status.code(), Some(2));
 }
 
 #[test]
@@ -236,7 +236,7 @@ fn garbage_connections_do_not_disturb_the_cluster() {
         let _ = stream.write_all(bytes);
     }
     // The last one starts with the HTTP/2 preface, so the HTTP/2 server closes it instead.
-    cluster.wait_for_refusals("coordinator", 3);
+    cluster.wait_for_refusals("coordinator", "refused ", 3);
     let failpoints = Failpoints::new();
     cluster.use_failpoints(&failpoints);
     cluster.start_worker("a", 2);
@@ -270,7 +270,7 @@ fn garbage_connections_do_not_disturb_the_cluster() {
             .write_all(bytes)
             .unwrap();
     }
-    cluster.wait_for_refusals("a", 5);
+    cluster.wait_for_refusals("a", "rejected a connection to the rank listener", 5);
     drop(held);
     assert!(cluster.text(&["wait", "digits-mlp"]).contains("completed"));
 }
@@ -290,7 +290,7 @@ fn unresponsive_coordinator_does_not_block_connecting_to_another() {
         cluster.text(&["nodes"]).contains("connected").then_some(())
     });
     let log = std::fs::read_to_string(cluster.log_of("a")).unwrap();
-    assert!(log.contains("said nothing for 2 s"), "{log}");
+    assert!(log.contains("did not respond for 2 s"), "{log}");
 }
 
 #[test]

@@ -42,14 +42,14 @@ fn running_job_scales_down_and_up() {
     let reply = cluster.json(&["scale", JOB, "1", "--json"]);
     assert_eq!(reply["workers"]["max"], 1);
     let message = reply["message"].as_str().unwrap();
-    assert!(message.contains("goes on with 1"), "{message}");
+    assert!(message.contains("will continue with 1"), "{message}");
     eventually(DEADLINE, "one rank", || {
         (show(&cluster)["world_size"] == 1).then_some(())
     });
     let ps = cluster.text(&["ps"]);
     assert!(ps.contains("1 of 1"), "{ps}");
     let text = cluster.text(&["scale", JOB, "2"]);
-    assert!(text.contains("takes in 1 more"), "{text}");
+    assert!(text.contains("will add 1 more"), "{text}");
     let job = eventually(DEADLINE, "two ranks", || {
         let job = show(&cluster);
         (job["world_size"] == 2).then_some(job)
@@ -60,7 +60,7 @@ fn running_job_scales_down_and_up() {
     let stderr = String::from_utf8(refused.stderr).unwrap();
     assert_eq!(refused.status.code(), Some(2));
     assert!(stderr.contains("expected 1 to 8"), "{stderr}");
-    let unknown = cluster.run(&["scale", "nobody", "2"]);
+    let unknown = cluster.run(&["scale", "unknown", "2"]);
     assert_eq!(unknown.status.code(), Some(2));
 }
 
@@ -69,7 +69,8 @@ fn drained_worker_is_freed_and_can_be_undrained() {
     let cluster = running();
     let text = cluster.text(&["drain", "b", "--wait"]);
     assert!(
-        text.contains("goes on without its 1 rank there") && text.ends_with("worker b is free\n"),
+        text.contains("will continue without its 1 rank there")
+            && text.ends_with("worker b is drained\n"),
         "{text}"
     );
     let job = show(&cluster);
@@ -79,16 +80,16 @@ fn drained_worker_is_freed_and_can_be_undrained() {
     assert!(nodes.contains("connected, drained"), "{nodes}");
     // No other worker can take over the last rank, so it stays.
     let text = cluster.text(&["drain", "a"]);
-    assert!(text.contains("until other workers have room"), "{text}");
+    assert!(text.contains("until other workers have capacity"), "{text}");
     let reply = cluster.json(&["drain", "b", "--undo", "--json"]);
     assert_eq!(reply["draining"], false);
     eventually(DEADLINE, "the rank to move to b", || {
         (workers_of(&show(&cluster)) == ["b"]).then_some(())
     });
-    let unknown = cluster.run(&["drain", "nobody"]);
+    let unknown = cluster.run(&["drain", "unknown"]);
     let stderr = String::from_utf8(unknown.stderr).unwrap();
     assert_eq!(unknown.status.code(), Some(2));
-    assert!(stderr.contains("no worker is named nobody"), "{stderr}");
+    assert!(stderr.contains("no worker named unknown"), "{stderr}");
 }
 
 #[test]
@@ -107,8 +108,8 @@ fn blocked_drain_reports_what_it_waits_for() {
     eventually(DEADLINE, "the drain's wait reason", || {
         let log = std::fs::read_to_string(cluster.log_of("drain")).unwrap();
         let expected =
-            "still waits: worker a gets no more ranks; job digits-mlp needs at least 1 rank";
-        (log.contains(expected) && log.contains("until other workers have room")).then_some(())
+            "still waiting: worker a will get no new ranks; job digits-mlp needs at least 1 rank";
+        (log.contains(expected) && log.contains("until other workers have capacity")).then_some(())
     });
     cluster.start_worker("b", 1);
     let status = cluster.children[number].wait().unwrap();

@@ -84,7 +84,7 @@ fn worlds(cluster: &Cluster) -> Vec<Value> {
     let mut worlds = of_kind(cluster, "generation");
     worlds.retain(|world| {
         let reason = world["reason"].as_str().unwrap();
-        !reason.contains("shards move to the faster ranks")
+        !reason.contains("rebalancing shards to the faster ranks")
     });
     worlds
 }
@@ -166,7 +166,7 @@ fn frozen_machine_is_excluded_and_rejoins_when_resumed() {
     finish(&cluster);
     let lost = of_kind(&cluster, "lost");
     assert_eq!(lost.len(), 1, "{lost:#?}");
-    let reason = "nothing is heard of it any more";
+    let reason = "it stopped responding";
     assert_eq!(
         (&lost[0]["worker"], &lost[0]["reason"]),
         (&"b".into(), &reason.into())
@@ -253,7 +253,8 @@ fn leader_paused_while_waiting_for_a_rank_readmits_it() {
             let job = show(&cluster);
             assert_eq!(job["generation"], 1, "{job:#}");
             let reason = job["reason"].as_str().unwrap();
-            reason.contains("waits for what rank").then_some(())
+            (reason.contains("waiting for rank") && reason.contains("to report its state"))
+                .then_some(())
         });
         for pid in [coordinator, b] {
             cluster.sandbox.kill(pid, Signal::STOP);

@@ -153,7 +153,7 @@ fn detected_data_format_is_printed_before_training() {
     assert_eq!(code, Some(0), "{printed}");
     for line in [
         "rows.csv: 30 rows, 2 features, 3 classes in column 3 (oak: 10, ash: 10, elm: 10); separated by semicolons",
-        "warning: a step has more samples (train.global_batch_size = 64) than there are to train on (24)",
+        "warning: train.global_batch_size = 64 exceeds the number of training samples (24)",
     ] {
         assert!(
             printed.lines().any(|printed| printed.starts_with(line)),
@@ -181,7 +181,7 @@ fn unusable_data_file_is_rejected_without_side_effects() {
         ),
         (
             b"1,2,0\n2,2,0\n3,4,0\n5,1,0\n",
-            "looks like a class; name the column with data.label",
+            "looks like a label; select the column with data.label",
         ),
     ] {
         let sandbox = Sandbox::new(env!("CARGO_BIN_EXE_muster"));

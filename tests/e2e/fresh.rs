@@ -78,5 +78,8 @@ fn rerunning_finished_job_reports_nothing_to_do() {
     let output = again.output().unwrap();
     let stderr = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{stderr}");
-    assert!(stderr.contains("nothing is left to do"), "{stderr}");
+    assert!(
+        stderr.contains("nothing to do: job digits has already finished"),
+        "{stderr}"
+    );
 }

@@ -106,7 +106,7 @@ fn every_rank_second_is_accounted_for_after_a_failure() {
     assert_same(&show(&cluster)["rank_time"], time);
     let shown = cluster.text(&["show", JOB]);
     assert!(
-        shown.contains("rank time ") && shown.contains("healing"),
+        shown.contains("rank time ") && shown.contains("recovery"),
         "{shown}"
     );
 }

@@ -69,14 +69,11 @@ fn status_shows_leader_and_member_health() {
             let status = || group.cluster.run(&["coordinator", "status"]);
             let (leader, status) = group.under_one_leader(|_| status());
             let text = String::from_utf8(status.stdout).unwrap();
-            let code = if text.contains("does not answer") {
-                3
-            } else {
-                0
-            };
+            let num_reported = text.matches("not respond").count();
+            let code = if num_reported > 0 { 3 } else { 0 };
             assert_eq!(status.status.code(), Some(code), "{text}");
-            let is_expected = text.contains(&format!("member {leader} leads"))
-                && text.matches("does not answer").count() == num_silent;
+            let is_expected = text.contains(&format!("member {leader} is the leader"))
+                && num_reported == num_silent;
             is_expected.then_some(text)
         })
     };
@@ -86,7 +83,7 @@ fn status_shows_leader_and_member_health() {
     group.kill(dead);
     let text = text_of(&group, 1);
     let line = format!(
-        "member {dead}  {}  voter  does not answer",
+        "member {dead}  {}  voter  not responding",
         group.address(dead)
     );
     assert!(text.contains(&line), "{text}");
@@ -111,8 +108,8 @@ fn leadership_transfers_to_live_member_only() {
         is_done.then_some((second, output, why))
     });
     let text = String::from_utf8(output.stdout).unwrap();
-    assert!(text.contains("leads"), "{text}");
-    assert!(why.contains("hand"), "{why}");
+    assert!(text.contains("is now the leader"), "{text}");
+    assert!(why.contains("transferred leadership"), "{why}");
 
     let third = second % 3 + 1;
     group.kill(third);
@@ -122,9 +119,9 @@ fn leadership_transfers_to_live_member_only() {
         assert!(stderr.contains(words), "{stderr}");
     };
     let to_dead = group.under_one_leader(|_| transfer(&group, third));
-    refused(to_dead, "has not taken the lead");
+    refused(to_dead, "did not become the leader");
     let to_itself = group.under_one_leader(|leader| transfer(&group, leader));
-    refused(to_itself, "leads already");
+    refused(to_itself, "is already the leader");
     let to_unknown = group.under_one_leader(|_| transfer(&group, 9));
     refused(to_unknown, "its voters are 1, 2, 3");
 }
@@ -136,7 +133,12 @@ fn change(group: &Group, arguments: &[&str]) -> String {
     eventually(DEADLINE, "a membership change", || {
         let output = group.cluster.run(&arguments);
         let stderr = String::from_utf8(output.stderr).unwrap();
-        let is_too_soon = ["try again", "ask it", "answer"].map(|words| stderr.contains(words));
+        let transient = [
+            "try again",
+            "did not respond within",
+            "no coordinator responded",
+        ];
+        let is_too_soon = transient.map(|words| stderr.contains(words));
         let is_done = output.status.success();
         assert!(is_done || is_too_soon.contains(&true), "{stderr}");
         is_done.then(|| String::from_utf8(output.stdout).unwrap())
@@ -203,7 +205,10 @@ fn backup_of_running_group_restores_into_new_groups() {
     let backup = group.cluster.sandbox.path().join("backup");
     let backup = backup.display().to_string();
     let output = group.cluster.text(&["coordinator", "backup", &backup]);
-    assert!(output.contains("holds all through entry"), "{output}");
+    assert!(
+        output.contains("backed up the log through entry"),
+        "{output}"
+    );
     let before = (job(&group), events(&group), ledger(&group));
     let again = group.cluster.run(&["coordinator", "backup", &backup]);
     assert_eq!(

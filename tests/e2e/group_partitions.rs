@@ -84,7 +84,7 @@ impl Fixture {
         eventually(DEADLINE, "the leader to step down", || {
             let status = self.group.at_member(old, &["coordinator", "status"]);
             let status = String::from_utf8(status.stdout).unwrap();
-            status.contains("nobody leads").then_some(())
+            status.contains(": no leader,").then_some(())
         });
     }
 

@@ -254,10 +254,10 @@ impl Client {
 fn refusal(status: &Status) -> Option<Answer> {
     match status.code() {
         Code::NotFound => Some(Answer::Unknown),
-        Code::FailedPrecondition if status.message().contains("no job is named") => {
+        Code::FailedPrecondition if status.message().contains("no job named") => {
             Some(Answer::Unknown)
         }
-        Code::FailedPrecondition if status.message().contains("has ended") => {
+        Code::FailedPrecondition if status.message().contains("has already ended") => {
             Some(Answer::HasEnded)
         }
         Code::Unavailable | Code::Unknown | Code::Cancelled | Code::Internal => None,

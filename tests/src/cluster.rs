@@ -181,11 +181,11 @@ impl Cluster {
         })
     }
 
-    /// Waits until a process has logged `num` refused connections.
-    pub fn wait_for_refusals(&self, name: &str, num: usize) {
+    /// Waits until a process has logged `num` refused connections, each with `message`.
+    pub fn wait_for_refusals(&self, name: &str, message: &str, num: usize) {
         eventually(DEADLINE, "the refused connections", || {
             let log = std::fs::read_to_string(self.log_of(name)).unwrap();
-            (log.matches("refused").count() == num).then_some(())
+            (log.matches(message).count() == num).then_some(())
         });
     }
 
