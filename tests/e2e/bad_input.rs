@@ -77,7 +77,7 @@ fn gpu_job_is_rejected_immediately_without_usable_gpu() {
 #[test]
 fn job_file_errors_report_their_line() {
     check_edit_is_rejected("dropout = 0.5", "dropuot = 0.5", &["dropuot", "dropout"]);
-    check_edit_is_rejected("seed = 0", "seed = \"zero\"", &["train.seed", "number"]);
+    check_edit_is_rejected("seed = 0", "seed = \"zero\"", &["train.seed", "an integer"]);
     check_edit_is_rejected(
         "global_batch_size = 64",
         "global_batch_size = 0",
