@@ -132,7 +132,7 @@ fn worker_reregisters_after_c_library_is_replaced() {
     assert!(cluster.text(&["wait", job]).contains("completed"));
     let log = fs::read_to_string(cluster.log_of("a")).unwrap();
     assert!(
-        log.contains("was replaced; the worker registers again"),
+        log.contains("was replaced; registering the worker again"),
         "{log}"
     );
 }
@@ -152,8 +152,8 @@ fn job_waits_if_c_library_was_replaced_while_another_job_runs() {
     cluster.submit("mlp.toml", &["train.epochs=2", "workers.max=1"]);
     eventually(DEADLINE, "a waiting job", || {
         let reason = shown("digits-mlp")["reason"].clone();
-        let waits = reason.as_str()?.contains("waits for workers");
-        waits.then_some(())
+        let is_waiting = reason.as_str()?.contains("waiting for workers");
+        is_waiting.then_some(())
     });
     let reply = cluster.text(&["cancel", "digits"]);
     assert!(reply.contains("digits"), "{reply}");
@@ -277,8 +277,10 @@ fn workers_detect_their_addresses_and_reach_each_other() {
     assert_eq!(worlds[0]["world_size"], 2, "{worlds:#}");
     for name in ["a", "b"] {
         let log = fs::read_to_string(cluster.log_of(name)).unwrap();
-        let message = format!("is reached at {}", cluster.machine(name).ip());
-        assert!(log.contains(&message), "{log}");
+        let offers = format!("worker {name} offers ");
+        let offer = log.lines().find(|line| line.contains(&offers));
+        let address = format!(" at {}", cluster.machine(name).ip());
+        assert!(offer.is_some_and(|line| line.contains(&address)), "{log}");
     }
 }
 
@@ -302,8 +304,8 @@ fn job_over_memory_limit_fails_quickly_with_the_cause() {
     let output = limited(&train, &enter).output().unwrap();
     let message = String::from_utf8_lossy(&output.stderr).into_owned();
     assert!(!output.status.success(), "{message}");
-    assert!(message.contains("killed for want of memory"), "{message}");
-    assert!(message.contains("400 MiB together"), "{message}");
+    assert!(message.contains("out of memory: killed at "), "{message}");
+    assert!(message.contains("limited to 400 MiB in total"), "{message}");
     assert!(
         begun.elapsed() < Duration::from_secs(30),
         "after {:?}: {message}",

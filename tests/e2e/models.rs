@@ -115,7 +115,7 @@ fn tensors(sandbox: &Sandbox, model: &str, prefix: &str) -> Vec<u8> {
 #[test]
 fn init_train_and_predict_agree_with_evaluation() {
     let sandbox = with_trees();
-    refused(&sandbox, "init trees.csv", "is there already");
+    refused(&sandbox, "init trees.csv", "trees.toml already exists");
     let finished = train(&sandbox, "trees.toml", 2, "");
     write(
         &sandbox,
@@ -230,12 +230,12 @@ fn unusable_data_and_model_files_are_reported() {
     write(&sandbox, "short.csv", "height,soil\n1,clay\n2\n3,clay\n");
     write(&sandbox, "unseen.csv", "height,soil,species\n1,clay,yew\n");
     for (line, words) in [
-        ("predict trees other.csv", "lacks \"height\""),
+        ("predict trees other.csv", "is missing \"height\""),
         (
             "predict trees short.csv",
             "short.csv:3: 1 field, expected 2",
         ),
-        ("evaluate trees short.csv", "lacks the classes"),
+        ("evaluate trees short.csv", "is missing the label"),
         (
             "evaluate trees unseen.csv",
             "unseen.csv:2: the class is \"yew\"",
@@ -246,14 +246,14 @@ fn unusable_data_and_model_files_are_reported() {
         ),
         (
             "evaluate trees unseen.csv --held-out",
-            "not the file that the model learnt from",
+            "not the file that the model was trained on",
         ),
-        ("sample trees", "writes no text"),
-        ("predict cut.safetensors trees.csv", "cut or altered"),
-        ("predict value.safetensors trees.csv", "was altered"),
-        ("predict class.safetensors trees.csv", "was altered"),
-        ("predict trees.csv trees", "no safetensors file"),
-        ("export trees trees.csv", "is there"),
+        ("sample trees", "does not generate text"),
+        ("predict cut.safetensors trees.csv", "truncated or corrupt"),
+        ("predict value.safetensors trees.csv", "was modified"),
+        ("predict class.safetensors trees.csv", "was modified"),
+        ("predict trees.csv trees", "not a safetensors file"),
+        ("export trees trees.csv", "trees.csv exists"),
     ] {
         refused(&sandbox, line, words);
     }
@@ -305,7 +305,7 @@ fn language_model_generates_text_beyond_its_context() {
     refused(
         &sandbox,
         "sample ids --prompt a\u{e9}",
-        "195 at place 2, which is outside the model's vocabulary",
+        "195 at position 2, which is outside the model's vocabulary",
     );
 }
 

@@ -144,7 +144,7 @@ fn failed_job_resumes_with_the_suggested_setting() {
     );
     // No learning rate fixes such a row, so the message does not suggest one.
     let reason = finished.end()["reason"].as_str().unwrap();
-    let offered = format!("Row {BAD_ROW} holds the value ");
+    let offered = format!("Row {BAD_ROW} contains the value ");
     for words in [offered.as_str(), "train.not_finite = \"skip\"", "--fresh"] {
         assert!(reason.contains(words), "no {words:?} in {reason}");
     }

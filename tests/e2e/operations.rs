@@ -42,7 +42,7 @@ fn duplicate_worker_name_is_rejected_until_first_worker_is_gone() {
     cluster.start_worker_as("a", "two", &[]);
     let (code, log) = wait_for_last_exit(&mut cluster, "a");
     assert_ne!(code, Some(0));
-    assert!(log.contains("a worker named a runs already"), "{log}");
+    assert!(log.contains("a worker named a is already running"), "{log}");
     assert_eq!(incarnation(&cluster), first_incarnation);
 
     cluster.sandbox.kill(first, muster_tests::Signal::KILL);
@@ -101,7 +101,7 @@ fn other_local_users_are_rejected() {
     };
     let (code, printed) = list(&cluster);
     assert_eq!(code, Some(2), "{printed}");
-    let why = "of user root, and serves nobody else";
+    let why = "belongs to user root and does not serve other users";
     assert!(printed.contains(why), "{printed}");
     assert!(cluster.text(&["ps"]).contains("no jobs"));
     // A worker started by that user is also rejected.
@@ -154,7 +154,7 @@ fn coordinator_reports_and_survives_open_file_limit() {
         let printed = text(&cluster.run(&["ps", "--timeout", "3"]));
         printed.contains("only 128 files").then_some(printed)
     });
-    assert!(printed.contains("takes no more"), "{printed}");
+    assert!(printed.contains("has reached its limit of "), "{printed}");
     drop(idle);
     // The existing worker is still connected, and can run a job.
     cluster.submit("mlp.toml", &["train.steps=40"]);
@@ -163,7 +163,7 @@ fn coordinator_reports_and_survives_open_file_limit() {
 
 #[test]
 fn job_logs_contain_events_and_rank_output() {
-    const PRINTED: &str = "a line of its own";
+    const PRINTED: &str = "output from the rank";
     let failpoints = Failpoints::new();
     let mut cluster = tolerant_cluster();
     cluster.use_failpoints(&failpoints);
@@ -182,7 +182,7 @@ fn job_logs_contain_events_and_rank_output() {
     drop(held);
     assert!(cluster.text(&["wait", "digits-mlp"]).contains("completed"));
     let all = cluster.text(&["logs", "digits-mlp"]);
-    let first = all.find("world 1: 1 rank from step 0 (first world)");
+    let first = all.find("job started (world 1, 1 rank)");
     let last = all.find("digits-mlp completed at step 40");
     assert!(first.is_some() && first < last, "{all}");
     // `--rank` shows only that rank's lines.
@@ -212,7 +212,7 @@ fn ps_without_address_lists_local_runs() {
     running.wait_for_step(10, DEADLINE);
     let printed = ps();
     assert!(
-        printed.contains("asks `muster train digits-mlp` at 127.0.0.1:"),
+        printed.contains("using `muster train digits-mlp` at 127.0.0.1:"),
         "{printed}"
     );
     assert!(line_of(&printed).contains("running"), "{printed}");

@@ -103,7 +103,7 @@ fn restarted_daemon_adopts_its_ranks_without_loss() {
         start(&mut cluster, name, LONG);
         eventually(DEADLINE, "the daemon to adopt its rank", || {
             let log = log(&cluster, name);
-            log.contains("takes ranks back").then_some(())
+            log.contains("adopting 1 rank still running").then_some(())
         });
         wait_for_step(&cluster, step);
         assert_eq!(ranks(&cluster), processes, "the same processes");
@@ -172,7 +172,7 @@ fn second_daemon_cannot_use_the_same_state_folder() {
     let mut cluster = cluster(&Failpoints::new());
     let first = start(&mut cluster, "a", LONG);
     eventually(DEADLINE, "the first daemon", || {
-        log(&cluster, "a").contains("worker runs").then_some(())
+        log(&cluster, "a").contains("worker a offers").then_some(())
     });
     start(&mut cluster, "a", LONG);
     let second = cluster.children.last_mut().unwrap();

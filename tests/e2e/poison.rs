@@ -34,12 +34,12 @@ fn repeated_crashes_at_one_step_fail_job_and_report_samples() {
     assert_eq!(finished.state(), "failed");
     let reason = finished.end()["reason"].as_str().unwrap();
     for part in [
-        "5 worlds in a row lost a rank that had shard 0..8 of step 1 to compute",
-        "(shard 0 begins with rows ",
-        "shard 3 begins with rows ",
-        "rank 0 is gone: signal 9",
-        "the last lines of its log: ",
-        "ranks died that had this shard to compute",
+        "5 consecutive attempts lost a rank that was assigned shard 0..8 of step 1",
+        "(shard 0 starts with rows ",
+        "shard 3 starts with rows ",
+        "rank 0 on worker-0 failed (signal 9",
+        "last log lines: ",
+        "ranks crashed while this shard was assigned to them",
     ] {
         assert!(reason.contains(part), "{part:?} is not in {reason:?}");
     }
@@ -78,19 +78,23 @@ fn shard_that_crashes_every_rank_is_reported_with_its_samples() {
     assert_eq!(finished.state(), "failed", "{dead:#?}");
     let reason = finished.end()["reason"].as_str().unwrap();
     for part in [
-        "5 worlds in a row lost a rank that had shard 5 of step 5 to compute (shard 5 begins with rows ",
-        &format!("rank {} is gone: signal 9", dead[4].rank),
-        "the last lines of its log: ",
-        "ranks died that had this shard to compute step=5 shard=5 rows=[",
+        "5 consecutive attempts lost a rank that was assigned shard 5 of step 5 (shard 5 starts with rows ",
+        "last log lines: ",
+        "ranks crashed while this shard was assigned to them step=5 shard=5 rows=[",
     ] {
         assert!(reason.contains(part), "{part:?} is not in {reason:?}");
     }
+    let failure = |worker| format!("rank {} on worker-{worker} failed (signal 9", dead[4].rank);
+    assert!(
+        (0..3).any(|worker| reason.contains(&failure(worker))),
+        "{reason}"
+    );
     let rows = |after: &str, before: &str| -> Vec<u32> {
         let (_, rest) = reason.split_once(after).unwrap();
         let (rows, _) = rest.split_once(before).unwrap();
         rows.split(", ").map(|row| row.parse().unwrap()).collect()
     };
-    let named = rows("begins with rows ", " of the data");
+    let named = rows("starts with rows ", " of the data");
     assert_eq!(named, rows("rows=[", "]"), "{reason}");
     // The example has 1797 images, a fifth of which form the validation set.
     assert!(

@@ -8,6 +8,7 @@ use std::process::{Child, Command, Output, Stdio};
 use std::time::Duration;
 
 use muster_tests::{Sandbox, Signal, eventually, processes_of};
+use serde_json::Value;
 
 const DEADLINE: Duration = Duration::from_secs(60);
 
@@ -41,6 +42,14 @@ fn ended(sandbox: &Sandbox, output: &Output, code: i32) -> (Vec<String>, String)
     (lines, stderr)
 }
 
+/// Returns the `finished` event from the event log of the job that [`run`] started.
+fn finished_event(sandbox: &Sandbox) -> Value {
+    let log = "run/script/coordinator/events/script.jsonl";
+    let log = fs::read_to_string(sandbox.state_dir().join(log)).unwrap();
+    let mut events = log.lines().map(|line| line.parse::<Value>().unwrap());
+    events.rfind(|event| event["event"] == "finished").unwrap()
+}
+
 /// Waits until a rank's program runs in this world, and returns its process id.
 fn pid_of(sandbox: &Sandbox, world: u32, rank: u32) -> u32 {
     let file = sandbox.path().join(format!("pid-{}-{rank}", world - 1));
@@ -70,7 +79,7 @@ fn same_program_name_in_two_folders_gives_two_jobs() {
     let sandbox = sandbox();
     for (folder, remark) in [
         ("a", ""),
-        ("b", "true-b: named after this folder"),
+        ("b", "true-b: the name includes this directory"),
         ("a", ""),
     ] {
         let folder = sandbox.path().join(folder);
@@ -83,7 +92,7 @@ fn same_program_name_in_two_folders_gives_two_jobs() {
         let (_, stderr) = ended(&sandbox, &output.unwrap(), 0);
         assert!(stderr.starts_with(remark), "{stderr}");
         assert_eq!(
-            stderr.contains("named after"),
+            stderr.contains("has the shorter name"),
             !remark.is_empty(),
             "{stderr}"
         );
@@ -105,9 +114,15 @@ fn killing_one_rank_restarts_all_and_cleans_up_old_processes() {
     let (lines, stderr) = ended(&sandbox, &child.wait_with_output().unwrap(), 0);
     assert_eq!(lines, ["[0] done", "[1] done"]);
     assert!(
-        stderr.contains("its program was ended by signal 9"),
+        stderr.contains("its program was killed by signal 9"),
         "{stderr}"
     );
+    // The job recovered, so its last event reports no failure.
+    let end = finished_event(&sandbox);
+    assert_eq!(end["state"], "completed", "{end}");
+    for field in ["failed_rank", "exit_code"] {
+        assert!(end.get(field).is_none(), "{end}");
+    }
 }
 
 #[test]
@@ -117,7 +132,14 @@ fn program_that_fails_immediately_is_not_restarted() {
     let output = run(&sandbox, &[], script).output().unwrap();
     let (lines, stderr) = ended(&sandbox, &output, 3);
     assert_eq!(lines, ["0", "no such column"]);
-    assert!(stderr.contains("exit code 3: no such column"), "{stderr}");
+    assert!(
+        stderr.contains("exited with code 3: no such column"),
+        "{stderr}"
+    );
+    let end = finished_event(&sandbox);
+    assert_eq!(end["state"], "failed", "{end}");
+    assert_eq!(end["failed_rank"], 0, "{end}");
+    assert_eq!(end["exit_code"], 3, "{end}");
 }
 
 #[test]
@@ -137,15 +159,15 @@ fn no_process_outlives_a_killed_run() {
 #[test]
 fn interrupted_program_can_exit_gracefully() {
     let sandbox = sandbox();
-    let script = format!("trap 'echo saves; exit 0' INT; {WAITS}");
+    let script = format!("trap 'echo saving; exit 0' INT; {WAITS}");
     let child = run(&sandbox, &["--nproc", "2"], &script).spawn().unwrap();
     pid_of(&sandbox, 1, 0);
     pid_of(&sandbox, 1, 1);
     sandbox.kill(child.id(), Signal::INT);
     let (mut lines, _) = ended(&sandbox, &child.wait_with_output().unwrap(), 130);
     // The shell may print its own message about the signal.
-    lines.retain(|line| line.ends_with("saves"));
-    assert_eq!(lines, ["[0] saves", "[1] saves"]);
+    lines.retain(|line| line.ends_with("saving"));
+    assert_eq!(lines, ["[0] saving", "[1] saving"]);
 }
 
 #[test]
@@ -155,7 +177,7 @@ fn invalid_program_is_rejected_before_anything_starts() {
         let output = sandbox.muster().arg("run").arg("--").args(command).output();
         ended(&sandbox, &output.unwrap(), 2).1
     };
-    assert!(refused(&["no-such-program"]).contains("there is no such program"));
+    assert!(refused(&["no-such-program"]).contains("no-such-program: program not found"));
     assert!(refused(&["digits.csv.gz"]).contains("write ./digits.csv.gz"));
     let job = sandbox.path().join("program.toml");
     fs::write(&job, "program = { command = [\"sh\"], thread = 1 }").unwrap();

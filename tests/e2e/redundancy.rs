@@ -140,7 +140,7 @@ fn with_shadows_double_failure_rolls_back_if_a_segment_is_lost() {
     let rollback = worlds.find(|world| world["history"] == 2).unwrap();
     assert_eq!(rollback["from_step"], 25, "{events:#?}");
     let reason = rollback["reason"].as_str().unwrap();
-    let expected = "with it went segment 0 of the optimizer's state; falls back to step 25";
+    let expected = "segment 0 of the optimizer state was lost; falling back to step 25";
     assert!(reason.contains(expected), "{reason}");
 }
 
@@ -183,7 +183,7 @@ fn without_redundancy_failure_rolls_back_with_identical_results() {
     let mut worlds = finished.of_kind("generation");
     let has_reason = |world: &Value| {
         let reason = world["reason"].as_str().unwrap_or_default();
-        reason.contains("of the optimizer's state; falls back to step 25")
+        reason.contains("of the optimizer state was lost; falling back to step 25")
     };
     assert!(worlds.any(has_reason), "{events:#?}");
 }
@@ -238,7 +238,7 @@ fn without_redundancy_ranks_hand_over_segments_before_leaving() {
     for name in ["a", "b"] {
         let text = cluster.text(&["drain", name, "--wait"]);
         assert!(
-            text.ends_with(&format!("worker {name} is free\n")),
+            text.ends_with(&format!("worker {name} is drained\n")),
             "{text}"
         );
     }

@@ -127,7 +127,7 @@ fn scaled_world_is_repartitioned() {
     let shown = cluster.text(&["show", JOB]);
     assert!(
         shown.contains(
-            "partition: 2 pipelines of 2 stages (the only one that the job allows: about "
+            "partition: 2 pipelines of 2 stages (the only layout that the job allows: about "
         ),
         "{shown}"
     );
@@ -178,10 +178,10 @@ fn too_few_ranks_for_the_model_keep_their_state_and_wait() {
         fs::write(groups[number].members(), pid.to_string()).unwrap();
     };
     let is_waiting = |job: &Value| {
-        job["reason"]
-            .as_str()
-            .unwrap()
-            .contains("2 of at least 3 are there, and keep their state; fewer have no room")
+        job["reason"].as_str().unwrap().contains(
+            "2 of 3 required ranks are available and keep their state; the model does not fit \
+                 in memory",
+        )
     };
     start(&mut cluster, 0);
     start(&mut cluster, 1);
@@ -272,7 +272,7 @@ fn plan_shows_placement_or_what_would_fit() {
         (
             "--workers 2 --memory 4GB --link 1Mbit --set workers.redundancy=none",
             0,
-            "as 2 stages:",
+            "ranks for 2 stages:",
         ),
         (
             "--workers 3 --memory 237MB --json",
@@ -282,19 +282,19 @@ fn plan_shows_placement_or_what_would_fit() {
         (
             "--workers 2 --memory 237MB",
             1,
-            "it would fit on 3 ranks that each have as much",
+            "it would fit on 3 ranks with this much memory each",
         ),
-        ("--gpu-memory 1MB", 1, "that the GPU of rank 0 has"),
+        ("--gpu-memory 1MB", 1, "available on the GPU of rank 0"),
         ("--memory lots", 2, "such as 16GB"),
         (
             "--set workers.stages=2",
             2,
-            "stages is for partition = \"stages\"",
+            "stages requires partition = \"stages\"",
         ),
         (
             "--set workers.redundancy=full",
             2,
-            "write redundancy = \"shadow\"",
+            "set redundancy = \"shadow\"",
         ),
         (
             "--set workers.partition=stages --set workers.stages=18",

@@ -74,7 +74,7 @@ fn spare_replaces_failed_rank_in_one_new_world() {
     });
     assert_eq!(job["generation"], 1, "{job:#}");
     let spare = &job["standbys"][0];
-    let (ranks, waits) = (workers_of(&job), spare["worker"].as_str().unwrap());
+    let (ranks, spare_worker) = (workers_of(&job), spare["worker"].as_str().unwrap());
     assert_eq!(ranks.len(), 2, "{job:#}");
     assert_eq!(spare["reason"], "", "the spare reaches every rank");
     let job = eventually(DEADLINE, "another world", || {
@@ -85,7 +85,8 @@ fn spare_replaces_failed_rank_in_one_new_world() {
     assert_eq!(second["world_size"], 2, "{job:#}");
     let reason = second["reason"].as_str().unwrap();
     assert!(
-        reason.contains("signal 9") && reason.contains(&format!("{waits} enters")),
+        reason.contains("signal 9")
+            && reason.contains(&format!("; {spare_worker} joined at step ")),
         "{reason}"
     );
     // The failed rank's worker starts the next spare, which must not create another world.
@@ -111,7 +112,9 @@ fn worker_joins_mid_epoch_at_a_step_boundary() {
     let worlds = job["worlds"].as_array().unwrap().clone();
     for world in &worlds[1..] {
         let reason = world["reason"].as_str().unwrap();
-        assert!(reason.contains("a rank on b enters"), "{reason}");
+        // The two ranks of worker b may join together or in separate worlds.
+        let joins = ["b joined at step ", "b (2 ranks) joined at step "];
+        assert!(joins.iter().any(|join| reason.contains(join)), "{reason}");
         assert!(world["first_step"].as_u64() > Some(20), "{job:#}");
     }
     finish(&cluster, failpoints);

@@ -117,7 +117,7 @@ fn slowed_down() -> (bool, [String; 3]) {
     });
     let hashes = cluster.hashes(JOB);
     let shown = cluster.text(&["show", JOB]);
-    let is_straggler_move = shown.contains("shards move to the faster ranks");
+    let is_straggler_move = shown.contains("rebalancing shards to the faster ranks");
     (is_first && is_straggler_move, hashes)
 }
 

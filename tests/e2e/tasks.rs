@@ -93,7 +93,7 @@ fn listed_hosts_join_over_ssh() {
     let output = run("a,nowhere");
     let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
     assert_eq!(output.status.code(), Some(1), "{stderr}");
-    assert!(stderr.contains("nowhere does not take part"), "{stderr}");
+    assert!(stderr.contains("nowhere did not join"), "{stderr}");
 
     sandbox
         .train("mlp.toml")

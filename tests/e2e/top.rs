@@ -62,7 +62,7 @@ fn top_shows_cluster_and_job() {
     );
     assert!(
         lines[2]
-            .starts_with("JOB                  STATE       STEPS         RANKS   LOSS      WHY"),
+            .starts_with("JOB                  STATE       STEPS         RANKS   LOSS      REASON"),
         "{screen}"
     );
     assert!(

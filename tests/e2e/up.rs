@@ -261,7 +261,7 @@ fn second_instance_and_changed_coordinator_count_are_rejected() {
     up.interrupt();
     for number in ["1", "5"] {
         let other = refused(&["--coordinators", number]);
-        assert!(other.contains("say --coordinators 3"), "{other}");
+        assert!(other.contains("pass --coordinators 3"), "{other}");
     }
     let even = refused(&["--coordinators", "2"]);
     assert!(even.contains("1, 3 or 5"), "{even}");

@@ -45,23 +45,23 @@ fn job_starts_from_job_or_file_and_frozen_layers_are_unchanged() {
     for classes in [&["yew", "ash"][..], &["yew", "ash", "box"]] {
         write_trees(&sandbox, "other.csv", classes);
         let line = "train more.toml --workers 1 --fresh --set name=c --set data.source=other.csv --set model.freeze=fc2";
-        assert!(run(&sandbox, line, 0)[1].contains("the last layer begins anew"));
+        assert!(run(&sandbox, line, 0)[1].contains("the last layer is reinitialized"));
         assert!(tensors(&sandbox, "c", "fc2") == tensors(&sandbox, "trees", "fc2"));
     }
 
     for (settings, words) in [
-        ("model.family=lstm", "is a model of the family \"mlp\""),
+        ("model.family=lstm", "belongs to the model family \"mlp\""),
         (
             "model.hidden=[8,16]",
-            "fc1.weight has the shape [3, 16], expected [3, 8]",
+            "fc1.weight has shape [3, 16], expected [3, 8]",
         ),
-        ("model.freeze=fc", "which is no layer"),
+        ("model.freeze=fc", "which is not a layer"),
         ("model.freeze=fc1,fc2,fc3", "all layers"),
         (
             "model.freeze=fc3 --set data.source=other.csv",
             "would stay random",
         ),
-        ("model.rename=9=fc3", "a layer that is not there"),
+        ("model.rename=9=fc3", "a layer that does not exist"),
         ("name=trees", "from itself"),
         (
             "name=a --set model.freeze=fc1 --set model.from=sgd",

@@ -89,7 +89,7 @@ fn invalid_values_start_no_run_and_failed_runs_are_reported() {
     refused(
         &sandbox,
         &format!("{line}0.02,0.01 --set train.clip_norm=1"),
-        "made with another train.clip_norm",
+        "used a different train.clip_norm",
     );
     assert!(
         runs.iter()

@@ -146,7 +146,7 @@ fn killing_last_state_holder_rolls_back_and_reports_why() {
     assert_eq!(worlds[..3], [(1, 0), (1, AT), (2, EVERY)], "{worlds:?}");
     let rollback = finished.of_kind("generation").nth(2).unwrap();
     let reason = rollback["reason"].as_str().unwrap();
-    let (gone, to) = ("is gone: signal 9", format!("falls back to step {EVERY}"));
+    let (gone, to) = ("failed (signal 9", format!("falling back to step {EVERY}"));
     assert!(reason.contains(gone) && reason.contains(&to), "{reason}");
 }
 

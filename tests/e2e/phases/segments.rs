@@ -76,7 +76,7 @@ fn with_shadows_second_failure_during_move_rolls_back_only_if_last_copy_is_lost(
             assert_eq!(worlds[..3], [(1, 0), (1, AT), (2, EVERY)], "{worlds:?}");
             let rollback = finished.of_kind("generation").nth(2).unwrap();
             let reason = rollback["reason"].as_str().unwrap();
-            let lost = "with it went segment 1 of the optimizer's state; falls back to step 8";
+            let lost = "segment 1 of the optimizer state was lost; falling back to step 8";
             assert!(reason.contains(lost), "{reason}");
             assert_eq!(finished.histories(), [1, 2], "{what}");
         } else {

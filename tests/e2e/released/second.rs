@@ -78,11 +78,11 @@ fn replaying_the_log_reproduces_the_ledger_hash() {
     let reason = last_world["reason"].as_str().unwrap();
     assert!(reason.ends_with("optimizer.learning_rate was 0.006 and is 0.004 now"));
     let cluster = open_coordinator("train/whole/coordinator", "127.0.0.1:0");
-    let job = cluster.json(&["show", "whole", "--json"]);
-    assert_eq!(
-        job["worlds"][1]["hash"], last_world["ledger_hash"],
-        "{job:#}"
-    );
+    // `--verify` hashes the replayed worlds, and fails if a hash differs from the recorded event's.
+    let ledger = json_lines(&cluster.text(&["ledger", "whole", "--verify", "--json"]));
+    assert_eq!(ledger[1]["reason"], reason, "{ledger:#?}");
+    assert_eq!(ledger[1]["hash"], last_world["ledger_hash"], "{ledger:#?}");
+    assert_eq!(ledger.last().unwrap()["verified"], true, "{ledger:#?}");
 }
 
 #[test]
