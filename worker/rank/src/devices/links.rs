@@ -104,7 +104,8 @@ impl Links {
             Ok(None) => Links::Host(group),
             Err(error) => {
                 if let Error::Device { what } = &error {
-                    tracing::warn!(%error, "falling back to sending vectors through the host");
+                    // scripts/gpu-check.sh searches the logs for "vectors go".
+                    tracing::warn!(%error, "device links failed; vectors go through the host");
                     // Another attempt would fail again after the same delay.
                     on_failure(what);
                 }
