@@ -124,9 +124,9 @@ mod tests {
         assert_eq!(Failure::failed("").exit(), ExitCode::from(1));
         let error = std::io::Error::other("the disk is gone");
         assert_eq!(Failure::from(error).exit(), ExitCode::from(1));
-        let error = Error::BadAddress("a: there is no port".to_owned());
+        let error = Error::BadAddress("a: missing port".to_owned());
         assert_eq!(Failure::from(error).exit(), ExitCode::from(2));
-        let error = Error::StreamRefused("no job is named \"a\"".to_owned());
+        let error = Error::StreamRefused("no job named \"a\"".to_owned());
         assert_eq!(Failure::from(error).exit(), ExitCode::from(1));
     }
 
@@ -134,7 +134,12 @@ mod tests {
     fn only_a_completed_job_is_a_success() {
         assert_eq!(exit_code_of("completed"), ExitCode::SUCCESS);
         assert_eq!(exit_code_of("interrupted"), ExitCode::from(130));
-        for state in ["failed", "cancelled", "", "a state of a later version"] {
+        for state in [
+            "failed",
+            "cancelled",
+            "",
+            "a state added in a later version",
+        ] {
             assert_eq!(exit_code_of(state), ExitCode::from(1), "{state:?}");
         }
     }

@@ -92,7 +92,7 @@ impl ClientsService {
             .await?;
         view.ok_or_else(|| {
             Status::not_found(format!(
-                "no job is named {job:?}; `muster ps` lists the jobs"
+                "no job named {job:?}; run `muster ps` to list jobs"
             ))
         })
     }

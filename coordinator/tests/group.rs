@@ -124,7 +124,10 @@ async fn member_that_lost_its_disk_rejoins_with_a_new_id() {
     cluster.lose_disk(lost);
     cluster.start(lost);
     let reason = cluster.exit_error(lost).await;
-    assert!(reason.contains("known with another disk"), "{reason}");
+    assert!(
+        reason.contains("registered with a different disk"),
+        "{reason}"
+    );
 
     let remove = v1::ChangeGroupRequest {
         change: Some(v1::change_group_request::Change::Remove(lost)),

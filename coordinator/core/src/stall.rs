@@ -128,18 +128,18 @@ mod tests {
 
     #[test]
     fn reason_names_the_rank_that_blocks_the_others() {
-        let sum = "waits in a sum";
+        let sum = "has been waiting in an all-reduce";
         let now = (7, 1000, 5000);
         let all = reports(&[
             (0, sum, true, 7),
-            (1, "computes shard 3", false, 7),
+            (1, "has been computing shard 3", false, 7),
             (2, sum, true, 7),
         ]);
         let why_now = |reports: &BusyReports| why(&world(3), reports, now);
         assert_eq!(
             why_now(&all).expect("the job is stalled"),
-            "step 8 is stalled: rank 1 on w1 computes shard 3 for 24 s; 2 other ranks are \
-             waiting"
+            "step 8 is stalled: rank 1 on w1 has been computing shard 3 for 24 s; 2 other ranks \
+             are waiting"
         );
         let silent = reports(&[(0, sum, true, 7), (2, sum, true, 7)]);
         assert_eq!(

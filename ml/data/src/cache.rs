@@ -338,7 +338,7 @@ mod tests {
                         made.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
                         file.write_all(b"text").map_err(|error| error.to_string())
                     });
-                    assert_eq!(entry.expect("made").bytes(), b"text");
+                    assert_eq!(entry.expect("the entry is created").bytes(), b"text");
                 });
             }
         });

@@ -308,7 +308,7 @@ fn invalid_batches_are_rejected_with_a_specific_error() {
     let none = windows("bad", 0, 12, VOCABULARY);
     assert!(message(&arena, &none, len).contains("without samples"));
     assert!(message(&Arena::Host(vec![0.0; 3]), &good, len).contains("the arena has 3 elements"));
-    assert!(message(&arena, &good, 3).contains("room for 3 elements"));
+    assert!(message(&arena, &good, 3).contains("the contribution buffer has 3 elements"));
 }
 
 #[test]

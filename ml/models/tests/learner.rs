@@ -222,7 +222,7 @@ fn invalid_batches_are_rejected_with_a_specific_error() {
     };
     assert!(message(&arena, &none, len).contains("without samples"));
     assert!(message(&Arena::Host(vec![0.0; 3]), &good, len).contains("the arena has 3 elements"));
-    assert!(message(&arena, &good, 3).contains("room for 3 elements"));
+    assert!(message(&arena, &good, 3).contains("the contribution buffer has 3 elements"));
 }
 
 #[test]

@@ -224,7 +224,7 @@ impl Oracle {
         }
         if let Phase::Ended(outcome) = &job.phase {
             // Random faults can kill the rank with the same shard five times, which fails the job.
-            let is_crash_loop = outcome.reason.contains("worlds in a row");
+            let is_crash_loop = outcome.reason.contains("consecutive attempts");
             if outcome.kind == OutcomeKind::Failed && !is_crash_loop {
                 self.add_violation(format!("the job failed: {}", outcome.reason));
             }

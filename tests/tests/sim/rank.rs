@@ -95,7 +95,7 @@ async fn run(process: RankProcess, assignment: v1::Assignment, address: String, 
         Ending::Dismissed => "dismissed".to_owned(),
         Ending::Useless => "exit code 1".to_owned(),
         Ending::Fault { message, exit_code } => {
-            format!("exit code {exit_code}; its log ends with: {message}")
+            format!("exit code {exit_code}; last log line: {message}")
         }
         Ending::Reported => {
             let dismissed = process.wait(|control| control.is_dismissed().then_some(()));

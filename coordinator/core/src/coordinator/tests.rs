@@ -175,7 +175,7 @@ fn failed_rank_is_replaced_in_the_same_history() {
     assert_eq!(orders(vec![follow.clone()]), [Order::Follow(expected)]);
     bench.report(*a, rank_a, closed(Some(1), &[], "rank 1 is gone"));
     let why = bench.coordinator.job_view(JOB).unwrap().reason;
-    assert!(why.contains("1 of at least 2 are there"), "{why}");
+    assert!(why.contains("1 of 2 required ranks are available"), "{why}");
     bench.ready(*b, &standby.key());
     let next = [bench.assigned(*a).unwrap(), bench.assigned(*b).unwrap()];
     for (rank, (assignment, process)) in (0u32..).zip(next.iter().zip([1, 3])) {

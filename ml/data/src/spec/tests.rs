@@ -26,7 +26,8 @@ fn resolve(keys: &str, digest: &str) -> Result<Table, Error> {
 
 #[test]
 fn spec_is_read_for_tables_and_tokens() {
-    let mut table = resolve("shape = [1, 8, 8]\nnum_classes = 10\nscale = 16", "").expect("sound");
+    let mut table = resolve("shape = [1, 8, 8]\nnum_classes = 10\nscale = 16", "")
+        .expect("the section is valid");
     table.set("data.digest", "d1be57", Decides::State);
     let spec = DataSpec {
         source: PathBuf::from("/jobs/a.csv"),
@@ -48,7 +49,8 @@ fn spec_is_read_for_tables_and_tokens() {
     let keys = ["digest", "holdout", "num_classes", "scale", "shape"];
     assert_eq!(decides, keys.map(|key| format!("data.{key}")));
 
-    let mut table = resolve("format = \"tokens\"\nvocabulary = 700", "").expect("sound");
+    let mut table =
+        resolve("format = \"tokens\"\nvocabulary = 700", "").expect("the section is valid");
     table.set("data.digest", "d1be57", Decides::State);
     table.set("data.shape", "[128]", Decides::Nothing);
     let tokens = DataSpec {
@@ -112,7 +114,7 @@ fn hints_require_inspecting_the_file() {
 fn hint_pairs_differ_only_if_the_hints_differ() {
     let hint_values = |hint: &str| {
         let keys = format!("shape = [2]\nnum_classes = 3\n{hint}");
-        hint_values(&resolve(&keys, "").expect("sound"))
+        hint_values(&resolve(&keys, "").expect("the section is valid"))
     };
     assert_eq!(hint_values(""), hint_values("holdout = 0.5"));
     assert_eq!(

@@ -92,20 +92,20 @@ fn resolve(text: &str) -> Result<JobSpec, Error> {
 /// Replaces the lists of families, optimizers and other choices in an error message with
 /// placeholders, so that adding a choice does not change unrelated snapshots.
 fn normalize(error_message: &str) -> String {
-    let mut normalize = error_message.to_owned();
+    let mut text = error_message.to_owned();
     for choice in schema()
         .sections
         .iter()
         .filter_map(|section| section.choice.as_ref())
     {
         let names: Vec<_> = choice.names().map(|name| format!("{name:?}")).collect();
-        normalize = normalize.replace(&names.join(", "), "[all]");
+        text = text.replace(&names.join(", "), "[all]");
     }
-    let lines = normalize.split('\n').map(|line| {
-        let owners = line.split_once(" belongs to ");
-        let owners = owners.and_then(|(before, rest)| Some((before, rest.split_once(", and ")?.1)));
+    let lines = text.split('\n').map(|line| {
+        let owners = line.split_once(" applies only to ");
+        let owners = owners.and_then(|(before, rest)| Some((before, rest.split_once(", but ")?.1)));
         match owners {
-            Some((before, after)) => format!("{before} belongs to others, and {after}"),
+            Some((before, after)) => format!("{before} applies only to others, but {after}"),
             None => line.to_owned(),
         }
     });
@@ -248,7 +248,7 @@ fn inline_tables_dotted_keys_and_crlf_are_equivalent() {
     expect![[r#"job.toml:9: unknown key "kinds" in [optimizer]; did you mean "kind"?"#]]
         .assert_eq(&resolve(&typo).unwrap_err().to_string());
     let typo = other.replace("num_classes = 10", "num_classes = 1");
-    expect!["job.toml:8: data.num_classes is 1; expected a whole number from 2 to 65536"]
+    expect!["job.toml:8: data.num_classes is 1; expected an integer from 2 to 65536"]
         .assert_eq(&resolve(&typo).unwrap_err().to_string());
 }
 

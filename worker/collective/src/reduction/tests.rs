@@ -280,7 +280,7 @@ fn departed_rank_fails_the_operation_only_if_frames_are_outstanding() {
 fn every_protocol_violation_is_blamed_on_its_sender() {
     let (_, frames) = started();
     let [note, sum] = frames.as_slice() else {
-        panic!("a note and a sum: {frames:?}")
+        panic!("expected a note and a sum: {frames:?}")
     };
     let with = |body: Body| Frame {
         body,

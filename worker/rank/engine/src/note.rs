@@ -247,7 +247,7 @@ mod tests {
         };
         let second = StepNote {
             stop: true,
-            pause: Some("worker w2 is drained".to_owned()),
+            pause: Some("w12 is being drained".to_owned()),
             num_leaving: 1,
             acked: (7, false),
             paces: vec![pace(2)],

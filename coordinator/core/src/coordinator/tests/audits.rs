@@ -41,7 +41,7 @@ fn faulty_worker_is_reported_once_and_stays_excluded_after_a_restart() {
     let is_distrust = |kind: &&String| *kind == "distrusted";
     assert_eq!(bench.kinds().iter().filter(is_distrust).count(), 1);
     let why = bench.coordinator.job_view(JOB).unwrap().reason;
-    assert!(why.contains("1 of at least 2 are there"), "{why}");
+    assert!(why.contains("1 of 2 required ranks are available"), "{why}");
     // The device on b is free once its rank exits, but the replacement still starts on another
     // worker.
     bench.send(b, exited(&rank_b, "signal 9"));

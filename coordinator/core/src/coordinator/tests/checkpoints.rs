@@ -87,7 +87,10 @@ fn unreadable_checkpoint_eventually_fails_the_job_but_is_kept() {
     }
     let view = bench.coordinator.job_view(JOB).unwrap();
     assert_eq!((view.state.as_str(), view.step), ("failed", 1));
-    for word in ["worlds in a row", "could not read checkpoint file 1.params"] {
+    for word in [
+        "consecutive attempts",
+        "could not read checkpoint file 1.params",
+    ] {
         assert!(view.reason.contains(word), "{}", view.reason);
     }
     assert_eq!(num_of(&bench, "damaged"), 0);

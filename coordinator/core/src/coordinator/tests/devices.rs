@@ -76,7 +76,7 @@ fn gpu_job_waits_with_a_reason_until_a_worker_offers_gpus() {
         (job.state.as_str(), job.reason.as_str()),
         (
             "queued",
-            "waits for GPUs: 0 free, 2 needed; no worker lends one"
+            "waiting for GPUs: 0 free, 2 needed; no worker has such a GPU"
         )
     );
     let session = bench.hello_with("b", 1, gpus());

@@ -67,7 +67,7 @@ fn standby_joins_once_it_follows_and_reaches_every_rank() {
     let [Order::Pause(pause)] = &orders(bench.sent_to(a))[..] else {
         panic!("expected an order to pause after the current step")
     };
-    assert_eq!(pause.reason, "a rank on c enters");
+    assert_eq!(pause.reason, "c is ready to join");
     let view = bench.coordinator.job_view(JOB).unwrap().standbys;
     assert_eq!(
         (view[0].state.as_str(), view[0].reason.as_str()),

@@ -17,7 +17,10 @@ fn silent_worker_is_dropped_only_after_a_peer_closes_the_world() {
     let reason = "lost rank 1: timed out";
     bench.report(a, &rank_a, closed(Some(4), &[1], reason));
     let wait = bench.coordinator.job_view(JOB).unwrap().reason;
-    assert!(wait.contains("1 of at least 2 are there"), "{wait}");
+    assert!(
+        wait.contains("1 of 2 required ranks are available"),
+        "{wait}"
+    );
     // The worker restarts, and a new rank receives the state.
     let b = bench.hello("b", 2, Vec::new());
     bench.pass(3_000, &[a, b]);
@@ -50,7 +53,8 @@ fn stalled_coordinator_does_not_time_out_workers() {
     bench.pass(500, &[a]);
     let view = bench.coordinator.job_view(JOB).unwrap();
     assert!(
-        view.reason.contains("waits for what rank 1 on b holds"),
+        view.reason
+            .contains("waiting for rank 1 on b to report its state"),
         "{view:?}"
     );
     // Worker b responds in time, so all ranks continue.

@@ -77,7 +77,7 @@ fn snapshot_round_trips() {
         format!("{:?}", bench.coordinator.job_and_progress(&over).unwrap())
     );
     let refused = back.state.answer_to([8; 16]).unwrap().unwrap_err();
-    assert!(refused.to_string().contains("no job is named \"nobody\""));
+    assert!(refused.to_string().contains("no job named \"nobody\""));
 }
 
 #[test]

@@ -123,7 +123,7 @@ fn entry_without_a_spec_produces_the_same_state() {
         bench.coordinator.snapshot().encode()
     };
     let unknown = Command::Stop {
-        job: JobName::new("nobody").unwrap(),
+        job: JobName::new("unknown").unwrap(),
         why: StopWhy::Cancelled,
     };
     for last in [unknown, cancel()] {

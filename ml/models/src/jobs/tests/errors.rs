@@ -68,17 +68,17 @@ fn unknown_keys_and_sections_suggest_the_nearest_match() {
             [optimizer] => [fruit]
                 job.toml:20: unknown section [fruit]; expected one of model, data, train, optimizer, schedule, workers, checkpoint
             name = "digits" => seed = 7
-                job.toml:1: unknown key "seed" at the top; did you mean "seed" in [train]?
+                job.toml:1: unknown key "seed" at the top level; did you mean "seed" in [train]?
             name = "digits" => title = "digits"
-                job.toml:1: unknown key "title" at the top; expected name or a section: model, data, train, optimizer, schedule, workers, checkpoint
+                job.toml:1: unknown key "title" at the top level; expected name or a section: model, data, train, optimizer, schedule, workers, checkpoint
             name = "digits" => train = 3
-                job.toml:13: this is not TOML: duplicate key; mend this line
+                job.toml:13: invalid TOML: duplicate key
             name = "digits" => "train.seed" = 7
-                job.toml:1: unknown key "train.seed" at the top; did you mean "seed" in [train]?
+                job.toml:1: unknown key "train.seed" at the top level; did you mean "seed" in [train]?
             name = "digits" => "" = 7
-                job.toml:1: unknown key "" at the top; expected name or a section: model, data, train, optimizer, schedule, workers, checkpoint
+                job.toml:1: unknown key "" at the top level; expected name or a section: model, data, train, optimizer, schedule, workers, checkpoint
             [workers] => [[workers]]
-                job.toml:32: workers is an array of tables; expected a section: [workers] and its keys below
+                job.toml:32: workers is an array of tables; expected a section: [workers] followed by its keys
             seed = 7 => "a\"b\u001b" = 1
                 job.toml:14: unknown key "a\"b\u{1b}" in [train]; expected one of seed, global_batch_size, logical_shards, epochs, steps, clip_norm, not_finite, evaluate_every_steps, best, patience, audit_every, precision, reduction, recompute
         "#]],
@@ -102,25 +102,25 @@ fn invalid_toml_is_rejected_with_its_line_number() {
         "#,
         &expect![[r#"
             seed = 7 => seed = = 7
-                job.toml:14: this is not TOML: extra `=`, expected nothing; mend this line
+                job.toml:14: invalid TOML: extra `=`, expected nothing
             seed = 7 => seed 7
-                job.toml:14: this is not TOML: key with no value, expected `=`; mend this line
+                job.toml:14: invalid TOML: key with no value, expected `=`
             seed = 7 => seed = 7 7
-                job.toml:14: this is not TOML: string values must be quoted, expected literal string; mend this line
+                job.toml:14: invalid TOML: string values must be quoted, expected literal string
             seed = 7 => seed = "7
-                job.toml:14: this is not TOML: invalid basic string, expected `"`; mend this line
+                job.toml:14: invalid TOML: invalid basic string, expected `"`
             seed = 7 => seed = 7\nseed = 8
-                job.toml:15: this is not TOML: duplicate key; mend this line
+                job.toml:15: invalid TOML: duplicate key
             [workers] => [train]
-                job.toml:32: this is not TOML: duplicate key; mend this line
+                job.toml:32: invalid TOML: duplicate key
             seed = 7 => seed = 99999999999999999999
-                job.toml:14: this is not TOML: integer number overflowed; mend this line
+                job.toml:14: invalid TOML: integer number overflowed
             [workers] => [workers
-                job.toml:32: this is not TOML: unclosed table, expected `]`; mend this line
+                job.toml:32: invalid TOML: unclosed table, expected `]`
             keep = 5 => keep = [1,
-                job.toml:39: this is not TOML: unclosed array, expected `]`; mend this line
+                job.toml:39: invalid TOML: unclosed array, expected `]`
             keep = 5 => keep =
-                job.toml:39: this is not TOML: string values must be quoted, expected literal string; mend this line
+                job.toml:39: invalid TOML: string values must be quoted, expected literal string
         "#]],
     );
 }
@@ -149,25 +149,25 @@ fn type_errors_name_the_expected_type() {
         "#,
         &expect![[r#"
             seed = 7 => seed = "7"
-                job.toml:14: train.seed is the string "7"; expected a whole number, e.g. seed = 0
+                job.toml:14: train.seed is the string "7"; expected an integer, e.g. seed = 0
             seed = 7 => seed = 7.0
-                job.toml:14: train.seed is the number 7.0; expected a whole number, e.g. seed = 0
+                job.toml:14: train.seed is the number 7.0; expected an integer, e.g. seed = 0
             seed = 7 => seed = true
-                job.toml:14: train.seed is the boolean true; expected a whole number, e.g. seed = 0
+                job.toml:14: train.seed is the boolean true; expected an integer, e.g. seed = 0
             seed = 7 => seed = 2026-01-01
-                job.toml:14: train.seed is a date; expected a whole number, e.g. seed = 0
+                job.toml:14: train.seed is a date; expected an integer, e.g. seed = 0
             seed = 7 => seed = [7]
-                job.toml:14: train.seed is an array; expected a whole number, e.g. seed = 0
+                job.toml:14: train.seed is an array; expected an integer, e.g. seed = 0
             seed = 7 => seed = {}
-                job.toml:14: train.seed is a table; expected a whole number, e.g. seed = 0
+                job.toml:14: train.seed is a table; expected an integer, e.g. seed = 0
             seed = 7 => seed.value = 7
-                job.toml:14: train.seed is a table; expected a whole number, e.g. seed = 0
+                job.toml:14: train.seed is a table; expected an integer, e.g. seed = 0
             shape = [1, 8, 8] => shape = 64
-                job.toml:9: data.shape is the whole number 64; expected an array of whole numbers, e.g. shape = [1, 8, 8]
+                job.toml:9: data.shape is the integer 64; expected an array of integers, e.g. shape = [1, 8, 8]
             shape = [1, 8, 8] => shape = [1, "8", 8]
-                job.toml:9: data.shape is an array with the string "8"; expected an array of whole numbers, e.g. shape = [1, 8, 8]
+                job.toml:9: data.shape is an array with the string "8"; expected an array of integers, e.g. shape = [1, 8, 8]
             shape = [1, 8, 8] => shape = [1, [8], 8]
-                job.toml:9: data.shape is an array with an array; expected an array of whole numbers, e.g. shape = [1, 8, 8]
+                job.toml:9: data.shape is an array with an array; expected an array of integers, e.g. shape = [1, 8, 8]
             scale = 16.0 => scale = "16"
                 job.toml:11: data.scale is the string "16"; expected a finite number, e.g. scale = 1.0
             scale = 16.0 => scale = nan
@@ -175,14 +175,14 @@ fn type_errors_name_the_expected_type() {
             scale = 16.0 => scale = -inf
                 job.toml:11: data.scale is the number -inf; expected a finite number, e.g. scale = 1.0
             source = "digits.csv.gz" => source = 3
-                job.toml:8: data.source is the whole number 3; expected a string, e.g. source = "digits.csv.gz"
+                job.toml:8: data.source is the integer 3; expected a string, e.g. source = "digits.csv.gz"
             hidden = 64 => hidden = "64"
-                job.toml:5: model.hidden is the string "64"; expected a whole number or an array of whole numbers, e.g. hidden = 64
+                job.toml:5: model.hidden is the string "64"; expected an integer or an array of integers, e.g. hidden = 64
             hidden = 64 => hidden = [64]
-                job.toml:5: model.hidden is [64]; expected a whole number, e.g. hidden = 64
+                job.toml:5: model.hidden is [64]; expected an integer, e.g. hidden = 64
             family = "cnn" => family = "mlp"
-                job.toml:5: model.hidden is 64; expected an array of whole numbers, e.g. hidden = [64]
-                job.toml:4: model.channels belongs to others, and family is "mlp"; remove it or change family
+                job.toml:5: model.hidden is 64; expected an array of integers, e.g. hidden = [64]
+                job.toml:4: model.channels applies only to others, but family is "mlp"; remove it or change family
         "#]],
     );
 }
@@ -223,23 +223,23 @@ fn range_errors_name_the_valid_range() {
         "#,
         &expect![[r#"
             seed = 7 => seed = -1
-                job.toml:14: train.seed is -1; expected a whole number from 0 to 9223372036854775807
+                job.toml:14: train.seed is -1; expected an integer from 0 to 9223372036854775807
             global_batch_size = 64 => global_batch_size = 0
-                job.toml:15: train.global_batch_size is 0; expected a whole number from 1 to 16777216
+                job.toml:15: train.global_batch_size is 0; expected an integer from 1 to 16777216
             global_batch_size = 64 => global_batch_size = 16777217
-                job.toml:15: train.global_batch_size is 16777217; expected a whole number from 1 to 16777216
+                job.toml:15: train.global_batch_size is 16777217; expected an integer from 1 to 16777216
             logical_shards = 8 => logical_shards = -8
-                job.toml:16: train.logical_shards is -8; expected a whole number from 1 to 65536
+                job.toml:16: train.logical_shards is -8; expected an integer from 1 to 65536
             logical_shards = 8 => logical_shards = 65537
-                job.toml:16: train.logical_shards is 65537; expected a whole number from 1 to 65536
+                job.toml:16: train.logical_shards is 65537; expected an integer from 1 to 65536
             epochs = 30 => epochs = 0
-                job.toml:17: train.epochs is 0; expected a whole number from 1 to 1000000
+                job.toml:17: train.epochs is 0; expected an integer from 1 to 1000000
             epochs = 30 => epochs = 9223372036854775807
-                job.toml:17: train.epochs is 9223372036854775807; expected a whole number from 1 to 1000000
+                job.toml:17: train.epochs is 9223372036854775807; expected an integer from 1 to 1000000
             clip_norm = 1.0 => clip_norm = 0
                 job.toml:18: train.clip_norm is 0.0; expected a number of at least 1e-30 and at most 1e30
             evaluate_every_steps = 50 => evaluate_every_steps = 0
-                job.toml:19: train.evaluate_every_steps is 0; expected a whole number from 1 to 1000000000000
+                job.toml:19: train.evaluate_every_steps is 0; expected an integer from 1 to 1000000000000
             learning_rate = 0.003 => learning_rate = 0.0
                 job.toml:22: optimizer.learning_rate is 0.0; expected a number above 0.0 and at most 1000000.0
             learning_rate = 0.003 => learning_rate = -0.1
@@ -255,15 +255,15 @@ fn range_errors_name_the_valid_range() {
             dropout = 0.1 => dropout = 1
                 job.toml:6: model.dropout is 1.0; expected a number of at least 0.0 and below 1.0
             channels = [16, 32] => channels = []
-                job.toml:4: model.channels is []; expected 1 to 16 whole numbers, each from 1 to 65536
+                job.toml:4: model.channels is []; expected 1 to 16 integers, each from 1 to 65536
             channels = [16, 32] => channels = [16, 0]
-                job.toml:4: model.channels is [16, 0]; expected 1 to 16 whole numbers, each from 1 to 65536
+                job.toml:4: model.channels is [16, 0]; expected 1 to 16 integers, each from 1 to 65536
             channels = [16, 32] => channels = [1,1,1,1,1,1,1,1,1,1,1,1,1,1,1,1,1]
-                job.toml:4: model.channels is [1, 1, 1, 1, 1, 1, 1, 1] and more; expected 1 to 16 whole numbers, each from 1 to 65536
+                job.toml:4: model.channels is [1, 1, 1, 1, 1, 1, 1, 1] and more; expected 1 to 16 integers, each from 1 to 65536
             hidden = 64 => hidden = 65537
-                job.toml:5: model.hidden is 65537; expected a whole number from 1 to 65536
+                job.toml:5: model.hidden is 65537; expected an integer from 1 to 65536
             num_classes = 10 => num_classes = 1
-                job.toml:10: data.num_classes is 1; expected a whole number from 2 to 65536
+                job.toml:10: data.num_classes is 1; expected an integer from 2 to 65536
             scale = 16.0 => scale = 0
                 job.toml:11: data.scale is 0.0; expected a number of at least 1e-30 and at most 1e30
             scale = 16.0 => scale = 1e-300
@@ -273,13 +273,13 @@ fn range_errors_name_the_valid_range() {
             holdout = 0.2 => holdout = 1.0
                 job.toml:12: data.holdout is 1.0; expected a number above 0.0 and below 1.0
             min = 1 => min = 0
-                job.toml:33: workers.min is 0; expected a whole number from 1 to 65536
+                job.toml:33: workers.min is 0; expected an integer from 1 to 65536
             keep = 5 => keep = 0
-                job.toml:39: checkpoint.keep is 0; expected a whole number from 1 to 1000
+                job.toml:39: checkpoint.keep is 0; expected an integer from 1 to 1000
             keep = 5 => keep = 4294967297
-                job.toml:39: checkpoint.keep is 4294967297; expected a whole number from 1 to 1000
+                job.toml:39: checkpoint.keep is 4294967297; expected an integer from 1 to 1000
             every_steps = 200 => every_steps = 0
-                job.toml:38: checkpoint.every_steps is 0; expected a whole number from 1 to 1000000000000
+                job.toml:38: checkpoint.every_steps is 0; expected an integer from 1 to 1000000000000
         "#]],
     );
 }
@@ -314,15 +314,15 @@ fn unknown_choices_list_the_valid_ones() {
             device = "cpu" => device = "cuda0"
                 job.toml:35: unknown device "cuda0"; expected one of "auto", "cpu", "cuda", "cuda:N"; did you mean "cuda"?
             name = "digits" => name = "my digits"
-                job.toml:1: "my digits" is no name: expected 1 to 63 letters, digits, '-', '_' or '.', starting with a letter or digit; write one, e.g. name = "digits"
+                job.toml:1: invalid name "my digits": expected 1 to 63 letters, digits, '-', '_' or '.', starting with a letter or digit; set a valid one, e.g. name = "digits"
             name = "digits" => name = ""
-                job.toml:1: "" is no name: expected 1 to 63 letters, digits, '-', '_' or '.', starting with a letter or digit; write one, e.g. name = "digits"
+                job.toml:1: invalid name "": expected 1 to 63 letters, digits, '-', '_' or '.', starting with a letter or digit; set a valid one, e.g. name = "digits"
             source = "digits.csv.gz" => source = ""
-                job.toml:8: data.source is ""; expected a path of 1 to 4096 bytes without a zero byte
+                job.toml:8: data.source is ""; expected a path of 1 to 4096 bytes without a NUL byte
             source = "digits.csv.gz" => source = "~/digits.csv.gz"
-                job.toml:8: data.source is "~/digits.csv.gz"; "~" is not expanded here; write the whole path, or one relative to the job file
+                job.toml:8: data.source is "~/digits.csv.gz"; "~" is not expanded here; use an absolute path, or one relative to the job file
             folder = "../checkpoints" => folder = "a\u0000b"
-                job.toml:37: checkpoint.folder is "a\0b"; expected a path of 1 to 4096 bytes without a zero byte
+                job.toml:37: checkpoint.folder is "a\0b"; expected a path of 1 to 4096 bytes without a NUL byte
         "#]],
     );
 }
@@ -338,16 +338,16 @@ fn options_of_an_unselected_choice_are_rejected() {
         "#,
         &expect![[r#"
             beta1 = 0.8 => momentum = 0.9
-                job.toml:24: optimizer.momentum belongs to others, and kind is "adamw"; remove it or change kind
+                job.toml:24: optimizer.momentum applies only to others, but kind is "adamw"; remove it or change kind
             kind = "adamw" => kind = "sgd"
-                job.toml:24: optimizer.beta1 belongs to others, and kind is "sgd"; remove it or change kind
-                job.toml:25: optimizer.beta2 belongs to others, and kind is "sgd"; remove it or change kind
-                job.toml:26: optimizer.epsilon belongs to others, and kind is "sgd"; remove it or change kind
+                job.toml:24: optimizer.beta1 applies only to others, but kind is "sgd"; remove it or change kind
+                job.toml:25: optimizer.beta2 applies only to others, but kind is "sgd"; remove it or change kind
+                job.toml:26: optimizer.epsilon applies only to others, but kind is "sgd"; remove it or change kind
             kind = "cosine" => kind = "constant"
-                job.toml:30: schedule.decay_steps belongs to others, and kind is "constant"; remove it or change kind
-                job.toml:31: schedule.final_factor belongs to others, and kind is "constant"; remove it or change kind
+                job.toml:30: schedule.decay_steps applies only to others, but kind is "constant"; remove it or change kind
+                job.toml:31: schedule.final_factor applies only to others, but kind is "constant"; remove it or change kind
             hidden = 64 => hidden = 64\nwidth = 3
-                job.toml:6: model.width belongs to others, and family is "cnn"; remove it or change family
+                job.toml:6: model.width applies only to others, but family is "cnn"; remove it or change family
         "#]],
     );
 }
@@ -372,19 +372,19 @@ fn conflicting_values_are_rejected() {
         "#,
         &expect![[r#"
             logical_shards = 8 => logical_shards = 7
-                job.toml:16: logical_shards = 7 does not divide global_batch_size = 64; the nearest that do are 4 and 8
+                job.toml:16: logical_shards = 7 does not divide global_batch_size = 64; the nearest divisors are 4 and 8
             logical_shards = 8 => logical_shards = 128
-                job.toml:16: logical_shards = 128 does not divide global_batch_size = 64; the nearest that does is 64
+                job.toml:16: logical_shards = 128 does not divide global_batch_size = 64; the nearest divisor is 64
             logical_shards = 8 => logical_shards = 2
                 job.toml:34: max = 4 is more than logical_shards = 2; each rank needs a shard: lower max or raise logical_shards
             seed = 7 => steps = 100
-                job.toml:14: both epochs and steps say where to stop; remove one of them
+                job.toml:14: both epochs and steps are set; remove one of them
             min = 1 => min = 5
                 job.toml:33: min = 5 is more than max = 4; lower min or raise max
             max = 4 => max = 9
                 job.toml:34: max = 9 is more than logical_shards = 8; each rank needs a shard: lower max or raise logical_shards
             warmup_steps = 20 => warmup_steps = 600
-                job.toml:29: warmup_steps = 600 leaves no step for the decay; expected fewer than the 600 that both take together
+                job.toml:29: warmup_steps = 600 leaves no steps for the decay; expected fewer than 600, the combined length of warmup and decay
             shape = [1, 8, 8] => shape = [64]
                 job.toml:9: shape = [64] is not an image shape; a "cnn" expects [channels, height, width], e.g. shape = [1, 8, 8]
             shape = [1, 8, 8] => shape = [1, 8, 3]
@@ -412,10 +412,10 @@ fn oversized_step_is_rejected_before_allocation() {
 fn missing_key_errors_include_an_example_line() {
     let error_message = |text: &str| resolve(text).unwrap_err().to_string();
     expect![[r#"
-        job.toml: there is no model.family; add a section [model] with a line such as family = "cnn"
-        job.toml: there is no data.source; add a section [data] with a line such as source = "digits.csv.gz"
-        job.toml: there is no data.shape; add a section [data] with a line such as shape = [1, 8, 8]
-        job.toml: there is no data.num_classes; add a section [data] with a line such as num_classes = 10"#]].assert_eq(&error_message(""));
+        job.toml: model.family is missing; add a section [model] with a line such as family = "cnn"
+        job.toml: data.source is missing; add a section [data] with a line such as source = "digits.csv.gz"
+        job.toml: data.shape is missing; add a section [data] with a line such as shape = [1, 8, 8]
+        job.toml: data.num_classes is missing; add a section [data] with a line such as num_classes = 10"#]].assert_eq(&error_message(""));
     check_errors(
         r#"
         family = "cnn" => -
@@ -424,11 +424,11 @@ fn missing_key_errors_include_an_example_line() {
         "#,
         &expect![[r#"
             family = "cnn" => -
-                job.toml:2: [model] lacks family; add a line such as family = "cnn"
+                job.toml:2: [model] is missing family; add a line such as family = "cnn"
             shape = [1, 8, 8] => -
-                job.toml:7: [data] lacks shape; add a line such as shape = [1, 8, 8]
+                job.toml:7: [data] is missing shape; add a line such as shape = [1, 8, 8]
             source = "digits.csv.gz" => -
-                job.toml:7: [data] lacks source; add a line such as source = "digits.csv.gz"
+                job.toml:7: [data] is missing source; add a line such as source = "digits.csv.gz"
         "#]],
     );
 }
@@ -464,32 +464,32 @@ fn overrides_are_validated_like_lines_in_the_file() {
         "train.sed=1"
             --set train.sed: unknown key "sed" in [train]; did you mean "seed"?
         "seed=1"
-            --set seed: unknown key "seed" at the top; did you mean "seed" in [train]?
+            --set seed: unknown key "seed" at the top level; did you mean "seed" in [train]?
         "trian.seed=1"
             --set trian.seed: unknown section [trian]; did you mean [train]?
         "train=1"
             --set train: train is a section; set one of its keys, e.g. --set train.seed=...
         "train.seed"
-            --set: "train.seed" is no override; expected section.key=value, e.g. --set train.seed=7
+            --set: invalid override "train.seed"; expected section.key=value, e.g. --set train.seed=7
         "=1"
-            --set: "=1" is no override; expected section.key=value, e.g. --set train.seed=7
+            --set: invalid override "=1"; expected section.key=value, e.g. --set train.seed=7
         "train.seed.x=1"
             --set train.seed.x: unknown key "seed.x" in [train]; did you mean "seed"?
         "train.seed=abc"
-            --set train.seed: train.seed is the string "abc"; expected a whole number, e.g. seed = 0
+            --set train.seed: train.seed is the string "abc"; expected an integer, e.g. seed = 0
         "train.seed="
-            --set train.seed: train.seed is the string ""; expected a whole number, e.g. seed = 0
+            --set train.seed: train.seed is the string ""; expected an integer, e.g. seed = 0
         "train.seed=-1"
-            --set train.seed: train.seed is -1; expected a whole number from 0 to 9223372036854775807
+            --set train.seed: train.seed is -1; expected an integer from 0 to 9223372036854775807
         "train.seed=1\nseed = 2"
-            --set train.seed: train.seed is the string "1\nseed = 2"; expected a whole number, e.g. seed = 0
+            --set train.seed: train.seed is the string "1\nseed = 2"; expected an integer, e.g. seed = 0
         "model.family=cmn"
             --set model.family: unknown model family "cmn"; expected one of [all]; did you mean "cnn"?
         "optimizer.momentum=0.5"
-            --set optimizer.momentum: optimizer.momentum belongs to others, and kind is "adamw"; remove it or change kind
+            --set optimizer.momentum: optimizer.momentum applies only to others, but kind is "adamw"; remove it or change kind
         "train.logical_shards=7"
-            --set train.logical_shards: logical_shards = 7 does not divide global_batch_size = 64; the nearest that do are 4 and 8
+            --set train.logical_shards: logical_shards = 7 does not divide global_batch_size = 64; the nearest divisors are 4 and 8
         both
-            --set train.steps: both epochs and steps say where to stop; remove one of them
+            --set train.steps: both epochs and steps are set; remove one of them
     "#]].assert_eq(&normalize(&out));
 }

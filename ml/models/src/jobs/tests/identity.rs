@@ -61,49 +61,49 @@ fn only_keys_that_affect_results_change_the_identity() {
         name=other workers.min=2 workers.max=3
         checkpoint.folder=/x checkpoint.every_steps=7 checkpoint.keep=1
         train.evaluate_every_steps=5 train.audit_every=3 data.source=other.csv
-            same identity: train.evaluate_every_steps was not set and is 5 now
+            same identity: train.evaluate_every_steps changed from unset to 5
         optimizer.beta1=0.9 model.dropout=1e-1 schedule.final_factor=-0.0
         train.seed=7
-            train.seed was 0 and is 7 now
+            train.seed changed from 0 to 7
         train.logical_shards=16 train.global_batch_size=128
-            train.global_batch_size was 64 and is 128 now
-            train.logical_shards was 8 and is 16 now
+            train.global_batch_size changed from 64 to 128
+            train.logical_shards changed from 8 to 16
         train.clip_norm=1
-            train.clip_norm was not set and is 1.0 now
+            train.clip_norm changed from unset to 1.0
         train.not_finite=stop
         train.not_finite=skip
-            train.not_finite was stop and is skip now
+            train.not_finite changed from stop to skip
         model.channels=[16,33] model.hidden=65 model.dropout=0.0
-            model.channels was [16, 32] and is [16, 33] now
-            model.dropout was 0.1 and is 0.0 now
-            model.hidden was 64 and is 65 now
+            model.channels changed from [16, 32] to [16, 33]
+            model.dropout changed from 0.1 to 0.0
+            model.hidden changed from 64 to 65
         optimizer.kind=adam
-            optimizer.kind was adamw and is adam now
+            optimizer.kind changed from adamw to adam
         optimizer.kind=sgd
-            optimizer.beta1 was 0.9 and is not set now
-            optimizer.beta2 was 0.999 and is not set now
-            optimizer.epsilon was 1e-8 and is not set now
-            optimizer.kind was adamw and is sgd now
-            optimizer.momentum was not set and is 0.0 now
+            optimizer.beta1 changed from 0.9 to unset
+            optimizer.beta2 changed from 0.999 to unset
+            optimizer.epsilon changed from 1e-8 to unset
+            optimizer.kind changed from adamw to sgd
+            optimizer.momentum changed from unset to 0.0
         data.scale=1 data.holdout=0.25
-            data.holdout was 0.2 and is 0.25 now
-            data.scale was 16.0 and is 1.0 now
+            data.holdout changed from 0.2 to 0.25
+            data.scale changed from 16.0 to 1.0
         train.epochs=31
-            train.epochs was 30 and is 31 now
+            train.epochs changed from 30 to 31
         train.steps=600
-            train.epochs was 30 and is not set now
-            train.steps was not set and is 600 now
+            train.epochs changed from 30 to unset
+            train.steps changed from unset to 600
         schedule.decay_steps=600
-            schedule.decay_steps was all of them and is 600 now
+            schedule.decay_steps changed from all of them to 600
         schedule.kind=constant
-            schedule.decay_steps was all of them and is not set now
-            schedule.final_factor was 0.0 and is not set now
-            schedule.kind was cosine and is constant now
+            schedule.decay_steps changed from all of them to unset
+            schedule.final_factor changed from 0.0 to unset
+            schedule.kind changed from cosine to constant
     "#]]
     .assert_eq(&out);
     let changed = old.table.changed(&work("", "/a", "d2").table);
-    let words = "the data file changed since the job began";
-    assert_eq!(changed[0].to_string(), words);
+    let message = "the data file has changed since the job started";
+    assert_eq!(changed[0].to_string(), message);
 }
 
 #[test]
@@ -111,38 +111,38 @@ fn only_compatible_changes_keep_the_training_state() {
     let describe_changes = |old: &str, new: &str| {
         let (old, new) = (work(old, "/", "d1"), work(new, "/", "d1"));
         let changes = old.table.changed(&new.table);
-        let words = changes
+        let descriptions = changes
             .iter()
             .map(|change: &Change| match change.is_resumable() {
                 true => format!("{change}"),
                 false => format!("NOT {change}"),
             });
-        words.collect::<Vec<_>>().join("; ")
+        descriptions.collect::<Vec<_>>().join("; ")
     };
     let sgd = "optimizer.kind=sgd optimizer.momentum=0.5";
     let cases = [
-        ("", "train.epochs=31", "train.epochs was 30 and is 31 now"),
+        ("", "train.epochs=31", "train.epochs changed from 30 to 31"),
         (
             "",
             "optimizer.learning_rate=0.1 train.clip_norm=1 train.not_finite=skip",
-            "optimizer.learning_rate was 0.003 and is 0.1 now; train.clip_norm was not set and is \
-             1.0 now; train.not_finite was stop and is skip now",
+            "optimizer.learning_rate changed from 0.003 to 0.1; train.clip_norm changed from \
+             unset to 1.0; train.not_finite changed from stop to skip",
         ),
         (
             "",
             "schedule.decay_steps=600",
-            "schedule.decay_steps was all of them and is 600 now",
+            "schedule.decay_steps changed from all of them to 600",
         ),
-        ("", "train.seed=7", "NOT train.seed was 0 and is 7 now"),
+        ("", "train.seed=7", "NOT train.seed changed from 0 to 7"),
         (
             sgd,
             "optimizer.kind=sgd optimizer.momentum=0.9",
-            "optimizer.momentum was 0.5 and is 0.9 now",
+            "optimizer.momentum changed from 0.5 to 0.9",
         ),
         (
             sgd,
             "optimizer.kind=sgd",
-            "NOT optimizer.momentum was 0.5 and is 0.0 now",
+            "NOT optimizer.momentum changed from 0.5 to 0.0",
         ),
     ];
     for (old, new, expected) in cases {
@@ -150,7 +150,10 @@ fn only_compatible_changes_keep_the_training_state() {
     }
     let kind = describe_changes("", sgd);
     assert_eq!(kind.matches("NOT").count(), 1, "{kind}");
-    assert!(kind.contains("NOT optimizer.kind was adamw"), "{kind}");
+    assert!(
+        kind.contains("NOT optimizer.kind changed from adamw"),
+        "{kind}"
+    );
 }
 
 #[test]

@@ -93,17 +93,17 @@ fn newer_keys_affect_the_identity_only_with_non_default_values() {
         (
             "precision=f32",
             "precision=bf16",
-            "train.precision was f32 and is bf16 now",
+            "train.precision changed from f32 to bf16",
         ),
         (
             "reduction=canonical",
             "reduction=fast",
-            "train.reduction was canonical and is fast now",
+            "train.reduction changed from canonical to fast",
         ),
         (
             "not_finite=stop",
             "not_finite=skip",
-            "train.not_finite was stop and is skip now",
+            "train.not_finite changed from stop to skip",
         ),
     ] {
         assert_eq!(with(&format!("train.{default}")), plain);
@@ -170,24 +170,24 @@ fn incompatible_settings_are_rejected() {
     ];
     expect![[r#"
         --set model.heads: heads = 3 does not divide width = 64; the width is split evenly across the heads: change heads or width
-        --set data.vocabulary: data.vocabulary is 255; expected a whole number from 256 to 1048576
-        job.toml:8: [data] lacks vocabulary; add a line such as vocabulary = 50257
-        --set data.vocabulary: data.vocabulary is 1048577; expected a whole number from 256 to 1048576
-        --set data.shape: data.shape belongs to others, and format is "text"; remove it or change format
+        --set data.vocabulary: data.vocabulary is 255; expected an integer from 256 to 1048576
+        job.toml:8: [data] is missing vocabulary; add a line such as vocabulary = 50257
+        --set data.vocabulary: data.vocabulary is 1048577; expected an integer from 256 to 1048576
+        --set data.shape: data.shape applies only to others, but format is "text"; remove it or change format
         --set data.format: unknown data format "parquet"; expected one of [all]
         --set train.precision: unknown precision "f16"; expected one of "f32", "bf16"; did you mean "bf16"?
         --set train.reduction: unknown reduction "quick"; expected one of "canonical", "fast"
         --set train.recompute: unknown choice of train.recompute "block"; expected one of "none", "blocks"; did you mean "blocks"?
-        --set model.hidden: model.hidden belongs to others, and family is "gpt"; remove it or change family
+        --set model.hidden: model.hidden applies only to others, but family is "gpt"; remove it or change family
         job.toml:12: a layer has 549755813888 values for the 2 samples of a logical shard; expected at most 2147483648: use more logical_shards or a smaller batch
         job.toml:3: the model has 52777455845376 parameters; expected at most 8589934592: make its layers narrower
         job.toml:8: family "gpt" cannot use format = "csv"; a "gpt" trains on tokens: set format = "text" or "tokens"
-        --set model.layers: model.layers belongs to others, and family is "cnn"; remove it or change family
-        --set data.vocabulary: data.vocabulary belongs to others, and format is "csv"; remove it or change format
+        --set model.layers: model.layers applies only to others, but family is "cnn"; remove it or change family
+        --set data.vocabulary: data.vocabulary applies only to others, but format is "csv"; remove it or change format
         --set train.precision: precision = "bf16" is not supported by family "cnn"; only "gpt" supports it: set precision = "f32"
         --set train.recompute: recompute = "blocks" is not supported by family "cnn"; only "gpt" supports it: set recompute = "none"
         --set data.shape: shape = [64] is not an image shape; a "resnet" expects [channels, height, width], e.g. shape = [3, 32, 32]
-        --set model.dropout: model.dropout belongs to others, and family is "resnet"; remove it or change family
+        --set model.dropout: model.dropout applies only to others, but family is "resnet"; remove it or change family
         job.toml:6: family "mlp" cannot use format = "text"; it needs rows of features: set format = "csv", or family = "gpt"
     "#]].assert_eq(&normalize(&(errors.join("\n") + "\n")));
 }

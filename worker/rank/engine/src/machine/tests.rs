@@ -342,12 +342,12 @@ fn new_world_clears_the_checkpoint_backlog() {
 fn paused_ranks_close_after_the_step() {
     let mut machine = rank_at(0);
     assert!(machine.begin_apply());
-    machine.applied(false, Some("a rank enters".to_owned()));
+    machine.applied(false, Some("w2 is ready to join".to_owned()));
     let reports = machine.take_reports();
     let [Report::Closed(closed)] = &reports[..] else {
         panic!("{reports:?}")
     };
-    assert!(closed.paused && closed.lost.is_empty() && closed.reason == "a rank enters");
+    assert!(closed.paused && closed.lost.is_empty() && closed.reason == "w2 is ready to join");
 }
 
 #[test]

@@ -84,8 +84,8 @@ fn unused_directories_are_removed() {
     let kept = ["lock", "known.db", "known.jobs"];
     folder("unused", old, &kept);
     folder("used", now, &kept);
-    folder("none of ours", old, &["lock"]);
-    let locked = folder("found out in", old, &kept).join("lock");
+    folder("foreign", old, &["lock"]);
+    let locked = folder("locked", old, &kept).join("lock");
     let running = folder("long job", old, &["lock", "known.jobs", "run-1-a.lock"]);
     let own = folder("own", old, &kept);
     let files = [locked, running.join("run-1-a.lock")].map(|file| File::open(file).unwrap());
@@ -96,6 +96,6 @@ fn unused_directories_are_removed() {
     let entries = fs::read_dir(root.path()).unwrap();
     let names = entries.map(|entry| entry.unwrap().file_name().into_string().unwrap());
     let left: BTreeSet<String> = names.collect();
-    let expected = ["found out in", "long job", "none of ours", "own", "used"];
+    let expected = ["locked", "long job", "foreign", "own", "used"];
     assert_eq!(left, expected.map(str::to_owned).into());
 }
