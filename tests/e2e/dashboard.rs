@@ -92,7 +92,7 @@ fn dashboard_shows_job_curves_and_rank_failure() {
         let lost = marks.find(|mark| mark["kind"] == "lost")?;
         lost["text"].as_str().map(str::to_owned)
     });
-    assert!(why.starts_with("lost rank 1 on worker-1:"), "{why}");
+    assert!(why.starts_with("rank 1 on worker-1 was lost"), "{why}");
 
     let metrics = text(&url, "/metrics");
     assert!(

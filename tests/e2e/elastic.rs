@@ -59,7 +59,7 @@ fn running_job_scales_down_and_up() {
     let refused = cluster.run(&["scale", JOB, "9"]);
     let stderr = String::from_utf8(refused.stderr).unwrap();
     assert_eq!(refused.status.code(), Some(2));
-    assert!(stderr.contains("expected 1 to 8"), "{stderr}");
+    assert!(stderr.contains("expected 1 (workers.min) to 8"), "{stderr}");
     let unknown = cluster.run(&["scale", "unknown", "2"]);
     assert_eq!(unknown.status.code(), Some(2));
 }
