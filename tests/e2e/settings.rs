@@ -93,7 +93,10 @@ fn ledger_records_changes_and_verifies_steps_before_and_after() {
     let refused = submit(&other);
     let stderr = String::from_utf8(refused.stderr).unwrap();
     assert!(!refused.status.success(), "{stderr}");
-    for words in ["and is 0.0001 now", "muster cancel digits-mlp"] {
+    for words in [
+        "learning_rate changed from 0.006 to 0.0001",
+        "muster cancel digits-mlp",
+    ] {
         assert!(stderr.contains(words), "{stderr}");
     }
     let _ = cluster.text(&["cancel", job]);
