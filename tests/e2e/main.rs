@@ -45,4 +45,5 @@ mod tasks;
 mod telemetry;
 mod top;
 mod transports;
+mod tutorial;
 mod up;
