@@ -17,7 +17,7 @@ use muster_collective::device::check::CheckOptions;
 use muster_collective::nccl::{Options, check};
 
 /// Time limit for the entire check, sized for the slowest network.
-const DEADLINE: Duration = Duration::from_secs(300);
+const TIMEOUT: Duration = Duration::from_secs(300);
 
 const USAGE: &str = "usage: nccl_check RANKS DEVICE[,DEVICE...]  (for example: nccl_check 2 0,1)";
 
@@ -25,8 +25,8 @@ fn main() -> ExitCode {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
     let result = match arguments.as_slice() {
-        ["rank", rank, size, address, device] => one(rank, size, address, device),
-        [size, devices] => all(size, devices),
+        ["rank", rank, size, address, device] => run_rank(rank, size, address, device),
+        [size, devices] => spawn_ranks(size, devices),
         _ => Err(USAGE.to_owned()),
     };
     match result {
@@ -38,23 +38,23 @@ fn main() -> ExitCode {
     }
 }
 
-fn number(text: &str) -> Result<u32, String> {
+fn parse_number(text: &str) -> Result<u32, String> {
     text.parse()
         .map_err(|_| format!("\"{text}\" is not a number; {USAGE}"))
 }
 
 /// Runs one rank in this process.
-fn one(rank: &str, size: &str, address: &str, device: &str) -> Result<(), String> {
+fn run_rank(rank: &str, size: &str, address: &str, device: &str) -> Result<(), String> {
     let address: SocketAddr = address
         .parse()
         .map_err(|_| format!("\"{address}\" is not a socket address"))?;
     let options = Options {
-        ordinal: number(device)?,
+        ordinal: parse_number(device)?,
         ..Options::default()
     };
-    let (rank, size) = (RankId(number(rank)?), number(size)?);
-    let checked = check::check_rank(rank, size, address, &options, &CheckOptions::default());
-    let report = checked.map_err(|error| {
+    let (rank, size) = (RankId(parse_number(rank)?), parse_number(size)?);
+    let result = check::check_rank(rank, size, address, &options, &CheckOptions::default());
+    let report = result.map_err(|error| {
         let cause = std::error::Error::source(&error).map(|cause| format!(": {cause}"));
         format!("rank {rank}: {error}{}", cause.unwrap_or_default())
     })?;
@@ -63,12 +63,15 @@ fn one(rank: &str, size: &str, address: &str, device: &str) -> Result<(), String
 }
 
 /// Spawns all ranks. The last rank is expected to be killed by a signal.
-fn all(size: &str, devices: &str) -> Result<(), String> {
-    let size = number(size)?;
-    let devices: Vec<u32> = devices.split(',').map(number).collect::<Result<_, _>>()?;
+fn spawn_ranks(size: &str, devices: &str) -> Result<(), String> {
+    let size = parse_number(size)?;
+    let devices: Vec<u32> = devices
+        .split(',')
+        .map(parse_number)
+        .collect::<Result<_, _>>()?;
     let program = std::env::current_exe()
         .map_err(|error| format!("could not locate this executable: {error}"))?;
-    let is_shared = (devices.len() as u64) < u64::from(size);
+    let shares_devices = (devices.len() as u64) < u64::from(size);
     let command = |rank: RankId, address: SocketAddr| {
         let device = devices[rank.0 as usize % devices.len()];
         let numbers = [rank.0.to_string(), size.to_string()];
@@ -77,10 +80,10 @@ fn all(size: &str, devices: &str) -> Result<(), String> {
         command.arg(device.to_string());
         command
     };
-    let ended = check::check(size, is_shared, DEADLINE, command);
-    let ended = ended.map_err(|error| format!("could not run the ranks: {error}"))?;
+    let exits = check::check(size, shares_devices, TIMEOUT, command);
+    let exits = exits.map_err(|error| format!("could not run the ranks: {error}"))?;
     let mut failed = Vec::new();
-    for rank in ended {
+    for rank in exits {
         print!("{}", rank.output);
         let is_victim = size > 1 && rank.rank.0 == size - 1 && rank.status.code().is_none();
         if !rank.status.success() && !is_victim {

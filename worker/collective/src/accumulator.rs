@@ -26,7 +26,7 @@ pub struct Accumulator<V = Vec<f32>> {
     num_elements: usize,
     pool: Pool,
     /// The partial sums in shard order. No two are siblings.
-    held: Vec<Subtree<V>>,
+    sums: Vec<Subtree<V>>,
 }
 
 /// The reason why the accumulator rejected a contribution.
@@ -41,12 +41,12 @@ pub enum PushError {
         num_shards: u32,
     },
     /// The shard was already pushed, so adding it again would count it twice.
-    #[error("shard {shard} is already included in the sum of {by}")]
-    Held {
+    #[error("shard {shard} is already included in the sum of {subtree}")]
+    Duplicate {
         /// The shard that was pushed.
         shard: ShardId,
         /// The subtree that includes the shard.
-        by: Run,
+        subtree: Run,
     },
     /// The contribution's length differs from that of the arena (the flat parameter vector).
     #[error("the contribution of shard {shard} has {len} elements: expected {expected}")]
@@ -77,7 +77,7 @@ impl<V: Summand> Accumulator<V> {
             num_shards,
             num_elements,
             pool,
-            held: Vec::new(),
+            sums: Vec::new(),
         }
     }
 
@@ -97,9 +97,9 @@ impl<V: Summand> Accumulator<V> {
         if shard.0 >= num_shards {
             return Err(PushError::OutOfRange { shard, num_shards });
         }
-        let at = self.place(shard).map_err(|at| {
-            let by = self.held[at].run;
-            PushError::Held { shard, by }
+        let index = self.insertion_index(shard).map_err(|index| {
+            let subtree = self.sums[index].run;
+            PushError::Duplicate { shard, subtree }
         })?;
         let (len, expected) = (values.num_elements(), self.num_elements);
         if len != expected {
@@ -113,21 +113,21 @@ impl<V: Summand> Accumulator<V> {
             run: Run::new(shard.0, shard.0 + 1),
             values: Arc::new(values),
         };
-        self.held.insert(at, leaf);
-        self.carry(at);
+        self.sums.insert(index, leaf);
+        self.merge_siblings(index);
         Ok(())
     }
 
     /// Returns whether the contribution of `shard` is included in the sums.
     #[must_use]
     pub fn holds(&self, shard: ShardId) -> bool {
-        self.place(shard).is_err()
+        self.insertion_index(shard).is_err()
     }
 
     /// Returns the pushed shards as a minimal, sorted list of ranges.
     #[must_use]
     pub fn shards(&self) -> Vec<Run> {
-        let runs: Vec<Run> = self.held.iter().map(|subtree| subtree.run).collect();
+        let runs: Vec<Run> = self.sums.iter().map(|subtree| subtree.run).collect();
         tree::union(&runs)
     }
 
@@ -137,50 +137,50 @@ impl<V: Summand> Accumulator<V> {
     /// later push does not modify a shared vector; it writes the sum to a new one.
     #[must_use]
     pub fn subtrees(&self) -> Vec<Subtree<V>> {
-        self.held.clone()
+        self.sums.clone()
     }
 
     /// Removes all shards in preparation for the next step. Vectors with no other reference are
     /// returned to the pool.
     pub fn clear(&mut self) {
-        for subtree in self.held.drain(..) {
+        for subtree in self.sums.drain(..) {
             V::give_back(subtree.values, &self.pool);
         }
     }
 
     /// Returns the index at which `shard` would be inserted, or `Err` with the index of the sum
     /// that already includes it.
-    fn place(&self, shard: ShardId) -> Result<usize, usize> {
-        let at = self.held.partition_point(|sum| sum.run.end <= shard.0);
-        match self.held.get(at) {
-            Some(sum) if sum.run.start <= shard.0 => Err(at),
-            _ => Ok(at),
+    fn insertion_index(&self, shard: ShardId) -> Result<usize, usize> {
+        let index = self.sums.partition_point(|sum| sum.run.end <= shard.0);
+        match self.sums.get(index) {
+            Some(sum) if sum.run.start <= shard.0 => Err(index),
+            _ => Ok(index),
         }
     }
 
-    /// Merges the sum at `at` with its sibling, and repeats up the tree while the sibling is
+    /// Merges the sum at `index` with its sibling, and repeats up the tree while the sibling is
     /// present.
-    fn carry(&mut self, mut at: usize) {
+    fn merge_siblings(&mut self, mut index: usize) {
         // The sum may be either child, so look for its sibling on both sides.
-        while let Some(left_at) = [Some(at), at.checked_sub(1)]
+        while let Some(left_index) = [Some(index), index.checked_sub(1)]
             .into_iter()
             .flatten()
-            .find(|at| self.are_siblings(*at))
+            .find(|index| self.are_siblings(*index))
         {
-            let right = self.held.remove(left_at + 1);
-            let left = self.held.remove(left_at);
+            let right = self.sums.remove(left_index + 1);
+            let left = self.sums.remove(left_index);
             let sum = Subtree {
                 run: Run::new(left.run.start, right.run.end),
                 values: V::sum(left.values, right.values, &self.pool),
             };
-            self.held.insert(left_at, sum);
-            at = left_at;
+            self.sums.insert(left_index, sum);
+            index = left_index;
         }
     }
 
-    /// Returns whether the sums at `at` and `at + 1` are the two children of one node.
-    fn are_siblings(&self, at: usize) -> bool {
-        let Some([left, right]) = self.held.get(at..at + 2) else {
+    /// Returns whether the sums at `index` and `at + 1` are the two children of one node.
+    fn are_siblings(&self, index: usize) -> bool {
+        let Some([left, right]) = self.sums.get(index..index + 2) else {
             return false;
         };
         let parent = Run::new(left.run.start, right.run.end);
@@ -195,7 +195,7 @@ mod tests {
     use crate::testing::{bits, shard_values, tree_sum};
     use proptest::prelude::*;
 
-    fn pushed(accumulator: &mut Accumulator, shard: u32) {
+    fn push_shard(accumulator: &mut Accumulator, shard: u32) {
         let mut values = accumulator.buffer();
         values.copy_from_slice(&shard_values(shard, accumulator.num_elements));
         let result = accumulator.push(ShardId(shard), values);
@@ -231,7 +231,7 @@ mod tests {
             let mut held = Vec::new();
             let mut shared = Vec::new();
             for shard in shards.take(num_pushes) {
-                pushed(&mut accumulator, shard);
+                push_shard(&mut accumulator, shard);
                 held = tree::union(&[held, vec![Run::new(shard, shard + 1)]].concat());
                 prop_assert_eq!(&accumulator.shards(), &held);
                 for shard in 0..num_shards {
@@ -244,8 +244,8 @@ mod tests {
                 if shared_after >> shard & 1 == 1 {
                     shared.push((accumulator.subtrees(), held.clone()));
                 }
-                let now = accumulator.subtrees();
-                prop_assert_eq!(snapshots(&now), expected(num_shards, &held, num_elements));
+                let current = accumulator.subtrees();
+                prop_assert_eq!(snapshots(&current), expected(num_shards, &held, num_elements));
             }
             for (subtrees, held) in &shared {
                 prop_assert_eq!(snapshots(subtrees), expected(num_shards, held, num_elements));
@@ -264,8 +264,8 @@ mod tests {
             let run = Run::new(a.min(b).min(num_shards), a.max(b).min(num_shards));
             let mut accumulator = Accumulator::new(num_shards, 1, Pool::default());
             for shard in run.shards() {
-                pushed(&mut accumulator, shard);
-                prop_assert!(accumulator.held.len() <= 2 * (num_shards.ilog2() as usize + 1));
+                push_shard(&mut accumulator, shard);
+                prop_assert!(accumulator.sums.len() <= 2 * (num_shards.ilog2() as usize + 1));
             }
         }
     }
@@ -274,18 +274,21 @@ mod tests {
     fn duplicate_out_of_range_or_wrong_length_shard_is_rejected() {
         let mut accumulator = Accumulator::new(5, 2, Pool::default());
         for shard in [3, 2] {
-            pushed(&mut accumulator, shard);
+            push_shard(&mut accumulator, shard);
         }
         let before = snapshots(&accumulator.subtrees());
-        let mut refusal = |shard, len| accumulator.push(ShardId(shard), vec![1.0; len]);
+        let mut try_push = |shard, len| accumulator.push(ShardId(shard), vec![1.0; len]);
         for shard in [2, 3].map(ShardId) {
-            let by = Run::new(2, 4);
-            assert_eq!(refusal(shard.0, 2), Err(PushError::Held { shard, by }));
+            let subtree = Run::new(2, 4);
+            assert_eq!(
+                try_push(shard.0, 2),
+                Err(PushError::Duplicate { shard, subtree })
+            );
         }
         for shard in [5, u32::MAX].map(ShardId) {
             let num_shards = 5;
-            let unknown = PushError::OutOfRange { shard, num_shards };
-            assert_eq!(refusal(shard.0, 2), Err(unknown));
+            let out_of_range = PushError::OutOfRange { shard, num_shards };
+            assert_eq!(try_push(shard.0, 2), Err(out_of_range));
         }
         let (shard, len, expected) = (ShardId(1), 3, 2);
         let length = PushError::Length {
@@ -293,7 +296,7 @@ mod tests {
             len,
             expected,
         };
-        assert_eq!(refusal(1, 3), Err(length));
+        assert_eq!(try_push(1, 3), Err(length));
         assert_eq!(snapshots(&accumulator.subtrees()), before);
         assert!(!accumulator.holds(ShardId(u32::MAX)));
     }
@@ -301,17 +304,17 @@ mod tests {
     #[test]
     fn vector_returns_to_pool_only_when_unshared() {
         let mut accumulator = Accumulator::new(4, 8, Pool::default());
-        pushed(&mut accumulator, 0);
-        let kept = accumulator.subtrees();
-        let address = kept[0].values.as_ptr();
+        push_shard(&mut accumulator, 0);
+        let retained = accumulator.subtrees();
+        let address = retained[0].values.as_ptr();
         accumulator.clear();
         let other = accumulator.buffer();
         assert_ne!(other.as_ptr(), address);
 
-        pushed(&mut accumulator, 2);
+        push_shard(&mut accumulator, 2);
         let address = accumulator.subtrees()[0].values.as_ptr();
         accumulator.clear();
-        let again = accumulator.buffer();
-        assert_eq!(again.as_ptr(), address);
+        let reused = accumulator.buffer();
+        assert_eq!(reused.as_ptr(), address);
     }
 }

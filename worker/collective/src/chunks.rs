@@ -46,7 +46,7 @@ impl Chunks {
     }
 
     /// Returns the element range of `owner` when chunks are aligned to `block_elements`.
-    pub(crate) fn chunk_of_blocks(&self, owner: RankId, block_elements: usize) -> Range<usize> {
+    pub(crate) fn aligned_chunk(&self, owner: RankId, block_elements: usize) -> Range<usize> {
         let num_blocks = self.num_elements.div_ceil(block_elements) as u128;
         let bound = |owner: u32| {
             let block = num_blocks * u128::from(owner) / u128::from(self.num_owners.max(1));
@@ -65,12 +65,13 @@ impl Chunks {
     /// Returns the elements of a stripe that `owner` sums, or `None` if there are none.
     pub(crate) fn piece(&self, owner: RankId, stripe: usize) -> Option<Range<usize>> {
         let stripe = self.stripe(stripe);
-        let within = Self {
+        let local_range = Self {
             num_elements: stripe.len(),
             ..*self
         }
-        .chunk_of_blocks(owner, BLOCK_ELEMENTS);
-        (!within.is_empty()).then(|| stripe.start + within.start..stripe.start + within.end)
+        .aligned_chunk(owner, BLOCK_ELEMENTS);
+        (!local_range.is_empty())
+            .then(|| stripe.start + local_range.start..stripe.start + local_range.end)
     }
 }
 

@@ -3,12 +3,12 @@
 //! Tests wait for states, never for fixed times. Operations that should succeed get [`TIMEOUT`].
 //! Operations that should fail immediately get it too, and must return well before it expires.
 
-mod ahead;
 mod device;
 mod losses;
-mod salvage;
+mod overlap;
 mod shared;
 mod silence;
+mod sum_reuse;
 mod tcp;
 mod vectors;
 
@@ -34,7 +34,7 @@ use crate::values::Pool;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// The upper bound for "immediately" on a machine that is busy with other tests.
-const PROMPT: Duration = Duration::from_secs(10);
+const IMMEDIATE_LIMIT: Duration = Duration::from_secs(10);
 
 /// A transport under test: creates the groups of a world with the given size and generation.
 type Driver = fn(u32, Generation) -> Vec<Group>;
@@ -73,7 +73,7 @@ conformance!(
     ranks_may_be_one_operation_apart,
     leaving_after_the_last_operation_does_not_fail_peers,
     departed_rank_is_reported_by_all_survivors,
-    retiring_rank_sends_a_goodbye,
+    background_close_sends_a_goodbye,
     crash_before_an_operation_is_reported_by_all_survivors,
     crash_during_an_operation_is_reported_by_all_survivors,
     first_lost_rank_is_blamed,
@@ -104,9 +104,6 @@ conformance!(
     kernel_failure_is_a_device_error,
 );
 
-use ahead::{
-    early_send_errors_are_reported_by_the_operation, sending_early_does_not_change_the_result,
-};
 use device::{
     buckets_may_be_started_one_by_one_and_ranks_may_be_slow,
     device_rank_crash_in_any_phase_is_reported_and_recovered,
@@ -118,12 +115,15 @@ use device::{
     unreleased_memory_is_reported_as_stuck,
 };
 use losses::{
-    assert_closed, crash_before_an_operation_is_reported_by_all_survivors, crash_during,
+    assert_closed, background_close_sends_a_goodbye,
+    crash_before_an_operation_is_reported_by_all_survivors, crash_during,
     crash_during_an_operation_is_reported_by_all_survivors,
     departed_rank_is_reported_by_all_survivors, first_lost_rank_is_blamed,
-    retiring_rank_sends_a_goodbye,
 };
-use salvage::{
+use overlap::{
+    early_send_errors_are_reported_by_the_operation, sending_early_does_not_change_the_result,
+};
+use sum_reuse::{
     ranks_may_hold_no_shard, survivors_reuse_their_sums_after_a_crash,
     survivors_reuse_their_sums_after_a_revocation,
 };
@@ -136,13 +136,13 @@ use vectors::{
 /// Checks a timing-dependent property with increasing timeouts. Each is four times the previous
 /// one, up to ten seconds, and the property must hold for at least one. On a slow machine, a rank
 /// that stalls for longer than the timeout is indistinguishable from a failed one.
-fn with_growing_timeout(shortest: Duration, holds: impl Fn(Duration) -> Result<(), String>) {
-    let times = std::iter::successors(Some(shortest), |time| Some(*time * 4));
+fn with_growing_timeout(shortest: Duration, property: impl Fn(Duration) -> Result<(), String>) {
+    let timeouts = std::iter::successors(Some(shortest), |timeout| Some(*timeout * 4));
     let mut failures = Vec::new();
-    for time in times.take_while(|time| *time <= Duration::from_secs(10)) {
-        match holds(time) {
+    for timeout in timeouts.take_while(|timeout| *timeout <= Duration::from_secs(10)) {
+        match property(timeout) {
             Ok(()) => return,
-            Err(failure) => failures.push(format!("with timeout {time:?}: {failure}")),
+            Err(failure) => failures.push(format!("with timeout {timeout:?}: {failure}")),
         }
     }
     panic!("{}", failures.join("\n"));
@@ -207,7 +207,7 @@ fn assert_reduced(group: &Group, step: u64, reduced: &Reduced, expected: &[f32])
     assert_eq!(reduced.notes, notes);
 }
 
-fn reduce_everywhere(driver: Driver, size: u32, num_shards: u32, lengths: &[usize]) {
+fn assert_all_reduce(driver: Driver, size: u32, num_shards: u32, lengths: &[usize]) {
     let sums: Vec<Vec<f32>> = lengths
         .iter()
         .map(|len| tree_sum(Run::new(0, num_shards), *len))
@@ -228,52 +228,52 @@ fn reduce_everywhere(driver: Driver, size: u32, num_shards: u32, lengths: &[usiz
 fn every_world_size_matches_the_tree_sum_bitwise(driver: Driver) {
     for size in 1..=4 {
         for num_shards in [size, 5, 8] {
-            reduce_everywhere(driver, size, num_shards, &[0, 1, 1023, 1024, 100_000, 2049]);
+            assert_all_reduce(driver, size, num_shards, &[0, 1, 1023, 1024, 100_000, 2049]);
         }
     }
 }
 
 fn million_elements_match_the_tree_sum_bitwise(driver: Driver) {
     for size in [2, 3] {
-        reduce_everywhere(driver, size, 6, &[1_000_000, 1_000_000]);
+        assert_all_reduce(driver, size, 6, &[1_000_000, 1_000_000]);
     }
 }
 
 fn notes_messages_and_broadcasts_arrive_intact(driver: Driver) {
     // Empty, shorter than a part, longer than a part, and an exact multiple of a part.
-    let text = |rank: u32, len: usize| -> Vec<u8> {
+    let make_bytes = |rank: u32, len: usize| -> Vec<u8> {
         (0..len).map(|i| (i % 241) as u8 ^ rank as u8).collect()
     };
     let lengths = [0, 1, 100_000, 1_000_001, 1 << 20];
     on_ranks(driver(3, Generation(1)), |mut group| {
-        let own = group.world().rank.0;
+        let rank = group.world().rank.0;
         for len in lengths {
-            let all = group
-                .all_gather(text(own, len + own as usize), TIMEOUT)
+            let gathered = group
+                .all_gather(make_bytes(rank, len + rank as usize), TIMEOUT)
                 .expect("gathered");
             assert_eq!(
-                all,
+                gathered,
                 (0..3)
-                    .map(|r| text(r, len + r as usize))
+                    .map(|r| make_bytes(r, len + r as usize))
                     .collect::<Vec<_>>()
             );
             let from_2 = group
-                .broadcast(RankId(2), text(own, len), TIMEOUT)
+                .broadcast(RankId(2), make_bytes(rank, len), TIMEOUT)
                 .expect("broadcast");
-            assert_eq!(from_2, text(2, len));
+            assert_eq!(from_2, make_bytes(2, len));
             // Send two messages around the ring, and receive them after a collective operation.
-            let (next, previous) = ((own + 1) % 3, (own + 2) % 3);
-            for message in [text(own, len), vec![own as u8]] {
+            let (next, previous) = ((rank + 1) % 3, (rank + 2) % 3);
+            for message in [make_bytes(rank, len), vec![rank as u8]] {
                 group.send(RankId(next), message, TIMEOUT).expect("sent");
             }
             group.barrier(TIMEOUT).expect("all ranks take part");
-            for message in [text(previous, len), vec![previous as u8]] {
+            for message in [make_bytes(previous, len), vec![previous as u8]] {
                 assert_eq!(group.recv(RankId(previous), TIMEOUT), Ok(message));
             }
         }
-        for invalid_peer in [RankId(own), RankId(3), RankId(u32::MAX)] {
-            let refused = group.send(invalid_peer, Vec::new(), TIMEOUT);
-            assert!(matches!(refused, Err(Error::Invalid { .. })), "{refused:?}");
+        for invalid_peer in [RankId(rank), RankId(3), RankId(u32::MAX)] {
+            let result = group.send(invalid_peer, Vec::new(), TIMEOUT);
+            assert!(matches!(result, Err(Error::Invalid { .. })), "{result:?}");
         }
         group.barrier(TIMEOUT).expect("the group remains usable");
     });
@@ -326,15 +326,17 @@ fn leaving_after_the_last_operation_does_not_fail_peers(driver: Driver) {
 }
 
 fn revocation_fails_the_operation_on_every_rank(driver: Driver) {
-    let (revokers, revoker) = mpsc::sync_channel::<Revoker>(1);
+    let (revoker_tx, revoker) = mpsc::sync_channel::<Revoker>(1);
     let revoker = Mutex::new(revoker);
     on_ranks(driver(3, Generation(1)), |mut group| {
-        let begun = Instant::now();
+        let start = Instant::now();
         match group.world().rank {
             // Rank 0 never starts an operation. It stays until rank 1 has left.
             RankId(0) => assert_eq!(group.recv(RankId(1), TIMEOUT), Err(Error::Revoked)),
             RankId(1) => {
-                revokers.send(group.revoker()).expect("rank 2 is receiving");
+                revoker_tx
+                    .send(group.revoker())
+                    .expect("rank 2 is receiving");
                 assert_eq!(group.barrier(TIMEOUT), Err(Error::Revoked));
                 assert_eq!(
                     group.barrier(TIMEOUT),
@@ -350,15 +352,15 @@ fn revocation_fails_the_operation_on_every_rank(driver: Driver) {
                 assert_eq!(group.barrier(TIMEOUT), Err(Error::Revoked));
             }
         }
-        assert!(begun.elapsed() < PROMPT);
+        assert!(start.elapsed() < IMMEDIATE_LIMIT);
     });
 }
 
 fn timeout_reports_the_missing_rank(driver: Driver) {
-    with_growing_timeout(Duration::from_millis(50), |deadline| {
+    with_growing_timeout(Duration::from_millis(50), |timeout| {
         let mut groups = driver(3, Generation(1));
         let _idle = groups.remove(1);
-        let errors = on_ranks(groups, |mut group| group.barrier(deadline));
+        let errors = on_ranks(groups, |mut group| group.barrier(timeout));
         let waiting_for = vec![RankId(1)];
         let missing = Err(Error::TimedOut { waiting_for });
         let all_match = errors.iter().all(|error| *error == missing);
@@ -414,7 +416,7 @@ fn frames_of_other_generations_are_counted_and_not_applied(driver: Driver) {
             .expect("all ranks take part");
         assert_reduced(&group, 0, &reduced, &expected);
         if world.rank == RankId(1) {
-            let refused = [(Refusal::Older, 4), (Refusal::Unknown, 2)].into();
+            let refused = [(Refusal::Stale, 4), (Refusal::Unknown, 2)].into();
             assert_eq!(group.counters().refused, refused);
         }
     });
@@ -436,7 +438,7 @@ fn frame_with_wrong_sender_fails_the_connection(driver: Driver) {
         }
         let error = group.barrier(TIMEOUT);
         if world.rank == RankId(1) {
-            let reason = LossReason::Garbage(Refusal::Sender);
+            let reason = LossReason::Malformed(Refusal::Sender);
             assert_eq!(
                 error,
                 Err(Error::PeerLost {
@@ -456,17 +458,17 @@ fn step_mismatch_is_detected(driver: Driver) {
         let error = group
             .all_reduce(operation, TIMEOUT)
             .expect_err("the steps differ");
-        let is_named = matches!(error, Error::Protocol { .. } | Error::PeerLost { .. });
-        assert!(is_named, "{error:?}");
+        let is_expected = matches!(error, Error::Protocol { .. } | Error::PeerLost { .. });
+        assert!(is_expected, "{error:?}");
     });
 }
 
 fn invalid_operation_leaves_the_group_usable(driver: Driver) {
     on_ranks(driver(2, Generation(1)), |mut group| {
-        let mut impossible = operation(&group, 0, 2, 10);
-        impossible.mine.clear();
-        let refused = group.all_reduce(impossible, TIMEOUT);
-        assert!(matches!(refused, Err(Error::Invalid { .. })), "{refused:?}");
+        let mut invalid = operation(&group, 0, 2, 10);
+        invalid.mine.clear();
+        let result = group.all_reduce(invalid, TIMEOUT);
+        assert!(matches!(result, Err(Error::Invalid { .. })), "{result:?}");
         group.barrier(TIMEOUT).expect("the group remains usable");
     });
 }

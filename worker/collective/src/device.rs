@@ -7,7 +7,7 @@
 //! 1. [`schedule`]: chunk ownership, the order of transfers and the order of additions. The
 //!    schedule is pure and identical on every rank.
 //! 2. [`bulk`]: the traits for moving data between devices and for computing on them.
-//! 3. [`group`]: a rank's handle. Notes and failure detection use TCP; vectors use a [`Bulk`].
+//! 3. [`group`]: a rank's handle. Metadata and failure detection use TCP; vectors use a [`Bulk`].
 //! 4. [`check`]: a self-test that works with any kind of device.
 //!
 //! The production [`Bulk`] uses NCCL (module and feature `nccl`). `host.rs` (feature
@@ -31,7 +31,7 @@ use std::ops::Range;
 use muster_cluster::Step;
 use muster_cluster::tree::Run;
 
-pub use bulk::{Bulk, BulkError, Kernels, Leg, Ticket, Transfer};
+pub use bulk::{Bulk, BulkError, Kernels, P2pOp, Ticket, Transfer};
 pub use group::{DeviceGroup, Running};
 pub use schedule::{Add, Mode, Schedule};
 
@@ -71,7 +71,7 @@ impl Region {
 pub struct DeviceSubtree {
     /// The summed shards, which form a node of the canonical tree.
     pub run: Run,
-    /// The sum, with one value per arena element. The operation does not modify it.
+    /// The sum, with one value per model parameter. The operation does not modify it.
     pub values: Region,
 }
 
@@ -87,7 +87,7 @@ pub struct DeviceOperation {
     pub mode: Mode,
     /// The number of logical shards in the step.
     pub num_shards: u32,
-    /// The length of the arena in elements.
+    /// The length of the arena (the flat parameter vector), in elements.
     pub num_elements: usize,
     /// The number of elements reduced at a time, so that the transfers of consecutive buckets
     /// overlap. Rounded up to a multiple of [`schedule::BLOCK_ELEMENTS`]. Must be the same on all

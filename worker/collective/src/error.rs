@@ -19,7 +19,7 @@ pub enum Error {
     #[error("this generation was revoked")]
     Revoked,
     /// The operation's deadline passed.
-    #[error("timed out waiting for {}", list(waiting_for))]
+    #[error("timed out waiting for {}", format_ranks(waiting_for))]
     TimedOut {
         /// The ranks whose frames are still missing, in order. For a send, this is the receiver
         /// whose queue is full. Empty for device transfers, because their libraries do not report
@@ -54,10 +54,10 @@ pub enum Error {
         what: String,
     },
     /// The operating system could not provide a resource, such as a thread or a socket.
-    #[error("could not {doing}: {kind}")]
+    #[error("could not {action}: {kind}")]
     System {
         /// The action that failed.
-        doing: &'static str,
+        action: &'static str,
         /// The kind of OS error.
         kind: io::ErrorKind,
     },
@@ -79,15 +79,15 @@ impl Error {
         }
     }
 
-    pub(crate) fn system(doing: &'static str) -> impl Fn(io::Error) -> Error {
+    pub(crate) fn system(action: &'static str) -> impl Fn(io::Error) -> Error {
         move |error| Error::System {
-            doing,
+            action,
             kind: error.kind(),
         }
     }
 }
 
-fn list(ranks: &[RankId]) -> String {
+fn format_ranks(ranks: &[RankId]) -> String {
     let ranks: Vec<String> = ranks.iter().map(|rank| format!("rank {rank}")).collect();
     if ranks.is_empty() {
         "an unknown rank".to_owned()
@@ -125,7 +125,7 @@ pub enum LossReason {
     },
     /// The rank sent bytes that are not a valid frame, so the rest of the stream cannot be trusted.
     #[error("it sent a malformed frame ({0})")]
-    Garbage(Refusal),
+    Malformed(Refusal),
 }
 
 /// The reason why a received frame or handshake was rejected.
@@ -148,7 +148,7 @@ pub enum Refusal {
     Checksum,
     /// The history or generation is stale, or the operation has already finished.
     #[error("older generation or operation")]
-    Older,
+    Stale,
     /// The history or generation is newer than this rank's.
     #[error("unknown generation")]
     Unknown,

@@ -1,6 +1,8 @@
 //! The frames that ranks exchange, and their wire format.
 //!
-//! A frame is a 64-byte header followed by a payload. All integers are little-endian.
+//! A frame is a 64-byte header followed by a payload. All integers are little-endian. A *note* is a
+//! rank's metadata for an operation, a *sum* and a *total* are partial and final results of an
+//! all-reduce, and a *goodbye* announces that the sender is leaving.
 //!
 //! | bytes | content |
 //! |---|---|
@@ -33,8 +35,8 @@ use crate::membership::Membership;
 use crate::values::{Values, le_bytes};
 
 pub use crate::error::Refusal;
-pub(crate) use parts::{Assembly, parts};
 pub use parts::{PART_BYTES, Part};
+pub(crate) use parts::{Reassembler, parts};
 pub(crate) use reading::FrameDecoder;
 
 /// The length of a frame header.
@@ -157,12 +159,12 @@ impl Frame {
     /// Checks that a frame received on the connection from `from` is valid for `membership`.
     ///
     /// # Errors
-    /// Returns [`Refusal::Older`], [`Refusal::Unknown`] or [`Refusal::Sender`] if it is not. Every
+    /// Returns [`Refusal::Stale`], [`Refusal::Unknown`] or [`Refusal::Sender`] if it is not. Every
     /// frame must pass this check before it reaches the state machine.
     pub fn admit(&self, membership: &Membership, from: RankId) -> Result<(), Refusal> {
         let theirs = (self.history, self.generation);
         match theirs.cmp(&(membership.history, membership.generation)) {
-            std::cmp::Ordering::Less => Err(Refusal::Older),
+            std::cmp::Ordering::Less => Err(Refusal::Stale),
             std::cmp::Ordering::Greater => Err(Refusal::Unknown),
             std::cmp::Ordering::Equal if self.from != from => Err(Refusal::Sender),
             std::cmp::Ordering::Equal => Ok(()),
@@ -193,14 +195,14 @@ impl Frame {
 
     /// Encodes the header, including the checksum of the header and `payload`.
     pub(crate) fn header(&self, payload: &[u8]) -> [u8; HEADER_BYTES] {
-        let mut header = self.bare_header();
+        let mut header = self.unchecksummed_header();
         let checksum = checksum(&header, payload);
         header[60..64].copy_from_slice(&checksum.to_le_bytes());
         header
     }
 
     /// Encodes the header without a checksum.
-    pub(crate) fn bare_header(&self) -> [u8; HEADER_BYTES] {
+    pub(crate) fn unchecksummed_header(&self) -> [u8; HEADER_BYTES] {
         let (kind, cause, fields) = match &self.body {
             Body::Note(part) => (1, 0, [part.part, part.num_parts, 0]),
             Body::Sum { piece, subtree, .. } => (2, 0, [*piece, subtree.start, subtree.end]),
@@ -224,8 +226,8 @@ impl Frame {
         header[24..32].copy_from_slice(&self.step.0.to_le_bytes());
         header[32..40].copy_from_slice(&self.sequence.to_le_bytes());
         header[40..44].copy_from_slice(&self.from.0.to_le_bytes());
-        for (at, field) in [44, 48, 52].into_iter().zip(fields) {
-            header[at..at + 4].copy_from_slice(&field.to_le_bytes());
+        for (offset, field) in [44, 48, 52].into_iter().zip(fields) {
+            header[offset..offset + 4].copy_from_slice(&field.to_le_bytes());
         }
         header[56..60].copy_from_slice(&length.to_le_bytes());
         header

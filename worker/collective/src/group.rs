@@ -3,13 +3,17 @@
 //! A group drives the state machine in [`crate::reduction`] over a transport. It matches frames to
 //! operations, buffers frames from ranks that are one operation ahead, and turns any failure into a
 //! typed error within milliseconds. The caller decides how to recover from a lost rank.
+//!
+//! In every operation, each rank sends all others a *note* (opaque metadata bytes). A rank that
+//! leaves sends a final *goodbye* frame with the reason, so that peers do not mistake it for a
+//! crash.
 
-mod ahead;
-mod alone;
 mod counters;
 mod messages;
 mod on_sent;
+mod overlap;
 mod revoker;
+mod single_rank;
 mod straggler;
 mod transport;
 mod vectors;
@@ -23,16 +27,16 @@ use std::time::{Duration, Instant};
 use muster_cluster::{RankId, Step};
 
 use crate::error::{Error, LossReason};
-use crate::frame::{Assembly, Body, Cause, Frame, Refusal};
+use crate::frame::{Body, Cause, Frame, Reassembler, Refusal};
 use crate::membership::Membership;
-use crate::queue::{PushError, Taken, WhenFull};
+use crate::queue::{PushError, TakeStatus, WhenFull};
 use crate::reduction::{Input, Operation, Output, Reduced, Reduction};
 use crate::values::Pool;
 
-pub(crate) use alone::alone;
 pub use counters::Counters;
 pub use on_sent::OnSent;
 pub use revoker::Revoker;
+pub(crate) use single_rank::single_rank;
 use straggler::StragglerTracker;
 pub(crate) use transport::{Event, Inbox, Transport};
 
@@ -55,40 +59,33 @@ pub struct Group {
     /// The sequence number of the running operation, or of the next one.
     sequence: u64,
     is_running: bool,
-    /// The next operation, if it was started early.
-    ahead: Option<Box<ahead::Ahead>>,
-    /// The number of frames sent for the running or early-started operation.
+    /// The next all-reduce, if it already overlaps with computation.
+    overlap: Option<Box<overlap::OverlappedReduction>>,
+    /// The number of frames sent for the running or overlapped operation.
     num_sent: u64,
     /// Events that were taken from the inbox but not processed yet.
-    arrived: VecDeque<Event>,
+    pending_events: VecDeque<Event>,
     /// Frames for the next operation, from ranks that are ahead. A rank cannot finish an operation
     /// before all others have started it, so these belong to at most one operation.
-    early: VecDeque<(RankId, Frame)>,
-    messages: Vec<Mailbox>,
-    lost: Vec<(RankId, LossReason)>,
+    next_op_frames: VecDeque<(RankId, Frame)>,
+    mailboxes: Vec<Mailbox>,
+    lost_peers: Vec<(RankId, LossReason)>,
     failure: Option<Error>,
     counters: Counters,
-    awaited: Option<(RankId, Duration)>,
+    straggler: Option<(RankId, Duration)>,
     on_sent: Option<OnSent>,
-    has_left: bool,
+    is_closed: bool,
 }
 
 /// Messages from one rank that the caller has not received yet.
 #[derive(Debug, Default)]
 struct Mailbox {
-    assembly: Assembly,
+    reassembler: Reassembler,
     complete: VecDeque<Vec<u8>>,
 }
 
-/// The maximum number of complete, unreceived messages per peer. Exceeding it is a protocol error.
-const MAX_MESSAGES: usize = 4096;
-
-/// The interval at which a blocked send checks for revocation. The send waits on the receiver's
-/// queue, but a revocation interrupts only this rank's queue.
-const REVOCATION_TICK: Duration = Duration::from_millis(20);
-
 /// The result of waiting for the next event.
-enum Next {
+enum NextEvent {
     Event(Event),
     Revoked,
     TimedOut,
@@ -103,19 +100,19 @@ impl Group {
     ) -> Self {
         Self {
             inbox: revoker.inbox(),
-            messages: membership.ranks().map(|_| Mailbox::default()).collect(),
+            mailboxes: membership.ranks().map(|_| Mailbox::default()).collect(),
             pool: Pool::default(),
             sequence: 0,
             is_running: false,
-            ahead: None,
+            overlap: None,
             num_sent: 0,
-            arrived: VecDeque::new(),
-            early: VecDeque::new(),
-            lost: Vec::new(),
+            pending_events: VecDeque::new(),
+            next_op_frames: VecDeque::new(),
+            lost_peers: Vec::new(),
             failure: None,
-            awaited: None,
+            straggler: None,
             on_sent: None,
-            has_left: false,
+            is_closed: false,
             membership,
             transport,
             revoker,
@@ -135,12 +132,11 @@ impl Group {
         &self.counters
     }
 
-    /// Returns the rank whose frame completed the last operation, and the time from when all ranks
-    /// had started until then. This identifies the rank that sends or sums slowest. Returns `None`
-    /// in a single-rank world.
+    /// Returns the last operation's straggler (the sender of its final frame) and the time spent
+    /// waiting for it, measured from when all ranks had started. `None` in a single-rank world.
     #[must_use]
     pub fn awaited(&self) -> Option<(RankId, Duration)> {
-        self.awaited
+        self.straggler
     }
 
     /// Returns a handle that revokes this group's generation from another thread.
@@ -174,21 +170,17 @@ impl Group {
     pub fn all_reduce(
         &mut self,
         operation: Operation,
-        deadline: Duration,
+        timeout: Duration,
     ) -> Result<Reduced, Error> {
-        self.run(operation, deadline)
+        self.run(operation, timeout)
     }
 
     /// Sends `bytes` to all ranks, and returns every rank's bytes in rank order.
     ///
     /// # Errors
     /// Returns the same errors as [`Self::all_reduce`].
-    pub fn all_gather(
-        &mut self,
-        bytes: Vec<u8>,
-        deadline: Duration,
-    ) -> Result<Vec<Vec<u8>>, Error> {
-        Ok(self.run(Operation::exchange(bytes), deadline)?.notes)
+    pub fn all_gather(&mut self, bytes: Vec<u8>, timeout: Duration) -> Result<Vec<Vec<u8>>, Error> {
+        Ok(self.run(Operation::exchange(bytes), timeout)?.notes)
     }
 
     /// Sends the `bytes` of `root` to all ranks; other ranks' `bytes` are ignored. Like every
@@ -200,7 +192,7 @@ impl Group {
         &mut self,
         root: RankId,
         bytes: Vec<u8>,
-        deadline: Duration,
+        timeout: Duration,
     ) -> Result<Vec<u8>, Error> {
         if root.0 >= self.membership.size {
             return Err(self.no_such_rank(root));
@@ -210,7 +202,7 @@ impl Group {
         } else {
             Vec::new()
         };
-        let mut notes = self.run(Operation::exchange(bytes), deadline)?.notes;
+        let mut notes = self.run(Operation::exchange(bytes), timeout)?.notes;
         Ok(notes.swap_remove(Membership::index(root)))
     }
 
@@ -218,19 +210,19 @@ impl Group {
     ///
     /// # Errors
     /// Returns the same errors as [`Self::all_reduce`].
-    pub fn barrier(&mut self, deadline: Duration) -> Result<(), Error> {
-        self.run(Operation::exchange(Vec::new()), deadline)
+    pub fn barrier(&mut self, timeout: Duration) -> Result<(), Error> {
+        self.run(Operation::exchange(Vec::new()), timeout)
             .map(|_| ())
     }
 
-    /// Sends a goodbye and returns immediately. A background thread (`retire`) drops the group and
-    /// does the waiting.
+    /// Closes the group without blocking. Sends the goodbye frame, then drops the group on a
+    /// background thread, which waits for the queued frames to be delivered.
     ///
     /// The thread exits within seconds. If the process exits first, peers may miss frames that they
     /// have not read yet, just as if the group had never been dropped. If no thread can be spawned,
     /// this is a plain drop.
     pub fn retire(mut self) {
-        self.leave(Some(self.goodbye()));
+        self.leave(Some(self.goodbye_frame()));
         // If spawning fails, the closure and therefore the group are dropped here.
         let _ = thread::Builder::new()
             .name("retire".to_owned())
@@ -238,25 +230,25 @@ impl Group {
     }
 
     /// Notifies the peers that this rank is leaving because of an error, and returns the error.
-    pub(crate) fn give_up(mut self, error: Error) -> Error {
+    pub(crate) fn close_with_error(mut self, error: Error) -> Error {
         let error = self.fail(error);
         self.retire();
         error
     }
 
-    fn run(&mut self, operation: Operation, deadline: Duration) -> Result<Reduced, Error> {
+    fn run(&mut self, operation: Operation, timeout: Duration) -> Result<Reduced, Error> {
         self.check_usable()?;
-        let machine = match self.ahead.take() {
-            Some(ahead) => ahead
+        let machine = match self.overlap.take() {
+            Some(overlap) => overlap
                 .machine
                 .complete(operation)
                 .map_err(|error| self.fail(error))?,
             None => Reduction::new(self.membership, self.sequence, operation, &self.pool)?,
         };
-        let until = Instant::now().checked_add(deadline);
+        let deadline = Instant::now().checked_add(timeout);
         self.is_running = true;
         self.transport.begin_polling();
-        let result = self.drive(machine, until);
+        let result = self.drive(machine, deadline);
         self.transport.end_polling();
         self.is_running = false;
         self.sequence += 1;
@@ -264,15 +256,19 @@ impl Group {
         result.map_err(|error| self.fail(error))
     }
 
-    fn drive(&mut self, mut machine: Reduction, until: Option<Instant>) -> Result<Reduced, Error> {
+    fn drive(
+        &mut self,
+        mut machine: Reduction,
+        deadline: Option<Instant>,
+    ) -> Result<Reduced, Error> {
         let mut outputs = Vec::new();
         let mut tracker = StragglerTracker::new(&self.membership);
         let mut inputs: VecDeque<Input> = VecDeque::from([Input::Start]);
-        for (from, frame) in self.early.drain(..) {
+        for (from, frame) in self.next_op_frames.drain(..) {
             inputs.push_back(Input::Frame { from, frame });
         }
         // Apply losses after the frames: a rank may have sent everything needed before it left.
-        for (rank, reason) in &self.lost {
+        for (rank, reason) in &self.lost_peers {
             inputs.push_back(Input::Lost {
                 rank: *rank,
                 reason: *reason,
@@ -281,21 +277,21 @@ impl Group {
         loop {
             let input = match inputs.pop_front() {
                 Some(input) => input,
-                None => match self.next_event(until) {
-                    Next::Event(event) => match self.route(event)? {
+                None => match self.next_event(deadline) {
+                    NextEvent::Event(event) => match self.route_event(event)? {
                         Some(input) => input,
                         None => continue,
                     },
-                    Next::Revoked => Input::Revoke,
-                    Next::TimedOut => Input::Deadline,
+                    NextEvent::Revoked => Input::Revoke,
+                    NextEvent::TimedOut => Input::Deadline,
                 },
             };
             if let Input::Frame { from, frame } = &input {
-                tracker.received(*from, &frame.body);
+                tracker.record_frame(*from, &frame.body);
             }
             machine.handle(input, &mut outputs);
             if self.execute(&mut outputs)? {
-                self.awaited = tracker.slowest();
+                self.straggler = tracker.slowest();
                 return Ok(machine.finish().expect("a finished reduction has a result"));
             }
         }
@@ -324,59 +320,61 @@ impl Group {
         Ok(false)
     }
 
-    /// Routes an event. Returns an input for the running operation, or `None` if the event is not
-    /// one.
-    fn route(&mut self, event: Event) -> Result<Option<Input>, Error> {
+    /// Handles a transport event. Returns the resulting state machine input, or `None` if the event
+    /// was buffered for later or discarded.
+    fn route_event(&mut self, event: Event) -> Result<Option<Input>, Error> {
         let (from, frame) = match event {
             Event::Frame { from, frame } => (from, frame),
             Event::Lost { rank, reason } => {
-                if let LossReason::Garbage(refusal) = reason {
-                    self.counters.refuse(refusal);
+                if let LossReason::Malformed(refusal) = reason {
+                    self.counters.record_refusal(refusal);
                 }
-                return Ok(Some(self.lose(rank, reason)));
+                return Ok(Some(self.record_loss(rank, reason)));
             }
         };
         match frame.admit(&self.membership, from) {
             Ok(()) => {}
             Err(refusal @ Refusal::Sender) => {
-                self.counters.refuse(refusal);
-                return Ok(Some(self.lose(from, LossReason::Garbage(refusal))));
+                self.counters.record_refusal(refusal);
+                return Ok(Some(self.record_loss(from, LossReason::Malformed(refusal))));
             }
             Err(refusal) => {
-                self.counters.refuse(refusal);
+                self.counters.record_refusal(refusal);
                 return Ok(None);
             }
         }
         self.counters.frames_received += 1;
         self.counters.bytes_received += frame.num_bytes() as u64;
         match &frame.body {
-            Body::Message(part) => self.keep_message(from, part).map(|()| None),
+            Body::Message(part) => self.buffer_message_part(from, part).map(|()| None),
             Body::Goodbye(cause) => {
                 let (rank, reason) = cause.loss(from, &self.membership);
-                let input = self.lose(rank, reason);
+                let input = self.record_loss(rank, reason);
                 if rank != from {
-                    // Record the sender after the rank that it blames, so that operations blame
-                    // that rank too.
-                    self.lose(from, LossReason::GaveUp);
+                    // The sender left because it lost `rank`. Errors name the first recorded loss,
+                    // so record the sender second.
+                    self.record_loss(from, LossReason::GaveUp);
                 }
                 Ok(Some(input))
             }
             // Heartbeats are consumed by the link, so no transport delivers one.
             Body::Alive => Ok(None),
-            Body::Note(_) | Body::Sum { .. } | Body::Total { .. } => self.match_frame(from, frame),
+            Body::Note(_) | Body::Sum { .. } | Body::Total { .. } => {
+                self.dispatch_frame(from, frame)
+            }
         }
     }
 
     /// Assigns a frame to the running operation, or buffers it for the next one.
-    fn match_frame(&mut self, from: RankId, frame: Frame) -> Result<Option<Input>, Error> {
+    fn dispatch_frame(&mut self, from: RankId, frame: Frame) -> Result<Option<Input>, Error> {
         let next = self.sequence + u64::from(self.is_running);
         if frame.sequence < self.sequence {
-            self.counters.refuse(Refusal::Older);
+            self.counters.record_refusal(Refusal::Stale);
             Ok(None)
         } else if frame.sequence < next {
             Ok(Some(Input::Frame { from, frame }))
         } else if frame.sequence == next {
-            self.early.push_back((from, frame));
+            self.next_op_frames.push_back((from, frame));
             Ok(None)
         } else {
             let sequence = frame.sequence;
@@ -388,29 +386,35 @@ impl Group {
         }
     }
 
-    fn lose(&mut self, rank: RankId, reason: LossReason) -> Input {
+    fn record_loss(&mut self, rank: RankId, reason: LossReason) -> Input {
         // Keep arrival order: the first report of a loss is closest to the root cause.
-        if !self.lost.contains(&(rank, reason)) {
-            self.lost.push((rank, reason));
+        if !self.lost_peers.contains(&(rank, reason)) {
+            self.lost_peers.push((rank, reason));
         }
         Input::Lost { rank, reason }
     }
 
-    fn next_event(&mut self, until: Option<Instant>) -> Next {
+    fn next_event(&mut self, deadline: Option<Instant>) -> NextEvent {
         if self.revoker.is_revoked() {
-            return Next::Revoked;
+            return NextEvent::Revoked;
         }
-        if let Some(event) = self.arrived.pop_front() {
-            return Next::Event(event);
+        if let Some(event) = self.pending_events.pop_front() {
+            return NextEvent::Event(event);
         }
-        if until.is_some_and(|until| until <= Instant::now()) {
-            return Next::TimedOut;
+        if deadline.is_some_and(|deadline| deadline <= Instant::now()) {
+            return NextEvent::TimedOut;
         }
-        match self.transport.take(&self.inbox, &mut self.arrived, until) {
-            Taken::Items => self.arrived.pop_front().map_or(Next::TimedOut, Next::Event),
-            Taken::Interrupted => Next::Revoked,
+        match self
+            .transport
+            .take(&self.inbox, &mut self.pending_events, deadline)
+        {
+            TakeStatus::Items => self
+                .pending_events
+                .pop_front()
+                .map_or(NextEvent::TimedOut, NextEvent::Event),
+            TakeStatus::Interrupted => NextEvent::Revoked,
             // The inbox is closed only when the group leaves, so treat that as a timeout.
-            Taken::Closed | Taken::TimedOut => Next::TimedOut,
+            TakeStatus::Closed | TakeStatus::TimedOut => NextEvent::TimedOut,
         }
     }
 
@@ -447,9 +451,12 @@ impl Group {
 
     fn no_such_rank(&self, rank: RankId) -> Error {
         let Membership {
-            rank: own, size, ..
+            rank: this_rank,
+            size,
+            ..
         } = self.membership;
-        let what = format!("rank {rank} is not a peer of rank {own} in a world of {size} ranks");
+        let what =
+            format!("rank {rank} is not a peer of rank {this_rank} in a world of {size} ranks");
         Error::Invalid { what }
     }
 
@@ -459,19 +466,19 @@ impl Group {
 
     /// Simulates a crash by closing all connections without a goodbye.
     #[cfg(test)]
-    pub(crate) fn sever(mut self) {
-        self.cut();
+    pub(crate) fn simulate_crash(mut self) {
+        self.close_without_goodbye();
     }
 
-    /// Like [`Self::sever`], for a group that is owned by another value.
+    /// Like [`Self::simulate_crash`], but does not consume the group.
     #[cfg(test)]
-    pub(crate) fn cut(&mut self) {
+    pub(crate) fn close_without_goodbye(&mut self) {
         self.leave(None);
     }
 
     /// Sends `goodbye` as the last frame, and stops accepting events.
     fn leave(&mut self, goodbye: Option<Frame>) {
-        if !std::mem::replace(&mut self.has_left, true) {
+        if !std::mem::replace(&mut self.is_closed, true) {
             // Unblock readers that are waiting for inbox space, so that they see the peers'
             // goodbyes.
             self.inbox.clear();
@@ -480,7 +487,7 @@ impl Group {
     }
 
     /// Builds this rank's goodbye frame, with the cause that matches its state.
-    fn goodbye(&self) -> Frame {
+    fn goodbye_frame(&self) -> Frame {
         let cause = match &self.failure {
             Some(Error::PeerLost { rank, .. }) => Cause::Lost(*rank),
             Some(Error::Revoked) => Cause::Revoked,
@@ -499,7 +506,7 @@ impl Group {
 
 impl Drop for Group {
     fn drop(&mut self) {
-        self.leave(Some(self.goodbye()));
+        self.leave(Some(self.goodbye_frame()));
         self.transport.join();
     }
 }

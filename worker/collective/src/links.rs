@@ -8,7 +8,7 @@
 //! - For backpressure, a link is not read while its rank is busy and the peer's lane of the *inbox*
 //!   is full. A rank that is in an operation always drains its inbox, so ranks cannot deadlock.
 
-mod common;
+mod context;
 mod link;
 mod outbox;
 mod pump;
@@ -31,36 +31,36 @@ use crate::error::Error;
 use crate::frame::{Body, Cause, Frame, PART_BYTES};
 use crate::group::{Event, Inbox, Transport};
 use crate::membership::Membership;
-use crate::queue::{PushError, Taken, WhenFull};
+use crate::queue::{PushError, TakeStatus, WhenFull};
 use crate::values::Pool;
-use common::{Common, RankActivity};
+use context::{LinkContext, RankActivity};
 use link::Link;
-use wire::Flow;
+use wire::SendStatus;
 
-pub(crate) use common::Host;
+pub(crate) use context::Host;
 pub(crate) use link::Connection;
 pub(crate) use wire::NO_SIGNAL;
 
 /// The time that a group waits on clean shutdown for its peers to read the remaining frames.
 const LINGER: Duration = Duration::from_secs(10);
-/// The linger time after a failure, just long enough to deliver the goodbye. It is longer in tests,
-/// which assert on the goodbye and may run on machines that stall.
+/// The linger time after a failure, just long enough to deliver the goodbye (disconnect notice). It
+/// is longer in tests, which assert on the goodbye and may run on machines that stall.
 const LINGER_AFTER_FAILURE: Duration = Duration::from_millis(if cfg!(test) { 6_000 } else { 300 });
 
 /// The idle time after which a rank yields its CPU between polls instead of spinning.
-const SPIN: Duration = Duration::from_micros(5);
+const SPIN_DURATION: Duration = Duration::from_micros(5);
 /// The idle time after which a rank goes to sleep.
-const YIELD: Duration = Duration::from_micros(500);
+const YIELD_DURATION: Duration = Duration::from_micros(500);
 
 /// The connections of one rank.
 #[derive(Debug)]
 pub(crate) struct Links {
-    common: Arc<Common>,
+    context: Arc<LinkContext>,
     /// The links, sorted by peer.
     links: Vec<Arc<Link>>,
     threads: Vec<JoinHandle<()>>,
     /// Disconnects when the last thread exits. Nothing is ever sent on this channel.
-    running: Receiver<()>,
+    threads_exited: Receiver<()>,
     /// The time that `join` waits for the threads.
     linger: Duration,
 }
@@ -71,30 +71,30 @@ impl Links {
         membership: Membership,
         connections: Vec<Option<Connection>>,
         host: Host,
-        detect: Duration,
+        detect_timeout: Duration,
         inbox: Arc<Inbox>,
     ) -> Result<Self, Error> {
-        let (end, running) = mpsc::channel();
-        let common = Common {
+        let (exit_guard, threads_exited) = mpsc::channel();
+        let context = LinkContext {
             membership,
             host,
-            detect,
+            detect_timeout,
             inbox,
             pool: Pool::default(),
             activity: AtomicU8::new(RankActivity::Busy as u8),
         };
         let mut links = Self {
-            common: Arc::new(common),
+            context: Arc::new(context),
             links: Vec::new(),
             threads: Vec::new(),
-            running,
+            threads_exited,
             linger: Duration::ZERO,
         };
         for (peer, connection) in membership.ranks().zip(connections) {
             if let Some(connection) = connection
-                && let Err(error) = links.add(peer, connection, end.clone())
+                && let Err(error) = links.add(peer, connection, exit_guard.clone())
             {
-                links.common.inbox.clear();
+                links.context.inbox.clear();
                 links.join();
                 return Err(error);
             }
@@ -102,13 +102,18 @@ impl Links {
         Ok(links)
     }
 
-    fn add(&mut self, peer: RankId, connection: Connection, end: Sender<()>) -> Result<(), Error> {
-        let link = Arc::new(Link::new(peer, connection, &self.common)?);
+    fn add(
+        &mut self,
+        peer: RankId,
+        connection: Connection,
+        exit_guard: Sender<()>,
+    ) -> Result<(), Error> {
+        let link = Arc::new(Link::new(peer, connection, &self.context)?);
         self.links.push(Arc::clone(&link));
-        let name = format!("link {} to {peer}", self.common.membership.rank);
+        let name = format!("link {} to {peer}", self.context.membership.rank);
         let thread = thread::Builder::new().name(name).spawn(move || {
             pump::serve(&link);
-            drop(end);
+            drop(exit_guard);
         });
         self.threads
             .push(thread.map_err(Error::system("start a thread for a connection"))?);
@@ -117,76 +122,81 @@ impl Links {
 
     /// Moves one frame in each direction on every link, so that pieces are consumed while they are
     /// still cached. Returns whether any frame moved.
-    fn sweep(&self) -> bool {
-        let mut has_moved = false;
+    fn poll_links(&self) -> bool {
+        let mut made_progress = false;
         for link in &self.links {
-            has_moved |= link.try_send() == Flow::Moved;
+            made_progress |= link.try_send() == SendStatus::Progress;
         }
         for link in &self.links {
-            has_moved |= link.try_receive();
+            made_progress |= link.try_receive();
         }
-        has_moved
+        made_progress
     }
 
-    fn sleep(&self, into: &mut VecDeque<Event>, until: Option<Instant>) -> Taken {
-        let before = self.common.activity();
-        self.common.set_activity(RankActivity::Asleep);
+    fn sleep(&self, into: &mut VecDeque<Event>, deadline: Option<Instant>) -> TakeStatus {
+        let previous_activity = self.context.activity();
+        self.context.set_activity(RankActivity::Asleep);
         for link in &self.links {
             link.flush();
             if link.needs_wakeup.load(SeqCst) {
                 link.wake();
             }
         }
-        let taken = self.common.inbox.take(into, until);
-        self.common.set_activity(before);
+        let taken = self.context.inbox.take(into, deadline);
+        self.context.set_activity(previous_activity);
         taken
     }
 }
 
 impl Transport for Links {
     fn send(&self, to: RankId, frame: Frame, when_full: WhenFull) -> Result<(), PushError> {
-        let at = self.links.binary_search_by_key(&to, |link| link.peer);
-        let link = &self.links[at.map_err(|_| PushError::Closed)?];
+        let index = self.links.binary_search_by_key(&to, |link| link.peer);
+        let link = &self.links[index.map_err(|_| PushError::Closed)?];
         let is_large = frame.num_bytes() >= PART_BYTES;
         link.outbox.push(frame, when_full)?;
-        if is_large && link.has_own_core {
+        if is_large && link.has_dedicated_core {
             link.wake();
-        } else if self.common.activity() == RankActivity::Busy {
+        } else if self.context.activity() == RankActivity::Busy {
             link.flush();
         }
         Ok(())
     }
 
     fn begin_polling(&self) {
-        self.common.set_activity(RankActivity::Polling);
+        self.context.set_activity(RankActivity::Polling);
     }
 
     fn end_polling(&self) {
-        self.common.set_activity(RankActivity::Busy);
+        self.context.set_activity(RankActivity::Busy);
         for link in &self.links {
             link.flush();
         }
     }
 
-    fn take(&self, inbox: &Inbox, into: &mut VecDeque<Event>, until: Option<Instant>) -> Taken {
+    fn take(
+        &self,
+        inbox: &Inbox,
+        into: &mut VecDeque<Event>,
+        deadline: Option<Instant>,
+    ) -> TakeStatus {
         let mut idle_since = None;
         loop {
-            let has_moved = self.sweep();
+            let made_progress = self.poll_links();
             if let Some(taken) = inbox.try_take(into) {
                 return taken;
             }
             let now = Instant::now();
-            if until.is_some_and(|until| until <= now) {
-                return Taken::TimedOut;
+            if deadline.is_some_and(|deadline| deadline <= now) {
+                return TakeStatus::TimedOut;
             }
-            if has_moved {
+            if made_progress {
                 idle_since = None;
                 continue;
             }
             let idle = now - *idle_since.get_or_insert(now);
-            if idle >= YIELD || self.common.activity() == RankActivity::Busy {
-                return self.sleep(into, until);
-            } else if idle >= SPIN || self.common.host.is_oversubscribed() {
+            if idle >= YIELD_DURATION || self.context.activity() == RankActivity::Busy {
+                return self.sleep(into, deadline);
+            } else if idle >= SPIN_DURATION || self.context.host.is_oversubscribed() {
                 thread::yield_now();
             } else {
                 std::hint::spin_loop();
@@ -207,16 +217,16 @@ impl Transport for Links {
                 link.outbox.close();
                 link.wake();
             } else {
-                link.cut();
+                link.abort();
             }
         }
     }
 
     fn join(&mut self) {
         // Wait a bounded time for all threads to exit.
-        let _ = self.running.recv_timeout(self.linger);
+        let _ = self.threads_exited.recv_timeout(self.linger);
         for link in self.links.drain(..) {
-            link.cut();
+            link.abort();
         }
         for thread in self.threads.drain(..) {
             // A panic was already printed to stderr, and the connection is closed either way.

@@ -43,7 +43,7 @@ impl Membership {
     }
 
     /// Returns the reason why this membership is invalid, or `None` if it is valid.
-    pub(crate) fn problem(&self) -> Option<String> {
+    pub(crate) fn validation_error(&self) -> Option<String> {
         (self.rank.0 >= self.size).then(|| {
             format!(
                 "rank {} is out of range for a world of {} ranks",

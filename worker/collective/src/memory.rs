@@ -25,9 +25,9 @@ pub fn groups(history: History, generation: Generation, size: u32) -> Vec<Group>
         };
         revoker.claim();
         if size == 1 {
-            return group::alone(membership, revoker, Counters::default());
+            return group::single_rank(membership, revoker, Counters::default());
         }
-        let transport = Memory {
+        let transport = MemoryTransport {
             membership,
             inboxes: Arc::clone(&inboxes),
         };
@@ -42,12 +42,12 @@ pub fn groups(history: History, generation: Generation, size: u32) -> Vec<Group>
 }
 
 #[derive(Debug)]
-struct Memory {
+struct MemoryTransport {
     membership: Membership,
     inboxes: Arc<[Arc<Inbox>]>,
 }
 
-impl Memory {
+impl MemoryTransport {
     fn push(&self, to: RankId, event: Event, when_full: WhenFull) -> Result<(), PushError> {
         let inbox = self
             .inboxes
@@ -57,7 +57,7 @@ impl Memory {
     }
 }
 
-impl Transport for Memory {
+impl Transport for MemoryTransport {
     fn send(&self, to: RankId, frame: Frame, when_full: WhenFull) -> Result<(), PushError> {
         self.push(
             to,
@@ -82,8 +82,8 @@ impl Transport for Memory {
                     Event::Lost { rank, reason }
                 }
             };
-            // Ignore errors: a peer that has left needs no goodbye, and a peer whose lane has
-            // reached the protocol limit has already failed.
+            // Ignore errors: a peer that has left needs no goodbye (disconnect notice), and a peer
+            // whose lane has reached the protocol limit has already failed.
             let _ = self.push(peer, event, WhenFull::Fail);
         }
     }

@@ -30,14 +30,14 @@ use std::time::{Duration, Instant};
 
 use muster_cluster::RankId;
 
-use crate::device::communicator_thread::{CommunicatorThread, connected};
+use crate::device::communicator_thread::{CommunicatorThread, wait_connected};
 use crate::device::{Bulk, BulkError, Ticket, Transfer};
 use crate::error::Error;
 use crate::group::Group;
 use crate::membership::Membership;
 
 pub use check::{check, check_rank};
-pub use library::{LIBRARY_VARIABLE, Library};
+pub use library::{LIBRARY_ENV_VAR, Library};
 pub use memory::{Adder, Memory};
 
 use engine::NcclEngine;
@@ -75,47 +75,47 @@ pub struct Nccl {
 pub fn connect(
     group: &mut Group,
     options: &Options,
-    deadline: Duration,
+    timeout: Duration,
 ) -> Result<Option<Nccl>, Error> {
-    let world = group.world();
-    if world.size == 1 {
+    let membership = group.world();
+    if membership.size == 1 {
         return Ok(None);
     }
-    let until = Instant::now().checked_add(deadline);
-    let ready = Ready::of(&world, options);
-    let own = ready
+    let deadline = Instant::now().checked_add(timeout);
+    let ready = Readiness::probe(&membership, options);
+    let local_readiness = ready
         .as_ref()
         .map(|(_, ready)| *ready)
         .map_err(Clone::clone);
-    let replies = group.all_gather(Ready::to_bytes(&own), deadline)?;
-    let id = agree(&world, &replies)?;
-    // A local error was sent to all ranks, so `agree` has already returned it.
+    let replies = group.all_gather(Readiness::to_bytes(&local_readiness), timeout)?;
+    let id = check_readiness(&membership, &replies)?;
+    // A local error was sent to all ranks, so `check_readiness` has already returned it.
     let (library, _) = ready.map_err(|error| Error::Device { what: error.what })?;
 
-    let (rank, size, ordinal) = (world.rank, world.size, options.ordinal);
-    let made =
+    let (rank, size, ordinal) = (membership.rank, membership.size, options.ordinal);
+    let spawned =
         CommunicatorThread::start(move |_| NcclEngine::begin(&library, id, rank, size, ordinal));
-    let communicator = made.map_err(|error| group.fail(Error::Device { what: error.what }))?;
-    let communicator = connected(group, communicator, || (), until)?;
+    let communicator = spawned.map_err(|error| group.fail(Error::Device { what: error.what }))?;
+    let communicator = wait_connected(group, communicator, || (), deadline)?;
     Ok(Some(Nccl { communicator }))
 }
 
 /// The message from a rank that is able to use NCCL.
 #[derive(Clone, Copy)]
-struct Ready {
+struct Readiness {
     version: u32,
     /// The NCCL unique id for the rendezvous. Only rank 0 creates one.
     id: Option<UniqueId>,
 }
 
-impl Ready {
-    fn of(world: &Membership, options: &Options) -> Result<(Library, Self), BulkError> {
-        if let Some(why) = &options.refusal {
-            return Err(BulkError::new(why));
+impl Readiness {
+    fn probe(membership: &Membership, options: &Options) -> Result<(Library, Self), BulkError> {
+        if let Some(reason) = &options.refusal {
+            return Err(BulkError::new(reason));
         }
         let library = Library::find(options.library.as_deref())?;
-        driver::Context::of(options.ordinal)?;
-        let id = match world.rank {
+        driver::Context::new(options.ordinal)?;
+        let id = match membership.rank {
             RankId(0) => Some(library.unique_id()?),
             _ => None,
         };
@@ -124,8 +124,8 @@ impl Ready {
     }
 
     /// Encodes either 1, the version and the optional id, or 0 and the error message.
-    fn to_bytes(this: &Result<Self, BulkError>) -> Vec<u8> {
-        match this {
+    fn to_bytes(result: &Result<Self, BulkError>) -> Vec<u8> {
+        match result {
             Ok(ready) => {
                 let id = ready.id.iter().flat_map(|id| id.0);
                 let version = ready.version.to_le_bytes();
@@ -138,15 +138,15 @@ impl Ready {
     /// Decodes a message. Returns the peer's error, or a description of a malformed message, as
     /// `Err`.
     fn from_bytes(bytes: &[u8]) -> Result<Self, String> {
-        let garbled = || format!("malformed NCCL readiness message of {} bytes", bytes.len());
-        let (is_ready, rest) = bytes.split_first().ok_or_else(garbled)?;
+        let malformed = || format!("malformed NCCL readiness message of {} bytes", bytes.len());
+        let (is_ready, rest) = bytes.split_first().ok_or_else(malformed)?;
         if *is_ready == 0 {
             return Err(String::from_utf8_lossy(rest).into_owned());
         }
-        let (version, id) = rest.split_first_chunk().ok_or_else(garbled)?;
+        let (version, id) = rest.split_first_chunk().ok_or_else(malformed)?;
         let id = match id {
             [] => None,
-            id => Some(UniqueId(id.try_into().map_err(|_| garbled())?)),
+            id => Some(UniqueId(id.try_into().map_err(|_| malformed())?)),
         };
         let version = u32::from_le_bytes(*version);
         Ok(Self { version, id })
@@ -155,12 +155,12 @@ impl Ready {
 
 /// Evaluates the messages of all ranks, given in rank order. Returns the unique id, or the reason
 /// why the ranks cannot connect.
-fn agree(world: &Membership, replies: &[Vec<u8>]) -> Result<UniqueId, Error> {
+fn check_readiness(membership: &Membership, replies: &[Vec<u8>]) -> Result<UniqueId, Error> {
     let device = |what| Error::Device { what };
-    let mut first: Option<Ready> = None;
-    for (rank, bytes) in world.ranks().zip(replies) {
-        let ready = Ready::from_bytes(bytes).map_err(|what| {
-            if rank == world.rank {
+    let mut first: Option<Readiness> = None;
+    for (rank, bytes) in membership.ranks().zip(replies) {
+        let ready = Readiness::from_bytes(bytes).map_err(|what| {
+            if rank == membership.rank {
                 device(what)
             } else {
                 device(format!("rank {rank} cannot use NCCL: {what}"))
@@ -185,16 +185,16 @@ impl Bulk for Nccl {
         self.communicator.begin(transfer).map(Ticket)
     }
 
-    fn wait(&mut self, ticket: Ticket, at_most: Duration) -> Result<bool, BulkError> {
-        self.communicator.wait(ticket.0, at_most)
+    fn wait(&mut self, ticket: Ticket, timeout: Duration) -> Result<bool, BulkError> {
+        self.communicator.wait(ticket.0, timeout)
     }
 
-    fn abort(&mut self, at_most: Duration) -> bool {
-        self.communicator.abort(at_most)
+    fn abort(&mut self, timeout: Duration) -> bool {
+        self.communicator.abort(timeout)
     }
 
-    fn close(&mut self, at_most: Duration) {
-        self.communicator.close(at_most);
+    fn close(&mut self, timeout: Duration) {
+        self.communicator.close(timeout);
     }
 }
 

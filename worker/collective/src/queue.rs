@@ -13,8 +13,8 @@ pub(crate) enum WhenFull {
     /// vectors that are live anyway, and the protocol bounds their number. A rank that blocked here
     /// would stop reading, so two ranks could deadlock.
     Fail,
-    /// Blocks while the lane holds at least [`MAX_WAITING`] items, until there is space, the queue
-    /// is closed, or the deadline passes (`None`: no deadline). Used for messages.
+    /// Blocks while the lane holds at least [`BACKPRESSURE_LIMIT`] items, until there is space, the
+    /// queue is closed, or the deadline passes (`None`: no deadline). Used for messages.
     Wait(Option<Instant>),
 }
 
@@ -22,7 +22,7 @@ pub(crate) enum WhenFull {
 pub(crate) const MAX_QUEUED: usize = 1 << 20;
 
 /// The backpressure limit: a rank that is busy computing buffers 64 MiB of full pieces per peer.
-pub(crate) const MAX_WAITING: usize = 256;
+pub(crate) const BACKPRESSURE_LIMIT: usize = 256;
 
 /// The reason why a push failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -33,7 +33,7 @@ pub(crate) enum PushError {
 
 /// The outcome of waiting for items.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Taken {
+pub(crate) enum TakeStatus {
     Items,
     Closed,
     Interrupted,
@@ -43,8 +43,8 @@ pub(crate) enum Taken {
 #[derive(Debug)]
 pub(crate) struct Queue<T> {
     state: Mutex<State<T>>,
-    arrived: Condvar,
-    space: Condvar,
+    not_empty: Condvar,
+    not_full: Condvar,
     interrupted: AtomicBool,
 }
 
@@ -55,7 +55,7 @@ struct State<T> {
     queued: Vec<usize>,
     is_closed: bool,
     /// The number of waiting threads. Notifying costs a system call even if there are none.
-    num_asleep: usize,
+    num_waiters: usize,
 }
 
 impl<T> Queue<T> {
@@ -64,12 +64,12 @@ impl<T> Queue<T> {
             items: VecDeque::new(),
             queued: Vec::new(),
             is_closed: false,
-            num_asleep: 0,
+            num_waiters: 0,
         };
         Self {
             state: Mutex::new(state),
-            arrived: Condvar::new(),
-            space: Condvar::new(),
+            not_empty: Condvar::new(),
+            not_full: Condvar::new(),
             interrupted: AtomicBool::new(false),
         }
     }
@@ -81,38 +81,38 @@ impl<T> Queue<T> {
             state.queued.resize(lane + 1, 0);
         }
         while !state.is_closed {
-            let until = match when_full {
+            let deadline = match when_full {
                 WhenFull::Fail if state.queued[lane] >= MAX_QUEUED => return Err(PushError::Full),
-                WhenFull::Wait(until) if state.queued[lane] >= MAX_WAITING => until,
+                WhenFull::Wait(deadline) if state.queued[lane] >= BACKPRESSURE_LIMIT => deadline,
                 _ => {
                     state.items.push_back(item);
                     state.queued[lane] += 1;
-                    notify(&self.arrived, state);
+                    notify(&self.not_empty, state);
                     return Ok(());
                 }
             };
-            state = wait(&self.space, state, until).ok_or(PushError::Full)?;
+            state = wait(&self.not_full, state, deadline).ok_or(PushError::Full)?;
         }
         Err(PushError::Closed)
     }
 
     /// Appends all queued items to `into`, waiting until there is at least one.
-    pub(crate) fn take(&self, into: &mut VecDeque<T>, until: Option<Instant>) -> Taken {
+    pub(crate) fn take(&self, into: &mut VecDeque<T>, deadline: Option<Instant>) -> TakeStatus {
         let mut state = self.lock();
         loop {
             state = match self.take_from(state, into) {
-                Ok(taken) => return taken,
+                Ok(status) => return status,
                 Err(state) => state,
             };
-            match wait(&self.arrived, state, until) {
-                Some(again) => state = again,
-                None => return Taken::TimedOut,
+            match wait(&self.not_empty, state, deadline) {
+                Some(guard) => state = guard,
+                None => return TakeStatus::TimedOut,
             }
         }
     }
 
     /// Like [`Self::take`], but returns `None` instead of blocking.
-    pub(crate) fn try_take(&self, into: &mut VecDeque<T>) -> Option<Taken> {
+    pub(crate) fn try_take(&self, into: &mut VecDeque<T>) -> Option<TakeStatus> {
         self.take_from(self.lock(), into).ok()
     }
 
@@ -120,16 +120,16 @@ impl<T> Queue<T> {
         &self,
         mut state: MutexGuard<'a, State<T>>,
         into: &mut VecDeque<T>,
-    ) -> Result<Taken, MutexGuard<'a, State<T>>> {
+    ) -> Result<TakeStatus, MutexGuard<'a, State<T>>> {
         if self.is_interrupted() {
-            Ok(Taken::Interrupted)
+            Ok(TakeStatus::Interrupted)
         } else if !state.items.is_empty() {
             into.append(&mut state.items);
             state.queued.fill(0);
-            notify(&self.space, state);
-            Ok(Taken::Items)
+            notify(&self.not_full, state);
+            Ok(TakeStatus::Items)
         } else if state.is_closed {
-            Ok(Taken::Closed)
+            Ok(TakeStatus::Closed)
         } else {
             Err(state)
         }
@@ -140,29 +140,29 @@ impl<T> Queue<T> {
         self.lock()
             .queued
             .get(lane)
-            .is_none_or(|queued| *queued < MAX_WAITING)
+            .is_none_or(|queued| *queued < BACKPRESSURE_LIMIT)
     }
 
     /// Rejects further items and discards the queued ones.
     pub(crate) fn clear(&self) {
-        let forgotten = {
+        let discarded = {
             let mut state = self.lock();
             state.is_closed = true;
             state.queued.fill(0);
             std::mem::take(&mut state.items)
         };
-        self.arrived.notify_all();
-        self.space.notify_all();
-        drop(forgotten);
+        self.not_empty.notify_all();
+        self.not_full.notify_all();
+        drop(discarded);
     }
 
-    /// Makes every current and future [`Self::take`] return [`Taken::Interrupted`].
+    /// Makes every current and future [`Self::take`] return [`TakeStatus::Interrupted`].
     pub(crate) fn interrupt(&self) {
         // Hold the lock so that no waiter can miss the flag between checking it and sleeping.
         let state = self.lock();
         self.interrupted.store(true, Ordering::SeqCst);
         drop(state);
-        self.arrived.notify_all();
+        self.not_empty.notify_all();
     }
 
     pub(crate) fn is_interrupted(&self) -> bool {
@@ -176,7 +176,7 @@ impl<T> Queue<T> {
 }
 
 fn notify<T>(condition: &Condvar, state: MutexGuard<'_, State<T>>) {
-    if state.num_asleep > 0 {
+    if state.num_waiters > 0 {
         drop(state);
         condition.notify_all();
     }
@@ -186,23 +186,23 @@ fn notify<T>(condition: &Condvar, state: MutexGuard<'_, State<T>>) {
 fn wait<'a, T>(
     condition: &Condvar,
     mut state: MutexGuard<'a, State<T>>,
-    until: Option<Instant>,
+    deadline: Option<Instant>,
 ) -> Option<MutexGuard<'a, State<T>>> {
-    let left = time_left(until)?;
-    state.num_asleep += 1;
+    let remaining = time_left(deadline)?;
+    state.num_waiters += 1;
     (state, _) = condition
-        .wait_timeout(state, left)
+        .wait_timeout(state, remaining)
         .unwrap_or_else(PoisonError::into_inner);
-    state.num_asleep -= 1;
+    state.num_waiters -= 1;
     Some(state)
 }
 
 /// Returns the time until the deadline, or `None` if it has passed.
-pub(crate) fn time_left(until: Option<Instant>) -> Option<Duration> {
-    let left = until.map_or(Duration::MAX, |until| {
-        until.saturating_duration_since(Instant::now())
+pub(crate) fn time_left(deadline: Option<Instant>) -> Option<Duration> {
+    let remaining = deadline.map_or(Duration::MAX, |deadline| {
+        deadline.saturating_duration_since(Instant::now())
     });
-    (!left.is_zero()).then_some(left)
+    (!remaining.is_zero()).then_some(remaining)
 }
 
 #[cfg(test)]
@@ -214,7 +214,7 @@ mod tests {
     #[test]
     fn blocking_push_resumes_when_its_lane_has_space() {
         let queue = Arc::new(Queue::new());
-        for item in 0..MAX_WAITING {
+        for item in 0..BACKPRESSURE_LIMIT {
             queue
                 .push(0, item, WhenFull::Wait(None))
                 .expect("the queue has space");
@@ -222,18 +222,18 @@ mod tests {
         let now = Some(Instant::now());
         assert_eq!(queue.push(0, 0, WhenFull::Wait(now)), Err(PushError::Full));
         queue
-            .push(1, MAX_WAITING, WhenFull::Wait(now))
+            .push(1, BACKPRESSURE_LIMIT, WhenFull::Wait(now))
             .expect("the other lane has space");
         let pusher = thread::spawn({
             let queue = Arc::clone(&queue);
-            move || queue.push(0, MAX_WAITING + 1, WhenFull::Wait(None))
+            move || queue.push(0, BACKPRESSURE_LIMIT + 1, WhenFull::Wait(None))
         });
         let mut items = VecDeque::new();
-        while items.len() < MAX_WAITING + 2 {
-            assert_eq!(queue.take(&mut items, None), Taken::Items);
+        while items.len() < BACKPRESSURE_LIMIT + 2 {
+            assert_eq!(queue.take(&mut items, None), TakeStatus::Items);
         }
         assert_eq!(pusher.join().expect("no panic"), Ok(()));
-        assert!(items.into_iter().eq(0..MAX_WAITING + 2));
+        assert!(items.into_iter().eq(0..BACKPRESSURE_LIMIT + 2));
     }
 
     #[test]
@@ -244,7 +244,7 @@ mod tests {
             move || queue.take(&mut VecDeque::new(), None)
         });
         queue.interrupt();
-        assert_eq!(waiter.join().expect("no panic"), Taken::Interrupted);
+        assert_eq!(waiter.join().expect("no panic"), TakeStatus::Interrupted);
 
         let queue = Queue::new();
         queue
@@ -252,6 +252,6 @@ mod tests {
             .expect("the queue has space");
         queue.clear();
         assert_eq!(queue.push(0, 8, WhenFull::Fail), Err(PushError::Closed));
-        assert_eq!(queue.take(&mut VecDeque::new(), None), Taken::Closed);
+        assert_eq!(queue.take(&mut VecDeque::new(), None), TakeStatus::Closed);
     }
 }

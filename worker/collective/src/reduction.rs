@@ -21,8 +21,8 @@
 //! The state machine has no clock or socket, and does not fence generations. Its caller validates
 //! frames ([`crate::frame`]) and matches them to operations ([`crate::group`]).
 
+mod local_input;
 mod operation;
-mod own;
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -33,7 +33,7 @@ use muster_cluster::{RankId, Step};
 
 use crate::chunks::Chunks;
 use crate::error::{Error, LossReason};
-use crate::frame::{Assembly, Body, Frame, Part};
+use crate::frame::{Body, Frame, Part, Reassembler};
 use crate::membership::Membership;
 use crate::values::{Subtree, Values};
 
@@ -95,7 +95,7 @@ pub enum Output {
 enum Phase {
     New,
     Running,
-    Ended,
+    Finished,
 }
 
 /// One rank's state in a canonical all-reduce.
@@ -118,10 +118,10 @@ pub struct Reduction {
     totals: Vec<Vec<bool>>,
     notes: Vec<NoteState>,
     /// For each rank, the number of outstanding sums, totals and complete notes.
-    owed: Vec<usize>,
+    outstanding: Vec<usize>,
     vector: Vec<f32>,
     /// The result, if this is a single-rank world that already holds the complete sum.
-    whole: Option<Arc<Vec<f32>>>,
+    trivial_result: Option<Arc<Vec<f32>>>,
     phase: Phase,
 }
 
@@ -134,7 +134,7 @@ struct PieceSum {
 
 #[derive(Debug)]
 enum NoteState {
-    Partial(Assembly),
+    Partial(Reassembler),
     Complete(Vec<u8>),
 }
 
@@ -143,7 +143,7 @@ impl Reduction {
     ///
     /// After `Done` or `Failed` every input is ignored.
     pub fn handle(&mut self, input: Input, outputs: &mut Vec<Output>) {
-        if self.phase == Phase::Ended {
+        if self.phase == Phase::Finished {
             return;
         }
         let result = match input {
@@ -156,15 +156,18 @@ impl Reduction {
                 waiting_for: self.waiting_for(),
             }),
             Input::Revoke => Err(Error::Revoked),
-            Input::Lost { rank, reason } => self.lose(rank, reason),
+            Input::Lost { rank, reason } => self.handle_loss(rank, reason),
         };
         match result {
             Err(error) => {
-                self.phase = Phase::Ended;
+                self.phase = Phase::Finished;
                 outputs.push(Output::Failed(error));
             }
-            Ok(()) if self.phase == Phase::Running && self.owed.iter().all(|owed| *owed == 0) => {
-                self.phase = Phase::Ended;
+            Ok(())
+                if self.phase == Phase::Running
+                    && self.outstanding.iter().all(|outstanding| *outstanding == 0) =>
+            {
+                self.phase = Phase::Finished;
                 outputs.push(Output::Done);
             }
             Ok(()) => {}
@@ -176,14 +179,16 @@ impl Reduction {
     pub fn waiting_for(&self) -> Vec<RankId> {
         self.membership
             .ranks()
-            .filter(|rank| self.needs(*rank))
+            .filter(|rank| self.is_waiting_for(*rank))
             .collect()
     }
 
     /// Returns the result, or `None` before [`Output::Done`].
     #[must_use]
     pub fn finish(self) -> Option<Reduced> {
-        if self.phase != Phase::Ended || self.owed.iter().any(|owed| *owed > 0) {
+        if self.phase != Phase::Finished
+            || self.outstanding.iter().any(|outstanding| *outstanding > 0)
+        {
             return None;
         }
         let note = |note| match note {
@@ -191,7 +196,7 @@ impl Reduction {
             NoteState::Partial(_) => None,
         };
         let notes = self.notes.into_iter().map(note).collect::<Option<_>>()?;
-        let vector = self.whole.unwrap_or_else(|| Arc::new(self.vector));
+        let vector = self.trivial_result.unwrap_or_else(|| Arc::new(self.vector));
         Some(Reduced { vector, notes })
     }
 
@@ -201,18 +206,18 @@ impl Reduction {
         frame: Frame,
         outputs: &mut Vec<Output>,
     ) -> Result<(), Error> {
-        let broken = |what: String| Error::Protocol { rank: from, what };
+        let protocol_error = |what: String| Error::Protocol { rank: from, what };
         if from == self.membership.rank || from.0 >= self.membership.size {
-            return Err(broken("it is not a peer in this world".to_owned()));
+            return Err(protocol_error("it is not a peer in this world".to_owned()));
         }
         if frame.step != self.step {
             let (theirs, ours) = (frame.step, self.step);
-            return Err(broken(format!(
+            return Err(protocol_error(format!(
                 "it is at step {theirs}, but this rank is at step {ours}"
             )));
         }
         match frame.body {
-            Body::Note(part) => self.receive_note(from, &part).map_err(broken),
+            Body::Note(part) => self.receive_note(from, &part).map_err(protocol_error),
             Body::Sum {
                 piece,
                 subtree,
@@ -221,7 +226,7 @@ impl Reduction {
                 let piece = piece as usize;
                 if self
                     .receive_sum(from, piece, subtree, values)
-                    .map_err(broken)?
+                    .map_err(protocol_error)?
                 {
                     self.sum(piece, outputs);
                 }
@@ -229,8 +234,8 @@ impl Reduction {
             }
             Body::Total { piece, values } => self
                 .receive_total(from, piece as usize, &values)
-                .map_err(broken),
-            Body::Message(_) | Body::Goodbye(_) | Body::Alive => Err(broken(
+                .map_err(protocol_error),
+            Body::Message(_) | Body::Goodbye(_) | Body::Alive => Err(protocol_error(
                 "received a frame that is not part of an all-reduce".to_owned(),
             )),
         }
@@ -238,18 +243,18 @@ impl Reduction {
 
     fn receive_note(&mut self, from: RankId, part: &Part) -> Result<(), String> {
         let index = Membership::index(from);
-        let NoteState::Partial(assembly) = &mut self.notes[index] else {
+        let NoteState::Partial(reassembler) = &mut self.notes[index] else {
             return Err("received a second note".to_owned());
         };
-        let text = assembly.add(part).map_err(|()| {
+        let note = reassembler.add(part).map_err(|()| {
             format!(
                 "received note part {} of {} out of order",
                 part.part, part.num_parts
             )
         })?;
-        if let Some(text) = text {
-            self.notes[index] = NoteState::Complete(text);
-            self.owed[index] -= 1;
+        if let Some(note) = note {
+            self.notes[index] = NoteState::Complete(note);
+            self.outstanding[index] -= 1;
         }
         Ok(())
     }
@@ -286,7 +291,7 @@ impl Reduction {
             }
         }
         sum.missing -= 1;
-        self.owed[Membership::index(from)] -= 1;
+        self.outstanding[Membership::index(from)] -= 1;
         Ok(sum.missing == 0)
     }
 
@@ -304,7 +309,7 @@ impl Reduction {
             return Err(format!("received total {piece} a second time"));
         }
         self.vector[range].copy_from_slice(values);
-        self.owed[index] -= 1;
+        self.outstanding[index] -= 1;
         Ok(())
     }
 
@@ -313,8 +318,8 @@ impl Reduction {
         let mut parts = std::mem::take(&mut self.sums[piece].parts);
         let leaves = &self.leaves;
         let mut leaf = |node: Run| {
-            let at = leaves.binary_search_by_key(&node, |(run, _)| *run).ok()?;
-            parts[at].take()
+            let index = leaves.binary_search_by_key(&node, |(run, _)| *run).ok()?;
+            parts[index].take()
         };
         let sum = tree::fold(Run::new(0, self.num_shards), &mut leaf, &mut Values::add)
             .expect("the holdings were checked to cover the tree, and no part is missing");
@@ -325,18 +330,18 @@ impl Reduction {
         self.totals[Membership::index(self.membership.rank)][piece] = true;
         for to in self.membership.peers() {
             let body = Body::Total {
-                piece: number(piece),
+                piece: piece_index(piece),
                 values: sum.clone(),
             };
             outputs.push(self.send(to, body));
         }
     }
 
-    fn lose(&self, rank: RankId, reason: LossReason) -> Result<(), Error> {
+    fn handle_loss(&self, rank: RankId, reason: LossReason) -> Result<(), Error> {
         // A rank that left after sending everything this operation needs does not fail it.
         let is_needed = match reason {
-            LossReason::Reported { by } => self.needs(rank) || self.needs(by),
-            _ => self.needs(rank),
+            LossReason::Reported { by } => self.is_waiting_for(rank) || self.is_waiting_for(by),
+            _ => self.is_waiting_for(rank),
         };
         match reason {
             _ if !is_needed => Ok(()),
@@ -345,15 +350,15 @@ impl Reduction {
         }
     }
 
-    fn needs(&self, rank: RankId) -> bool {
-        self.owed
+    fn is_waiting_for(&self, rank: RankId) -> bool {
+        self.outstanding
             .get(Membership::index(rank))
-            .is_some_and(|owed| *owed > 0)
+            .is_some_and(|outstanding| *outstanding > 0)
     }
 
     /// Returns the element range of a piece, or `None` if it does not exist or needs no reduction.
     fn piece(&self, owner: RankId, piece: usize) -> Option<Range<usize>> {
-        if self.whole.is_some() {
+        if self.trivial_result.is_some() {
             None
         } else {
             self.chunks.piece(owner, piece)
@@ -368,7 +373,7 @@ impl Reduction {
     }
 }
 
-fn number(piece: usize) -> u32 {
+fn piece_index(piece: usize) -> u32 {
     u32::try_from(piece).expect("the number of pieces was checked to fit")
 }
 

@@ -29,12 +29,12 @@ const SLOTS_PER_RANK: usize = 32;
 const SLOT_BYTES: usize = HEADER_BYTES + PART_BYTES;
 
 /// The number of control words per side, stored before the slots. They hold the tickets of outgoing
-/// slots, the wakeup request in a separate cache line, and, in the last cache line, a goodbye that
-/// found no free slot.
+/// slots, the wakeup request in a separate cache line, and, in the last cache line, a goodbye
+/// (disconnect notice) that found no free slot.
 const SIDE_WORDS: usize = 32;
 const WAKEUP_WORD: usize = 16;
 const GOODBYE_WORD: usize = SIDE_WORDS - HEADER_BYTES / size_of::<u64>();
-const HEAD_BYTES: usize = 2 * SIDE_WORDS * size_of::<u64>();
+const CONTROL_BYTES: usize = 2 * SIDE_WORDS * size_of::<u64>();
 
 /// One rank's mapping of the shared memory.
 #[derive(Debug)]
@@ -48,15 +48,15 @@ pub(crate) struct Slots {
 }
 
 impl Slots {
-    /// Creates memory for a rank with `num_neighbours` local peers. Also returns the file to pass
+    /// Creates memory for a rank with `num_local_peers` local peers. Also returns the file to pass
     /// to one peer.
-    pub(crate) fn create(num_neighbours: usize) -> io::Result<(Self, OwnedFd)> {
-        let num_slots = (SLOTS_PER_RANK / num_neighbours.max(1)).clamp(MIN_SLOTS, MAX_SLOTS);
+    pub(crate) fn create(num_local_peers: usize) -> io::Result<(Self, OwnedFd)> {
+        let num_slots = (SLOTS_PER_RANK / num_local_peers.max(1)).clamp(MIN_SLOTS, MAX_SLOTS);
         let len = num_bytes(num_slots) as u64;
         // The file size limit applies to memfds too, and exceeding it raises a fatal `SIGXFSZ`.
         if getrlimit(Resource::Fsize)
             .current
-            .is_some_and(|most| most < len)
+            .is_some_and(|limit| limit < len)
         {
             return Err(io::ErrorKind::FileTooLarge.into());
         }
@@ -112,7 +112,7 @@ impl Slots {
     }
 
     /// Stores a goodbye header for the other side to read after this side has disconnected.
-    pub(crate) fn leave_goodbye(&self, header: &[u8; HEADER_BYTES]) {
+    pub(crate) fn store_goodbye(&self, header: &[u8; HEADER_BYTES]) {
         let words = &self.words(self.side)[GOODBYE_WORD..];
         // Write the first word last: it is never 0, and signals that the others are valid.
         for (word, bytes) in words.iter().zip(header.as_chunks().0).rev() {
@@ -124,15 +124,15 @@ impl Slots {
     pub(crate) fn take_goodbye(&self) -> Option<[u8; HEADER_BYTES]> {
         let words = &self.words(1 - self.side)[GOODBYE_WORD..];
         let taken: [u64; SIDE_WORDS - GOODBYE_WORD] =
-            std::array::from_fn(|at| words[at].swap(0, SeqCst));
+            std::array::from_fn(|index| words[index].swap(0, SeqCst));
         (taken[0] != 0).then(|| bytemuck::cast(taken))
     }
 
     fn words(&self, side: usize) -> &[AtomicU64; SIDE_WORDS] {
         // SAFETY: the mapping is page-aligned and longer than the control words, which both
         // processes access only atomically.
-        let head = unsafe { &*self.map.as_ptr().cast::<[[AtomicU64; SIDE_WORDS]; 2]>() };
-        &head[side]
+        let control = unsafe { &*self.map.as_ptr().cast::<[[AtomicU64; SIDE_WORDS]; 2]>() };
+        &control[side]
     }
 
     /// Returns the first of `sender`'s slots that has this ticket.
@@ -143,14 +143,14 @@ impl Slots {
             .position(|found| found.load(SeqCst) == ticket)
     }
 
-    fn slot(&self, sender: usize, at: usize) -> *mut [u8; SLOT_BYTES] {
-        let offset = HEAD_BYTES + (sender * self.num_slots + at) * SLOT_BYTES;
+    fn slot(&self, sender: usize, index: usize) -> *mut [u8; SLOT_BYTES] {
+        let offset = CONTROL_BYTES + (sender * self.num_slots + index) * SLOT_BYTES;
         self.map.as_mut_ptr().wrapping_add(offset).cast()
     }
 }
 
 fn num_bytes(num_slots: usize) -> usize {
-    HEAD_BYTES + 2 * num_slots * SLOT_BYTES
+    CONTROL_BYTES + 2 * num_slots * SLOT_BYTES
 }
 
 /// The sending side, which fills slots.
@@ -172,17 +172,17 @@ impl Writer {
     /// Publishes a frame. Returns an error if no slot is free or the frame does not fit.
     pub(crate) fn write(&mut self, header: &[u8; HEADER_BYTES], payload: &[u8]) -> io::Result<()> {
         let side = self.slots.side;
-        let at = self
+        let index = self
             .slots
             .find(side, 0)
             .filter(|_| payload.len() <= PART_BYTES);
-        let at = at.ok_or(io::ErrorKind::StorageFull)?;
+        let index = index.ok_or(io::ErrorKind::StorageFull)?;
         // SAFETY: the slot is within the mapping. Its ticket is 0, so it has no reader, and this is
         // its only writer.
-        let slot = unsafe { &mut *self.slots.slot(side, at) };
+        let slot = unsafe { &mut *self.slots.slot(side, index) };
         slot[..HEADER_BYTES].copy_from_slice(header);
         slot[HEADER_BYTES..][..payload.len()].copy_from_slice(payload);
-        self.slots.words(side)[at].store(self.next, SeqCst);
+        self.slots.words(side)[index].store(self.next, SeqCst);
         self.next += 1;
         Ok(())
     }
@@ -201,12 +201,12 @@ impl Reader {
     }
 
     pub(crate) fn read(&mut self) -> Option<SlotGuard> {
-        let at = self.slots.find(1 - self.slots.side, self.next)?;
+        let index = self.slots.find(1 - self.slots.side, self.next)?;
         self.next += 1;
         self.slots.num_borrowed.fetch_add(1, Relaxed);
         Some(SlotGuard {
             slots: Arc::clone(&self.slots),
-            at,
+            index,
         })
     }
 }
@@ -215,13 +215,13 @@ impl Reader {
 #[derive(Debug)]
 pub(crate) struct SlotGuard {
     slots: Arc<Slots>,
-    at: usize,
+    index: usize,
 }
 
 impl SlotGuard {
     /// Returns whether the slot may be held indefinitely. At most half of the slots may be, because
     /// the frame that the holder is waiting for needs a free one.
-    pub(crate) fn may_be_kept(&self) -> bool {
+    pub(crate) fn can_retain(&self) -> bool {
         self.slots.num_borrowed.load(Relaxed) <= self.slots.num_slots / 2
     }
 
@@ -240,13 +240,13 @@ impl SlotGuard {
     fn bytes(&self) -> &[u8; SLOT_BYTES] {
         // SAFETY: the slot is within the mapping, which `slots` keeps alive. The sender, a rank
         // authenticated by the job's token, does not write to it until `drop` clears its ticket.
-        unsafe { &*self.slots.slot(1 - self.slots.side, self.at) }
+        unsafe { &*self.slots.slot(1 - self.slots.side, self.index) }
     }
 }
 
 impl Drop for SlotGuard {
     fn drop(&mut self) {
-        self.slots.words(1 - self.slots.side)[self.at].store(0, SeqCst);
+        self.slots.words(1 - self.slots.side)[self.index].store(0, SeqCst);
         self.slots.num_borrowed.fetch_sub(1, Relaxed);
     }
 }
@@ -257,11 +257,11 @@ mod tests {
 
     #[test]
     fn frames_keep_order_and_content_while_slots_are_retained() {
-        for (num_neighbours, num_slots) in [(1, 8), (7, 4), (100, 2)] {
-            let (made, file) = Slots::create(num_neighbours).expect("memory");
-            let (mut writer, _) = made.split();
+        for (num_local_peers, num_slots) in [(1, 8), (7, 4), (100, 2)] {
+            let (slots, file) = Slots::create(num_local_peers).expect("memory");
+            let (mut writer, _) = slots.split();
             let (_, mut reader) = Slots::open(&file).expect("the same memory").split();
-            let (mut written, mut kept) = (0, Vec::new());
+            let (mut written, mut retained) = (0, Vec::new());
             for number in 0..100 {
                 while writer.has_space() {
                     writer
@@ -273,13 +273,13 @@ mod tests {
                     .read()
                     .expect("retained slots leave space for other frames");
                 assert_eq!(slot.header(), [number; HEADER_BYTES]);
-                if number % 3 == 1 && slot.may_be_kept() {
-                    kept.push((number, slot));
+                if number % 3 == 1 && slot.can_retain() {
+                    retained.push((number, slot));
                 }
             }
-            assert_eq!(kept.len(), num_slots / 2);
+            assert_eq!(retained.len(), num_slots / 2);
             drop((writer, reader, file));
-            for (number, slot) in kept {
+            for (number, slot) in retained {
                 assert!(slot.payload() == vec![number; PART_BYTES]);
             }
         }
@@ -294,8 +294,8 @@ mod tests {
             let file = fs::memfd_create("test", MemfdFlags::ALLOW_SEALING).expect("a file");
             fs::ftruncate(&file, len as u64).expect("a length");
             fs::fcntl_add_seals(&file, seals).expect("seals");
-            let refused = Slots::open(&file).expect_err("the file is not valid link memory");
-            assert_eq!(refused.kind(), io::ErrorKind::InvalidData);
+            let error = Slots::open(&file).expect_err("the file is not valid link memory");
+            assert_eq!(error.kind(), io::ErrorKind::InvalidData);
         }
     }
 }

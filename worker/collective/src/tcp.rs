@@ -52,7 +52,7 @@ impl Listener {
             .ok_or(io::ErrorKind::AddrNotAvailable)?;
         Ok(Self {
             local: local::name(addr)
-                .and_then(|name| listen(&name, local::KIND))
+                .and_then(|name| listen(&name, local::SOCKET_TYPE))
                 .ok(),
             num_cpus: std::thread::available_parallelism().map_or(1, usize::from),
             num_streams: None,
@@ -102,12 +102,13 @@ fn listen(addr: &SockAddr, kind: Type) -> io::Result<Socket> {
 /// Unknown peers, other generations and idle connections are rejected and counted
 /// ([`Group::counters`]) without affecting any rank. A peer that does not accept this rank yet is
 /// retried until the deadline. An address that does not respond at all is retried for twice
-/// `detect`.
+/// `detect_timeout`.
 ///
-/// `detect` is the failure detection timeout. A connected peer that sends nothing for this long is
-/// lost with [`LossReason::Silent`](crate::LossReason::Silent). Idle ranks send four heartbeats per
-/// `detect`. All ranks must use the same value, and it must exceed normal scheduling and network
-/// delays: below a few tens of milliseconds, it detects busy machines instead of failed ones.
+/// `detect_timeout` is the failure detection timeout. A connected peer that sends nothing for this
+/// long is lost with [`LossReason::Silent`](crate::LossReason::Silent). Idle ranks send four
+/// heartbeats per `detect_timeout`. All ranks must use the same value, and it must exceed normal
+/// scheduling and network delays: below a few tens of milliseconds, it detects busy machines
+/// instead of failed ones.
 ///
 /// # Errors
 /// Returns [`Error::TimedOut`] with the missing or unreachable ranks, [`Error::Revoked`] if
@@ -119,12 +120,12 @@ pub fn connect(
     membership: Membership,
     peers: &[SocketAddr],
     token: Token,
-    detect: Duration,
+    detect_timeout: Duration,
     revoker: &Revoker,
-    deadline: Duration,
+    timeout: Duration,
 ) -> Result<Group, Error> {
     let invalid = |what| Error::Invalid { what };
-    if let Some(what) = membership.problem() {
+    if let Some(what) = membership.validation_error() {
         return Err(invalid(what));
     }
     if peers.len() != membership.len() {
@@ -133,7 +134,7 @@ pub fn connect(
             "got {len} addresses for a world of {size} ranks"
         )));
     }
-    if detect.is_zero() {
+    if detect_timeout.is_zero() {
         return Err(invalid(
             "the failure detection timeout must not be zero".to_owned(),
         ));
@@ -143,33 +144,40 @@ pub fn connect(
     }
     let mut counters = Counters::default();
     if membership.size == 1 {
-        return Ok(group::alone(membership, revoker.clone(), counters));
+        return Ok(group::single_rank(membership, revoker.clone(), counters));
     }
-    let is_here = |peer: &&SocketAddr| peer.ip() == listener.addr.ip();
+    let is_local = |peer: &&SocketAddr| peer.ip() == listener.addr.ip();
     let host = Host {
-        num_ranks: peers.iter().filter(is_here).count().max(1),
+        num_ranks: peers.iter().filter(is_local).count().max(1),
         num_cpus: listener.num_cpus,
     };
     let connector = mesh::Connector {
         listener,
-        num_neighbours: host.num_ranks - 1,
+        num_local_peers: host.num_ranks - 1,
         membership,
         peers,
         token,
-        detect,
+        detect_timeout,
     };
     let mut connections: Vec<_> = membership.ranks().map(|_| None).collect();
-    let connected = connector.connect(&mut connections, revoker, deadline, &mut counters);
+    let connected = connector.connect(&mut connections, revoker, timeout, &mut counters);
     counters.num_shared_links = connections
         .iter()
         .flatten()
-        .filter(|made| made.slots.is_some())
+        .filter(|connection| connection.slots.is_some())
         .count();
-    let links = Links::start(membership, connections, host, detect, revoker.inbox())?;
+    let links = Links::start(
+        membership,
+        connections,
+        host,
+        detect_timeout,
+        revoker.inbox(),
+    )?;
     let group = Group::new(membership, Box::new(links), revoker.clone(), counters);
     match connected {
         Ok(()) => Ok(group),
-        // Send a goodbye: peers that are already connected would mistake a plain close for a crash.
-        Err(error) => Err(group.give_up(error)),
+        // Send a goodbye (disconnect notice): peers that are already connected would mistake a
+        // plain close for a crash.
+        Err(error) => Err(group.close_with_error(error)),
     }
 }

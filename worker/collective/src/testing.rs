@@ -5,7 +5,7 @@ use muster_cluster::tree::{self, Run};
 /// Generates a shard's contribution, with magnitudes from 1e-6 to 1e6 and zeros, of both signs. A
 /// different summation order changes the result in almost every element.
 pub(crate) fn shard_values(shard: u32, num_elements: usize) -> Vec<f32> {
-    let magnitudes: [f32; 13] = std::array::from_fn(|at| 10f32.powi(at as i32 - 6));
+    let magnitudes: [f32; 13] = std::array::from_fn(|index| 10f32.powi(index as i32 - 6));
     let mut state = u64::from(shard).wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ 0x1234_5678;
     let mut next = move || {
         // splitmix64

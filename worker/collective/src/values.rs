@@ -16,7 +16,7 @@ use crate::slots::SlotGuard;
 pub struct Subtree<V = Vec<f32>> {
     /// The summed shards, which form a node of the canonical tree.
     pub run: Run,
-    /// The sum: one value per element of the arena.
+    /// The sum: one value per model parameter.
     pub values: Arc<V>,
 }
 
@@ -71,7 +71,7 @@ pub struct Values {
     storage: Storage,
     range: Range<usize>,
     /// The pool that receives the vector after its last use, and that supplies buffers for sums.
-    home: Option<Pool>,
+    pool: Option<Pool>,
 }
 
 #[derive(Clone)]
@@ -83,10 +83,10 @@ enum Storage {
 
 impl Drop for Values {
     fn drop(&mut self) {
-        if let (Some(home), Storage::Vector(storage)) = (&self.home, &mut self.storage)
+        if let (Some(pool), Storage::Vector(storage)) = (&self.pool, &mut self.storage)
             && let Some(storage) = Arc::get_mut(storage)
         {
-            home.give(std::mem::take(storage));
+            pool.give(std::mem::take(storage));
         }
     }
 }
@@ -99,23 +99,23 @@ impl Values {
         Self {
             storage: Storage::Vector(Arc::new(values)),
             range,
-            home: None,
+            pool: None,
         }
     }
 
-    /// Wraps an entire vector that was taken from the pool `home`.
-    pub(crate) fn of_pool(values: Vec<f32>, home: Pool) -> Self {
+    /// Wraps an entire vector that was taken from `pool`.
+    pub(crate) fn from_pool(values: Vec<f32>, pool: Pool) -> Self {
         let mut values = Self::new(values);
-        values.home = Some(home);
+        values.pool = Some(pool);
         values
     }
 
     /// Wraps the first `len` values of `slot`, which must hold at least that many.
-    pub(crate) fn of_slot(slot: SlotGuard, len: usize, home: Pool) -> Self {
+    pub(crate) fn from_slot(slot: SlotGuard, len: usize, pool: Pool) -> Self {
         Self {
             storage: Storage::Slot(Arc::new(slot)),
             range: 0..len,
-            home: Some(home),
+            pool: Some(pool),
         }
     }
 
@@ -125,36 +125,36 @@ impl Values {
         Self {
             storage: Storage::Vector(Arc::clone(storage)),
             range,
-            home: None,
+            pool: None,
         }
     }
 
     /// Returns a subrange of these values. The range must be in bounds.
-    pub(crate) fn part(&self, range: Range<usize>) -> Self {
-        let mut part = self.clone();
-        part.range = self.range.start + range.start..self.range.start + range.end;
-        part
+    pub(crate) fn subrange(&self, range: Range<usize>) -> Self {
+        let mut values = self.clone();
+        values.range = self.range.start + range.start..self.range.start + range.end;
+        values
     }
 
     /// Returns `left + right`, reusing the memory of an unshared operand if there is one.
     pub(crate) fn add(mut left: Values, mut right: Values) -> Values {
-        if let Some(sum) = left.exclusive() {
+        if let Some(sum) = left.as_unique_mut() {
             add_to(sum, &right);
             left
-        } else if let Some(sum) = right.exclusive() {
+        } else if let Some(sum) = right.as_unique_mut() {
             add_to(sum, &left);
             right
         } else {
-            let home = left.home.as_ref().or(right.home.as_ref());
-            let home = home.cloned().unwrap_or_default();
-            let mut sum = home.take(left.len());
+            let pool = left.pool.as_ref().or(right.pool.as_ref());
+            let pool = pool.cloned().unwrap_or_default();
+            let mut sum = pool.take(left.len());
             add_into(&mut sum, &left, &right);
-            Values::of_pool(sum, home)
+            Values::from_pool(sum, pool)
         }
     }
 
     /// Returns the values as a mutable slice if they are not shared.
-    fn exclusive(&mut self) -> Option<&mut [f32]> {
+    fn as_unique_mut(&mut self) -> Option<&mut [f32]> {
         match &mut self.storage {
             Storage::Vector(storage) => Some(&mut Arc::get_mut(storage)?[self.range.clone()]),
             Storage::Slot(_) => None,
@@ -230,7 +230,7 @@ impl PartialEq for Values {
 #[derive(Clone, Default)]
 pub struct Pool {
     spare: Arc<Mutex<Vec<Vec<f32>>>>,
-    keeps_none: bool,
+    is_disabled: bool,
 }
 
 /// The maximum number of spare vectors; any excess is freed. A step needs one per tree level and
@@ -242,7 +242,7 @@ impl Pool {
     #[must_use]
     pub fn without_spares() -> Self {
         Self {
-            keeps_none: true,
+            is_disabled: true,
             ..Self::default()
         }
     }
@@ -256,13 +256,13 @@ impl Pool {
             .iter()
             .rposition(|values| values.len() == num_elements);
         found
-            .map(|at| spare.remove(at))
+            .map(|index| spare.remove(index))
             .unwrap_or_else(|| vec![0.0; num_elements])
     }
 
     /// Returns a vector to the pool.
     pub fn give(&self, values: Vec<f32>) {
-        if values.is_empty() || self.keeps_none {
+        if values.is_empty() || self.is_disabled {
             return;
         }
         let mut spare = self.spare.lock().unwrap_or_else(PoisonError::into_inner);

@@ -14,17 +14,17 @@ use crate::device::{
 pub(super) use failures::*;
 
 /// A length that spans several buckets, the last of which is short and unaligned.
-const LONG: usize = 5 * BLOCK_ELEMENTS + 4321;
+const MULTI_BUCKET_LEN: usize = 5 * BLOCK_ELEMENTS + 4321;
 
 /// A rank with a device, before its communicator is combined with its group.
-struct Rig {
+struct TestRank {
     group: Group,
     bulk: MemoryBulk,
     device: Device,
     fabric: Fabric,
 }
 
-impl Rig {
+impl TestRank {
     fn world(&self) -> Membership {
         self.group.world()
     }
@@ -40,12 +40,12 @@ impl Rig {
 }
 
 /// Creates the ranks of a world, one per device.
-fn rigs(driver: Driver, generation: Generation, devices: &[Device]) -> Vec<Rig> {
+fn test_ranks(driver: Driver, generation: Generation, devices: &[Device]) -> Vec<TestRank> {
     let size = u32::try_from(devices.len()).expect("the world size fits in a u32");
     let (fabric, bulks) = memory::bulks(devices);
     let parts = driver(size, generation).into_iter().zip(bulks).zip(devices);
     parts
-        .map(|((group, bulk), device)| Rig {
+        .map(|((group, bulk), device)| TestRank {
             group,
             bulk,
             device: device.clone(),
@@ -59,12 +59,15 @@ fn devices(size: u32) -> Vec<Device> {
 }
 
 /// Runs `work` for each rank on a separate thread.
-fn on_rigs<T: Send>(rigs: Vec<Rig>, work: impl Fn(Rig) -> T + Sync) -> Vec<T> {
+fn on_test_ranks<T: Send>(
+    test_ranks: Vec<TestRank>,
+    work: impl Fn(TestRank) -> T + Sync,
+) -> Vec<T> {
     thread::scope(|scope| {
         let work = &work;
-        let threads: Vec<_> = rigs
+        let threads: Vec<_> = test_ranks
             .into_iter()
-            .map(|rig| scope.spawn(move || work(rig)))
+            .map(|test_rank| scope.spawn(move || work(test_rank)))
             .collect();
         let joined = threads.into_iter().map(thread::ScopedJoinHandle::join);
         joined.map(|result| result.expect("no panic")).collect()
@@ -117,12 +120,12 @@ fn device_operation(
 /// Checks that no contribution has changed.
 fn assert_unmodified(device: &Device, operation: &DeviceOperation) {
     for DeviceSubtree { run, values } in &operation.mine {
-        let now = device
+        let actual = device
             .read(*values)
             .expect("the region belongs to this device");
         let expected = tree_sum(*run, operation.num_elements);
         assert!(
-            bits(&now) == bits(&expected),
+            bits(&actual) == bits(&expected),
             "the sum of {run} was modified"
         );
     }
@@ -132,8 +135,8 @@ fn assert_output(device: &Device, operation: &DeviceOperation) {
     let sum = device
         .read(operation.output)
         .expect("the region belongs to this device");
-    let whole = Run::new(0, operation.num_shards);
-    let expected = tree_sum(whole, operation.num_elements);
+    let root = Run::new(0, operation.num_shards);
+    let expected = tree_sum(root, operation.num_elements);
     assert!(
         bits(&sum) == bits(&expected),
         "the sum is not bitwise identical"
@@ -145,12 +148,17 @@ fn notes(size: u32) -> Vec<Vec<u8>> {
 }
 
 /// Runs an all-reduce on all ranks, and compares it with the reference sum and the host all-reduce.
-fn device_reduces(driver: Driver, num_shards: u32, shards: &[Vec<Run>], num_elements: usize) {
+fn assert_device_all_reduce(
+    driver: Driver,
+    num_shards: u32,
+    shards: &[Vec<Run>],
+    num_elements: usize,
+) {
     let size = u32::try_from(shards.len()).expect("the world size fits in a u32");
-    let rigs = rigs(driver, Generation(1), &devices(size));
-    on_rigs(rigs, |rig| {
-        let rank = rig.world().rank;
-        let (mut group, mut device, _) = rig.join();
+    let test_ranks = test_ranks(driver, Generation(1), &devices(size));
+    on_test_ranks(test_ranks, |test_rank| {
+        let rank = test_rank.world().rank;
+        let (mut group, mut device, _) = test_rank.join();
         let mode = Mode::Canonical;
         let operation = device_operation(&device, rank, mode, num_shards, shards, num_elements);
         let reduced = group.all_reduce(operation.clone(), note(rank, 4), &mut device, TIMEOUT);
@@ -165,7 +173,7 @@ fn device_reduces(driver: Driver, num_shards: u32, shards: &[Vec<Run>], num_elem
                 .expect("the region belongs to this device")
                 .into(),
         });
-        let on_host = Operation {
+        let host_result = Operation {
             step: operation.step,
             num_shards,
             num_elements,
@@ -173,13 +181,13 @@ fn device_reduces(driver: Driver, num_shards: u32, shards: &[Vec<Run>], num_elem
             mine: mine.collect(),
             note: Vec::new(),
         };
-        let on_host = group.group().all_reduce(on_host, TIMEOUT);
-        let on_host = on_host.expect("all ranks take part").vector;
-        let on_device = device
+        let host_result = group.group().all_reduce(host_result, TIMEOUT);
+        let host_result = host_result.expect("all ranks take part").vector;
+        let device_result = device
             .read(operation.output)
             .expect("the region belongs to this device");
         assert!(
-            bits(&on_host) == bits(&on_device),
+            bits(&host_result) == bits(&device_result),
             "the device and host sums are not bitwise identical"
         );
     });
@@ -187,8 +195,8 @@ fn device_reduces(driver: Driver, num_shards: u32, shards: &[Vec<Run>], num_elem
 
 pub(super) fn device_sums_match_the_tree_and_host_sums_bitwise(driver: Driver) {
     for size in [1, 2, 3, 5, 8] {
-        for num_elements in [0, 1, 5000, BLOCK_ELEMENTS + 1, LONG] {
-            device_reduces(driver, 11, &runs(11, size), num_elements);
+        for num_elements in [0, 1, 5000, BLOCK_ELEMENTS + 1, MULTI_BUCKET_LEN] {
+            assert_device_all_reduce(driver, 11, &runs(11, size), num_elements);
         }
     }
 }
@@ -196,10 +204,15 @@ pub(super) fn device_sums_match_the_tree_and_host_sums_bitwise(driver: Driver) {
 pub(super) fn devices_may_hold_any_shards_or_none(driver: Driver) {
     let run = |start, end| Run::new(start, end);
     let scattered = [vec![run(0, 1), run(4, 6)], vec![run(1, 4), run(6, 8)]];
-    device_reduces(driver, 8, &scattered, LONG);
-    let one_of_three = [vec![], [run(0, 1), run(3, 8)].to_vec(), vec![run(1, 3)]];
-    device_reduces(driver, 8, &one_of_three, LONG);
-    device_reduces(driver, 8, &[vec![run(0, 8)], vec![], vec![]], LONG);
+    assert_device_all_reduce(driver, 8, &scattered, MULTI_BUCKET_LEN);
+    let one_rank_empty = [vec![], [run(0, 1), run(3, 8)].to_vec(), vec![run(1, 3)]];
+    assert_device_all_reduce(driver, 8, &one_rank_empty, MULTI_BUCKET_LEN);
+    assert_device_all_reduce(
+        driver,
+        8,
+        &[vec![run(0, 8)], vec![], vec![]],
+        MULTI_BUCKET_LEN,
+    );
 }
 
 pub(super) fn fast_mode_is_accurate_and_preserves_contributions(driver: Driver) {
@@ -214,30 +227,41 @@ pub(super) fn fast_mode_is_accurate_and_preserves_contributions(driver: Driver) 
         let num_shards = shards.iter().flatten().map(|run| run.end).max();
         let num_shards = num_shards.expect("at least one rank holds a shard");
         let size = u32::try_from(shards.len()).expect("the world size fits in a u32");
-        let sums = on_rigs(rigs(driver, Generation(1), &devices(size)), |rig| {
-            let rank = rig.world().rank;
-            let (mut group, mut device, _) = rig.join();
-            let operation = device_operation(&device, rank, Mode::Fast, num_shards, &shards, LONG);
-            let reduced = group.all_reduce(operation.clone(), note(rank, 4), &mut device, TIMEOUT);
-            assert_eq!(reduced, Ok(notes(size)));
-            assert_unmodified(&device, &operation);
-            device
-                .read(operation.output)
-                .expect("the region belongs to this device")
-        });
+        let sums = on_test_ranks(
+            test_ranks(driver, Generation(1), &devices(size)),
+            |test_rank| {
+                let rank = test_rank.world().rank;
+                let (mut group, mut device, _) = test_rank.join();
+                let operation = device_operation(
+                    &device,
+                    rank,
+                    Mode::Fast,
+                    num_shards,
+                    &shards,
+                    MULTI_BUCKET_LEN,
+                );
+                let reduced =
+                    group.all_reduce(operation.clone(), note(rank, 4), &mut device, TIMEOUT);
+                assert_eq!(reduced, Ok(notes(size)));
+                assert_unmodified(&device, &operation);
+                device
+                    .read(operation.output)
+                    .expect("the region belongs to this device")
+            },
+        );
         let values: Vec<Vec<f32>> = (0..num_shards)
-            .map(|shard| shard_values(shard, LONG))
+            .map(|shard| shard_values(shard, MULTI_BUCKET_LEN))
             .collect();
         for sum in &sums {
             assert!(bits(sum) == bits(&sums[0]), "the ranks have different sums");
-            for (at, sum) in sum.iter().enumerate() {
-                let terms = || values.iter().map(|values| f64::from(values[at]));
+            for (index, sum) in sum.iter().enumerate() {
+                let terms = || values.iter().map(|values| f64::from(values[index]));
                 let (exact, size): (f64, f64) = (terms().sum(), terms().map(f64::abs).sum());
                 // Eight terms take seven additions in any order. Each has a rounding error of at
                 // most half an ULP of a value that is bounded by the sum of magnitudes.
                 let tolerance = 8.0 * f64::from(f32::EPSILON) * size;
-                let off = (f64::from(*sum) - exact).abs();
-                assert!(off <= tolerance, "element {at}: {sum} is not {exact}");
+                let error = (f64::from(*sum) - exact).abs();
+                assert!(error <= tolerance, "element {index}: {sum} is not {exact}");
             }
         }
     }
@@ -245,33 +269,36 @@ pub(super) fn fast_mode_is_accurate_and_preserves_contributions(driver: Driver) 
 
 pub(super) fn buckets_may_be_started_one_by_one_and_ranks_may_be_slow(driver: Driver) {
     let shards = runs(8, 3);
-    on_rigs(rigs(driver, Generation(1), &devices(3)), |rig| {
-        let rank = rig.world().rank;
-        let (mut group, mut device, fabric) = rig.join();
-        if rank == RankId(1) {
-            fabric.hold(rank);
-        }
-        for mode in [Mode::Canonical, Mode::Fast] {
-            let operation = device_operation(&device, rank, mode, 8, &shards, LONG);
-            let running = group.begin(operation.clone(), TIMEOUT);
-            let mut running = running.expect("all ranks take part");
-            assert_eq!(running.schedule().num_buckets(), 3);
-            // Each rank starts a different number of buckets before `finish`.
-            for started in 0..rank.0 as usize {
-                assert_eq!(running.num_started(), started);
-                assert_eq!(running.start_next(&mut device), Ok(true));
-            }
+    on_test_ranks(
+        test_ranks(driver, Generation(1), &devices(3)),
+        |test_rank| {
+            let rank = test_rank.world().rank;
+            let (mut group, mut device, fabric) = test_rank.join();
             if rank == RankId(1) {
-                fabric.release(rank);
+                fabric.hold(rank);
             }
-            let reduced = running.finish(note(rank, 4), &mut device);
-            assert_eq!(reduced, Ok(notes(3)));
-            assert_unmodified(&device, &operation);
-            if mode == Mode::Canonical {
-                assert_output(&device, &operation);
+            for mode in [Mode::Canonical, Mode::Fast] {
+                let operation = device_operation(&device, rank, mode, 8, &shards, MULTI_BUCKET_LEN);
+                let running = group.begin(operation.clone(), TIMEOUT);
+                let mut running = running.expect("all ranks take part");
+                assert_eq!(running.schedule().num_buckets(), 3);
+                // Each rank starts a different number of buckets before `finish`.
+                for started in 0..rank.0 as usize {
+                    assert_eq!(running.num_started(), started);
+                    assert_eq!(running.start_next(&mut device), Ok(true));
+                }
+                if rank == RankId(1) {
+                    fabric.release(rank);
+                }
+                let reduced = running.finish(note(rank, 4), &mut device);
+                assert_eq!(reduced, Ok(notes(3)));
+                assert_unmodified(&device, &operation);
+                if mode == Mode::Canonical {
+                    assert_output(&device, &operation);
+                }
             }
-        }
-    });
+        },
+    );
 }
 
 pub(super) fn mismatched_device_reductions_are_detected(driver: Driver) {
@@ -298,28 +325,32 @@ pub(super) fn mismatched_device_reductions_are_detected(driver: Driver) {
         // Both ranks hold equally sized subtrees, so the reversed holdings are valid too.
         let run = |start, end| vec![Run::new(start, end)];
         let shards = [run(0, 2), run(2, 4)];
-        on_rigs(rigs(driver, Generation(1), &devices(2)), |rig| {
-            let rank = rig.world().rank;
-            let (mut group, mut device, _) = rig.join();
-            let mut operation = device_operation(&device, rank, Mode::Canonical, 4, &shards, LONG);
-            if rank == RankId(1) {
-                change(&mut operation);
-                operation.scratch = device.alloc(4 * LONG);
-                let holdings = operation.holdings[1].clone();
-                for (subtree, run) in operation.mine.iter_mut().zip(holdings) {
-                    subtree.run = run;
+        on_test_ranks(
+            test_ranks(driver, Generation(1), &devices(2)),
+            |test_rank| {
+                let rank = test_rank.world().rank;
+                let (mut group, mut device, _) = test_rank.join();
+                let mut operation =
+                    device_operation(&device, rank, Mode::Canonical, 4, &shards, MULTI_BUCKET_LEN);
+                if rank == RankId(1) {
+                    change(&mut operation);
+                    operation.scratch = device.alloc(4 * MULTI_BUCKET_LEN);
+                    let holdings = operation.holdings[1].clone();
+                    for (subtree, run) in operation.mine.iter_mut().zip(holdings) {
+                        subtree.run = run;
+                    }
                 }
-            }
-            let error = group.all_reduce(operation, Vec::new(), &mut device, TIMEOUT);
-            match (rank, error) {
-                (RankId(0), Err(Error::Protocol { rank, what })) => {
-                    assert_eq!(rank, RankId(1));
-                    assert!(what.contains(expected), "{what}");
+                let error = group.all_reduce(operation, Vec::new(), &mut device, TIMEOUT);
+                match (rank, error) {
+                    (RankId(0), Err(Error::Protocol { rank, what })) => {
+                        assert_eq!(rank, RankId(1));
+                        assert!(what.contains(expected), "{what}");
+                    }
+                    (RankId(1), Err(Error::Protocol { rank, .. })) => assert_eq!(rank, RankId(0)),
+                    (rank, error) => panic!("rank {rank}: {error:?}"),
                 }
-                (RankId(1), Err(Error::Protocol { rank, .. })) => assert_eq!(rank, RankId(0)),
-                (rank, error) => panic!("rank {rank}: {error:?}"),
-            }
-        });
+            },
+        );
     }
 }
 
@@ -354,24 +385,28 @@ pub(super) fn invalid_device_operation_leaves_the_group_usable(driver: Driver) {
         ),
     ];
     let shards = runs(4, 2);
-    on_rigs(rigs(driver, Generation(1), &devices(2)), |rig| {
-        let rank = rig.world().rank;
-        let (mut group, mut device, _) = rig.join();
-        let operation = device_operation(&device, rank, Mode::Canonical, 4, &shards, LONG);
-        for (change, expected) in changes {
-            let mut bad = operation.clone();
-            change(&mut bad);
-            let refused = group.all_reduce(bad, Vec::new(), &mut device, TIMEOUT);
-            match refused {
-                Err(Error::Invalid { what }) => assert!(what.contains(expected), "{what}"),
-                other => panic!("{other:?}"),
+    on_test_ranks(
+        test_ranks(driver, Generation(1), &devices(2)),
+        |test_rank| {
+            let rank = test_rank.world().rank;
+            let (mut group, mut device, _) = test_rank.join();
+            let operation =
+                device_operation(&device, rank, Mode::Canonical, 4, &shards, MULTI_BUCKET_LEN);
+            for (change, expected) in changes {
+                let mut invalid = operation.clone();
+                change(&mut invalid);
+                let result = group.all_reduce(invalid, Vec::new(), &mut device, TIMEOUT);
+                match result {
+                    Err(Error::Invalid { what }) => assert!(what.contains(expected), "{what}"),
+                    other => panic!("{other:?}"),
+                }
             }
-        }
-        let reduced = group.all_reduce(operation.clone(), note(rank, 4), &mut device, TIMEOUT);
-        assert_eq!(reduced, Ok(notes(2)));
-        assert_output(&device, &operation);
-    });
-    let alone = rigs(driver, Generation(1), &devices(2)).remove(0);
-    let refused = DeviceGroup::new(alone.group, None);
-    assert!(matches!(refused, Err(Error::Invalid { .. })), "{refused:?}");
+            let reduced = group.all_reduce(operation.clone(), note(rank, 4), &mut device, TIMEOUT);
+            assert_eq!(reduced, Ok(notes(2)));
+            assert_output(&device, &operation);
+        },
+    );
+    let first_rank = test_ranks(driver, Generation(1), &devices(2)).remove(0);
+    let result = DeviceGroup::new(first_rank.group, None);
+    assert!(matches!(result, Err(Error::Invalid { .. })), "{result:?}");
 }

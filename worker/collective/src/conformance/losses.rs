@@ -2,10 +2,11 @@
 
 use super::*;
 
-/// Asserts that a connection closed without a goodbye, as seen directly or reported by a peer.
-pub(super) fn assert_closed(seen: LossReason) {
-    let is_closed = matches!(seen, LossReason::Closed(_) | LossReason::Reported { .. });
-    assert!(is_closed, "{seen:?}");
+/// Asserts that a connection closed without a goodbye (disconnect notice), as seen directly or
+/// reported by a peer.
+pub(super) fn assert_closed(reason: LossReason) {
+    let is_closed = matches!(reason, LossReason::Closed(_) | LossReason::Reported { .. });
+    assert!(is_closed, "{reason:?}");
 }
 
 /// Asserts that the operation failed because rank 1 was lost, and returns the reason.
@@ -25,17 +26,21 @@ pub(super) fn departed_rank_is_reported_by_all_survivors(driver: Driver) {
         if group.world().rank == RankId(1) {
             return;
         }
-        let begun = Instant::now();
+        let start = Instant::now();
         let error = group.barrier(TIMEOUT).expect_err("a rank is missing");
-        assert!(begun.elapsed() < PROMPT, "took {:?}", begun.elapsed());
+        assert!(
+            start.elapsed() < IMMEDIATE_LIMIT,
+            "took {:?}",
+            start.elapsed()
+        );
         let reason = loss_of_rank_1(&error);
-        let is_known = matches!(reason, LossReason::Left | LossReason::Reported { .. });
-        assert!(is_known, "{reason:?}");
+        let is_expected = matches!(reason, LossReason::Left | LossReason::Reported { .. });
+        assert!(is_expected, "{reason:?}");
         assert_eq!(group.barrier(TIMEOUT), Err(error), "the error persists");
     });
 }
 
-pub(super) fn retiring_rank_sends_a_goodbye(driver: Driver) {
+pub(super) fn background_close_sends_a_goodbye(driver: Driver) {
     on_ranks(driver(3, Generation(1)), |mut group| {
         let expected = match group.world().rank {
             RankId(1) => return group.retire(),
@@ -56,28 +61,32 @@ pub(super) fn retiring_rank_sends_a_goodbye(driver: Driver) {
 }
 
 pub(super) fn crash_before_an_operation_is_reported_by_all_survivors(driver: Driver) {
-    crashes_after(driver, Some(0));
+    assert_crash_is_reported(driver, Some(0));
 }
 
 pub(super) fn crash_during_an_operation_is_reported_by_all_survivors(driver: Driver) {
     for num_frames in 1..6 {
-        crashes_after(driver, Some(num_frames));
+        assert_crash_is_reported(driver, Some(num_frames));
     }
-    crashes_after(driver, None);
+    assert_crash_is_reported(driver, None);
 }
 
 /// Crashes rank 1 of three after it has sent `num_frames` of its initial frames (`None`: all).
-pub(super) fn crashes_after(driver: Driver, num_frames: Option<usize>) {
+pub(super) fn assert_crash_is_reported(driver: Driver, num_frames: Option<usize>) {
     on_ranks(driver(3, Generation(1)), |mut group| {
         let operation = operation(&group, 9, 4, 300_000);
         if group.world().rank == RankId(1) {
             return crash_during(group, operation, num_frames);
         }
-        let begun = Instant::now();
+        let start = Instant::now();
         let error = group
             .all_reduce(operation, TIMEOUT)
             .expect_err("a rank is missing");
-        assert!(begun.elapsed() < PROMPT, "took {:?}", begun.elapsed());
+        assert!(
+            start.elapsed() < IMMEDIATE_LIMIT,
+            "took {:?}",
+            start.elapsed()
+        );
         let reason = loss_of_rank_1(&error);
         assert_closed(reason);
     });
@@ -97,13 +106,13 @@ pub(super) fn crash_during(group: Group, operation: Operation, num_frames: Optio
         let sent = group.transport().send(to, frame, WhenFull::Fail);
         sent.expect("the queue has space");
     }
-    group.sever();
+    group.simulate_crash();
 }
 
 pub(super) fn first_lost_rank_is_blamed(driver: Driver) {
     on_ranks(driver(3, Generation(1)), |mut group| {
         if group.world().rank == RankId(1) {
-            return group.sever();
+            return group.simulate_crash();
         }
         // Rank 0 fails and leaves. Rank 2 starts only afterwards, but must still blame rank 1.
         if group.world().rank == RankId(2) {

@@ -4,17 +4,19 @@ use std::num::NonZero;
 
 use socket2::Socket;
 
-use super::tcp::{DETECT, connect_rank, hello_of, listen, listen_on_host, world, world_of};
+use super::tcp::{
+    DETECT_TIMEOUT, connect_rank, connect_world, encode_hello, listen, listen_on_host, world,
+};
 use super::*;
 use crate::frame::{Cause, PART_BYTES, Part};
 use crate::slots::Writer;
 use crate::tcp::local;
 
 pub(super) fn shared_world(size: u32, generation: Generation) -> Vec<Group> {
-    let groups = world_of(
+    let groups = connect_world(
         (0..size).map(|_| listen_on_host()).collect(),
         generation,
-        DETECT,
+        DETECT_TIMEOUT,
     );
     for group in &groups {
         assert_eq!(group.counters().num_shared_links, groups.len() - 1);
@@ -34,7 +36,7 @@ pub(super) fn mixed_world(size: u32, generation: Generation) -> Vec<Group> {
         listener.num_cpus = 1000;
         listener.with_streams(NonZero::new(3 - rank as u8 % 2).expect("two or three"))
     });
-    let groups = world_of(listeners.collect(), generation, DETECT);
+    let groups = connect_world(listeners.collect(), generation, DETECT_TIMEOUT);
     assert_eq!(
         groups[0].counters().num_shared_links,
         (groups.len() - 1) / 2
@@ -43,15 +45,15 @@ pub(super) fn mixed_world(size: u32, generation: Generation) -> Vec<Group> {
 }
 
 /// Returns rank 1 of two, plus the socket and slot writer of a scripted rank 0.
-fn with_raw_peer(detect: Duration) -> (Group, Socket, Writer) {
+fn with_raw_peer(detect_timeout: Duration) -> (Group, Socket, Writer) {
     let listener = listen_on_host();
-    let (socket, slots) =
-        local::dial(listener.addr(), &hello_of(0, 1, 2), 1).expect("the listener is on this host");
+    let (socket, slots) = local::dial(listener.addr(), &encode_hello(0, 1, 2), 1)
+        .expect("the listener is on this host");
     let group = connect_rank(
         &listener,
         world(1, 2, Generation(1)),
         &[listener.addr(); 2],
-        detect,
+        detect_timeout,
     );
     (group, socket, slots.split().0)
 }
@@ -65,7 +67,7 @@ fn message(byte: u8) -> Frame {
     Frame::new(&world(0, 2, Generation(1)), 0, Step(0), Body::Message(part))
 }
 
-fn loss(group: &mut Group) -> LossReason {
+fn recv_loss_reason(group: &mut Group) -> LossReason {
     match group.recv(RankId(0), TIMEOUT) {
         Err(Error::PeerLost {
             rank: RankId(0),
@@ -77,32 +79,32 @@ fn loss(group: &mut Group) -> LossReason {
 
 #[test]
 fn frames_written_before_a_crash_arrive_before_the_loss() {
-    let (mut group, socket, mut writer) = with_raw_peer(DETECT);
+    let (mut group, socket, mut writer) = with_raw_peer(DETECT_TIMEOUT);
     for byte in 0..8 {
         writer
-            .write(&message(byte).bare_header(), &[byte])
+            .write(&message(byte).unchecksummed_header(), &[byte])
             .expect("the queue has space");
     }
     drop((socket, writer));
     for byte in 0..8 {
         assert_eq!(group.recv(RankId(0), TIMEOUT), Ok(vec![byte]));
     }
-    assert_closed(loss(&mut group));
+    assert_closed(recv_loss_reason(&mut group));
 }
 
 #[test]
 fn malformed_slot_is_blamed_on_its_sender() {
     let too_long = (PART_BYTES as u32 + 1).to_le_bytes();
-    for (at, bytes, refusal) in [
+    for (offset, bytes, refusal) in [
         (0, [0; 4], Refusal::Magic),
         (56, too_long, Refusal::Length),
         (48, [0; 4], Refusal::Field),
     ] {
-        let (mut group, _socket, mut writer) = with_raw_peer(DETECT);
-        let mut header = message(0).bare_header();
-        header[at..at + 4].copy_from_slice(&bytes);
+        let (mut group, _socket, mut writer) = with_raw_peer(DETECT_TIMEOUT);
+        let mut header = message(0).unchecksummed_header();
+        header[offset..offset + 4].copy_from_slice(&bytes);
         writer.write(&header, &[0]).expect("the queue has space");
-        assert_eq!(loss(&mut group), LossReason::Garbage(refusal));
+        assert_eq!(recv_loss_reason(&mut group), LossReason::Malformed(refusal));
     }
 }
 
@@ -112,7 +114,7 @@ fn send_to_a_stalled_rank_does_not_block_forever() {
     group
         .send(RankId(0), vec![0; 80 << 20], TIMEOUT)
         .expect("messages to a lost rank are dropped");
-    assert_eq!(loss(&mut group), LossReason::Silent);
+    assert_eq!(recv_loss_reason(&mut group), LossReason::Silent);
 }
 
 #[test]
@@ -121,27 +123,29 @@ fn goodbye_uses_reserved_space_when_slots_are_full() {
     group
         .send(RankId(0), vec![0; 9 * PART_BYTES], TIMEOUT)
         .expect("queued");
-    assert_eq!(loss(&mut group), LossReason::Silent);
+    assert_eq!(recv_loss_reason(&mut group), LossReason::Silent);
     drop(group);
     let header = writer.slots().take_goodbye().expect("a goodbye");
-    let goodbye = Frame::of_bare_header(&header).expect("a frame");
+    let goodbye = Frame::from_unchecksummed_header(&header).expect("a frame");
     assert_eq!(goodbye.body, Body::Goodbye(Cause::Lost(RankId(0))));
 }
 
 #[test]
 fn reserved_goodbye_arrives_after_the_slots_and_before_the_close() {
-    let (mut group, socket, mut writer) = with_raw_peer(DETECT);
+    let (mut group, socket, mut writer) = with_raw_peer(DETECT_TIMEOUT);
     let goodbye = Frame {
         body: Body::Goodbye(Cause::Done),
         ..message(0)
     };
-    writer.slots().leave_goodbye(&goodbye.bare_header());
     writer
-        .write(&message(7).bare_header(), &[7])
+        .slots()
+        .store_goodbye(&goodbye.unchecksummed_header());
+    writer
+        .write(&message(7).unchecksummed_header(), &[7])
         .expect("the queue has space");
     drop((socket, writer));
     assert_eq!(group.recv(RankId(0), TIMEOUT), Ok(vec![7]));
-    assert_eq!(loss(&mut group), LossReason::Left);
+    assert_eq!(recv_loss_reason(&mut group), LossReason::Left);
 }
 
 #[test]
@@ -153,7 +157,7 @@ fn busy_rank_receives_everything_from_a_peer_that_left() {
         .expect("queued");
     drop(groups.remove(0));
     assert!(groups[0].recv(RankId(0), TIMEOUT) == Ok(sent));
-    assert_eq!(loss(&mut groups[0]), LossReason::Left);
+    assert_eq!(recv_loss_reason(&mut groups[0]), LossReason::Left);
 }
 
 /// Delays ranks by about the time after which the others go to sleep. Heartbeats are too rare to
@@ -162,7 +166,7 @@ fn busy_rank_receives_everything_from_a_peer_that_left() {
 fn no_wakeup_is_lost() {
     let listeners = vec![listen_on_host(), listen_on_host(), listen()];
     on_ranks(
-        world_of(listeners, Generation(1), TIMEOUT * 100),
+        connect_world(listeners, Generation(1), TIMEOUT * 100),
         |mut group| {
             let rank = u64::from(group.world().rank.0);
             for round in 0..1500 {

@@ -7,8 +7,8 @@ use std::net::{SocketAddr, TcpStream};
 use socket2::{Domain, Socket, Type};
 
 use super::tcp::{
-    DETECT, TOKEN, connect_and_send, hello_of, listen, listen_on_host, with_raw_peer, world,
-    world_of,
+    DETECT_TIMEOUT, TOKEN, connect_and_send, connect_world, encode_hello, listen, listen_on_host,
+    with_raw_peer, world,
 };
 use super::*;
 use crate::frame::Part;
@@ -16,8 +16,9 @@ use crate::tcp::connect;
 use crate::tcp::seal::HANDSHAKE_BYTES;
 use crate::values::Pool;
 
-/// Returns the cause in the goodbye that a scripted peer receives, skipping notes and heartbeats.
-fn goodbye(raw: &mut impl Read) -> Cause {
+/// Returns the cause in the goodbye (disconnect notice) that a scripted peer receives, skipping
+/// notes and heartbeats.
+fn read_goodbye(raw: &mut impl Read) -> Cause {
     loop {
         let frame = Frame::read(raw, &Pool::default()).expect("a goodbye precedes EOF");
         match frame.body {
@@ -29,37 +30,49 @@ fn goodbye(raw: &mut impl Read) -> Cause {
 
 #[test]
 fn silent_peer_is_declared_lost_and_notified() {
-    let detect = Duration::from_millis(100);
-    let (mut group, mut raw) = with_raw_peer(detect);
-    let begun = Instant::now();
+    let detect_timeout = Duration::from_millis(100);
+    let (mut group, mut raw) = with_raw_peer(detect_timeout);
+    let start = Instant::now();
     let silent = Error::PeerLost {
         rank: RankId(0),
         reason: LossReason::Silent,
     };
     assert_eq!(group.barrier(TIMEOUT), Err(silent));
-    assert!(begun.elapsed() < PROMPT, "took {:?}", begun.elapsed());
+    assert!(
+        start.elapsed() < IMMEDIATE_LIMIT,
+        "took {:?}",
+        start.elapsed()
+    );
     // The group has not been dropped yet: the link itself sends the goodbye and closes.
-    assert_eq!(goodbye(&mut raw), Cause::Lost(RankId(0)));
+    assert_eq!(read_goodbye(&mut raw), Cause::Lost(RankId(0)));
     assert_eq!(raw.read(&mut [0]).expect("EOF"), 0);
-    let begun = Instant::now();
+    let start = Instant::now();
     drop(group);
-    assert!(begun.elapsed() < PROMPT, "took {:?}", begun.elapsed());
+    assert!(
+        start.elapsed() < IMMEDIATE_LIMIT,
+        "took {:?}",
+        start.elapsed()
+    );
 }
 
 #[test]
 fn watch_detects_a_silent_peer() {
-    let detect = Duration::from_millis(100);
-    let begun = Instant::now();
-    let (mut group, raw) = with_raw_peer(detect);
-    let at_first = group.watch(Duration::ZERO);
-    assert!(at_first == Ok(()) || begun.elapsed() >= detect);
-    let begun = Instant::now();
+    let detect_timeout = Duration::from_millis(100);
+    let start = Instant::now();
+    let (mut group, raw) = with_raw_peer(detect_timeout);
+    let first_result = group.watch(Duration::ZERO);
+    assert!(first_result == Ok(()) || start.elapsed() >= detect_timeout);
+    let start = Instant::now();
     let silent = Error::PeerLost {
         rank: RankId(0),
         reason: LossReason::Silent,
     };
     assert_eq!(group.watch(TIMEOUT), Err(silent.clone()));
-    assert!(begun.elapsed() < PROMPT, "took {:?}", begun.elapsed());
+    assert!(
+        start.elapsed() < IMMEDIATE_LIMIT,
+        "took {:?}",
+        start.elapsed()
+    );
     assert_eq!(
         group.watch(Duration::ZERO),
         Err(silent),
@@ -71,13 +84,17 @@ fn watch_detects_a_silent_peer() {
 #[test]
 fn send_to_a_silent_peer_does_not_block_forever() {
     let (mut group, raw) = with_raw_peer(Duration::from_millis(100));
-    let begun = Instant::now();
+    let start = Instant::now();
     // More than the kernel buffers and the outbox can hold.
     for _ in 0..8 {
         let sent = group.send(RankId(0), vec![0; 32 << 20], TIMEOUT);
         sent.expect("messages to a lost rank are dropped");
     }
-    assert!(begun.elapsed() < PROMPT, "took {:?}", begun.elapsed());
+    assert!(
+        start.elapsed() < IMMEDIATE_LIMIT,
+        "took {:?}",
+        start.elapsed()
+    );
     let error = group
         .recv(RankId(0), TIMEOUT)
         .expect_err("the peer is lost");
@@ -89,16 +106,16 @@ fn send_to_a_silent_peer_does_not_block_forever() {
 
 #[test]
 fn idle_ranks_are_not_declared_lost() {
-    with_growing_timeout(Duration::from_millis(400), |detect| {
+    with_growing_timeout(Duration::from_millis(400), |detect_timeout| {
         let listeners = vec![listen(), listen_on_host(), listen_on_host()];
-        let groups = world_of(listeners, Generation(1), detect);
+        let groups = connect_world(listeners, Generation(1), detect_timeout);
         let ranks = on_ranks(groups, |mut group| {
             let next = RankId((group.world().rank.0 + 1) % 3);
             let waiting_for = vec![next];
-            let nothing = Err(Error::TimedOut { waiting_for });
+            let timed_out = Err(Error::TimedOut { waiting_for });
             for _ in 0..4 {
-                let result = (group.recv(next, detect), group.barrier(TIMEOUT));
-                if result != (nothing.clone(), Ok(())) {
+                let result = (group.recv(next, detect_timeout), group.barrier(TIMEOUT));
+                if result != (timed_out.clone(), Ok(())) {
                     return Err(format!("{result:?}"));
                 }
             }
@@ -120,15 +137,15 @@ fn slowly_arriving_frame_counts_as_activity() {
     let payload = frame.payload();
     let bytes = [&frame.header(&payload)[..], &payload].concat();
     let waiting_for = vec![RankId(0)];
-    let nothing = Err(Error::TimedOut { waiting_for });
-    with_growing_timeout(Duration::from_millis(500), |detect| {
-        let (mut group, mut raw) = with_raw_peer(detect);
-        for some in bytes.chunks(bytes.len().div_ceil(12)) {
-            let result = group.recv(RankId(0), detect / 5);
-            if result != nothing {
+    let timed_out = Err(Error::TimedOut { waiting_for });
+    with_growing_timeout(Duration::from_millis(500), |detect_timeout| {
+        let (mut group, mut raw) = with_raw_peer(detect_timeout);
+        for chunk in bytes.chunks(bytes.len().div_ceil(12)) {
+            let result = group.recv(RankId(0), detect_timeout / 5);
+            if result != timed_out {
                 return Err(format!("before the frame was complete: {result:?}"));
             }
-            raw.write_all(some).map_err(|error| error.to_string())?;
+            raw.write_all(chunk).map_err(|error| error.to_string())?;
         }
         let result = group.recv(RankId(0), TIMEOUT);
         (result == Ok(b"slow".to_vec()))
@@ -142,12 +159,21 @@ fn connecting_rank_sends_heartbeats_to_connected_peers() {
     // The kernel accepts connections for the third listener, but its rank never joins.
     let (listener, third) = (listen(), listen());
     let addrs = [listen().addr(), listener.addr(), third.addr()];
-    let mut raw = connect_and_send(addrs[1], &hello_of(0, 1, 3));
-    let (own, revoker) = (world(1, 3, Generation(1)), Revoker::default());
-    let detect = Duration::from_millis(40);
+    let mut raw = connect_and_send(addrs[1], &encode_hello(0, 1, 3));
+    let (membership, revoker) = (world(1, 3, Generation(1)), Revoker::default());
+    let detect_timeout = Duration::from_millis(40);
     thread::scope(|scope| {
-        let connecting =
-            scope.spawn(|| connect(&listener, own, &addrs, TOKEN, detect, &revoker, TIMEOUT));
+        let connecting = scope.spawn(|| {
+            connect(
+                &listener,
+                membership,
+                &addrs,
+                TOKEN,
+                detect_timeout,
+                &revoker,
+                TIMEOUT,
+            )
+        });
         let mut welcome = [0; HANDSHAKE_BYTES];
         raw.read_exact(&mut welcome).expect("a welcome");
         for _ in 0..5 {
@@ -158,40 +184,51 @@ fn connecting_rank_sends_heartbeats_to_connected_peers() {
         let error = connecting.join().expect("no panic");
         assert_eq!(error.map(|_| ()), Err(Error::Revoked));
     });
-    let never = connect(
+    let result = connect(
         &listen(),
-        own,
+        membership,
         &addrs,
         TOKEN,
         Duration::ZERO,
         &revoker,
-        DETECT,
+        DETECT_TIMEOUT,
     );
-    assert!(matches!(never, Err(Error::Invalid { .. })), "{never:?}");
+    assert!(matches!(result, Err(Error::Invalid { .. })), "{result:?}");
 }
 
 #[test]
 fn unreachable_peer_is_reported_well_before_the_deadline() {
-    let detect = Duration::from_millis(200);
-    let own = world(0, 2, Generation(1));
+    let detect_timeout = Duration::from_millis(200);
+    let membership = world(0, 2, Generation(1));
     let connect_to = |addr| {
-        let (begun, revoker) = (Instant::now(), Revoker::default());
+        let (start, revoker) = (Instant::now(), Revoker::default());
         let addrs = [addr, addr];
-        let error = connect(&listen(), own, &addrs, TOKEN, detect, &revoker, TIMEOUT);
+        let error = connect(
+            &listen(),
+            membership,
+            &addrs,
+            TOKEN,
+            detect_timeout,
+            &revoker,
+            TIMEOUT,
+        );
         let waiting_for = vec![RankId(1)];
         assert_eq!(error.map(|_| ()), Err(Error::TimedOut { waiting_for }));
-        let took = begun.elapsed();
-        assert!(took > detect && took < PROMPT, "took {took:?}");
+        let elapsed = start.elapsed();
+        assert!(
+            elapsed > detect_timeout && elapsed < IMMEDIATE_LIMIT,
+            "took {elapsed:?}"
+        );
     };
     // When the accept queue is full, the kernel drops the SYN of any further connection.
     let socket = Socket::new(Domain::IPV4, Type::STREAM, None).expect("a socket");
-    let any = SocketAddr::from(([127, 0, 0, 1], 0));
-    socket.bind(&any.into()).expect("a free port");
+    let bind_addr = SocketAddr::from(([127, 0, 0, 1], 0));
+    socket.bind(&bind_addr.into()).expect("a free port");
     socket.listen(0).expect("the socket is bound");
     let addr = socket.local_addr().ok().and_then(|addr| addr.as_socket());
     let addr = addr.expect("an IPv4 address");
     let mut queued = Vec::new();
-    while let Ok(stream) = TcpStream::connect_timeout(&addr, detect) {
+    while let Ok(stream) = TcpStream::connect_timeout(&addr, detect_timeout) {
         queued.push(stream);
     }
     connect_to(addr);
@@ -203,16 +240,24 @@ fn unreachable_peer_is_reported_well_before_the_deadline() {
 /// Uses three ranks. The second is connected to the first but cannot reach the third.
 #[test]
 fn failed_connect_sends_goodbye_to_connected_peers() {
-    let (listener, gone) = (listen(), listen().addr());
-    let addrs = [gone, listener.addr(), gone];
-    let mut raw = connect_and_send(addrs[1], &hello_of(0, 1, 3));
-    let (own, revoker) = (world(1, 3, Generation(1)), Revoker::default());
-    let detect = Duration::from_millis(100);
-    let error = connect(&listener, own, &addrs, TOKEN, detect, &revoker, TIMEOUT);
+    let (listener, closed_addr) = (listen(), listen().addr());
+    let addrs = [closed_addr, listener.addr(), closed_addr];
+    let mut raw = connect_and_send(addrs[1], &encode_hello(0, 1, 3));
+    let (membership, revoker) = (world(1, 3, Generation(1)), Revoker::default());
+    let detect_timeout = Duration::from_millis(100);
+    let error = connect(
+        &listener,
+        membership,
+        &addrs,
+        TOKEN,
+        detect_timeout,
+        &revoker,
+        TIMEOUT,
+    );
     let waiting_for = vec![RankId(2)];
     assert_eq!(error.map(|_| ()), Err(Error::TimedOut { waiting_for }));
     let mut welcome = [0; HANDSHAKE_BYTES];
     raw.read_exact(&mut welcome).expect("a welcome");
-    assert_eq!(goodbye(&mut raw), Cause::Failed);
+    assert_eq!(read_goodbye(&mut raw), Cause::Failed);
     assert_eq!(raw.read(&mut [0]).expect("EOF"), 0);
 }

@@ -15,7 +15,7 @@ use crate::values::{Pool, Values};
 pub(super) const TOKEN: Token = Token(*b"sixteen letters.");
 
 /// A failure detection timeout that outlasts every wait in tests that are not about silent peers.
-pub(super) const DETECT: Duration = TIMEOUT;
+pub(super) const DETECT_TIMEOUT: Duration = TIMEOUT;
 
 pub(super) fn listen() -> Listener {
     listen_on_host().without_shared_memory()
@@ -41,22 +41,34 @@ pub(super) fn connect_rank(
     listener: &Listener,
     world: Membership,
     addrs: &[SocketAddr],
-    detect: Duration,
+    detect_timeout: Duration,
 ) -> Group {
     let revoker = Revoker::default();
-    let group = connect(listener, world, addrs, TOKEN, detect, &revoker, TIMEOUT);
+    let group = connect(
+        listener,
+        world,
+        addrs,
+        TOKEN,
+        detect_timeout,
+        &revoker,
+        TIMEOUT,
+    );
     group.expect("all ranks take part")
 }
 
 pub(super) fn tcp_world(size: u32, generation: Generation) -> Vec<Group> {
-    world_of((0..size).map(|_| listen()).collect(), generation, DETECT)
+    connect_world(
+        (0..size).map(|_| listen()).collect(),
+        generation,
+        DETECT_TIMEOUT,
+    )
 }
 
-/// Creates a world whose ranks declare a peer lost after `detect` without traffic.
-pub(super) fn world_of(
+/// Creates a world whose ranks declare a peer lost after `detect_timeout` without traffic.
+pub(super) fn connect_world(
     listeners: Vec<Listener>,
     generation: Generation,
-    detect: Duration,
+    detect_timeout: Duration,
 ) -> Vec<Group> {
     let size = listeners.len() as u32;
     let addrs: Vec<SocketAddr> = listeners.iter().map(Listener::addr).collect();
@@ -66,7 +78,12 @@ pub(super) fn world_of(
             .zip(listeners)
             .map(|(rank, listener)| {
                 scope.spawn(move || {
-                    connect_rank(&listener, world(rank, size, generation), addrs, detect)
+                    connect_rank(
+                        &listener,
+                        world(rank, size, generation),
+                        addrs,
+                        detect_timeout,
+                    )
                 })
             })
             .collect();
@@ -92,7 +109,7 @@ fn hello(generation: u64, from: u32, to: u32, token: Token) -> [u8; HANDSHAKE_BY
 }
 
 /// Encodes the hello from `from` to `to` in the first generation of a world of `size` ranks.
-pub(super) fn hello_of(from: u32, to: u32, size: u32) -> [u8; HANDSHAKE_BYTES] {
+pub(super) fn encode_hello(from: u32, to: u32, size: u32) -> [u8; HANDSHAKE_BYTES] {
     let world = world(from, size, Generation(1));
     Handshake::new(Kind::Hello, &world, RankId(to)).encode(TOKEN)
 }
@@ -102,12 +119,18 @@ fn unknown_peers_are_rejected_and_counted_without_affecting_ranks() {
     let listeners = [listen(), listen()];
     let addrs = [listeners[0].addr(), listeners[1].addr()];
     let address = addrs[1];
-    let mut absurd = hello(7, 0, 1, TOKEN);
-    absurd[12..16].copy_from_slice(&u32::MAX.to_le_bytes());
-    let mut version = hello(7, 0, 1, TOKEN);
-    version[8] = 9;
-    let payloads: Vec<&[u8]> = vec![b"GET / HTTP/1.1\r\n\r\n", &absurd, &version, b"", b"MSTRHA"];
-    let wrong = [
+    let mut bad_length = hello(7, 0, 1, TOKEN);
+    bad_length[12..16].copy_from_slice(&u32::MAX.to_le_bytes());
+    let mut bad_version = hello(7, 0, 1, TOKEN);
+    bad_version[8] = 9;
+    let payloads: Vec<&[u8]> = vec![
+        b"GET / HTTP/1.1\r\n\r\n",
+        &bad_length,
+        &bad_version,
+        b"",
+        b"MSTRHA",
+    ];
+    let bad_hellos = [
         hello(7, 0, 1, Token([0; 16])),
         hello(6, 0, 1, TOKEN),
         hello(8, 0, 1, TOKEN),
@@ -118,15 +141,19 @@ fn unknown_peers_are_rejected_and_counted_without_affecting_ranks() {
         .iter()
         .map(|bytes| connect_and_send(address, bytes))
         .collect();
-    unknown_peers.extend(wrong.iter().map(|bytes| connect_and_send(address, bytes)));
+    unknown_peers.extend(
+        bad_hellos
+            .iter()
+            .map(|bytes| connect_and_send(address, bytes)),
+    );
     // This client sends a partial hello and closes the connection.
     drop(connect_and_send(address, b"MSTR"));
 
-    let begun = Instant::now();
+    let start = Instant::now();
     let groups = thread::scope(|scope| {
         let connect_as = |rank: u32, listener| {
             let world = world(rank, 2, Generation(7));
-            scope.spawn(move || connect_rank(&listener, world, &addrs, DETECT))
+            scope.spawn(move || connect_rank(&listener, world, &addrs, DETECT_TIMEOUT))
         };
         let [first, second] = listeners;
         [connect_as(0, first), connect_as(1, second)].map(|thread| thread.join().expect("no panic"))
@@ -136,39 +163,37 @@ fn unknown_peers_are_rejected_and_counted_without_affecting_ranks() {
         (Refusal::Length, 1),
         (Refusal::Version, 1),
         (Refusal::Token, 1),
-        (Refusal::Older, 1),
+        (Refusal::Stale, 1),
         (Refusal::Unknown, 1),
         (Refusal::Receiver, 1),
         (Refusal::Sender, 1),
     ];
-    let mut counted = groups[1].counters().refused.clone();
+    let mut counts = groups[1].counters().refused.clone();
     // One client closed its connection. The other two silent clients are counted only if connecting
     // took long enough for their handshakes to time out.
-    let most = if begun.elapsed() < HELLO_TIMEOUT {
+    let max_count = if start.elapsed() < HELLO_TIMEOUT {
         1
     } else {
         3
     };
-    let silent = counted.remove(&Refusal::Silent);
+    let silent = counts.remove(&Refusal::Silent);
     assert!(
-        silent.is_some_and(|num| (1..=most).contains(&num)),
-        "{silent:?} of at most {most}"
+        silent.is_some_and(|num| (1..=max_count).contains(&num)),
+        "{silent:?} of at most {max_count}"
     );
-    assert_eq!(counted, refused.into());
+    assert_eq!(counts, refused.into());
     on_ranks(groups.into(), |mut group| {
         group.barrier(TIMEOUT).expect("the ranks are unaffected");
     });
 
     // A rank of the same job receives a refusal. An unknown peer receives nothing.
-    let mut answer = Vec::new();
-    unknown_peers[6]
-        .read_to_end(&mut answer)
-        .expect("an answer");
-    let answer = Handshake::decode(&answer, TOKEN)
+    let mut reply = Vec::new();
+    unknown_peers[6].read_to_end(&mut reply).expect("an answer");
+    let reply = Handshake::decode(&reply, TOKEN)
         .expect("a valid signature")
         .expect("a complete handshake");
     assert_eq!(
-        (answer.kind, answer.generation),
+        (reply.kind, reply.generation),
         (Kind::Refused, Generation(7))
     );
     let mut silence = Vec::new();
@@ -181,12 +206,17 @@ fn unknown_peers_are_rejected_and_counted_without_affecting_ranks() {
 fn many_idle_connections_do_not_block_ranks() {
     let listeners = [listen(), listen()];
     let addrs = [listeners[0].addr(), listeners[1].addr()];
-    let crowd: Vec<TcpStream> = (0..200).map(|_| connect_and_send(addrs[1], b"")).collect();
-    let begun = Instant::now();
+    let idle_streams: Vec<TcpStream> = (0..200).map(|_| connect_and_send(addrs[1], b"")).collect();
+    let start = Instant::now();
     let groups = thread::scope(|scope| {
         let threads = [0, 1].into_iter().zip(listeners).map(|(rank, listener)| {
             scope.spawn(move || {
-                connect_rank(&listener, world(rank, 2, Generation(1)), &addrs, DETECT)
+                connect_rank(
+                    &listener,
+                    world(rank, 2, Generation(1)),
+                    &addrs,
+                    DETECT_TIMEOUT,
+                )
             })
         });
         let threads: Vec<_> = threads.collect();
@@ -195,27 +225,31 @@ fn many_idle_connections_do_not_block_ranks() {
             .map(|thread| thread.join().expect("no panic"))
             .collect::<Vec<_>>()
     });
-    assert!(begun.elapsed() < PROMPT, "took {:?}", begun.elapsed());
+    assert!(
+        start.elapsed() < IMMEDIATE_LIMIT,
+        "took {:?}",
+        start.elapsed()
+    );
     assert!(groups[1].counters().refused[&Refusal::Crowded] >= 134);
-    drop(crowd);
+    drop(idle_streams);
 }
 
 #[test]
 fn missing_ranks_are_reported_at_the_deadline() {
     let listener = listen();
     // Rank 0 never dials, and nothing listens at rank 2's address.
-    let gone = listen().addr();
-    let addrs = [gone, listener.addr(), gone];
+    let closed_addr = listen().addr();
+    let addrs = [closed_addr, listener.addr(), closed_addr];
     let world = world(1, 3, Generation(1));
-    let deadline = Duration::from_millis(60);
+    let timeout = Duration::from_millis(60);
     let error = connect(
         &listener,
         world,
         &addrs,
         TOKEN,
-        DETECT,
+        DETECT_TIMEOUT,
         &Revoker::default(),
-        deadline,
+        timeout,
     );
     let waiting_for = vec![RankId(0), RankId(2)];
     assert_eq!(error.map(|_| ()), Err(Error::TimedOut { waiting_for }));
@@ -226,37 +260,51 @@ fn revocation_interrupts_connect() {
     let listener = listen();
     let addrs = [listener.addr(), listen().addr()];
     let revoker = Revoker::default();
-    let begun = Instant::now();
-    let own = world(0, 2, Generation(1));
+    let start = Instant::now();
+    let membership = world(0, 2, Generation(1));
     let error = thread::scope(|scope| {
-        let connecting =
-            scope.spawn(|| connect(&listener, own, &addrs, TOKEN, DETECT, &revoker, TIMEOUT));
+        let connecting = scope.spawn(|| {
+            connect(
+                &listener,
+                membership,
+                &addrs,
+                TOKEN,
+                DETECT_TIMEOUT,
+                &revoker,
+                TIMEOUT,
+            )
+        });
         revoker.revoke();
         connecting.join().expect("no panic")
     });
     assert_eq!(error.map(|_| ()), Err(Error::Revoked));
-    assert!(begun.elapsed() < PROMPT);
-    let again = connect(
+    assert!(start.elapsed() < IMMEDIATE_LIMIT);
+    let result = connect(
         &listen(),
         world(0, 2, Generation(2)),
         &addrs,
         TOKEN,
-        DETECT,
+        DETECT_TIMEOUT,
         &revoker,
         TIMEOUT,
     );
     assert!(
-        matches!(again, Err(Error::Invalid { .. })),
+        matches!(result, Err(Error::Invalid { .. })),
         "a revoker belongs to one group"
     );
 }
 
 /// Returns rank 1 of two, connected to a raw stream that acts as rank 0.
-pub(super) fn with_raw_peer(detect: Duration) -> (Group, TcpStream) {
+pub(super) fn with_raw_peer(detect_timeout: Duration) -> (Group, TcpStream) {
     let listener = listen();
     let addrs = [listen().addr(), listener.addr()];
     let mut raw = connect_and_send(addrs[1], &hello(1, 0, 1, TOKEN));
-    let group = connect_rank(&listener, world(1, 2, Generation(1)), &addrs, detect);
+    let group = connect_rank(
+        &listener,
+        world(1, 2, Generation(1)),
+        &addrs,
+        detect_timeout,
+    );
     let mut welcome = [0; HANDSHAKE_BYTES];
     raw.read_exact(&mut welcome).expect("a welcome");
     let welcome = Handshake::decode(&welcome, TOKEN)
@@ -266,7 +314,7 @@ pub(super) fn with_raw_peer(detect: Duration) -> (Group, TcpStream) {
     (group, raw)
 }
 
-fn good_frame() -> Vec<u8> {
+fn valid_frame() -> Vec<u8> {
     let body = Body::Total {
         piece: 0,
         values: Values::new(vec![1.0; 100]),
@@ -278,9 +326,9 @@ fn good_frame() -> Vec<u8> {
 
 #[test]
 fn malformed_frame_is_rejected_and_blamed_on_its_sender() {
-    let with = |at: usize, bytes: &[u8]| {
-        let mut frame = good_frame();
-        frame[at..at + bytes.len()].copy_from_slice(bytes);
+    let patched = |offset: usize, bytes: &[u8]| {
+        let mut frame = valid_frame();
+        frame[offset..offset + bytes.len()].copy_from_slice(bytes);
         frame
     };
     let cases = [
@@ -290,21 +338,21 @@ fn malformed_frame_is_rejected_and_blamed_on_its_sender() {
                 .to_vec(),
             Refusal::Magic,
         ),
-        (with(4, &[9, 9]), Refusal::Version),
-        (with(6, &[77]), Refusal::Field),
-        (with(56, &u32::MAX.to_le_bytes()), Refusal::Length),
+        (patched(4, &[9, 9]), Refusal::Version),
+        (patched(6, &[77]), Refusal::Field),
+        (patched(56, &u32::MAX.to_le_bytes()), Refusal::Length),
         (
-            with(56, &(MAX_PAYLOAD_BYTES as u32 + 4).to_le_bytes()),
+            patched(56, &(MAX_PAYLOAD_BYTES as u32 + 4).to_le_bytes()),
             Refusal::Length,
         ),
-        (with(44, &[1]), Refusal::Checksum),
-        (with(100, &[1]), Refusal::Checksum),
+        (patched(44, &[1]), Refusal::Checksum),
+        (patched(100, &[1]), Refusal::Checksum),
     ];
     for (bytes, refusal) in cases {
-        let (mut group, mut raw) = with_raw_peer(DETECT);
+        let (mut group, mut raw) = with_raw_peer(DETECT_TIMEOUT);
         raw.write_all(&bytes).expect("the connection is open");
-        let begun = Instant::now();
-        let reason = LossReason::Garbage(refusal);
+        let start = Instant::now();
+        let reason = LossReason::Malformed(refusal);
         assert_eq!(
             group.barrier(TIMEOUT),
             Err(Error::PeerLost {
@@ -312,7 +360,7 @@ fn malformed_frame_is_rejected_and_blamed_on_its_sender() {
                 reason
             })
         );
-        assert!(begun.elapsed() < PROMPT);
+        assert!(start.elapsed() < IMMEDIATE_LIMIT);
         assert_eq!(group.counters().refused, [(refusal, 1)].into());
 
         // The sender of the malformed frame is notified that it is considered lost, so that it does
@@ -336,11 +384,11 @@ fn malformed_frame_is_rejected_and_blamed_on_its_sender() {
 #[test]
 fn connection_closed_mid_frame_is_blamed_on_the_peer() {
     for len in [1, 63, 64, 65, 300] {
-        let (mut group, mut raw) = with_raw_peer(DETECT);
-        raw.write_all(&good_frame()[..len])
+        let (mut group, mut raw) = with_raw_peer(DETECT_TIMEOUT);
+        raw.write_all(&valid_frame()[..len])
             .expect("the connection is open");
         drop(raw);
-        let begun = Instant::now();
+        let start = Instant::now();
         let error = group.barrier(TIMEOUT).expect_err("rank 0 is lost");
         let Error::PeerLost {
             rank: RankId(0),
@@ -350,15 +398,15 @@ fn connection_closed_mid_frame_is_blamed_on_the_peer() {
             panic!("{error:?}")
         };
         assert_closed(reason);
-        assert!(begun.elapsed() < PROMPT);
+        assert!(start.elapsed() < IMMEDIATE_LIMIT);
     }
 }
 
 #[test]
 fn unresponsive_peer_cannot_block_shutdown() {
-    let (mut group, raw) = with_raw_peer(DETECT);
+    let (mut group, raw) = with_raw_peer(DETECT_TIMEOUT);
     let operation = operation(&group, 0, 2, 20_000_000);
-    let begun = Instant::now();
+    let start = Instant::now();
     let error = group.all_reduce(operation, Duration::from_millis(50));
     assert_eq!(
         error.map(|_| ()),
@@ -367,19 +415,23 @@ fn unresponsive_peer_cannot_block_shutdown() {
         })
     );
     drop(group);
-    assert!(begun.elapsed() < PROMPT, "took {:?}", begun.elapsed());
+    assert!(
+        start.elapsed() < IMMEDIATE_LIMIT,
+        "took {:?}",
+        start.elapsed()
+    );
     drop(raw);
 }
 
 #[test]
 fn leaving_does_not_wait_for_a_peer_that_stays() {
     let mut groups = tcp_world(2, Generation(1));
-    let begun = Instant::now();
+    let start = Instant::now();
     drop(groups.pop());
     assert!(
-        begun.elapsed() < Duration::from_secs(5),
+        start.elapsed() < Duration::from_secs(5),
         "took {:?}",
-        begun.elapsed()
+        start.elapsed()
     );
     let error = groups[0].barrier(TIMEOUT);
     let reason = LossReason::Left;
@@ -393,26 +445,26 @@ fn leaving_does_not_wait_for_a_peer_that_stays() {
 }
 
 #[test]
-fn retiring_does_not_wait_for_a_peer_that_neither_reads_nor_leaves() {
+fn background_close_does_not_wait_for_an_unresponsive_peer() {
     // A busy machine may stall for longer, but not on every attempt.
-    let took = [(); 3].map(|()| {
-        let took = time_to_retire();
-        (took >= Duration::from_secs(1)).then_some(took)
+    let elapsed = [(); 3].map(|()| {
+        let elapsed = time_background_close();
+        (elapsed >= Duration::from_secs(1)).then_some(elapsed)
     });
-    assert!(took.contains(&None), "took {took:?}");
+    assert!(elapsed.contains(&None), "took {elapsed:?}");
 }
 
 /// Times `retire` against a peer that reads only afterwards, and checks that all data arrives.
-fn time_to_retire() -> Duration {
-    let (mut group, mut raw) = with_raw_peer(DETECT);
+fn time_background_close() -> Duration {
+    let (mut group, mut raw) = with_raw_peer(DETECT_TIMEOUT);
     // More than the kernel buffers hold: dropping the group would wait seconds for the peer to
     // read.
     let vector = vec![0; 32 << 20];
     group.send(RankId(0), vector, TIMEOUT).expect("queued");
-    let begun = Instant::now();
+    let start = Instant::now();
     group.retire();
-    let took = begun.elapsed();
-    // The entire message is still sent, followed by the goodbye.
+    let elapsed = start.elapsed();
+    // The entire message is still sent, followed by the goodbye (disconnect notice).
     let mut num_parts = 0;
     let cause = loop {
         match Frame::read(&mut raw, &Pool::default())
@@ -425,5 +477,5 @@ fn time_to_retire() -> Duration {
         }
     };
     assert_eq!((num_parts, cause), (128, Cause::Done));
-    took
+    elapsed
 }

@@ -4,7 +4,7 @@ use super::*;
 
 /// Returns values with varied bit patterns, including NaNs with payloads.
 fn vector(num_elements: usize) -> Vec<f32> {
-    let bits = (0..num_elements as u32).map(|at| at.wrapping_mul(0x9e37_79b9) ^ 0x7fc0_0001);
+    let bits = (0..num_elements as u32).map(|index| index.wrapping_mul(0x9e37_79b9) ^ 0x7fc0_0001);
     bits.map(f32::from_bits).collect()
 }
 
@@ -70,20 +70,24 @@ pub(super) fn wrong_vector_length_is_a_protocol_error(driver: Driver) {
             if group.world().rank == RankId(0) {
                 return send(&mut group).expect("sent");
             }
-            let broken = Error::Protocol {
+            let protocol_error = Error::Protocol {
                 rank: RankId(0),
                 what: expected.to_owned(),
             };
             let result = group.recv_vector(RankId(0), 10, TIMEOUT);
-            assert_eq!(result, Err(broken.clone()));
-            assert_eq!(group.barrier(TIMEOUT), Err(broken), "the error persists");
+            assert_eq!(result, Err(protocol_error.clone()));
+            assert_eq!(
+                group.barrier(TIMEOUT),
+                Err(protocol_error),
+                "the error persists"
+            );
         });
     }
 }
 
 pub(super) fn vector_timeout_fails_the_group_only_mid_transfer(driver: Driver) {
-    let (stopped, to_stop) = mpsc::channel::<()>();
-    let to_stop = Mutex::new(to_stop);
+    let (stopped, stopped_rx) = mpsc::channel::<()>();
+    let stopped_rx = Mutex::new(stopped_rx);
     on_ranks(driver(2, Generation(1)), |mut group| {
         let timed_out = Error::TimedOut {
             waiting_for: vec![RankId(0)],
@@ -94,17 +98,17 @@ pub(super) fn vector_timeout_fails_the_group_only_mid_transfer(driver: Driver) {
             let length_prefix = vec![1, 0, 0, 0, 0, 0, 0, 0];
             group.send(RankId(1), length_prefix, TIMEOUT).expect("sent");
             group.barrier(TIMEOUT).expect("all ranks take part");
-            let stopped = to_stop.lock().expect("no panic").recv_timeout(TIMEOUT);
+            let stopped = stopped_rx.lock().expect("no panic").recv_timeout(TIMEOUT);
             return stopped.expect("rank 1 has timed out");
         }
-        let soon = Duration::from_millis(20);
-        let result = group.recv_vector(RankId(0), 1, soon);
+        let short_timeout = Duration::from_millis(20);
+        let result = group.recv_vector(RankId(0), 1, short_timeout);
         assert_eq!(result, Err(timed_out.clone()));
         group.barrier(TIMEOUT).expect("the group remains usable");
         group
             .barrier(TIMEOUT)
             .expect("the length prefix arrives before this barrier");
-        let result = group.recv_vector(RankId(0), 1, soon);
+        let result = group.recv_vector(RankId(0), 1, short_timeout);
         assert_eq!(result, Err(timed_out.clone()));
         assert_eq!(group.barrier(TIMEOUT), Err(timed_out), "the error persists");
         stopped.send(()).expect("rank 0 is receiving");
@@ -116,7 +120,7 @@ pub(super) fn revocation_interrupts_a_blocked_send(driver: Driver) {
     let mut receiver = groups.pop().expect("two ranks");
     let mut sender = groups.pop().expect("two ranks");
     let revoker = sender.revoker();
-    let begun = Instant::now();
+    let start = Instant::now();
     thread::scope(|scope| {
         let sending = scope.spawn(move || {
             let begin = b"begin".to_vec();
@@ -135,19 +139,23 @@ pub(super) fn revocation_interrupts_a_blocked_send(driver: Driver) {
         revoker.revoke();
         assert_eq!(sending.join().expect("no panic"), Err(Error::Revoked));
     });
-    assert!(begun.elapsed() < PROMPT, "took {:?}", begun.elapsed());
+    assert!(
+        start.elapsed() < IMMEDIATE_LIMIT,
+        "took {:?}",
+        start.elapsed()
+    );
 }
 
 pub(super) fn simultaneous_sends_do_not_deadlock(driver: Driver) {
     // More than the queues at both ends and the kernel buffers can hold.
     const NUM_MESSAGES: usize = 2000;
     on_ranks(driver(2, Generation(1)), |mut group| {
-        let (other, message) = (RankId(1 - group.world().rank.0), vec![7; 32 << 10]);
+        let (peer, message) = (RankId(1 - group.world().rank.0), vec![7; 32 << 10]);
         for _ in 0..NUM_MESSAGES {
-            group.send(other, message.clone(), TIMEOUT).expect("sent");
+            group.send(peer, message.clone(), TIMEOUT).expect("sent");
         }
         for _ in 0..NUM_MESSAGES {
-            assert!(group.recv(other, TIMEOUT).as_ref() == Ok(&message));
+            assert!(group.recv(peer, TIMEOUT).as_ref() == Ok(&message));
         }
     });
 }

@@ -9,10 +9,10 @@ use muster_cluster::RankId;
 use super::Region;
 use super::schedule::Add;
 
-/// One send or receive within an exchange. Several legs between the same two ranks are matched in
-/// order.
+/// One send or receive within an exchange. Several operations between the same two ranks are
+/// matched in order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Leg {
+pub enum P2pOp {
     /// Sends a region.
     Send {
         /// The receiver, which must be another rank.
@@ -34,7 +34,7 @@ pub enum Leg {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Transfer {
     /// A batch of point-to-point sends and receives, which completes when all of them have.
-    Exchange(Vec<Leg>),
+    Exchange(Vec<P2pOp>),
     /// Sums the inputs of all ranks in a library-defined order. Every rank receives the result.
     AllReduce {
         /// This rank's input.
@@ -92,21 +92,21 @@ pub trait Bulk: fmt::Debug + Send {
     /// Returns an error if the library rejects the transfer or has already failed.
     fn begin(&mut self, transfer: Transfer) -> Result<Ticket, BulkError>;
 
-    /// Waits up to `at_most` for a transfer, and returns whether it has completed. Work submitted
+    /// Waits up to `timeout` for a transfer, and returns whether it has completed. Work submitted
     /// to the driver after completion sees the transfer's writes.
     ///
     /// # Errors
     /// Returns an error if the transfer will never complete.
-    fn wait(&mut self, ticket: Ticket, at_most: Duration) -> Result<bool, BulkError>;
+    fn wait(&mut self, ticket: Ticket, timeout: Duration) -> Result<bool, BulkError>;
 
     /// Aborts all transfers and the communicator without harming the process, then waits up to
-    /// `at_most` until nothing accesses their regions. Returns `false` on timeout, in which case
+    /// `timeout` until nothing accesses their regions. Returns `false` on timeout, in which case
     /// the memory must not be reused.
-    fn abort(&mut self, at_most: Duration) -> bool;
+    fn abort(&mut self, timeout: Duration) -> bool;
 
     /// Shuts down the communicator cleanly once this rank's transfers are complete; other ranks may
-    /// still be finishing theirs. Aborts if the shutdown takes longer than `at_most`.
-    fn close(&mut self, at_most: Duration);
+    /// still be finishing theirs. Aborts if the shutdown takes longer than `timeout`.
+    fn close(&mut self, timeout: Duration);
 }
 
 /// Computes on the memory of this rank's device.

@@ -7,7 +7,7 @@
 //! 3. The last rank is killed during a reduction. The others must return an error that names it.
 //! 4. The survivors reconnect, take over its shards, and finish the step.
 //!
-//! A [`Rig`] supplies the device operations and the way a rank is killed.
+//! A [`TestDevice`] supplies the device operations and the way a rank is killed.
 
 mod report;
 
@@ -28,7 +28,7 @@ use crate::tcp::{self, Listener, Token};
 pub use report::{Report, Timing};
 
 /// The device operations that the check needs from a rank.
-pub trait Rig {
+pub trait TestDevice {
     /// Allocates uninitialized device memory.
     ///
     /// # Errors
@@ -57,14 +57,14 @@ pub trait Rig {
     fn connect(
         &mut self,
         group: &mut Group,
-        deadline: Duration,
+        timeout: Duration,
     ) -> Result<Option<Box<dyn Bulk>>, Error>;
 
     /// Returns a short description of the library and device for the report.
     fn name(&self) -> String;
 
     /// Makes this rank crash during a reduction. Does not return if the rank is a process.
-    fn die(&mut self, group: DeviceGroup);
+    fn crash(&mut self, group: DeviceGroup);
 }
 
 /// The options for a check.
@@ -77,14 +77,14 @@ pub struct CheckOptions {
     /// The number of elements reduced at a time.
     pub bucket_elements: usize,
     /// Whether to kill the last rank during a reduction.
-    pub kills: bool,
+    pub kill_last_rank: bool,
     /// The timeout for each step of the check, including connecting.
-    pub deadline: Duration,
+    pub timeout: Duration,
     /// The maximum time for a reduction to fail after a peer is killed.
-    pub most_loss: Duration,
+    pub max_detection_time: Duration,
     /// The failure detection timeout. A killed rank goes silent immediately, but its connections
     /// may close late because the OS first tears down its device memory.
-    pub detect: Duration,
+    pub detect_timeout: Duration,
     /// The secret that the ranks share.
     pub token: Token,
 }
@@ -95,10 +95,10 @@ impl Default for CheckOptions {
             sizes: vec![1 << 10, 1 << 16, 1 << 20, 1 << 24, 1 << 26],
             num_repeats: 10,
             bucket_elements: 1 << 24,
-            kills: true,
-            deadline: Duration::from_secs(60),
-            most_loss: Duration::from_secs(1),
-            detect: Duration::from_millis(500),
+            kill_last_rank: true,
+            timeout: Duration::from_secs(60),
+            max_detection_time: Duration::from_secs(1),
+            detect_timeout: Duration::from_millis(500),
             token: Token(*b"muster selfcheck"),
         }
     }
@@ -108,39 +108,39 @@ impl Default for CheckOptions {
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum CheckError {
     /// An operation failed.
-    #[error("could not {doing}")]
+    #[error("could not {action}")]
     Failed {
         /// The action that failed.
-        doing: String,
+        action: String,
         /// The error of the operation.
         #[source]
         source: Error,
     },
     /// The device failed.
-    #[error("could not {doing}")]
+    #[error("could not {action}")]
     Device {
         /// The action that failed.
-        doing: String,
+        action: String,
         /// The device error.
         #[source]
         source: BulkError,
     },
     /// A result is wrong.
     #[error("{what}")]
-    Wrong {
+    WrongResult {
         /// A description of the actual result, its location, and the expected result.
         what: String,
     },
 }
 
-fn failed(doing: impl Into<String>) -> impl FnOnce(Error) -> CheckError {
-    let doing = doing.into();
-    move |source| CheckError::Failed { doing, source }
+fn group_error(action: impl Into<String>) -> impl FnOnce(Error) -> CheckError {
+    let action = action.into();
+    move |source| CheckError::Failed { action, source }
 }
 
-fn refused(doing: impl Into<String>) -> impl FnOnce(BulkError) -> CheckError {
-    let doing = doing.into();
-    move |source| CheckError::Device { doing, source }
+fn device_error(action: impl Into<String>) -> impl FnOnce(BulkError) -> CheckError {
+    let action = action.into();
+    move |source| CheckError::Device { action, source }
 }
 
 /// The maximum number of elements to verify. Longer vectors are reduced and timed in full, but
@@ -148,7 +148,7 @@ fn refused(doing: impl Into<String>) -> impl FnOnce(BulkError) -> CheckError {
 const MAX_COMPARED: usize = 1 << 22;
 
 /// One rank's buffers, sized for the longest vector.
-struct Vectors {
+struct Buffers {
     /// This rank's sums, each with its shard range.
     sums: Vec<(Run, Region)>,
     output: Region,
@@ -163,7 +163,7 @@ struct ShardAssignment {
 }
 
 impl ShardAssignment {
-    fn first(size: u32) -> Self {
+    fn initial(size: u32) -> Self {
         let num_shards = size * 2;
         let runs = tree::runs(num_shards, size).unwrap_or_default();
         let holdings = runs.into_iter().map(|run| tree::subtrees(num_shards, run));
@@ -188,52 +188,52 @@ impl ShardAssignment {
 /// # Errors
 /// Returns an error that identifies the failed step.
 pub fn run(
-    rig: &mut dyn Rig,
+    device: &mut dyn TestDevice,
     listener: &Listener,
     rank: RankId,
     peers: &[SocketAddr],
     options: &CheckOptions,
 ) -> Result<Report, CheckError> {
     let size = u32::try_from(peers.len()).unwrap_or(u32::MAX);
-    let assignment = ShardAssignment::first(size);
+    let assignment = ShardAssignment::initial(size);
     let world = Membership {
         history: History(1),
         generation: Generation(1),
         rank,
         size,
     };
-    let (mut group, connecting) = connect(rig, listener, world, peers, options)?;
-    let mut report = Report::new(rig.name(), world, connecting);
-    let vectors = allocate(rig, &world, &assignment, options)?;
+    let (mut group, connect_time) = connect(device, listener, world, peers, options)?;
+    let mut report = Report::new(device.name(), world, connect_time);
+    let buffers = allocate(device, &world, &assignment, options)?;
     for num_elements in &options.sizes {
         for mode in [Mode::Canonical, Mode::Fast] {
-            let reducing = Reducing {
+            let case = ReductionCase {
                 assignment: &assignment,
-                vectors: &vectors,
+                buffers: &buffers,
                 mode,
                 num_elements: *num_elements,
             };
-            let timing = reducing.time(rig, &mut group, options)?;
+            let timing = case.time(device, &mut group, options)?;
             report.timings.push(timing);
         }
     }
-    if !options.kills || size < 2 {
+    if !options.kill_last_rank || size < 2 {
         return Ok(report);
     }
 
     let num_elements = options.sizes.iter().copied().min().unwrap_or_default();
-    let reducing = Reducing {
+    let case = ReductionCase {
         assignment: &assignment,
-        vectors: &vectors,
+        buffers: &buffers,
         mode: Mode::Fast,
         num_elements,
     };
     let victim = RankId(size - 1);
     if rank == victim {
-        reducing.die(rig, group, options)?;
+        case.crash(device, group, options)?;
         return Ok(report);
     }
-    report.loss = Some(reducing.lose(rig, &mut group, victim, options)?);
+    report.detection_time = Some(case.time_loss_detection(device, &mut group, victim, options)?);
     drop(group);
 
     let assignment = assignment.without_last();
@@ -243,55 +243,56 @@ pub fn run(
         ..world
     };
     let peers = &peers[..peers.len() - 1];
-    let (mut group, connecting) = connect(rig, listener, world, peers, options)?;
-    let vectors = allocate(rig, &world, &assignment, options)?;
-    let reducing = Reducing {
+    let (mut group, connect_time) = connect(device, listener, world, peers, options)?;
+    let buffers = allocate(device, &world, &assignment, options)?;
+    let case = ReductionCase {
         assignment: &assignment,
-        vectors: &vectors,
+        buffers: &buffers,
         mode: Mode::Canonical,
         num_elements,
     };
-    reducing.time(rig, &mut group, options)?;
-    report.connecting_again = Some(connecting);
+    case.time(device, &mut group, options)?;
+    report.reconnect_time = Some(connect_time);
     Ok(report)
 }
 
 /// Connects a group and its devices. Also returns the time that the devices took to connect.
 fn connect(
-    rig: &mut dyn Rig,
+    device: &mut dyn TestDevice,
     listener: &Listener,
     world: Membership,
     peers: &[SocketAddr],
     options: &CheckOptions,
 ) -> Result<(DeviceGroup, Duration), CheckError> {
-    let (revoker, deadline, detect) = (Revoker::default(), options.deadline, options.detect);
+    let (revoker, timeout, detect_timeout) =
+        (Revoker::default(), options.timeout, options.detect_timeout);
     let group = tcp::connect(
         listener,
         world,
         peers,
         options.token,
-        detect,
+        detect_timeout,
         &revoker,
-        deadline,
+        timeout,
     );
-    let mut group = group.map_err(failed("connect to the other ranks over TCP"))?;
-    let begun = Instant::now();
-    let bulk = rig.connect(&mut group, deadline);
-    let bulk = bulk.map_err(failed("connect the ranks' devices"))?;
-    let connecting = begun.elapsed();
+    let mut group = group.map_err(group_error("connect to the other ranks over TCP"))?;
+    let start = Instant::now();
+    let bulk = device.connect(&mut group, timeout);
+    let bulk = bulk.map_err(group_error("connect the ranks' devices"))?;
+    let connect_time = start.elapsed();
     let group = DeviceGroup::new(group, bulk);
     Ok((
-        group.map_err(failed("create the device group"))?,
-        connecting,
+        group.map_err(group_error("create the device group"))?,
+        connect_time,
     ))
 }
 
 fn allocate(
-    rig: &mut dyn Rig,
+    device: &mut dyn TestDevice,
     world: &Membership,
     assignment: &ShardAssignment,
     options: &CheckOptions,
-) -> Result<Vectors, CheckError> {
+) -> Result<Buffers, CheckError> {
     let longest = options.sizes.iter().copied().max().unwrap_or_default();
     let mut scratch = 0;
     for num_elements in &options.sizes {
@@ -302,14 +303,14 @@ fn allocate(
             options.bucket_elements,
             &assignment.holdings,
         );
-        let schedule = schedule.map_err(|what| CheckError::Wrong { what })?;
+        let schedule = schedule.map_err(|what| CheckError::WrongResult { what })?;
         for mode in [Mode::Canonical, Mode::Fast] {
             scratch = scratch.max(schedule.scratch_elements(world.rank, mode));
         }
     }
     let mut alloc = |num_elements| {
-        let region = rig.alloc(num_elements);
-        region.map_err(refused(format!("allocate {num_elements} elements")))
+        let region = device.alloc(num_elements);
+        region.map_err(device_error(format!("allocate {num_elements} elements")))
     };
     let output = alloc(longest)?;
     let scratch = alloc(scratch)?;
@@ -319,10 +320,10 @@ fn allocate(
     }
     for (run, region) in &sums {
         let values = host_sum(*run, longest);
-        let written = rig.write(*region, &values);
-        written.map_err(refused("write the contributions"))?;
+        let written = device.write(*region, &values);
+        written.map_err(device_error("write the contributions"))?;
     }
-    Ok(Vectors {
+    Ok(Buffers {
         sums,
         output,
         scratch,
@@ -330,17 +331,17 @@ fn allocate(
 }
 
 /// A reduction with a fixed length and mode.
-struct Reducing<'a> {
+struct ReductionCase<'a> {
     assignment: &'a ShardAssignment,
-    vectors: &'a Vectors,
+    buffers: &'a Buffers,
     mode: Mode,
     num_elements: usize,
 }
 
-impl Reducing<'_> {
+impl ReductionCase<'_> {
     fn operation(&self, options: &CheckOptions) -> DeviceOperation {
         let part = |region: &Region| region.slice(0..self.num_elements);
-        let mine = self.vectors.sums.iter().map(|(run, region)| DeviceSubtree {
+        let mine = self.buffers.sums.iter().map(|(run, region)| DeviceSubtree {
             run: *run,
             values: part(region),
         });
@@ -352,33 +353,34 @@ impl Reducing<'_> {
             bucket_elements: options.bucket_elements,
             holdings: self.assignment.holdings.clone(),
             mine: mine.collect(),
-            output: part(&self.vectors.output),
-            scratch: self.vectors.scratch,
+            output: part(&self.buffers.output),
+            scratch: self.buffers.scratch,
         }
     }
 
     /// Runs the reduction repeatedly, verifies the result, and returns the median time.
     fn time(
         &self,
-        rig: &mut dyn Rig,
+        device: &mut dyn TestDevice,
         group: &mut DeviceGroup,
         options: &CheckOptions,
     ) -> Result<Timing, CheckError> {
         let (mode, num_elements) = (self.mode, self.num_elements);
-        let doing = || format!("reduce {num_elements} elements ({mode:?})");
+        let action = || format!("reduce {num_elements} elements ({mode:?})");
         let mut times = Vec::new();
         // NCCL opens some connections lazily, so the first reduction is verified instead of timed.
         for repeat in 0..=options.num_repeats {
             let operation = self.operation(options);
-            let begun = Instant::now();
-            let reduced = group.all_reduce(operation, Vec::new(), rig.kernels(), options.deadline);
-            reduced.map_err(failed(doing()))?;
-            let time = begun.elapsed();
+            let start = Instant::now();
+            let reduced =
+                group.all_reduce(operation, Vec::new(), device.kernels(), options.timeout);
+            reduced.map_err(group_error(action()))?;
+            let time = start.elapsed();
             if repeat == 0 {
-                self.compare(rig)?;
+                self.compare(device)?;
                 // Do not start timing while another rank is still verifying.
-                let barrier = group.group().barrier(options.deadline);
-                barrier.map_err(failed(doing()))?;
+                let barrier = group.group().barrier(options.timeout);
+                barrier.map_err(group_error(action()))?;
             } else {
                 times.push(time);
             }
@@ -393,27 +395,27 @@ impl Reducing<'_> {
 
     /// Compares the result with the host sum: bitwise in canonical mode, approximately in fast
     /// mode.
-    fn compare(&self, rig: &mut dyn Rig) -> Result<(), CheckError> {
+    fn compare(&self, device: &mut dyn TestDevice) -> Result<(), CheckError> {
         let num_compared = self.num_elements.min(MAX_COMPARED);
-        let region = self.vectors.output.slice(0..num_compared);
-        let sum = rig.read(region).map_err(refused("read the sum"))?;
+        let region = self.buffers.output.slice(0..num_compared);
+        let sum = device.read(region).map_err(device_error("read the sum"))?;
         let num_shards = self.assignment.num_shards;
         let expected = host_sum(Run::new(0, num_shards), num_compared);
         // All magnitudes are below one. In any order, each addition contributes an error of at most
         // half an ULP of the largest partial sum.
-        let most = match self.mode {
+        let tolerance = match self.mode {
             Mode::Canonical => 0.0,
             Mode::Fast => f32::EPSILON * (num_shards * num_shards) as f32,
         };
-        for (at, (sum, expected)) in sum.iter().zip(&expected).enumerate() {
-            let is_right = match self.mode {
+        for (index, (sum, expected)) in sum.iter().zip(&expected).enumerate() {
+            let is_correct = match self.mode {
                 Mode::Canonical => sum.to_bits() == expected.to_bits(),
-                Mode::Fast => (sum - expected).abs() <= most,
+                Mode::Fast => (sum - expected).abs() <= tolerance,
             };
-            if !is_right {
-                return Err(CheckError::Wrong {
+            if !is_correct {
+                return Err(CheckError::WrongResult {
                     what: format!(
-                        "element {at} of {} ({:?}) is {sum}: expected the host sum {expected}",
+                        "element {index} of {} ({:?}) is {sum}: expected the host sum {expected}",
                         self.num_elements, self.mode
                     ),
                 });
@@ -423,52 +425,55 @@ impl Reducing<'_> {
     }
 
     /// Starts a reduction, and crashes once all other ranks are waiting for this one.
-    fn die(
+    fn crash(
         &self,
-        rig: &mut dyn Rig,
+        device: &mut dyn TestDevice,
         mut group: DeviceGroup,
         options: &CheckOptions,
     ) -> Result<(), CheckError> {
-        let doing = "wait for the other ranks before killing this rank";
-        let running = group.begin(self.operation(options), options.deadline);
-        running.map(super::Running::forget).map_err(failed(doing))?;
+        let action = "wait for the other ranks before killing this rank";
+        let running = group.begin(self.operation(options), options.timeout);
+        running
+            .map(super::Running::forget)
+            .map_err(group_error(action))?;
         for peer in group.world().peers() {
-            let signaled = group.group().recv(peer, options.deadline);
-            signaled.map_err(failed(doing))?;
+            let signaled = group.group().recv(peer, options.timeout);
+            signaled.map_err(group_error(action))?;
         }
-        rig.die(group);
+        device.crash(group);
         Ok(())
     }
 
     /// Joins a reduction during which `victim` is killed, and returns how long it took to fail.
-    fn lose(
+    fn time_loss_detection(
         &self,
-        rig: &mut dyn Rig,
+        device: &mut dyn TestDevice,
         group: &mut DeviceGroup,
         victim: RankId,
         options: &CheckOptions,
     ) -> Result<Duration, CheckError> {
-        let running = group.begin(self.operation(options), options.deadline);
-        let mut running =
-            running.map_err(failed("start the reduction during which a rank is killed"))?;
-        let started = running.start_next(rig.kernels()).map(|_| ());
-        let signaled = started.and_then(|()| running.notify(victim, options.deadline));
-        signaled.map_err(failed("signal the last rank to crash"))?;
-        let begun = Instant::now();
-        let ended = running.finish(Vec::new(), rig.kernels());
-        let took = begun.elapsed();
-        let is_named = matches!(ended, Err(Error::PeerLost { rank, .. }) if rank == victim);
-        if !is_named || took > options.most_loss {
-            return Err(CheckError::Wrong {
+        let running = group.begin(self.operation(options), options.timeout);
+        let mut running = running.map_err(group_error(
+            "start the reduction during which a rank is killed",
+        ))?;
+        let started = running.start_next(device.kernels()).map(|_| ());
+        let signaled = started.and_then(|()| running.notify(victim, options.timeout));
+        signaled.map_err(group_error("signal the last rank to crash"))?;
+        let start = Instant::now();
+        let result = running.finish(Vec::new(), device.kernels());
+        let elapsed = start.elapsed();
+        let names_victim = matches!(result, Err(Error::PeerLost { rank, .. }) if rank == victim);
+        if !names_victim || elapsed > options.max_detection_time {
+            return Err(CheckError::WrongResult {
                 what: format!(
                     "after rank {victim} was killed, the reduction returned after {} ms \
-                     with {ended:?}: expected it to report that rank as lost within {} ms",
-                    took.as_millis(),
-                    options.most_loss.as_millis()
+                     with {result:?}: expected it to report that rank as lost within {} ms",
+                    elapsed.as_millis(),
+                    options.max_detection_time.as_millis()
                 ),
             });
         }
-        Ok(took)
+        Ok(elapsed)
     }
 }
 

@@ -21,7 +21,7 @@ use std::time::{Duration, Instant};
 
 use super::{BulkError, Transfer};
 
-pub(crate) use connecting::connected;
+pub(crate) use connecting::wait_connected;
 
 /// A communicator and its stream, driven by the communicator thread.
 pub(crate) trait TransferEngine {
@@ -39,8 +39,8 @@ pub(crate) trait TransferEngine {
     fn abort(self) -> bool;
 
     /// Shuts down the communicator together with the other ranks. Aborts instead if `stop` is set
-    /// or `until` passes.
-    fn close(self, stop: &StopFlag, until: Instant) -> bool;
+    /// or `deadline` passes.
+    fn close(self, stop: &StopFlag, deadline: Instant) -> bool;
 }
 
 /// A flag that is set when an abort is requested.
@@ -91,7 +91,7 @@ enum Phase {
     Ready,
     Failed(BulkError),
     /// The communicator has shut down, and nothing accesses the regions of its transfers.
-    Ended,
+    Stopped,
     /// The library did not shut down and may still access the regions.
     Stuck,
 }
@@ -103,7 +103,7 @@ struct State {
     queued: VecDeque<Transfer>,
     num_completed: u64,
     /// The deadline of a clean shutdown, once one is requested.
-    close: Option<Instant>,
+    close_deadline: Option<Instant>,
 }
 
 #[derive(Debug)]
@@ -123,17 +123,18 @@ impl Shared {
         self.changed.notify_all();
     }
 
-    /// Waits for a state change or `until`. The flag is `false` if `until` had already passed.
+    /// Waits for a state change or `deadline`. The flag is `false` if `deadline` had already
+    /// passed.
     fn wait<'a>(
         &'a self,
         state: MutexGuard<'a, State>,
-        until: Instant,
+        deadline: Instant,
     ) -> (MutexGuard<'a, State>, bool) {
-        let left = until.saturating_duration_since(Instant::now());
-        if left.is_zero() {
+        let remaining = deadline.saturating_duration_since(Instant::now());
+        if remaining.is_zero() {
             return (state, false);
         }
-        let waited = self.changed.wait_timeout(state, left);
+        let waited = self.changed.wait_timeout(state, remaining);
         (waited.unwrap_or_else(PoisonError::into_inner).0, true)
     }
 }
@@ -141,49 +142,49 @@ impl Shared {
 /// A handle to the thread. Dropping it aborts the communicator without joining the thread.
 pub(crate) struct CommunicatorThread {
     shared: Arc<Shared>,
-    num_begun: u64,
+    num_started: u64,
     thread: Option<JoinHandle<()>>,
 }
 
 impl CommunicatorThread {
-    /// Spawns the thread, which creates its engine by calling `make`.
+    /// Spawns the thread, which creates its engine by calling `create_engine`.
     pub(crate) fn start<E: TransferEngine>(
-        make: impl FnOnce(&StopFlag) -> Result<E, BulkError> + Send + 'static,
+        create_engine: impl FnOnce(&StopFlag) -> Result<E, BulkError> + Send + 'static,
     ) -> Result<Self, BulkError> {
         let shared = Arc::new(Shared {
             state: Mutex::new(State {
                 phase: Phase::Starting,
                 queued: VecDeque::new(),
                 num_completed: 0,
-                close: None,
+                close_deadline: None,
             }),
             changed: Condvar::new(),
             stop: StopFlag::default(),
         });
-        let theirs = Arc::clone(&shared);
+        let thread_shared = Arc::clone(&shared);
         let thread = thread::Builder::new()
             .name("communicator".to_owned())
-            .spawn(move || run(&theirs, make))
+            .spawn(move || run(&thread_shared, create_engine))
             .map_err(|error| BulkError::new(format!("could not start a thread: {error}")))?;
         Ok(Self {
             shared,
-            num_begun: 0,
+            num_started: 0,
             thread: Some(thread),
         })
     }
 
-    /// Waits up to `at_most` for all ranks to connect, and returns whether they have.
-    pub(crate) fn wait_ready(&self, at_most: Duration) -> Result<bool, BulkError> {
-        let until = Instant::now() + at_most;
+    /// Waits up to `timeout` for all ranks to connect, and returns whether they have.
+    pub(crate) fn wait_ready(&self, timeout: Duration) -> Result<bool, BulkError> {
+        let deadline = Instant::now() + timeout;
         let mut state = self.shared.lock();
         loop {
             match &state.phase {
                 Phase::Ready => return Ok(true),
                 Phase::Starting => {}
-                phase => return Err(ended(phase)),
+                phase => return Err(phase_error(phase)),
             }
-            let (again, has_time) = self.shared.wait(state, until);
-            state = again;
+            let (guard, has_time) = self.shared.wait(state, deadline);
+            state = guard;
             if !has_time {
                 return Ok(false);
             }
@@ -194,48 +195,49 @@ impl CommunicatorThread {
     pub(crate) fn begin(&mut self, transfer: Transfer) -> Result<u64, BulkError> {
         let mut state = self.shared.lock();
         match &state.phase {
-            Phase::Starting | Phase::Ready if state.close.is_none() => {}
-            phase => return Err(ended(phase)),
+            Phase::Starting | Phase::Ready if state.close_deadline.is_none() => {}
+            phase => return Err(phase_error(phase)),
         }
         state.queued.push_back(transfer);
         drop(state);
         self.shared.changed.notify_all();
-        self.num_begun += 1;
-        Ok(self.num_begun)
+        self.num_started += 1;
+        Ok(self.num_started)
     }
 
-    /// Waits up to `at_most` for a transfer, and returns whether it has completed.
-    pub(crate) fn wait(&self, number: u64, at_most: Duration) -> Result<bool, BulkError> {
-        let until = Instant::now() + at_most;
+    /// Waits up to `timeout` for a transfer, and returns whether it has completed.
+    pub(crate) fn wait(&self, sequence: u64, timeout: Duration) -> Result<bool, BulkError> {
+        let deadline = Instant::now() + timeout;
         let mut state = self.shared.lock();
         loop {
-            if state.num_completed >= number {
+            if state.num_completed >= sequence {
                 return Ok(true);
             }
             match &state.phase {
                 Phase::Starting | Phase::Ready => {}
-                phase => return Err(ended(phase)),
+                phase => return Err(phase_error(phase)),
             }
-            let (again, has_time) = self.shared.wait(state, until);
-            state = again;
+            let (guard, has_time) = self.shared.wait(state, deadline);
+            state = guard;
             if !has_time {
                 return Ok(false);
             }
         }
     }
 
-    /// Aborts and waits up to `at_most` for the regions to be released. Returns whether they were.
-    pub(crate) fn abort(&mut self, at_most: Duration) -> bool {
+    /// Aborts and waits up to `timeout` for the regions to be released. Returns whether they were.
+    pub(crate) fn abort(&mut self, timeout: Duration) -> bool {
         self.stop();
-        self.join(at_most)
+        self.join(timeout)
     }
 
-    /// Shuts down the communicator cleanly, or aborts it if that takes longer than `at_most`.
-    pub(crate) fn close(&mut self, at_most: Duration) {
-        let until = Instant::now() + at_most;
-        self.shared.update(|state| state.close = Some(until));
-        if !self.join(at_most) {
-            self.abort(at_most);
+    /// Shuts down the communicator cleanly, or aborts it if that takes longer than `timeout`.
+    pub(crate) fn close(&mut self, timeout: Duration) {
+        let deadline = Instant::now() + timeout;
+        self.shared
+            .update(|state| state.close_deadline = Some(deadline));
+        if !self.join(timeout) {
+            self.abort(timeout);
         }
     }
 
@@ -250,17 +252,17 @@ impl CommunicatorThread {
         }
     }
 
-    fn join(&mut self, at_most: Duration) -> bool {
-        let until = Instant::now() + at_most;
+    fn join(&mut self, timeout: Duration) -> bool {
+        let deadline = Instant::now() + timeout;
         let mut state = self.shared.lock();
-        let is_free = loop {
+        let is_released = loop {
             match state.phase {
-                Phase::Ended => break true,
+                Phase::Stopped => break true,
                 Phase::Stuck => break false,
                 _ => {}
             }
-            let (again, has_time) = self.shared.wait(state, until);
-            state = again;
+            let (guard, has_time) = self.shared.wait(state, deadline);
+            state = guard;
             if !has_time {
                 // Do not join the thread: it is stuck in a library call.
                 return false;
@@ -271,7 +273,7 @@ impl CommunicatorThread {
             // The thread has set its final phase, which also reflects a panic.
             let _ = thread.join();
         }
-        is_free
+        is_released
     }
 }
 
@@ -284,17 +286,17 @@ impl Drop for CommunicatorThread {
 impl fmt::Debug for CommunicatorThread {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let state = self.shared.lock();
-        let (begun, completed) = (self.num_begun, state.num_completed);
+        let (started, completed) = (self.num_started, state.num_completed);
         write!(
             f,
-            "CommunicatorThread({:?}, {completed} of {begun} complete)",
+            "CommunicatorThread({:?}, {completed} of {started} complete)",
             state.phase
         )
     }
 }
 
 /// Returns the error for a call made in a phase that accepts no calls.
-fn ended(phase: &Phase) -> BulkError {
+fn phase_error(phase: &Phase) -> BulkError {
     match phase {
         Phase::Failed(error) => error.clone(),
         _ => BulkError::new("the communicator was shut down"),
@@ -302,19 +304,22 @@ fn ended(phase: &Phase) -> BulkError {
 }
 
 /// Runs the thread's main function.
-fn run<E: TransferEngine>(shared: &Shared, make: impl FnOnce(&StopFlag) -> Result<E, BulkError>) {
+fn run<E: TransferEngine>(
+    shared: &Shared,
+    create_engine: impl FnOnce(&StopFlag) -> Result<E, BulkError>,
+) {
     // The guard keeps other threads from waiting for this one after a panic.
     let _guard = PanicGuard(shared);
-    let mut engine = match make(&shared.stop) {
+    let mut engine = match create_engine(&shared.stop) {
         Ok(engine) => engine,
         Err(error) => {
             shared.update(|state| state.phase = Phase::Failed(error));
             await_stop(shared);
-            return shared.update(|state| state.phase = Phase::Ended);
+            return shared.update(|state| state.phase = Phase::Stopped);
         }
     };
-    let is_free = match serve(shared, &mut engine) {
-        Ok(Some(until)) => engine.close(&shared.stop, until),
+    let is_released = match serve(shared, &mut engine) {
+        Ok(Some(deadline)) => engine.close(&shared.stop, deadline),
         Ok(None) => engine.abort(),
         Err(error) => {
             shared.update(|state| state.phase = Phase::Failed(error));
@@ -323,8 +328,12 @@ fn run<E: TransferEngine>(shared: &Shared, make: impl FnOnce(&StopFlag) -> Resul
             engine.abort()
         }
     };
-    let last = if is_free { Phase::Ended } else { Phase::Stuck };
-    shared.update(|state| state.phase = last);
+    let final_phase = if is_released {
+        Phase::Stopped
+    } else {
+        Phase::Stuck
+    };
+    shared.update(|state| state.phase = final_phase);
 }
 
 /// Marks the communicator as stuck if the thread panics, because its regions may still be in use.
@@ -333,7 +342,7 @@ struct PanicGuard<'a>(&'a Shared);
 impl Drop for PanicGuard<'_> {
     fn drop(&mut self) {
         self.0.update(|state| {
-            if !matches!(state.phase, Phase::Ended) {
+            if !matches!(state.phase, Phase::Stopped) {
                 state.phase = Phase::Stuck;
             }
         });
@@ -342,7 +351,7 @@ impl Drop for PanicGuard<'_> {
 
 fn await_stop(shared: &Shared) {
     let mut state = shared.lock();
-    while !shared.stop.is_set() && state.close.is_none() {
+    while !shared.stop.is_set() && state.close_deadline.is_none() {
         let waited = shared.changed.wait(state);
         state = waited.unwrap_or_else(PoisonError::into_inner);
     }
@@ -359,7 +368,7 @@ fn serve<E: TransferEngine>(shared: &Shared, engine: &mut E) -> Result<Option<In
         backoff.wait();
     }
     shared.update(|state| state.phase = Phase::Ready);
-    let (mut num_begun, mut num_completed) = (0, 0);
+    let (mut num_started, mut num_completed) = (0, 0);
     let mut backoff = PollBackoff::default();
     loop {
         if shared.stop.is_set() {
@@ -369,13 +378,13 @@ fn serve<E: TransferEngine>(shared: &Shared, engine: &mut E) -> Result<Option<In
         if let Some(transfer) = state.queued.pop_front() {
             drop(state);
             engine.begin(&transfer, &shared.stop)?;
-            num_begun += 1;
+            num_started += 1;
             backoff = PollBackoff::default();
             continue;
         }
-        if num_completed == num_begun {
-            if let Some(until) = state.close {
-                return Ok(Some(until));
+        if num_completed == num_started {
+            if let Some(deadline) = state.close_deadline {
+                return Ok(Some(deadline));
             }
             if !shared.stop.is_set() {
                 // Nothing is in flight, so sleep until a new transfer or a shutdown request

@@ -27,11 +27,11 @@ pub use running::Running;
 
 /// The interval between failure checks while waiting for a transfer. Completion is seen
 /// immediately.
-pub(crate) const TICK: Duration = Duration::from_millis(1);
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// The time that a failed transfer waits for the group to report a cause. The library may see a
 /// peer's connections close before the group does.
-const EXPLANATION_TIMEOUT: Duration = Duration::from_secs(5);
+const DIAGNOSIS_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The time that an aborted communicator may take to stop accessing memory.
 const ABORT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -105,9 +105,9 @@ impl DeviceGroup {
         operation: DeviceOperation,
         note: Vec<u8>,
         kernels: &mut dyn Kernels,
-        deadline: Duration,
+        timeout: Duration,
     ) -> Result<Vec<Vec<u8>>, Error> {
-        self.begin(operation, deadline)?.finish(note, kernels)
+        self.begin(operation, timeout)?.finish(note, kernels)
     }
 
     /// Starts a reduction whose buckets the caller launches one at a time, as soon as their
@@ -120,22 +120,23 @@ impl DeviceGroup {
     pub fn begin(
         &mut self,
         operation: DeviceOperation,
-        deadline: Duration,
+        timeout: Duration,
     ) -> Result<Running<'_>, Error> {
         self.group.check_usable()?;
-        let until = Instant::now().checked_add(deadline);
+        let deadline = Instant::now().checked_add(timeout);
         let plan = running::Plan::new(self.world(), operation)?;
-        let descriptor = descriptor::Descriptor::of(&plan).to_bytes();
-        let descriptors = self.group.all_gather(descriptor, deadline);
-        let agreed = descriptors.and_then(|descriptors| descriptor::agree(&plan, &descriptors));
-        match agreed {
-            Ok(()) => Ok(Running::new(self, plan, until)),
+        let descriptor = descriptor::Descriptor::from_plan(&plan).to_bytes();
+        let descriptors = self.group.all_gather(descriptor, timeout);
+        let result =
+            descriptors.and_then(|descriptors| descriptor::check_all_equal(&plan, &descriptors));
+        match result {
+            Ok(()) => Ok(Running::new(self, plan, deadline)),
             Err(error) => Err(self.fail(error)),
         }
     }
 
     /// Like [`Group::retire`]: a background thread shuts down the communicator and sends the
-    /// goodbye.
+    /// goodbye (disconnect notice).
     pub fn retire(self) {
         // If spawning fails, the closure and therefore the group are dropped here.
         let _ = std::thread::Builder::new()
@@ -144,19 +145,25 @@ impl DeviceGroup {
     }
 
     /// Waits for a transfer to complete, while watching the group for failures.
-    fn complete(&mut self, ticket: Ticket, until: Option<Instant>) -> Result<(), Error> {
+    fn wait_for_transfer(
+        &mut self,
+        ticket: Ticket,
+        deadline: Option<Instant>,
+    ) -> Result<(), Error> {
         loop {
             let now = Instant::now();
-            let tick = until.map_or(TICK, |until| until.saturating_duration_since(now).min(TICK));
+            let poll_timeout = deadline.map_or(POLL_INTERVAL, |deadline| {
+                deadline.saturating_duration_since(now).min(POLL_INTERVAL)
+            });
             let Some(bulk) = &mut self.bulk else {
                 return Ok(());
             };
-            match bulk.wait(ticket, tick) {
+            match bulk.wait(ticket, poll_timeout) {
                 Ok(true) => return Ok(()),
                 Ok(false) => self.group.watch(Duration::ZERO)?,
-                Err(failure) => return Err(self.explain(&failure, until)),
+                Err(failure) => return Err(self.diagnose(&failure, deadline)),
             }
-            if until.is_some_and(|until| until <= now) {
+            if deadline.is_some_and(|deadline| deadline <= now) {
                 // The library does not report which rank it is waiting for.
                 let waiting_for = Vec::new();
                 return Err(Error::TimedOut { waiting_for });
@@ -164,8 +171,8 @@ impl DeviceGroup {
         }
     }
 
-    fn explain(&mut self, failure: &BulkError, until: Option<Instant>) -> Error {
-        explain(&mut self.group, failure, until)
+    fn diagnose(&mut self, failure: &BulkError, deadline: Option<Instant>) -> Error {
+        diagnose(&mut self.group, failure, deadline)
     }
 
     /// Aborts the communicator and records `error`, which every later operation returns.
@@ -192,9 +199,9 @@ impl DeviceGroup {
 
     /// Simulates a crash by closing everything without a goodbye.
     #[cfg(test)]
-    pub(crate) fn sever(mut self) {
+    pub(crate) fn simulate_crash(mut self) {
         self.abort();
-        self.group.cut();
+        self.group.close_without_goodbye();
     }
 }
 
@@ -215,10 +222,10 @@ impl Drop for DeviceGroup {
 
 /// Determines why a transfer failed: a lost rank or revocation seen by the group, or else the
 /// device.
-pub(crate) fn explain(group: &mut Group, failure: &BulkError, until: Option<Instant>) -> Error {
-    let timeout = until.map_or(EXPLANATION_TIMEOUT, |until| {
-        let left = until.saturating_duration_since(Instant::now());
-        left.min(EXPLANATION_TIMEOUT)
+pub(crate) fn diagnose(group: &mut Group, failure: &BulkError, deadline: Option<Instant>) -> Error {
+    let timeout = deadline.map_or(DIAGNOSIS_TIMEOUT, |deadline| {
+        let remaining = deadline.saturating_duration_since(Instant::now());
+        remaining.min(DIAGNOSIS_TIMEOUT)
     });
     match group.watch(timeout) {
         Err(error) => error,

@@ -17,8 +17,8 @@ use std::time::{Duration, Instant};
 
 use muster_cluster::RankId;
 
-use super::communicator_thread::{CommunicatorThread, StopFlag, TransferEngine, connected};
-use super::{Bulk, BulkError, Leg, Region, Ticket, Transfer};
+use super::communicator_thread::{CommunicatorThread, StopFlag, TransferEngine, wait_connected};
+use super::{Bulk, BulkError, P2pOp, Region, Ticket, Transfer};
 use crate::error::Error;
 use crate::group::{Group, Revoker};
 use crate::membership::Membership;
@@ -66,22 +66,22 @@ pub struct HostBulk {
 pub unsafe fn connect(
     group: &mut Group,
     options: &Options,
-    deadline: Duration,
+    timeout: Duration,
 ) -> Result<Option<HostBulk>, Error> {
-    let world = group.world();
-    if world.size == 1 {
+    let membership = group.world();
+    if membership.size == 1 {
         return Ok(None);
     }
-    let until = Instant::now().checked_add(deadline);
+    let deadline = Instant::now().checked_add(timeout);
     let listener = Listener::bind(options.host).map_err(Error::system("bind a port"));
     let listener = listener.map_err(|error| group.fail(error))?;
-    let own = match options.refuses {
+    let encoded_addr = match options.refuses {
         true => Vec::new(),
         false => listener.addr().to_string().into_bytes(),
     };
-    let replies = group.all_gather(own, deadline)?;
+    let replies = group.all_gather(encoded_addr, timeout)?;
     let mut peers: Vec<SocketAddr> = Vec::new();
-    for (rank, bytes) in world.ranks().zip(&replies) {
+    for (rank, bytes) in membership.ranks().zip(&replies) {
         let address = std::str::from_utf8(bytes).ok();
         let address = address.and_then(|address| address.parse().ok());
         peers.push(address.ok_or_else(|| Error::Device {
@@ -89,17 +89,25 @@ pub unsafe fn connect(
         })?);
     }
     let revoker = Revoker::default();
-    let (theirs, Options { token, detect, .. }) = (revoker.clone(), *options);
-    let made = CommunicatorThread::start(move |_| {
-        let group = tcp::connect(&listener, world, &peers, token, detect, &theirs, deadline);
+    let (thread_revoker, Options { token, detect, .. }) = (revoker.clone(), *options);
+    let spawned = CommunicatorThread::start(move |_| {
+        let group = tcp::connect(
+            &listener,
+            membership,
+            &peers,
+            token,
+            detect,
+            &thread_revoker,
+            timeout,
+        );
         let group = group.map_err(|error| BulkError::new(error.to_string()))?;
         Ok(SocketEngine {
             group,
             num_completed: 0,
         })
     });
-    let communicator = made.map_err(|error| group.fail(Error::Device { what: error.what }))?;
-    let communicator = connected(group, communicator, || revoker.revoke(), until)?;
+    let communicator = spawned.map_err(|error| group.fail(Error::Device { what: error.what }))?;
+    let communicator = wait_connected(group, communicator, || revoker.revoke(), deadline)?;
     Ok(Some(HostBulk {
         communicator,
         revoker,
@@ -111,17 +119,17 @@ impl Bulk for HostBulk {
         self.communicator.begin(transfer).map(Ticket)
     }
 
-    fn wait(&mut self, ticket: Ticket, at_most: Duration) -> Result<bool, BulkError> {
-        self.communicator.wait(ticket.0, at_most)
+    fn wait(&mut self, ticket: Ticket, timeout: Duration) -> Result<bool, BulkError> {
+        self.communicator.wait(ticket.0, timeout)
     }
 
-    fn abort(&mut self, at_most: Duration) -> bool {
+    fn abort(&mut self, timeout: Duration) -> bool {
         self.revoker.revoke();
-        self.communicator.abort(at_most)
+        self.communicator.abort(timeout)
     }
 
-    fn close(&mut self, at_most: Duration) {
-        self.communicator.close(at_most);
+    fn close(&mut self, timeout: Duration) {
+        self.communicator.close(timeout);
     }
 }
 
@@ -138,8 +146,8 @@ impl TransferEngine for SocketEngine {
 
     fn begin(&mut self, transfer: &Transfer, _: &StopFlag) -> Result<(), BulkError> {
         // A stop request always comes with a revocation, which interrupts every wait.
-        let carried = self.carry(transfer);
-        carried.map_err(|error| BulkError::new(error.to_string()))?;
+        let result = self.execute(transfer);
+        result.map_err(|error| BulkError::new(error.to_string()))?;
         self.num_completed += 1;
         Ok(())
     }
@@ -161,70 +169,71 @@ impl TransferEngine for SocketEngine {
 }
 
 impl SocketEngine {
-    fn carry(&mut self, transfer: &Transfer) -> Result<(), Error> {
+    fn execute(&mut self, transfer: &Transfer) -> Result<(), Error> {
         let Membership { rank, size, .. } = self.group.world();
-        let others = || (0..size).map(RankId).filter(move |other| *other != rank);
+        let peer_ranks = || (0..size).map(RankId).filter(move |other| *other != rank);
         match transfer {
-            Transfer::Exchange(legs) => {
+            Transfer::Exchange(ops) => {
                 let mut sent: Vec<(RankId, &[f32])> = Vec::new();
                 let mut received: Vec<(RankId, &mut [f32])> = Vec::new();
-                for leg in legs {
-                    match *leg {
-                        Leg::Send { to, values } => sent.push((to, read(values))),
-                        Leg::Receive { from, into } => received.push((from, written(into))),
+                for op in ops {
+                    match *op {
+                        P2pOp::Send { to, values } => sent.push((to, as_slice(values))),
+                        P2pOp::Receive { from, into } => received.push((from, as_mut_slice(into))),
                     }
                 }
-                self.swap(&sent, &mut received)
+                self.exchange(&sent, &mut received)
             }
             Transfer::AllReduce { input, output } => {
-                let sent: Vec<_> = others().map(|to| (to, read(*input))).collect();
-                self.sum_over_ranks(&sent, read(*input), written(*output))
+                let sent: Vec<_> = peer_ranks().map(|to| (to, as_slice(*input))).collect();
+                self.sum_over_ranks(&sent, as_slice(*input), as_mut_slice(*output))
             }
             Transfer::ReduceScatter { input, output } => {
                 let len = output.num_elements;
-                let part = |of: RankId| {
-                    let start = Membership::index(of) * len;
-                    read(input.slice(start..start + len))
+                let part = |owner: RankId| {
+                    let start = Membership::index(owner) * len;
+                    as_slice(input.slice(start..start + len))
                 };
-                let sent: Vec<_> = others().map(|to| (to, part(to))).collect();
-                self.sum_over_ranks(&sent, part(rank), written(*output))
+                let sent: Vec<_> = peer_ranks().map(|to| (to, part(to))).collect();
+                self.sum_over_ranks(&sent, part(rank), as_mut_slice(*output))
             }
             Transfer::AllGather { input, output } => {
-                let own = read(*input);
-                let sent: Vec<_> = others().map(|to| (to, own)).collect();
+                let local_values = as_slice(*input);
+                let sent: Vec<_> = peer_ranks().map(|to| (to, local_values)).collect();
                 let mut received = Vec::new();
                 for (other, part) in (0..size).map(RankId).zip(0..) {
-                    let start = part * own.len();
-                    let into = written(output.slice(start..start + own.len()));
+                    let start = part * local_values.len();
+                    let into = as_mut_slice(output.slice(start..start + local_values.len()));
                     if other == rank {
-                        into.copy_from_slice(own);
+                        into.copy_from_slice(local_values);
                     } else {
                         received.push((other, into));
                     }
                 }
-                self.swap(&sent, &mut received)
+                self.exchange(&sent, &mut received)
             }
         }
     }
 
-    /// Receives a vector as long as `own` from every other rank, and sums them all in rank order.
+    /// Receives a vector as long as `local_values` from every other rank, and sums them all in rank
+    /// order.
     fn sum_over_ranks(
         &mut self,
         sent: &[(RankId, &[f32])],
-        own: &[f32],
+        local_values: &[f32],
         output: &mut [f32],
     ) -> Result<(), Error> {
         let Membership { rank, size, .. } = self.group.world();
-        let mut of_ranks = vec![vec![0.0; own.len()]; size as usize];
-        of_ranks[Membership::index(rank)].copy_from_slice(own);
+        let mut inputs = vec![vec![0.0; local_values.len()]; size as usize];
+        inputs[Membership::index(rank)].copy_from_slice(local_values);
         let mut received: Vec<(RankId, &mut [f32])> = (0..size)
             .map(RankId)
-            .zip(of_ranks.iter_mut().map(Vec::as_mut_slice))
+            .zip(inputs.iter_mut().map(Vec::as_mut_slice))
             .filter(|(other, _)| *other != rank)
             .collect();
-        self.swap(sent, &mut received)?;
+        self.exchange(sent, &mut received)?;
         output.fill(0.0);
-        for values in &of_ranks {
+        for values in &inputs {
             for (sum, value) in output.iter_mut().zip(values) {
                 *sum += value;
             }
@@ -233,7 +242,7 @@ impl SocketEngine {
     }
 
     /// Sends and receives all vectors, interleaved one piece at a time.
-    fn swap(
+    fn exchange(
         &mut self,
         sent: &[(RankId, &[f32])],
         received: &mut [(RankId, &mut [f32])],
@@ -272,7 +281,7 @@ impl SocketEngine {
 }
 
 /// Returns an input region as a slice.
-fn read<'a>(region: Region) -> &'a [f32] {
+fn as_slice<'a>(region: Region) -> &'a [f32] {
     if region.num_elements == 0 {
         return &[];
     }
@@ -282,7 +291,7 @@ fn read<'a>(region: Region) -> &'a [f32] {
 }
 
 /// Returns an output region as a mutable slice.
-fn written<'a>(region: Region) -> &'a mut [f32] {
+fn as_mut_slice<'a>(region: Region) -> &'a mut [f32] {
     if region.num_elements == 0 {
         return &mut [];
     }

@@ -147,7 +147,7 @@ impl Kernels for Device {
 pub struct MemoryBulk {
     fabric: Fabric,
     rank: RankId,
-    num_begun: u64,
+    num_started: u64,
 }
 
 /// Creates a fabric that connects `devices`, given in rank order, and a [`Bulk`] for each rank.
@@ -157,7 +157,7 @@ pub fn bulks(devices: &[Device]) -> (Fabric, Vec<MemoryBulk>) {
     let bulk = |(rank, _): (u32, &Device)| MemoryBulk {
         fabric: fabric.clone(),
         rank: RankId(rank),
-        num_begun: 0,
+        num_started: 0,
     };
     let bulks = (0..).zip(devices).map(bulk).collect();
     (fabric, bulks)
@@ -166,16 +166,16 @@ pub fn bulks(devices: &[Device]) -> (Fabric, Vec<MemoryBulk>) {
 impl Bulk for MemoryBulk {
     fn begin(&mut self, transfer: Transfer) -> Result<Ticket, BulkError> {
         self.fabric.begin(self.rank, transfer)?;
-        self.num_begun += 1;
-        Ok(Ticket(self.num_begun))
+        self.num_started += 1;
+        Ok(Ticket(self.num_started))
     }
 
-    fn wait(&mut self, ticket: Ticket, at_most: Duration) -> Result<bool, BulkError> {
-        self.fabric.wait(self.rank, ticket.0, at_most)
+    fn wait(&mut self, ticket: Ticket, timeout: Duration) -> Result<bool, BulkError> {
+        self.fabric.wait(self.rank, ticket.0, timeout)
     }
 
-    fn abort(&mut self, at_most: Duration) -> bool {
-        self.fabric.abort(self.rank, at_most)
+    fn abort(&mut self, timeout: Duration) -> bool {
+        self.fabric.abort(self.rank, timeout)
     }
 
     fn close(&mut self, _: Duration) {

@@ -148,7 +148,7 @@ impl Schedule {
             num_elements: bucket.len(),
             num_owners: self.size,
         };
-        let chunk = chunks.chunk_of_blocks(owner, BLOCK_ELEMENTS);
+        let chunk = chunks.aligned_chunk(owner, BLOCK_ELEMENTS);
         bucket.start + chunk.start..bucket.start + chunk.end
     }
 
@@ -165,16 +165,16 @@ impl Schedule {
     }
 
     /// Returns the indices of the leaves that `rank` holds.
-    pub fn leaves_of(&self, rank: RankId) -> impl Iterator<Item = usize> + '_ {
-        let places = self.leaves.iter().enumerate();
-        places.filter_map(move |(leaf, (_, holder))| (*holder == rank).then_some(leaf))
+    pub fn leaves_held_by(&self, rank: RankId) -> impl Iterator<Item = usize> + '_ {
+        let indexed_leaves = self.leaves.iter().enumerate();
+        indexed_leaves.filter_map(move |(leaf, (_, holder))| (*holder == rank).then_some(leaf))
     }
 
     /// Returns the additions that sum a rank's own leaves from left to right, with one part per
     /// leaf. This is not the tree order, so only [`Mode::Fast`] uses it.
     #[must_use]
-    pub fn adds_of(&self, rank: RankId) -> Vec<Add> {
-        let num_leaves = self.leaves_of(rank).count();
+    pub fn local_adds(&self, rank: RankId) -> Vec<Add> {
+        let num_leaves = self.leaves_held_by(rank).count();
         (1..num_leaves).map(|from| Add { into: 0, from }).collect()
     }
 
@@ -184,7 +184,7 @@ impl Schedule {
         let mut moves = Vec::new();
         for to in self.peers(rank) {
             let range = self.chunk(bucket, to);
-            moves.extend(self.leaves_of(rank).map(|leaf| Move {
+            moves.extend(self.leaves_held_by(rank).map(|leaf| Move {
                 from: rank,
                 to,
                 payload: Payload::Leaf(leaf),
@@ -200,7 +200,7 @@ impl Schedule {
             payload: Payload::Leaf(leaf),
             range: range.clone(),
         }));
-        moves.retain(|one| !one.range.is_empty());
+        moves.retain(|movement| !movement.range.is_empty());
         moves
     }
 
@@ -216,7 +216,9 @@ impl Schedule {
         let sent = self.peers(rank).map(|to| total(rank, to));
         let received = self.peers(rank).map(|from| total(from, rank));
         let moves = sent.chain(received);
-        moves.filter(|one| !one.range.is_empty()).collect()
+        moves
+            .filter(|movement| !movement.range.is_empty())
+            .collect()
     }
 
     /// Returns the scratch memory that `rank` needs, in elements.
@@ -227,12 +229,12 @@ impl Schedule {
 
     /// Returns the scratch memory that one bucket uses, in elements.
     pub(crate) fn slot_elements(&self, rank: RankId, mode: Mode) -> usize {
-        let num_mine = self.leaves_of(rank).count();
+        let num_local = self.leaves_held_by(rank).count();
         match mode {
             _ if self.size == 1 => 0,
-            Mode::Canonical => (self.leaves.len() - num_mine) * self.part_elements(rank),
+            Mode::Canonical => (self.leaves.len() - num_local) * self.part_elements(rank),
             // A rank with a single sum sends it in place.
-            Mode::Fast if num_mine == 1 => 0,
+            Mode::Fast if num_local == 1 => 0,
             Mode::Fast => self.bucket_elements.min(self.num_elements),
         }
     }

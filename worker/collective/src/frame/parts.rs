@@ -1,4 +1,5 @@
-//! Splits notes and messages of any length into frame-sized parts, and reassembles them.
+//! Splits notes (per-rank metadata) and messages of any length into frame-sized parts, and
+//! reassembles them.
 
 use bytes::Bytes;
 
@@ -35,12 +36,12 @@ pub(crate) fn parts(bytes: &Bytes) -> impl Iterator<Item = Part> + use<> {
 
 /// Reassembles a byte string from its parts, which must arrive in order.
 #[derive(Debug, Default)]
-pub(crate) struct Assembly {
+pub(crate) struct Reassembler {
     bytes: Vec<u8>,
     next: u32,
 }
 
-impl Assembly {
+impl Reassembler {
     /// Adds a part. Returns the byte string after the last part, or `Err` if a part is out of
     /// order.
     pub(crate) fn add(&mut self, part: &Part) -> Result<Option<Vec<u8>>, ()> {

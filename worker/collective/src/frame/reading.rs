@@ -75,14 +75,14 @@ impl FrameDecoder {
 
 impl Frame {
     /// Decodes the frame in `slot`. Sums are used in place if the slot may be kept.
-    pub(crate) fn of_slot(slot: SlotGuard, pool: &Pool) -> Result<Frame, Refusal> {
+    pub(crate) fn from_slot(slot: SlotGuard, pool: &Pool) -> Result<Frame, Refusal> {
         let header = slot.header();
         let (kind, length) = parse_header(&header)?;
         let bytes = slot.payload().get(..length).ok_or(Refusal::Length)?;
         let num_values = length / size_of::<f32>();
         let payload = match kind {
-            2 | 3 if cfg!(target_endian = "little") && slot.may_be_kept() => {
-                Payload::Values(Values::of_slot(slot, num_values, pool.clone()))
+            2 | 3 if cfg!(target_endian = "little") && slot.can_retain() => {
+                Payload::Values(Values::from_slot(slot, num_values, pool.clone()))
             }
             2 | 3 => {
                 let mut values = pool.take(num_values);
@@ -95,7 +95,7 @@ impl Frame {
     }
 
     /// Decodes a frame that consists only of a header without a checksum.
-    pub(crate) fn of_bare_header(header: &[u8; HEADER_BYTES]) -> Result<Frame, Refusal> {
+    pub(crate) fn from_unchecksummed_header(header: &[u8; HEADER_BYTES]) -> Result<Frame, Refusal> {
         match parse_header(header)? {
             (_, 0) => decode(header, Payload::Bytes(Vec::new())),
             _ => Err(Refusal::Length),
@@ -136,11 +136,11 @@ fn from_le(mut values: Vec<f32>, pool: &Pool) -> Values {
             *value = f32::from_bits(value.to_bits().swap_bytes());
         }
     }
-    Values::of_pool(values, pool.clone())
+    Values::from_pool(values, pool.clone())
 }
 
 fn decode(header: &[u8; HEADER_BYTES], payload: Payload<Values>) -> Result<Frame, Refusal> {
-    let [first, second, third] = [44, 48, 52].map(|at| u32_at(header, at));
+    let [first, second, third] = [44, 48, 52].map(|offset| u32_at(header, offset));
     let part = |bytes: Vec<u8>| Part {
         part: first,
         num_parts: second,
@@ -198,17 +198,17 @@ fn parse_header(header: &[u8; HEADER_BYTES]) -> Result<(u8, usize), Refusal> {
     }
 }
 
-fn u32_at(bytes: &[u8; HEADER_BYTES], at: usize) -> u32 {
+fn u32_at(bytes: &[u8; HEADER_BYTES], offset: usize) -> u32 {
     u32::from_le_bytes(
-        bytes[at..at + 4]
+        bytes[offset..offset + 4]
             .try_into()
             .expect("the range has four bytes"),
     )
 }
 
-fn u64_at(bytes: &[u8; HEADER_BYTES], at: usize) -> u64 {
+fn u64_at(bytes: &[u8; HEADER_BYTES], offset: usize) -> u64 {
     u64::from_le_bytes(
-        bytes[at..at + 8]
+        bytes[offset..offset + 8]
             .try_into()
             .expect("the range has eight bytes"),
     )

@@ -5,7 +5,7 @@ use crate::values::Pool;
 use bytes::Bytes;
 use proptest::prelude::*;
 
-fn bytes_of(frame: &Frame) -> Vec<u8> {
+fn encode(frame: &Frame) -> Vec<u8> {
     let payload = frame.payload();
     [&frame.header(&payload)[..], &payload].concat()
 }
@@ -50,7 +50,7 @@ fn examples() -> Vec<Frame> {
 #[test]
 fn version_1_frames_match_the_recorded_fixture() {
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/testdata/frames-v1.bin");
-    let written: Vec<u8> = examples().iter().flat_map(bytes_of).collect();
+    let written: Vec<u8> = examples().iter().flat_map(encode).collect();
     if std::env::var_os("UPDATE_EXPECT").is_some() {
         std::fs::write(path, &written).expect("write the fixture");
     }
@@ -70,9 +70,9 @@ fn version_1_frames_match_the_recorded_fixture() {
 }
 
 /// Overwrites bytes of the example `Sum` frame, fixes its checksum, and returns the refusal.
-fn refusal_with(at: usize, bytes: &[u8]) -> Refusal {
-    let mut frame = bytes_of(&examples()[1]);
-    frame[at..at + bytes.len()].copy_from_slice(bytes);
+fn refusal_with(offset: usize, bytes: &[u8]) -> Refusal {
+    let mut frame = encode(&examples()[1]);
+    frame[offset..offset + bytes.len()].copy_from_slice(bytes);
     let (header, payload) = frame.split_at(HEADER_BYTES);
     let header = header.try_into().expect("a header");
     let checksum = checksum(header, payload).to_le_bytes();
@@ -113,8 +113,8 @@ fn frames_from_other_worlds_or_senders_are_rejected() {
         ..examples().remove(0)
     };
     assert_eq!(frame(2, 6, 5).admit(&world, RankId(5)), Ok(()));
-    assert_eq!(frame(2, 5, 5).admit(&world, RankId(5)), Err(Refusal::Older));
-    assert_eq!(frame(1, 9, 5).admit(&world, RankId(5)), Err(Refusal::Older));
+    assert_eq!(frame(2, 5, 5).admit(&world, RankId(5)), Err(Refusal::Stale));
+    assert_eq!(frame(1, 9, 5).admit(&world, RankId(5)), Err(Refusal::Stale));
     assert_eq!(
         frame(2, 7, 5).admit(&world, RankId(5)),
         Err(Refusal::Unknown)
@@ -135,23 +135,23 @@ proptest! {
     }
 
     #[test]
-    fn single_bit_flip_is_always_detected(example in 0usize..9, at in any::<prop::sample::Index>(), bit in 0u8..8) {
-        let mut bytes = bytes_of(&examples()[example]);
-        let at = at.index(bytes.len());
-        bytes[at] ^= 1 << bit;
+    fn single_bit_flip_is_always_detected(example in 0usize..9, offset in any::<prop::sample::Index>(), bit in 0u8..8) {
+        let mut bytes = encode(&examples()[example]);
+        let offset = offset.index(bytes.len());
+        bytes[offset] ^= 1 << bit;
         prop_assert!(Frame::read(&mut bytes.as_slice(), &Pool::default()).is_err());
     }
 
     #[test]
     fn message_of_any_length_is_reassembled(len in 0usize..3 * PART_BYTES) {
-        let text: Vec<u8> = (0..len).map(|i| (i % 251) as u8).collect();
-        let mut assembly = Assembly::default();
-        let parts: Vec<Part> = parts(&text.clone().into()).collect();
+        let message: Vec<u8> = (0..len).map(|i| (i % 251) as u8).collect();
+        let mut reassembler = Reassembler::default();
+        let parts: Vec<Part> = parts(&message.clone().into()).collect();
         let (last, others) = parts.split_last().expect("at least one part");
         for part in others {
-            prop_assert_eq!(assembly.add(part), Ok(None));
+            prop_assert_eq!(reassembler.add(part), Ok(None));
         }
-        prop_assert_eq!(assembly.add(last), Ok(Some(text)));
-        prop_assert_eq!(assembly.add(&Part { part: 1, num_parts: 3, bytes: Bytes::new() }), Err(()));
+        prop_assert_eq!(reassembler.add(last), Ok(Some(message)));
+        prop_assert_eq!(reassembler.add(&Part { part: 1, num_parts: 3, bytes: Bytes::new() }), Err(()));
     }
 }

@@ -22,7 +22,7 @@ pub struct Counters {
 }
 
 impl Counters {
-    pub(crate) fn refuse(&mut self, refusal: Refusal) {
+    pub(crate) fn record_refusal(&mut self, refusal: Refusal) {
         *self.refused.entry(refusal).or_default() += 1;
     }
 }

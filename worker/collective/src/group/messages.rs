@@ -4,11 +4,18 @@ use std::time::{Duration, Instant};
 
 use muster_cluster::RankId;
 
-use super::{Group, MAX_MESSAGES, Next, REVOCATION_TICK};
+use super::{Group, NextEvent};
 use crate::error::{Error, LossReason};
 use crate::frame::{self, Body, Frame, Part};
 use crate::membership::Membership;
 use crate::queue::{PushError, WhenFull};
+
+/// The maximum number of complete, unreceived messages per peer. Exceeding it is a protocol error.
+const MAX_MESSAGES: usize = 4096;
+
+/// The interval at which a blocked send checks for revocation. The send waits on the receiver's
+/// queue, but a revocation interrupts only this rank's queue.
+const REVOCATION_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 impl Group {
     /// Sends a message to another rank, and returns once it is queued. Blocks while the receiver's
@@ -18,27 +25,27 @@ impl Group {
     /// # Errors
     /// Returns the same errors as [`Self::all_reduce`]. A timeout fails the group, because part of
     /// the message may already have been sent.
-    pub fn send(&mut self, to: RankId, bytes: Vec<u8>, deadline: Duration) -> Result<(), Error> {
-        self.send_until(to, bytes, Instant::now().checked_add(deadline))
+    pub fn send(&mut self, to: RankId, bytes: Vec<u8>, timeout: Duration) -> Result<(), Error> {
+        self.send_until(to, bytes, Instant::now().checked_add(timeout))
     }
 
     pub(super) fn send_until(
         &mut self,
         to: RankId,
         bytes: Vec<u8>,
-        until: Option<Instant>,
+        deadline: Option<Instant>,
     ) -> Result<(), Error> {
         self.check_usable()?;
         self.check_peer(to)?;
         if bytes.len() > crate::reduction::MAX_NOTE_BYTES {
-            let (len, most) = (bytes.len(), crate::reduction::MAX_NOTE_BYTES);
+            let (len, limit) = (bytes.len(), crate::reduction::MAX_NOTE_BYTES);
             return Err(Error::Invalid {
-                what: format!("a message of {len} bytes exceeds the limit of {most}"),
+                what: format!("a message of {len} bytes exceeds the limit of {limit}"),
             });
         }
         for part in frame::parts(&bytes.into()) {
             let frame = self.frame(Body::Message(part));
-            self.transmit_part(to, &frame, until)?;
+            self.transmit_part(to, &frame, deadline)?;
         }
         Ok(())
     }
@@ -48,23 +55,23 @@ impl Group {
         &mut self,
         to: RankId,
         frame: &Frame,
-        until: Option<Instant>,
+        deadline: Option<Instant>,
     ) -> Result<(), Error> {
         loop {
             let now = Instant::now();
-            let tick = now + REVOCATION_TICK;
-            let tick = until.map_or(tick, |until| until.min(tick));
-            let sent = self.transmit(to, frame.clone(), WhenFull::Wait(Some(tick)));
+            let retry_at = now + REVOCATION_POLL_INTERVAL;
+            let retry_at = deadline.map_or(retry_at, |deadline| deadline.min(retry_at));
+            let sent = self.transmit(to, frame.clone(), WhenFull::Wait(Some(retry_at)));
             if sent != Err(PushError::Full) {
                 return Ok(());
             }
             // Drain the inbox: the receiver may be blocked sending to this rank, as when two
             // pipeline stages exchange activations.
-            self.inbox.take(&mut self.arrived, Some(now));
+            self.inbox.take(&mut self.pending_events, Some(now));
             if self.revoker.is_revoked() {
                 return Err(self.fail(Error::Revoked));
             }
-            if until.is_some_and(|until| until <= now) {
+            if deadline.is_some_and(|deadline| deadline <= now) {
                 let waiting_for = vec![to];
                 return Err(self.fail(Error::TimedOut { waiting_for }));
             }
@@ -76,32 +83,32 @@ impl Group {
     /// # Errors
     /// Returns the same errors as [`Self::all_reduce`]. After [`Error::TimedOut`], the group
     /// remains usable.
-    pub fn recv(&mut self, from: RankId, deadline: Duration) -> Result<Vec<u8>, Error> {
-        self.recv_until(from, Instant::now().checked_add(deadline))
+    pub fn recv(&mut self, from: RankId, timeout: Duration) -> Result<Vec<u8>, Error> {
+        self.recv_until(from, Instant::now().checked_add(timeout))
     }
 
     pub(super) fn recv_until(
         &mut self,
         from: RankId,
-        until: Option<Instant>,
+        deadline: Option<Instant>,
     ) -> Result<Vec<u8>, Error> {
         self.check_usable()?;
         self.check_peer(from)?;
         self.transport.begin_polling();
-        let message = self.next_message(from, until);
+        let message = self.next_message(from, deadline);
         self.transport.end_polling();
         message
     }
 
-    fn next_message(&mut self, from: RankId, until: Option<Instant>) -> Result<Vec<u8>, Error> {
+    fn next_message(&mut self, from: RankId, deadline: Option<Instant>) -> Result<Vec<u8>, Error> {
         loop {
-            if let Some(message) = self.messages[Membership::index(from)].complete.pop_front() {
+            if let Some(message) = self.mailboxes[Membership::index(from)].complete.pop_front() {
                 return Ok(message);
             }
             let is_cause = |(rank, reason): &&(RankId, LossReason)| {
                 *rank == from || *reason == LossReason::Reported { by: from }
             };
-            if let Some((rank, reason)) = self.lost.iter().find(is_cause) {
+            if let Some((rank, reason)) = self.lost_peers.iter().find(is_cause) {
                 let error = match reason {
                     LossReason::Revoked => Error::Revoked,
                     reason => Error::PeerLost {
@@ -111,14 +118,15 @@ impl Group {
                 };
                 return Err(self.fail(error));
             }
-            match self.next_event(until) {
-                Next::Event(event) => match self.route(event) {
-                    // `route` records losses in `lost` and buffers operation frames in `early`.
+            match self.next_event(deadline) {
+                NextEvent::Event(event) => match self.route_event(event) {
+                    // `route_event` records losses in `lost_peers` and buffers operation frames in
+                    // `next_op_frames`.
                     Ok(_) => {}
                     Err(error) => return Err(self.fail(error)),
                 },
-                Next::Revoked => return Err(self.fail(Error::Revoked)),
-                Next::TimedOut => {
+                NextEvent::Revoked => return Err(self.fail(Error::Revoked)),
+                NextEvent::TimedOut => {
                     return Err(Error::TimedOut {
                         waiting_for: vec![from],
                     });
@@ -127,17 +135,20 @@ impl Group {
         }
     }
 
-    pub(super) fn keep_message(&mut self, from: RankId, part: &Part) -> Result<(), Error> {
-        let broken = |what: &str| Error::Protocol {
+    pub(super) fn buffer_message_part(&mut self, from: RankId, part: &Part) -> Result<(), Error> {
+        let protocol_error = |what: &str| Error::Protocol {
             rank: from,
             what: what.to_owned(),
         };
-        let mailbox = &mut self.messages[Membership::index(from)];
-        let message = mailbox.assembly.add(part);
-        let message = message.map_err(|()| broken("a message part arrived out of order"))?;
+        let mailbox = &mut self.mailboxes[Membership::index(from)];
+        let message = mailbox.reassembler.add(part);
+        let message =
+            message.map_err(|()| protocol_error("a message part arrived out of order"))?;
         mailbox.complete.extend(message);
         if mailbox.complete.len() > MAX_MESSAGES {
-            return Err(broken("it sent too many messages that were never received"));
+            return Err(protocol_error(
+                "it sent too many messages that were never received",
+            ));
         }
         Ok(())
     }

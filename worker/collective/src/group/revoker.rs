@@ -11,14 +11,14 @@ use crate::queue::Queue;
 #[derive(Clone)]
 pub struct Revoker {
     inbox: Arc<Inbox>,
-    is_taken: Arc<AtomicBool>,
+    is_claimed: Arc<AtomicBool>,
 }
 
 impl Default for Revoker {
     fn default() -> Self {
         Self {
             inbox: Arc::new(Queue::new()),
-            is_taken: Arc::default(),
+            is_claimed: Arc::default(),
         }
     }
 }
@@ -40,7 +40,7 @@ impl Revoker {
 
     /// Claims the revoker for a group. Returns `false` if another group already claimed it.
     pub(crate) fn claim(&self) -> bool {
-        !self.is_taken.swap(true, Ordering::SeqCst)
+        !self.is_claimed.swap(true, Ordering::SeqCst)
     }
 }
 

@@ -11,12 +11,13 @@ use crate::membership::Membership;
 /// Tracks which ranks have started an operation, and which rank sent the last frame.
 #[derive(Debug)]
 pub(super) struct StragglerTracker {
-    /// For each rank, whether its note is still outstanding. Its sums may arrive before the note.
+    /// For each rank, whether its note (the metadata frame that marks its start) is still
+    /// outstanding. Its sums may arrive before the note.
     missing: Vec<bool>,
     num_missing: usize,
     /// The time at which the last peer started.
-    all_begun: Option<Instant>,
-    last: Option<RankId>,
+    all_started_at: Option<Instant>,
+    last_sender: Option<RankId>,
 }
 
 impl StragglerTracker {
@@ -29,21 +30,21 @@ impl StragglerTracker {
         Self {
             missing,
             num_missing,
-            all_begun: (num_missing == 0).then(Instant::now),
-            last: None,
+            all_started_at: (num_missing == 0).then(Instant::now),
+            last_sender: None,
         }
     }
 
     /// Records a frame of the operation that arrived from a peer.
-    pub(super) fn received(&mut self, from: RankId, body: &Body) {
-        self.last = Some(from);
+    pub(super) fn record_frame(&mut self, from: RankId, body: &Body) {
+        self.last_sender = Some(from);
         if matches!(body, Body::Note(_))
             && let Some(missing) = self.missing.get_mut(Membership::index(from))
             && std::mem::take(missing)
         {
             self.num_missing -= 1;
             if self.num_missing == 0 {
-                self.all_begun = Some(Instant::now());
+                self.all_started_at = Some(Instant::now());
             }
         }
     }
@@ -51,6 +52,6 @@ impl StragglerTracker {
     /// Returns the sender of the last frame and the time since all ranks started. Call it when the
     /// operation ends.
     pub(super) fn slowest(&self) -> Option<(RankId, Duration)> {
-        Some((self.last?, self.all_begun?.elapsed()))
+        Some((self.last_sender?, self.all_started_at?.elapsed()))
     }
 }

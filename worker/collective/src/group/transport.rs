@@ -8,7 +8,7 @@ use muster_cluster::RankId;
 
 use crate::error::LossReason;
 use crate::frame::Frame;
-use crate::queue::{PushError, Queue, Taken, WhenFull};
+use crate::queue::{PushError, Queue, TakeStatus, WhenFull};
 
 /// An event that a transport delivers to a rank's inbox. Events from one peer stay in order.
 #[derive(Debug)]
@@ -34,8 +34,13 @@ pub(crate) trait Transport: fmt::Debug + Send {
     fn end_polling(&self) {}
 
     /// Appends the events in `inbox` to `into`, waiting until there is at least one.
-    fn take(&self, inbox: &Inbox, into: &mut VecDeque<Event>, until: Option<Instant>) -> Taken {
-        inbox.take(into, until)
+    fn take(
+        &self,
+        inbox: &Inbox,
+        into: &mut VecDeque<Event>,
+        deadline: Option<Instant>,
+    ) -> TakeStatus {
+        inbox.take(into, deadline)
     }
 
     /// Sends `goodbye` to all peers, or closes all connections immediately if it is `None`. Nothing

@@ -29,13 +29,13 @@ impl Group {
         &mut self,
         to: RankId,
         values: &[f32],
-        deadline: Duration,
+        timeout: Duration,
     ) -> Result<(), Error> {
-        let until = Instant::now().checked_add(deadline);
+        let deadline = Instant::now().checked_add(timeout);
         let num_elements = values.len() as u64;
-        self.send_until(to, num_elements.to_le_bytes().to_vec(), until)?;
+        self.send_until(to, num_elements.to_le_bytes().to_vec(), deadline)?;
         for message in values.chunks(MESSAGE_ELEMENTS) {
-            self.send_until(to, le_bytes(message).into_owned(), until)?;
+            self.send_until(to, le_bytes(message).into_owned(), deadline)?;
         }
         Ok(())
     }
@@ -50,10 +50,10 @@ impl Group {
         &mut self,
         from: RankId,
         num_elements: usize,
-        deadline: Duration,
+        timeout: Duration,
     ) -> Result<Vec<f32>, Error> {
-        let until = Instant::now().checked_add(deadline);
-        let length_prefix = self.recv_until(from, until)?;
+        let deadline = Instant::now().checked_add(timeout);
+        let length_prefix = self.recv_until(from, deadline)?;
         if length_prefix != (num_elements as u64).to_le_bytes() {
             let what = match <[u8; 8]>::try_from(length_prefix.as_slice()) {
                 Ok(len) => format!("a vector of {} elements", u64::from_le_bytes(len)),
@@ -64,7 +64,7 @@ impl Group {
         }
         let mut values = self.pool.take(num_elements);
         for part in values.chunks_mut(MESSAGE_ELEMENTS) {
-            let message = self.recv_until(from, until);
+            let message = self.recv_until(from, deadline);
             let message = message.map_err(|error| self.fail(error))?;
             let (len, expected) = (message.len(), size_of_val(part));
             if len != expected {

@@ -4,23 +4,23 @@ use std::time::{Duration, Instant};
 
 use super::Group;
 use crate::error::{Error, LossReason};
-use crate::queue::Taken;
+use crate::queue::TakeStatus;
 
 impl Group {
-    /// Checks that no rank is lost and the generation is not revoked, waiting up to `at_most` for
+    /// Checks that no rank is lost and the generation is not revoked, waiting up to `timeout` for
     /// either to happen.
     ///
     /// Use this while the ranks cooperate outside the group. No rank may leave during that time, so
-    /// even a clean goodbye counts as a loss.
+    /// even a clean goodbye (disconnect notice) counts as a loss.
     ///
     /// # Errors
     /// Returns the same errors as [`Self::all_reduce`], except that it never times out.
-    pub fn watch(&mut self, at_most: Duration) -> Result<(), Error> {
+    pub fn watch(&mut self, timeout: Duration) -> Result<(), Error> {
         self.check_usable()?;
-        let until = Instant::now().checked_add(at_most);
+        let deadline = Instant::now().checked_add(timeout);
         loop {
             // The first report of a loss is closest to the root cause.
-            if let Some((rank, reason)) = self.lost.first() {
+            if let Some((rank, reason)) = self.lost_peers.first() {
                 let error = match reason {
                     LossReason::Revoked => Error::Revoked,
                     reason => Error::PeerLost {
@@ -30,21 +30,25 @@ impl Group {
                 };
                 return Err(self.fail(error));
             }
-            let Some(event) = self.arrived.pop_front() else {
-                match self.transport.take(&self.inbox, &mut self.arrived, until) {
-                    Taken::Items => continue,
-                    Taken::Interrupted => return Err(self.fail(Error::Revoked)),
-                    Taken::Closed | Taken::TimedOut => return Ok(()),
+            let Some(event) = self.pending_events.pop_front() else {
+                match self
+                    .transport
+                    .take(&self.inbox, &mut self.pending_events, deadline)
+                {
+                    TakeStatus::Items => continue,
+                    TakeStatus::Interrupted => return Err(self.fail(Error::Revoked)),
+                    TakeStatus::Closed | TakeStatus::TimedOut => return Ok(()),
                 }
             };
-            // `route` records losses in `lost` and buffers frames of the next operation in `early`.
-            self.route(event).map_err(|error| self.fail(error))?;
+            // `route_event` records losses in `lost_peers` and buffers frames of the next operation
+            // in `next_op_frames`.
+            self.route_event(event).map_err(|error| self.fail(error))?;
         }
     }
 
     /// Returns whether another rank has started the next operation.
     #[cfg(any(test, feature = "nccl", feature = "host-devices"))]
-    pub(crate) fn is_awaited(&self) -> bool {
-        !self.early.is_empty()
+    pub(crate) fn has_peer_started_next(&self) -> bool {
+        !self.next_op_frames.is_empty()
     }
 }

@@ -10,9 +10,9 @@ use muster_cluster::{RankId, Step};
 use rustix::event::{EventfdFlags, eventfd};
 use socket2::Socket;
 
-use super::common::Common;
+use super::context::LinkContext;
 use super::outbox::Outbox;
-use super::wire::{Flow, Inlet, Outlet};
+use super::wire::{RecvHalf, SendHalf, SendStatus};
 use super::{shared, stream};
 use crate::error::{Error, LossReason};
 use crate::frame::{Body, Cause, Frame, ReadError};
@@ -34,10 +34,10 @@ pub(crate) struct Connection {
 #[derive(Debug)]
 pub(super) struct Link {
     pub(super) peer: RankId,
-    pub(super) common: Arc<Common>,
+    pub(super) context: Arc<LinkContext>,
     pub(super) sockets: Vec<Arc<Socket>>,
     pub(super) outbox: Outbox,
-    pub(super) outlet: Mutex<Box<dyn Outlet>>,
+    pub(super) send_half: Mutex<Box<dyn SendHalf>>,
     /// The receive state. Frames are read and pushed to the inbox under this lock to keep them in
     /// order.
     pub(super) input: Mutex<Input>,
@@ -47,61 +47,62 @@ pub(super) struct Link {
     pub(super) needs_wakeup: AtomicBool,
     /// Whether the thread has a spare core on which to move large frames concurrently with the
     /// rank.
-    pub(super) has_own_core: bool,
+    pub(super) has_dedicated_core: bool,
 }
 
 #[derive(Debug)]
 pub(super) struct Input {
-    pub(super) inlet: Box<dyn Inlet>,
+    pub(super) recv_half: Box<dyn RecvHalf>,
     pub(super) state: InputState,
     /// The socket that the thread is waiting on. If the rank moves to another one, it must wake the
     /// thread.
-    pub(super) watched: Option<usize>,
+    pub(super) watched_socket: Option<usize>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum InputState {
     Open,
     /// The peer sent a malformed frame, so its input is discarded. The connection stays open for
-    /// this rank's goodbye, because closing without one would look like a crash.
-    Ignored,
-    Over,
+    /// this rank's goodbye (disconnect notice), because closing without one would look like a
+    /// crash.
+    Discarding,
+    Closed,
 }
 
 impl Link {
     pub(super) fn new(
         peer: RankId,
         connection: Connection,
-        common: &Arc<Common>,
+        context: &Arc<LinkContext>,
     ) -> Result<Self, Error> {
         let sockets: Vec<_> = connection.sockets.into_iter().map(Arc::new).collect();
-        let has_own_core = connection.slots.is_none() && common.host.has_spare_cpus();
-        let (outlet, inlet) = if let Some(slots) = connection.slots {
-            shared::halves(&sockets[0], slots, common.pool.clone())
+        let has_dedicated_core = connection.slots.is_none() && context.host.has_spare_cpus();
+        let (send_half, recv_half) = if let Some(slots) = connection.slots {
+            shared::new_halves(&sockets[0], slots, context.pool.clone())
         } else {
             for socket in &sockets {
                 socket
                     .set_tcp_nodelay(true)
                     .map_err(Error::system("set TCP_NODELAY"))?;
             }
-            let alive = Frame::new(&common.membership, 0, Step::default(), Body::Alive);
-            stream::halves(&sockets, alive, common.pool.clone())
+            let heartbeat = Frame::new(&context.membership, 0, Step::default(), Body::Alive);
+            stream::new_halves(&sockets, heartbeat, context.pool.clone())
         };
         let waker = eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK);
         Ok(Self {
             waker: waker.map_err(|error| Error::system("create an eventfd")(error.into()))?,
-            common: Arc::clone(common),
+            context: Arc::clone(context),
             outbox: Outbox::default(),
-            outlet: Mutex::new(outlet),
+            send_half: Mutex::new(send_half),
             input: Mutex::new(Input {
-                inlet,
+                recv_half,
                 state: InputState::Open,
-                watched: None,
+                watched_socket: None,
             }),
             needs_wakeup: AtomicBool::new(true),
             peer,
             sockets,
-            has_own_core,
+            has_dedicated_core,
         })
     }
 
@@ -111,10 +112,12 @@ impl Link {
     }
 
     /// Sends a small batch from the rank's thread, unless the link thread is already sending.
-    pub(super) fn try_send(&self) -> Flow {
-        self.outlet
+    pub(super) fn try_send(&self) -> SendStatus {
+        self.send_half
             .try_lock()
-            .map_or(Flow::Blocked, |mut outlet| self.send(&mut **outlet))
+            .map_or(SendStatus::Blocked, |mut send_half| {
+                self.send(&mut **send_half)
+            })
     }
 
     /// Calls [`Self::receive`] from the rank's thread, unless the link thread is already receiving.
@@ -122,34 +125,34 @@ impl Link {
         let Ok(mut input) = self.input.try_lock() else {
             return false;
         };
-        let has_moved = self.receive(&mut input);
-        let awaited = input.inlet.awaited();
+        let made_progress = self.receive(&mut input);
+        let active_socket = input.recv_half.active_socket();
         if input
-            .watched
-            .take_if(|watched| *watched != awaited)
+            .watched_socket
+            .take_if(|watched_socket| *watched_socket != active_socket)
             .is_some()
         {
             self.wake();
         }
-        has_moved
+        made_progress
     }
 
     /// Sends as much as possible without blocking, and leaves the rest to the link thread.
     pub(super) fn flush(&self) {
         loop {
             match self.try_send() {
-                Flow::Moved => {}
-                Flow::Idle => return,
-                Flow::Blocked => return self.wake(),
+                SendStatus::Progress => {}
+                SendStatus::Idle => return,
+                SendStatus::Blocked => return self.wake(),
             }
         }
     }
 
-    pub(super) fn send(&self, outlet: &mut dyn Outlet) -> Flow {
-        outlet.send(&self.outbox).unwrap_or_else(|_| {
+    pub(super) fn send(&self, send_half: &mut dyn SendHalf) -> SendStatus {
+        send_half.send(&self.outbox).unwrap_or_else(|_| {
             // The next read sees the closed connection and reports the loss.
-            self.cut();
-            Flow::Idle
+            self.abort();
+            SendStatus::Idle
         })
     }
 
@@ -157,7 +160,7 @@ impl Link {
     /// follow.
     pub(super) fn receive(&self, input: &mut Input) -> bool {
         match input.state {
-            InputState::Open => match input.inlet.receive() {
+            InputState::Open => match input.recv_half.receive() {
                 Ok(None) => return false,
                 Ok(Some(Frame {
                     body: Body::Alive, ..
@@ -166,38 +169,40 @@ impl Link {
                     from: self.peer,
                     frame,
                 }),
-                Err(ReadError::Closed(kind)) => self.lose(input, LossReason::Closed(kind)),
-                Err(ReadError::Refused(refusal)) => self.lose(input, LossReason::Garbage(refusal)),
+                Err(ReadError::Closed(kind)) => self.report_loss(input, LossReason::Closed(kind)),
+                Err(ReadError::Refused(refusal)) => {
+                    self.report_loss(input, LossReason::Malformed(refusal));
+                }
             },
-            InputState::Ignored => {
-                match (&*self.sockets[input.inlet.awaited()]).read(&mut [0; 4096]) {
+            InputState::Discarding => {
+                match (&*self.sockets[input.recv_half.active_socket()]).read(&mut [0; 4096]) {
                     Ok(1..) => {}
                     Err(error) if error.kind() == ErrorKind::WouldBlock => return false,
                     Ok(0) | Err(_) => {
-                        input.state = InputState::Over;
-                        self.cut();
+                        input.state = InputState::Closed;
+                        self.abort();
                     }
                 }
             }
-            InputState::Over => return false,
+            InputState::Closed => return false,
         }
         true
     }
 
-    pub(super) fn lose(&self, input: &mut Input, reason: LossReason) {
+    pub(super) fn report_loss(&self, input: &mut Input, reason: LossReason) {
         self.report(Event::Lost {
             rank: self.peer,
             reason,
         });
-        input.state = InputState::Over;
+        input.state = InputState::Closed;
         match reason {
-            LossReason::Garbage(_) => input.state = InputState::Ignored,
+            LossReason::Malformed(_) => input.state = InputState::Discarding,
             // The peer may still be alive, and would mistake a close without a goodbye for a crash.
             // Drop all other frames, so that no sender waits for space that will never free up.
             LossReason::Silent => {
                 let goodbye = Body::Goodbye(Cause::Lost(self.peer));
-                self.outbox.end_with(Frame::new(
-                    &self.common.membership,
+                self.outbox.close_with(Frame::new(
+                    &self.context.membership,
                     0,
                     Step::default(),
                     goodbye,
@@ -211,13 +216,13 @@ impl Link {
     }
 
     /// Closes the connection immediately.
-    pub(super) fn cut(&self) {
-        self.shut(Shutdown::Both);
+    pub(super) fn abort(&self) {
+        self.shutdown(Shutdown::Both);
         self.outbox.clear();
         self.wake();
     }
 
-    pub(super) fn shut(&self, how: Shutdown) {
+    pub(super) fn shutdown(&self, how: Shutdown) {
         for socket in &self.sockets {
             // This fails if the socket is already closed.
             let _ = socket.shutdown(how);
@@ -228,7 +233,7 @@ impl Link {
         // The inbox is closed if the group is leaving. Keep reading to EOF anyway, so that a TCP
         // reset does not discard the group's own final frames.
         let _ = self
-            .common
+            .context
             .inbox
             .push(Membership::index(self.peer), event, WhenFull::Fail);
     }

@@ -1,11 +1,12 @@
-//! The queue of outgoing frames for one link.
+//! The queue of outgoing frames for one link. An all-reduce sends partial *sums*, final *totals*,
+//! and one *note* (the rank's metadata).
 
 use std::collections::VecDeque;
 use std::sync::{Condvar, Mutex, PoisonError};
 
-use super::common::lock;
+use super::context::lock;
 use crate::frame::{Body, Frame};
-use crate::queue::{MAX_QUEUED, MAX_WAITING, PushError, WhenFull, time_left};
+use crate::queue::{BACKPRESSURE_LIMIT, MAX_QUEUED, PushError, WhenFull, time_left};
 
 /// A FIFO queue of frames, with two exceptions within an operation.
 ///
@@ -36,13 +37,17 @@ impl Outbox {
     pub(super) fn push(&self, frame: Frame, when_full: WhenFull) -> Result<(), PushError> {
         let mut state = lock(&self.state);
         loop {
-            let left = match when_full {
+            let remaining = match when_full {
                 _ if state.is_closed => return Err(PushError::Closed),
                 WhenFull::Fail if state.len() >= MAX_QUEUED => None,
-                WhenFull::Wait(until) if state.len() >= MAX_WAITING => time_left(until),
+                WhenFull::Wait(deadline) if state.len() >= BACKPRESSURE_LIMIT => {
+                    time_left(deadline)
+                }
                 _ => break,
             };
-            let woken = self.space.wait_timeout(state, left.ok_or(PushError::Full)?);
+            let woken = self
+                .space
+                .wait_timeout(state, remaining.ok_or(PushError::Full)?);
             (state, _) = woken.unwrap_or_else(PoisonError::into_inner);
         }
         let State { frames, sums, .. } = &mut *state;
@@ -50,13 +55,13 @@ impl Outbox {
             Body::Sum { .. } => sums.push_back(frame),
             Body::Total { .. } => frames.push_back(frame),
             Body::Note(_) => {
-                let is_passed = |queued: &Frame| {
+                let can_overtake = |queued: &Frame| {
                     queued.sequence == frame.sequence
                         && matches!(queued.body, Body::Sum { .. } | Body::Total { .. })
                 };
-                frames.extend(sums.drain(..sums.partition_point(|sum| !is_passed(sum))));
-                let before = frames.iter().rposition(|queued| !is_passed(queued));
-                frames.insert(before.map_or(0, |at| at + 1), frame);
+                frames.extend(sums.drain(..sums.partition_point(|sum| !can_overtake(sum))));
+                let previous = frames.iter().rposition(|queued| !can_overtake(queued));
+                frames.insert(previous.map_or(0, |index| index + 1), frame);
             }
             _ => frames.extend(sums.drain(..).chain([frame])),
         }
@@ -65,7 +70,7 @@ impl Outbox {
 
     pub(super) fn pop(&self) -> Option<Frame> {
         let mut state = lock(&self.state);
-        if state.len() == MAX_WAITING {
+        if state.len() == BACKPRESSURE_LIMIT {
             self.space.notify_all();
         }
         state.frames.pop_front().or_else(|| state.sums.pop_front())
@@ -103,7 +108,7 @@ impl Outbox {
     }
 
     /// Like [`Self::clear`], but queues `last` as the final frame. Does nothing if already closed.
-    pub(super) fn end_with(&self, last: Frame) {
+    pub(super) fn close_with(&self, last: Frame) {
         let mut state = lock(&self.state);
         if !state.is_closed {
             *state = State {
@@ -151,7 +156,7 @@ mod tests {
         }
     }
 
-    fn filled(kinds: &str) -> Outbox {
+    fn outbox_with(kinds: &str) -> Outbox {
         let outbox = Outbox::default();
         for (number, kind) in (0..).zip(kinds.chars()) {
             outbox
@@ -161,20 +166,20 @@ mod tests {
         outbox
     }
 
-    fn left(outbox: &Outbox) -> Vec<u64> {
+    fn drain_sequences(outbox: &Outbox) -> Vec<u64> {
         std::iter::from_fn(|| Some(outbox.pop()?.sequence)).collect()
     }
 
     #[test]
     fn totals_overtake_only_the_sums_of_their_operation() {
-        let outbox = filled("-sstt-st-");
+        let outbox = outbox_with("-sstt-st-");
         outbox.close();
-        assert_eq!(left(&outbox), [0, 3, 4, 1, 2, 5, 7, 6, 8]);
+        assert_eq!(drain_sequences(&outbox), [0, 3, 4, 1, 2, 5, 7, 6, 8]);
     }
 
     #[test]
     fn note_overtakes_frames_that_its_operation_sent_early() {
-        let outbox = filled("s");
+        let outbox = outbox_with("s");
         for kind in "ssnn".chars() {
             outbox
                 .push(frame(1, kind), WhenFull::Fail)
@@ -196,14 +201,14 @@ mod tests {
 
     #[test]
     fn only_the_first_final_frame_is_kept() {
-        let outbox = filled(&"-s".repeat(MAX_WAITING));
+        let outbox = outbox_with(&"-s".repeat(BACKPRESSURE_LIMIT));
         for last in [7, 8] {
-            outbox.end_with(frame(last, '-'));
+            outbox.close_with(frame(last, '-'));
         }
         assert_eq!(
             outbox.push(frame(9, '-'), WhenFull::Wait(None)),
             Err(PushError::Closed)
         );
-        assert_eq!(left(&outbox), [7]);
+        assert_eq!(drain_sequences(&outbox), [7]);
     }
 }

@@ -7,10 +7,10 @@ use std::time::{Duration, Instant};
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
-use super::common::{RankActivity, lock};
+use super::context::{RankActivity, lock};
 use super::link::{InputState, Link};
 use super::silence::{SilenceTimer, heartbeat_interval};
-use super::wire::Flow;
+use super::wire::SendStatus;
 use crate::error::LossReason;
 use crate::membership::Membership;
 
@@ -31,62 +31,67 @@ struct LinkPump<'a> {
 /// The outcome of a receive attempt.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum RecvStatus {
-    Moved,
+    Progress,
     /// The socket with this index has no data. The peer is lost if none arrives within the
     /// duration.
     Idle(usize, Duration),
     /// The rank is busy, and this peer's inbox lane is full.
     Full,
-    Over,
+    Closed,
 }
 
 /// Runs the link thread until both directions of the connection are closed.
 pub(super) fn serve(link: &Link) {
-    let (common, now) = (&link.common, Instant::now());
+    let (context, now) = (&link.context, Instant::now());
     let mut pump = LinkPump {
         link,
-        silence: SilenceTimer::new(common.detect, now),
+        silence: SilenceTimer::new(context.detect_timeout, now),
         last_heartbeat: now,
         has_sent_all: false,
     };
-    let poll_interval = MAX_POLL_INTERVAL.min(POLL_INTERVAL * (common.membership.size - 1));
+    let poll_interval = MAX_POLL_INTERVAL.min(POLL_INTERVAL * (context.membership.size - 1));
     let mut wants_wakeup = false;
     loop {
         // Set the flag before reading the rank's activity: either this thread sees that the rank is
         // asleep, or the rank sees the flag.
         link.needs_wakeup.store(true, SeqCst);
-        let activity = common.activity();
+        let activity = context.activity();
         let recv_status = pump.receive(
             wants_wakeup,
-            activity != RankActivity::Polling || link.has_own_core,
+            activity != RankActivity::Polling || link.has_dedicated_core,
         );
-        let flow = pump.send();
-        if recv_status == RecvStatus::Over && pump.has_sent_all {
+        let send_status = pump.send();
+        if recv_status == RecvStatus::Closed && pump.has_sent_all {
             return;
         }
         let has_requested_wakeup = std::mem::take(&mut wants_wakeup);
-        if activity == RankActivity::Polling && !(link.has_own_core && flow != Flow::Idle) {
+        if activity == RankActivity::Polling
+            && !(link.has_dedicated_core && send_status != SendStatus::Idle)
+        {
             pump.wait([None, None], poll_interval);
             continue;
         }
-        let (input, at_most) = match recv_status {
-            _ if flow == Flow::Moved => continue,
-            RecvStatus::Moved => continue,
-            RecvStatus::Idle(socket, left) => (Some((socket, PollFlags::IN)), left),
+        let (input, timeout) = match recv_status {
+            _ if send_status == SendStatus::Progress => continue,
+            RecvStatus::Progress => continue,
+            RecvStatus::Idle(socket, remaining) => (Some((socket, PollFlags::IN)), remaining),
             RecvStatus::Full => (None, poll_interval),
-            RecvStatus::Over => (None, Duration::MAX),
+            RecvStatus::Closed => (None, Duration::MAX),
         };
-        if !has_requested_wakeup && (activity == RankActivity::Asleep || flow == Flow::Blocked) {
+        if !has_requested_wakeup
+            && (activity == RankActivity::Asleep || send_status == SendStatus::Blocked)
+        {
             // Anything the peer did before it saw the wakeup request triggers no wakeup, so make
             // the request and check once more.
             wants_wakeup = true;
             continue;
         }
-        let space = (flow == Flow::Blocked).then(|| lock(&link.outlet).request_space());
+        let space =
+            (send_status == SendStatus::Blocked).then(|| lock(&link.send_half).request_space());
         if activity == RankActivity::Asleep && recv_status != RecvStatus::Full {
             link.needs_wakeup.store(false, SeqCst);
         }
-        pump.wait([input, space], at_most);
+        pump.wait([input, space], timeout);
     }
 }
 
@@ -97,63 +102,69 @@ impl LinkPump<'_> {
         // Read the clock before the socket, so that data that arrived while this process was
         // suspended is not missed.
         let now = Instant::now();
-        let has_ended = input.inlet.listen(wants_wakeup);
-        if has_ended {
+        let is_peer_closed = input.recv_half.drain_doorbell(wants_wakeup);
+        if is_peer_closed {
             link.outbox.clear();
         }
-        if input.state == InputState::Over {
-            return RecvStatus::Over;
+        if input.state == InputState::Closed {
+            return RecvStatus::Closed;
         }
-        let is_full = !has_ended && !link.common.inbox.has_space(Membership::index(link.peer));
-        let has_moved = !is_full && link.receive(&mut input);
+        let is_full =
+            !is_peer_closed && !link.context.inbox.has_space(Membership::index(link.peer));
+        let made_progress = !is_full && link.receive(&mut input);
         // A rank that is not reading cannot tell whether the peer is silent.
-        let resets_timer = input.inlet.has_received() || is_full || input.state != InputState::Open;
+        let resets_timer =
+            input.recv_half.has_received() || is_full || input.state != InputState::Open;
         match self.silence.check(now, resets_timer) {
             _ if is_full => RecvStatus::Full,
-            _ if has_moved => RecvStatus::Moved,
+            _ if made_progress => RecvStatus::Progress,
             Duration::ZERO => {
-                link.lose(&mut input, LossReason::Silent);
-                RecvStatus::Over
+                link.report_loss(&mut input, LossReason::Silent);
+                RecvStatus::Closed
             }
-            left => {
-                let socket = input.inlet.awaited();
-                input.watched = will_watch.then_some(socket);
-                RecvStatus::Idle(socket, left)
+            remaining => {
+                let socket = input.recv_half.active_socket();
+                input.watched_socket = will_watch.then_some(socket);
+                RecvStatus::Idle(socket, remaining)
             }
         }
     }
 
-    fn send(&mut self) -> Flow {
+    fn send(&mut self) -> SendStatus {
         let link = self.link;
-        let mut outlet = lock(&link.outlet);
+        let mut send_half = lock(&link.send_half);
         if self.until_heartbeat().is_zero() {
             self.last_heartbeat = Instant::now();
-            outlet.send_heartbeat(&link.outbox);
+            send_half.send_heartbeat(&link.outbox);
         }
         let is_closed = link.outbox.is_closed();
-        let flow = link.send(&mut **outlet);
-        if is_closed && flow == Flow::Idle && !std::mem::replace(&mut self.has_sent_all, true) {
-            link.shut(Shutdown::Write);
+        let send_status = link.send(&mut **send_half);
+        if is_closed
+            && send_status == SendStatus::Idle
+            && !std::mem::replace(&mut self.has_sent_all, true)
+        {
+            link.shutdown(Shutdown::Write);
         }
-        flow
+        send_status
     }
 
     fn until_heartbeat(&self) -> Duration {
-        heartbeat_interval(self.link.common.detect).saturating_sub(self.last_heartbeat.elapsed())
+        heartbeat_interval(self.link.context.detect_timeout)
+            .saturating_sub(self.last_heartbeat.elapsed())
     }
 
     /// Blocks until an awaited socket is ready, the thread is woken, a heartbeat is due, or
-    /// `at_most` passes.
-    fn wait(&self, awaited: [Option<(usize, PollFlags)>; 2], at_most: Duration) {
+    /// `timeout` passes.
+    fn wait(&self, interests: [Option<(usize, PollFlags)>; 2], timeout: Duration) {
         let Link { waker, sockets, .. } = self.link;
         let mut fds = vec![PollFd::new(waker, PollFlags::IN)];
         fds.extend(
-            awaited
+            interests
                 .into_iter()
                 .flatten()
-                .map(|(at, flags)| PollFd::new(&sockets[at], flags)),
+                .map(|(index, flags)| PollFd::new(&sockets[index], flags)),
         );
-        let timeout = Timespec::try_from(at_most.min(self.until_heartbeat())).ok();
+        let timeout = Timespec::try_from(timeout.min(self.until_heartbeat())).ok();
         // An interrupted poll is treated as an early wakeup.
         let _ = poll(&mut fds, timeout.as_ref());
         if !fds[0].revents().is_empty() {

@@ -11,24 +11,24 @@ use rustix::event::PollFlags;
 use socket2::Socket;
 
 use super::outbox::Outbox;
-use super::wire::{Flow, Halves, Inlet, NO_SIGNAL, Outlet};
+use super::wire::{Halves, NO_SIGNAL, RecvHalf, SendHalf, SendStatus};
 use crate::frame::{Frame, ReadError};
 use crate::slots::{Reader, Slots, Writer};
 use crate::values::Pool;
 
-pub(super) fn halves(socket: &Arc<Socket>, slots: Slots, pool: Pool) -> Halves {
+pub(super) fn new_halves(socket: &Arc<Socket>, slots: Slots, pool: Pool) -> Halves {
     let (writer, reader) = slots.split();
     let sender = Sender {
         doorbell: Arc::clone(socket),
         writer,
-        has_asked: false,
+        has_requested_space: false,
     };
     let receiver = Receiver {
         doorbell: Arc::clone(socket),
         reader,
         pool,
         has_received: false,
-        end: None,
+        close_reason: None,
     };
     (Box::new(sender), Box::new(receiver))
 }
@@ -44,30 +44,33 @@ struct Sender {
     writer: Writer,
     /// Whether space was requested since the last frame. Without this flag, two ranks that are both
     /// out of space would wake each other forever.
-    has_asked: bool,
+    has_requested_space: bool,
 }
 
-impl Outlet for Sender {
-    fn send(&mut self, outbox: &Outbox) -> io::Result<Flow> {
+impl SendHalf for Sender {
+    fn send(&mut self, outbox: &Outbox) -> io::Result<SendStatus> {
         if outbox.is_empty() {
-            return Ok(Flow::Idle);
+            return Ok(SendStatus::Idle);
         }
         if !self.writer.has_space() {
-            // A stalled peer frees no slot, and would mistake a close without a goodbye for a
-            // crash.
+            // A stalled peer frees no slot, and would mistake a close without a goodbye (disconnect
+            // notice) for a crash.
             if let Some(goodbye) = outbox.goodbye() {
-                self.writer.slots().leave_goodbye(&goodbye.bare_header());
+                self.writer
+                    .slots()
+                    .store_goodbye(&goodbye.unchecksummed_header());
             }
-            return Ok(Flow::Blocked);
+            return Ok(SendStatus::Blocked);
         }
         if let Some(frame) = outbox.pop() {
-            self.writer.write(&frame.bare_header(), &frame.payload())?;
-            self.has_asked = false;
+            self.writer
+                .write(&frame.unchecksummed_header(), &frame.payload())?;
+            self.has_requested_space = false;
         }
         if self.writer.slots().take_wakeup_request() {
             ring(&self.doorbell);
         }
-        Ok(Flow::Moved)
+        Ok(SendStatus::Progress)
     }
 
     fn send_heartbeat(&mut self, _: &Outbox) {
@@ -75,7 +78,7 @@ impl Outlet for Sender {
     }
 
     fn request_space(&mut self) -> (usize, PollFlags) {
-        if !std::mem::replace(&mut self.has_asked, true) {
+        if !std::mem::replace(&mut self.has_requested_space, true) {
             ring(&self.doorbell);
         }
         (0, PollFlags::IN)
@@ -88,13 +91,13 @@ struct Receiver {
     reader: Reader,
     pool: Pool,
     has_received: bool,
-    end: Option<ErrorKind>,
+    close_reason: Option<ErrorKind>,
 }
 
-impl Inlet for Receiver {
+impl RecvHalf for Receiver {
     fn receive(&mut self) -> Result<Option<Frame>, ReadError> {
         let Some(slot) = self.reader.read() else {
-            let Some(kind) = self.end else {
+            let Some(kind) = self.close_reason else {
                 return Ok(None);
             };
             let goodbye = self
@@ -102,11 +105,11 @@ impl Inlet for Receiver {
                 .slots()
                 .take_goodbye()
                 .ok_or(ReadError::Closed(kind))?;
-            return Frame::of_bare_header(&goodbye)
+            return Frame::from_unchecksummed_header(&goodbye)
                 .map(Some)
                 .map_err(ReadError::Refused);
         };
-        let frame = Frame::of_slot(slot, &self.pool).map_err(ReadError::Refused)?;
+        let frame = Frame::from_slot(slot, &self.pool).map_err(ReadError::Refused)?;
         // A retained slot is later released without ringing the doorbell. However, a sender that is
         // out of space always has unread slots, so this code runs again.
         if self.reader.slots().take_wakeup_request() {
@@ -119,19 +122,19 @@ impl Inlet for Receiver {
         std::mem::take(&mut self.has_received)
     }
 
-    fn listen(&mut self, wants_wakeup: bool) -> bool {
-        while self.end.is_none() {
+    fn drain_doorbell(&mut self, wants_wakeup: bool) -> bool {
+        while self.close_reason.is_none() {
             match (&*self.doorbell)
                 .read(&mut [0])
                 .map_err(|error| error.kind())
             {
-                Ok(0) => self.end = Some(ErrorKind::UnexpectedEof),
+                Ok(0) => self.close_reason = Some(ErrorKind::UnexpectedEof),
                 Ok(_) => self.has_received = true,
                 Err(ErrorKind::WouldBlock | ErrorKind::Interrupted) => break,
-                Err(kind) => self.end = Some(kind),
+                Err(kind) => self.close_reason = Some(kind),
             }
         }
         self.reader.slots().request_wakeup(wants_wakeup);
-        self.end.is_some()
+        self.close_reason.is_some()
     }
 }

@@ -2,30 +2,30 @@
 //!
 //! A crashed process closes its connections, but a stalled machine or a network that drops all
 //! packets just goes quiet. Every rank therefore sends something to each peer at least once per
-//! [`heartbeat_interval`], and declares a peer lost after `detect` without traffic. Any bytes
-//! count, even those of an incomplete frame.
+//! [`heartbeat_interval`], and declares a peer lost after `detect_timeout` without traffic. Any
+//! bytes count, even those of an incomplete frame.
 
 use std::time::{Duration, Instant};
 
-/// Returns the heartbeat interval. Three heartbeats may be late or lost within `detect`.
-pub(crate) fn heartbeat_interval(detect: Duration) -> Duration {
-    detect / 4
+/// Returns the heartbeat interval. Three heartbeats may be late or lost within `detect_timeout`.
+pub(crate) fn heartbeat_interval(detect_timeout: Duration) -> Duration {
+    detect_timeout / 4
 }
 
 /// Measures the time since a peer last sent anything. Check it at least once per
 /// [`heartbeat_interval`].
 #[derive(Debug)]
 pub(super) struct SilenceTimer {
-    detect: Duration,
-    so_far: Duration,
+    detect_timeout: Duration,
+    silent_for: Duration,
     last_check: Instant,
 }
 
 impl SilenceTimer {
-    pub(super) fn new(detect: Duration, now: Instant) -> Self {
+    pub(super) fn new(detect_timeout: Duration, now: Instant) -> Self {
         Self {
-            detect,
-            so_far: Duration::ZERO,
+            detect_timeout,
+            silent_for: Duration::ZERO,
             last_check: now,
         }
     }
@@ -34,14 +34,14 @@ impl SilenceTimer {
     pub(super) fn check(&mut self, now: Instant, has_received: bool) -> Duration {
         // A late check means that this thread was stalled by a signal or a busy machine. The peer
         // may have been too, so cap the elapsed time.
-        let waited = (now - self.last_check).min(heartbeat_interval(self.detect));
+        let waited = (now - self.last_check).min(heartbeat_interval(self.detect_timeout));
         self.last_check = now;
-        self.so_far = if has_received {
+        self.silent_for = if has_received {
             Duration::ZERO
         } else {
-            self.so_far + waited
+            self.silent_for + waited
         };
-        self.detect.saturating_sub(self.so_far)
+        self.detect_timeout.saturating_sub(self.silent_for)
     }
 }
 
@@ -62,9 +62,9 @@ mod tests {
             (25, false, 25),
             (25, false, 0),
         ];
-        for (after, has_received, left) in checks {
-            now += ms(after);
-            assert_eq!(silence.check(now, has_received), ms(left));
+        for (delay, has_received, remaining) in checks {
+            now += ms(delay);
+            assert_eq!(silence.check(now, has_received), ms(remaining));
         }
     }
 }

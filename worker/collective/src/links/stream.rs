@@ -13,7 +13,7 @@ use rustix::event::PollFlags;
 use socket2::Socket;
 
 use super::outbox::Outbox;
-use super::wire::{Flow, Halves, Inlet, NO_SIGNAL, Outlet};
+use super::wire::{Halves, NO_SIGNAL, RecvHalf, SendHalf, SendStatus};
 use crate::frame::{Frame, FrameDecoder, HEADER_BYTES, PART_BYTES, ReadError};
 use crate::queue::WhenFull;
 use crate::values::Pool;
@@ -26,18 +26,18 @@ const MAX_BATCH_FRAMES: usize = 64;
 /// The size of the read buffer for headers and notes. Larger payloads bypass it.
 const READ_BUFFER_BYTES: usize = 16 * 1024;
 
-pub(super) fn halves(sockets: &[Arc<Socket>], alive: Frame, pool: Pool) -> Halves {
+pub(super) fn new_halves(sockets: &[Arc<Socket>], heartbeat: Frame, pool: Pool) -> Halves {
     let writer = Writer {
         sockets: sockets.to_vec(),
-        turn: 0,
+        active_stream: 0,
         batch: Vec::new(),
         num_written: 0,
-        alive,
+        heartbeat,
     };
     let sources = sockets.iter().cloned().map(|socket| Source {
         socket,
         has_received: false,
-        num_waiting: 0,
+        num_unread: 0,
     });
     let inputs = sources
         .map(|source| BufReader::with_capacity(READ_BUFFER_BYTES, source))
@@ -46,26 +46,26 @@ pub(super) fn halves(sockets: &[Arc<Socket>], alive: Frame, pool: Pool) -> Halve
         Box::new(writer),
         Box::new(Reader {
             inputs,
-            turn: 0,
-            reading: FrameDecoder::new(),
+            active_stream: 0,
+            decoder: FrameDecoder::new(),
             pool,
         }),
     )
 }
 
 /// Returns the index of the stream that carries the frame after `frame`.
-fn next_stream(frame: &Frame, turn: usize, num_streams: usize) -> usize {
-    (turn + usize::from(frame.num_bytes() >= PART_BYTES)) % num_streams
+fn next_stream(frame: &Frame, active_stream: usize, num_streams: usize) -> usize {
+    (active_stream + usize::from(frame.num_bytes() >= PART_BYTES)) % num_streams
 }
 
 #[derive(Debug)]
 struct Writer {
     sockets: Vec<Arc<Socket>>,
-    turn: usize,
+    active_stream: usize,
     /// The frames being written, with their headers. Only the last may be a full piece.
     batch: Vec<([u8; HEADER_BYTES], Frame)>,
     num_written: usize,
-    alive: Frame,
+    heartbeat: Frame,
 }
 
 impl Writer {
@@ -94,33 +94,33 @@ impl Writer {
             .collect();
         let mut rest = slices.as_mut_slice();
         IoSlice::advance_slices(&mut rest, self.num_written);
-        let len = self.sockets[self.turn].send_vectored_with_flags(rest, NO_SIGNAL)?;
+        let len = self.sockets[self.active_stream].send_vectored_with_flags(rest, NO_SIGNAL)?;
         self.num_written += len;
         IoSlice::advance_slices(&mut rest, len);
         Ok(rest.is_empty())
     }
 }
 
-impl Outlet for Writer {
-    fn send(&mut self, outbox: &Outbox) -> io::Result<Flow> {
+impl SendHalf for Writer {
+    fn send(&mut self, outbox: &Outbox) -> io::Result<SendStatus> {
         if self.batch.is_empty() {
             self.next_batch(outbox);
         }
         if self.batch.is_empty() {
-            return Ok(Flow::Idle);
+            return Ok(SendStatus::Idle);
         }
         match self.write() {
-            Ok(false) => Ok(Flow::Moved),
+            Ok(false) => Ok(SendStatus::Progress),
             Err(error)
                 if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted) =>
             {
-                Ok(Flow::Blocked)
+                Ok(SendStatus::Blocked)
             }
-            ended => {
+            result => {
                 if let Some((_, last)) = self.batch.drain(..).next_back() {
-                    self.turn = next_stream(&last, self.turn, self.sockets.len());
+                    self.active_stream = next_stream(&last, self.active_stream, self.sockets.len());
                 }
-                ended.map(|_| Flow::Moved)
+                result.map(|_| SendStatus::Progress)
             }
         }
     }
@@ -128,20 +128,20 @@ impl Outlet for Writer {
     fn send_heartbeat(&mut self, outbox: &Outbox) {
         if outbox.is_empty() {
             // A closed outbox needs no more heartbeats.
-            let _ = outbox.push(self.alive.clone(), WhenFull::Fail);
+            let _ = outbox.push(self.heartbeat.clone(), WhenFull::Fail);
         }
     }
 
     fn request_space(&mut self) -> (usize, PollFlags) {
-        (self.turn, PollFlags::OUT)
+        (self.active_stream, PollFlags::OUT)
     }
 }
 
 #[derive(Debug)]
 struct Reader {
     inputs: Vec<BufReader<Source>>,
-    turn: usize,
-    reading: FrameDecoder,
+    active_stream: usize,
+    decoder: FrameDecoder,
     pool: Pool,
 }
 
@@ -150,14 +150,14 @@ struct Source {
     socket: Arc<Socket>,
     has_received: bool,
     /// The number of unread bytes in the kernel at the last check.
-    num_waiting: u64,
+    num_unread: u64,
 }
 
 impl Source {
     /// Returns whether more unread bytes have arrived since the last check.
     fn has_grown(&mut self) -> bool {
-        let num_waiting = rustix::io::ioctl_fionread(&self.socket).unwrap_or(0);
-        std::mem::replace(&mut self.num_waiting, num_waiting) < num_waiting
+        let num_unread = rustix::io::ioctl_fionread(&self.socket).unwrap_or(0);
+        std::mem::replace(&mut self.num_unread, num_unread) < num_unread
     }
 }
 
@@ -165,30 +165,32 @@ impl Read for Source {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
         (&*self.socket)
             .read(into)
-            .inspect(|_| (self.has_received, self.num_waiting) = (true, 0))
+            .inspect(|_| (self.has_received, self.num_unread) = (true, 0))
     }
 }
 
-impl Inlet for Reader {
+impl RecvHalf for Reader {
     fn receive(&mut self) -> Result<Option<Frame>, ReadError> {
         let frame = self
-            .reading
-            .read_more(&mut self.inputs[self.turn], &self.pool)?;
-        Ok(frame.inspect(|frame| self.turn = next_stream(frame, self.turn, self.inputs.len())))
+            .decoder
+            .read_more(&mut self.inputs[self.active_stream], &self.pool)?;
+        Ok(frame.inspect(|frame| {
+            self.active_stream = next_stream(frame, self.active_stream, self.inputs.len());
+        }))
     }
 
-    fn awaited(&self) -> usize {
-        self.turn
+    fn active_socket(&self) -> usize {
+        self.active_stream
     }
 
     fn has_received(&mut self) -> bool {
         let mut has_received = false;
-        for (number, input) in self.inputs.iter_mut().enumerate() {
+        for (index, input) in self.inputs.iter_mut().enumerate() {
             let source = input.get_mut();
             // On a slow link, the other streams may use all the bandwidth for a while, so count
             // their traffic too.
             has_received |= std::mem::take(&mut source.has_received)
-                || number != self.turn && source.has_grown();
+                || index != self.active_stream && source.has_grown();
         }
         has_received
     }
@@ -206,11 +208,11 @@ mod tests {
     fn bytes_on_an_inactive_stream_count_as_activity_once() {
         let pair =
             |_| Socket::pair(Domain::UNIX, Type::STREAM.nonblocking(), None).expect("sockets");
-        let (near, far): (Vec<_>, Vec<_>) = (0..2)
+        let (local, remote): (Vec<_>, Vec<_>) = (0..2)
             .map(pair)
-            .map(|(near, far)| (Arc::new(near), far))
+            .map(|(local, remote)| (Arc::new(local), remote))
             .unzip();
-        let alive = Frame {
+        let heartbeat = Frame {
             history: History(0),
             generation: Generation(0),
             from: RankId(0),
@@ -218,12 +220,12 @@ mod tests {
             step: Step(0),
             body: Body::Alive,
         };
-        let (_, mut inlet) = halves(&near, alive, Pool::default());
+        let (_, mut recv_half) = new_halves(&local, heartbeat, Pool::default());
         for _ in 0..2 {
-            assert!(!inlet.has_received());
-            far[1].send(b"MS").expect("the queue has space");
-            assert!(matches!(inlet.receive(), Ok(None)));
-            assert!(inlet.has_received());
+            assert!(!recv_half.has_received());
+            remote[1].send(b"MS").expect("the queue has space");
+            assert!(matches!(recv_half.receive(), Ok(None)));
+            assert!(recv_half.has_received());
         }
     }
 }

@@ -13,8 +13,8 @@ pub(crate) const NO_SIGNAL: i32 = SendFlags::NOSIGNAL.bits().cast_signed();
 
 /// The outcome of a send attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Flow {
-    Moved,
+pub(super) enum SendStatus {
+    Progress,
     /// Nothing is left to send.
     Idle,
     /// The socket buffer or shared memory is full.
@@ -22,24 +22,25 @@ pub(super) enum Flow {
 }
 
 /// The sending half of a link.
-pub(super) trait Outlet: fmt::Debug + Send {
+pub(super) trait SendHalf: fmt::Debug + Send {
     /// Sends about one piece's worth of frames from `outbox`.
-    fn send(&mut self, outbox: &Outbox) -> io::Result<Flow>;
+    fn send(&mut self, outbox: &Outbox) -> io::Result<SendStatus>;
 
     /// Sends a heartbeat, at the latest during the next [`Self::send`].
     fn send_heartbeat(&mut self, outbox: &Outbox);
 
-    /// Returns the socket index and poll flags that signal free space after [`Flow::Blocked`].
+    /// Returns the socket index and poll flags that signal free space after
+    /// [`SendStatus::Blocked`].
     fn request_space(&mut self) -> (usize, PollFlags);
 }
 
 /// The receiving half of a link.
-pub(super) trait Inlet: fmt::Debug + Send {
+pub(super) trait RecvHalf: fmt::Debug + Send {
     /// Returns the next frame if it is complete. A close is reported only after all frames.
     fn receive(&mut self) -> Result<Option<Frame>, ReadError>;
 
     /// Returns the index of the socket to poll for more data.
-    fn awaited(&self) -> usize {
+    fn active_socket(&self) -> usize {
         0
     }
 
@@ -48,9 +49,9 @@ pub(super) trait Inlet: fmt::Debug + Send {
 
     /// Drains the doorbell socket, and sets whether the peer should ring it on its next read or
     /// write. Returns whether the socket is closed. Applies only to shared memory links.
-    fn listen(&mut self, _wants_wakeup: bool) -> bool {
+    fn drain_doorbell(&mut self, _wants_wakeup: bool) -> bool {
         false
     }
 }
 
-pub(super) type Halves = (Box<dyn Outlet>, Box<dyn Inlet>);
+pub(super) type Halves = (Box<dyn SendHalf>, Box<dyn RecvHalf>);

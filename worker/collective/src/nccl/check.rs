@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 use muster_cluster::RankId;
 
 use super::{Adder, Library, Options};
-use crate::device::check::{self, CheckError, CheckOptions, Report, Rig};
+use crate::device::check::{self, CheckError, CheckOptions, Report, TestDevice};
 use crate::device::{Bulk, BulkError, DeviceGroup, Kernels, Region};
 use crate::error::Error;
 use crate::group::Group;
@@ -25,7 +25,8 @@ use crate::tcp::Listener;
 /// Runs the check for one of `size` ranks on the given device. Rank 0 listens at `address`, and the
 /// other ranks connect to it.
 ///
-/// If `options.kills` is set, the last rank's process is killed by a signal and does not return.
+/// If `options.kill_last_rank` is set, the last rank's process is killed by a signal and does not
+/// return.
 ///
 /// # Errors
 /// Returns an error that identifies the failed step.
@@ -36,35 +37,35 @@ pub fn check_rank(
     device: &Options,
     options: &CheckOptions,
 ) -> Result<Report, CheckError> {
-    let refused = |source| CheckError::Device {
-        doing: format!("use device {}", device.ordinal),
+    let device_error = |source| CheckError::Device {
+        action: format!("use device {}", device.ordinal),
         source,
     };
     let library =
         Library::find(device.library.as_deref()).map_err(|source| CheckError::Device {
-            doing: "find NCCL".to_owned(),
+            action: "find NCCL".to_owned(),
             source,
         })?;
-    let mut rig = NcclRig {
-        adder: Adder::of(device.ordinal).map_err(refused)?,
+    let mut cuda_device = CudaDevice {
+        adder: Adder::new(device.ordinal).map_err(device_error)?,
         library,
         device: device.clone(),
     };
-    let met = rendezvous(rank, size, address, options.deadline);
-    let (listener, peers) = met.map_err(|error| CheckError::Wrong {
+    let result = rendezvous(rank, size, address, options.timeout);
+    let (listener, peers) = result.map_err(|error| CheckError::WrongResult {
         what: format!("rendezvous with the other ranks at {address} failed: {error}"),
     })?;
-    check::run(&mut rig, &listener, rank, &peers, options)
+    check::run(&mut cuda_device, &listener, rank, &peers, options)
 }
 
 /// A rank whose vectors are in CUDA device memory.
-struct NcclRig {
+struct CudaDevice {
     adder: Adder,
     library: Library,
     device: Options,
 }
 
-impl Rig for NcclRig {
+impl TestDevice for CudaDevice {
     fn alloc(&mut self, num_elements: usize) -> Result<Region, BulkError> {
         self.adder.memory().alloc(num_elements)
     }
@@ -84,18 +85,21 @@ impl Rig for NcclRig {
     fn connect(
         &mut self,
         group: &mut Group,
-        deadline: Duration,
+        timeout: Duration,
     ) -> Result<Option<Box<dyn Bulk>>, Error> {
-        let nccl = super::connect(group, &self.device, deadline)?;
+        let nccl = super::connect(group, &self.device, timeout)?;
         Ok(nccl.map(|nccl| Box::new(nccl) as Box<dyn Bulk>))
     }
 
     fn name(&self) -> String {
-        let (version, place) = (self.library.version(), self.library.place());
-        format!("NCCL {version} ({place}), device {}", self.device.ordinal)
+        let (version, location) = (self.library.version(), self.library.location());
+        format!(
+            "NCCL {version} ({location}), device {}",
+            self.device.ordinal
+        )
     }
 
-    fn die(&mut self, group: DeviceGroup) {
+    fn crash(&mut self, group: DeviceGroup) {
         // SIGKILL leaves no time for a goodbye or any other cleanup.
         let killed =
             rustix::process::kill_process(rustix::process::getpid(), rustix::process::Signal::KILL);
@@ -116,17 +120,17 @@ pub(super) fn rendezvous(
     rank: RankId,
     size: u32,
     address: SocketAddr,
-    deadline: Duration,
+    timeout: Duration,
 ) -> io::Result<(Listener, Vec<SocketAddr>)> {
-    let until = Instant::now() + deadline;
+    let deadline = Instant::now() + timeout;
     if rank.0 >= size {
         let what = format!("rank {rank} is out of range for a world of {size} ranks");
         return Err(io::Error::new(io::ErrorKind::InvalidInput, what));
     }
     if rank.0 == 0 {
-        return receive_all(size, address, until);
+        return receive_all(size, address, deadline);
     }
-    let mut stream = dial(address, until)?;
+    let mut stream = dial(address, deadline)?;
     let listener = Listener::bind(stream.local_addr()?.ip())?;
     stream.write_all(&rank.0.to_le_bytes())?;
     write_address(&mut stream, listener.addr())?;
@@ -137,36 +141,37 @@ pub(super) fn rendezvous(
 fn receive_all(
     size: u32,
     address: SocketAddr,
-    until: Instant,
+    deadline: Instant,
 ) -> io::Result<(Listener, Vec<SocketAddr>)> {
     let listener = Listener::bind(address.ip())?;
     let socket = TcpListener::bind(address)?;
     socket.set_nonblocking(true)?;
-    let mut found: Vec<Option<(SocketAddr, Option<TcpStream>)>> = (0..size).map(|_| None).collect();
-    found[0] = Some((listener.addr(), None));
-    while found.iter().any(Option::is_none) {
+    let mut registered: Vec<Option<(SocketAddr, Option<TcpStream>)>> =
+        (0..size).map(|_| None).collect();
+    registered[0] = Some((listener.addr(), None));
+    while registered.iter().any(Option::is_none) {
         let mut stream = match socket.accept() {
             Ok((stream, _)) => stream,
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                pause(until)?;
+                pause(deadline)?;
                 continue;
             }
             Err(error) => return Err(error),
         };
         stream.set_nonblocking(false)?;
-        stream.set_read_timeout(Some(left(until)?))?;
+        stream.set_read_timeout(Some(time_left(deadline)?))?;
         // Ignore connections from unknown peers and from ranks that have since exited.
         let mut number = [0; 4];
         if stream.read_exact(&mut number).is_ok()
             && let Ok(address) = read_address(&mut stream)
-            && let Some(place @ None) = found.get_mut(u32::from_le_bytes(number) as usize)
+            && let Some(entry @ None) = registered.get_mut(u32::from_le_bytes(number) as usize)
         {
-            *place = Some((address, Some(stream)));
+            *entry = Some((address, Some(stream)));
         }
     }
     let mut streams = Vec::new();
     let mut peers = Vec::new();
-    for (address, stream) in found.into_iter().flatten() {
+    for (address, stream) in registered.into_iter().flatten() {
         peers.push(address);
         streams.extend(stream);
     }
@@ -179,28 +184,29 @@ fn receive_all(
 }
 
 /// Retries connecting until rank 0 accepts.
-fn dial(address: SocketAddr, until: Instant) -> io::Result<TcpStream> {
+fn dial(address: SocketAddr, deadline: Instant) -> io::Result<TcpStream> {
     loop {
-        match TcpStream::connect_timeout(&address, left(until)?) {
+        match TcpStream::connect_timeout(&address, time_left(deadline)?) {
             Ok(stream) => {
-                stream.set_read_timeout(Some(left(until)?))?;
+                stream.set_read_timeout(Some(time_left(deadline)?))?;
                 return Ok(stream);
             }
-            Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => pause(until)?,
+            Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => pause(deadline)?,
             Err(error) => return Err(error),
         }
     }
 }
 
-/// Sleeps briefly between retries, or returns an error if `until` has passed.
-fn pause(until: Instant) -> io::Result<()> {
-    thread::park_timeout(left(until)?.min(Duration::from_millis(10)));
+/// Sleeps briefly between retries, or returns an error if `deadline` has passed.
+fn pause(deadline: Instant) -> io::Result<()> {
+    thread::park_timeout(time_left(deadline)?.min(Duration::from_millis(10)));
     Ok(())
 }
 
-fn left(until: Instant) -> io::Result<Duration> {
-    let left = until.checked_duration_since(Instant::now());
-    left.filter(|left| !left.is_zero())
+fn time_left(deadline: Instant) -> io::Result<Duration> {
+    let time_left = deadline.checked_duration_since(Instant::now());
+    time_left
+        .filter(|time_left| !time_left.is_zero())
         .ok_or_else(|| io::Error::from(io::ErrorKind::TimedOut))
 }
 
@@ -212,14 +218,14 @@ fn write_address(stream: &mut TcpStream, address: SocketAddr) -> io::Result<()> 
 }
 
 fn read_address(stream: &mut TcpStream) -> io::Result<SocketAddr> {
-    let garbled = || io::Error::new(io::ErrorKind::InvalidData, "malformed address");
+    let malformed = || io::Error::new(io::ErrorKind::InvalidData, "malformed address");
     let mut len = [0];
     stream.read_exact(&mut len)?;
     let mut text = [0; MAX_ADDRESS_BYTES];
-    let text = text.get_mut(..usize::from(len[0])).ok_or_else(garbled)?;
+    let text = text.get_mut(..usize::from(len[0])).ok_or_else(malformed)?;
     stream.read_exact(text)?;
-    let text = std::str::from_utf8(text).map_err(|_| garbled())?;
-    text.parse().map_err(|_| garbled())
+    let text = std::str::from_utf8(text).map_err(|_| malformed())?;
+    text.parse().map_err(|_| malformed())
 }
 
 /// The exit status and output of a rank's process.
@@ -244,15 +250,15 @@ pub struct RankExit {
 pub fn check(
     size: u32,
     on_one_device: bool,
-    deadline: Duration,
+    timeout: Duration,
     mut command: impl FnMut(RankId, SocketAddr) -> Command,
 ) -> io::Result<Vec<RankExit>> {
-    let until = Instant::now() + deadline;
+    let deadline = Instant::now() + timeout;
     // The port is only known to be free at this moment. If another program takes it, rank 0 fails.
     let local = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
     let address = TcpListener::bind(local)?.local_addr()?;
     let mut children = Children(Vec::new());
-    let (outputs, printed) = mpsc::channel();
+    let (output_tx, output_rx) = mpsc::channel();
     for rank in (0..size).map(RankId) {
         let mut command = command(rank, address);
         if on_one_device {
@@ -267,20 +273,20 @@ pub fn check(
             .spawn()?;
         let stdout = child.stdout.take();
         children.0.push(child);
-        let outputs = outputs.clone();
+        let output_tx = output_tx.clone();
         thread::Builder::new()
             .name("output".to_owned())
             .spawn(move || {
                 let mut bytes = Vec::new();
                 // Keep any output that was read before an error.
                 let _ = stdout.map(|mut stdout| stdout.read_to_end(&mut bytes));
-                let _ = outputs.send((rank, bytes));
+                let _ = output_tx.send((rank, bytes));
             })?;
     }
     let mut texts = vec![String::new(); size as usize];
     for _ in 0..size {
-        let (rank, bytes) = printed
-            .recv_timeout(left(until)?)
+        let (rank, bytes) = output_rx
+            .recv_timeout(time_left(deadline)?)
             .map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?;
         texts[Membership::index(rank)] = String::from_utf8_lossy(&bytes).into_owned();
     }
@@ -292,7 +298,7 @@ pub fn check(
             let status = loop {
                 match child.try_wait()? {
                     Some(status) => break status,
-                    None => pause(until)?,
+                    None => pause(deadline)?,
                 }
             };
             Ok(RankExit {

@@ -10,7 +10,7 @@ use std::ffi::{c_int, c_void};
 use muster_cluster::RankId;
 
 use super::library::{Config, Library, RawCommunicator, RawStream, UniqueId};
-use crate::device::{BulkError, Leg, Region, Transfer};
+use crate::device::{BulkError, P2pOp, Region, Transfer};
 
 /// `ncclFloat32`.
 const FLOAT32: c_int = 7;
@@ -39,12 +39,12 @@ impl Communicator {
         rank: RankId,
         size: u32,
     ) -> Result<Self, BulkError> {
-        let number = |number: u32| {
+        let to_c_int = |number: u32| {
             c_int::try_from(number)
                 .map_err(|_| BulkError::new("the world size exceeds NCCL's limit"))
         };
-        let (size, own) = (number(size)?, number(rank.0)?);
-        let mut this = Self {
+        let (size, nccl_rank) = (to_c_int(size)?, to_c_int(rank.0)?);
+        let mut communicator = Self {
             library: library.clone(),
             raw: std::ptr::null_mut(),
         };
@@ -52,14 +52,20 @@ impl Communicator {
         // SAFETY: the output pointer is valid, and the configuration outlives the call, which
         // copies it.
         let code = unsafe {
-            (library.functions.init_rank_config)(&raw mut this.raw, size, id, own, &raw mut config)
+            (library.functions.init_rank_config)(
+                &raw mut communicator.raw,
+                size,
+                id,
+                nccl_rank,
+                &raw mut config,
+            )
         };
-        this.check("ncclCommInitRankConfig", code)?;
-        if this.raw.is_null() {
+        communicator.check("ncclCommInitRankConfig", code)?;
+        if communicator.raw.is_null() {
             let what = "ncclCommInitRankConfig returned no communicator";
             return Err(BulkError::new(what));
         }
-        Ok(this)
+        Ok(communicator)
     }
 
     /// Returns whether all calls so far have finished.
@@ -83,20 +89,20 @@ impl Communicator {
     ) -> Result<(), BulkError> {
         let functions = &self.library.functions;
         match transfer {
-            Transfer::Exchange(legs) => {
+            Transfer::Exchange(ops) => {
                 // SAFETY: the function takes no arguments and only sets thread-local state.
                 let code = unsafe { (functions.group_start)() };
                 self.check("ncclGroupStart", code)?;
-                let legs = legs.iter().try_for_each(|leg| self.leg(leg, stream));
-                // End the group even if a leg was rejected; an open group would absorb the next
-                // transfer's calls.
+                let result = ops.iter().try_for_each(|op| self.enqueue_op(op, stream));
+                // End the group even if a send or receive was rejected; an open group would absorb
+                // the next transfer's calls.
                 // SAFETY: as above.
                 let code = unsafe { (functions.group_end)() };
-                legs?;
+                result?;
                 self.check("ncclGroupEnd", code)
             }
             Transfer::AllReduce { input, output } => {
-                same_length(*input, *output, 1, "an all-reduce")?;
+                check_lengths(*input, *output, 1, "an all-reduce")?;
                 let (from, into) = (source(*input), target(*output));
                 let count = input.num_elements;
                 // SAFETY: both regions are the caller's device memory of this length, and `Bulk`
@@ -108,7 +114,7 @@ impl Communicator {
                 self.check("ncclAllReduce", code)
             }
             Transfer::ReduceScatter { input, output } => {
-                same_length(*output, *input, size, "a reduce-scatter")?;
+                check_lengths(*output, *input, size, "a reduce-scatter")?;
                 let (from, into) = (source(*input), target(*output));
                 let count = output.num_elements;
                 // SAFETY: as above; the input has one part of the output's length per rank.
@@ -118,7 +124,7 @@ impl Communicator {
                 self.check("ncclReduceScatter", code)
             }
             Transfer::AllGather { input, output } => {
-                same_length(*input, *output, size, "an all-gather")?;
+                check_lengths(*input, *output, size, "an all-gather")?;
                 let (from, into) = (source(*input), target(*output));
                 let count = input.num_elements;
                 // SAFETY: as above; the output has one part of the input's length per rank.
@@ -129,13 +135,13 @@ impl Communicator {
         }
     }
 
-    fn leg(&self, leg: &Leg, stream: RawStream) -> Result<(), BulkError> {
+    fn enqueue_op(&self, op: &P2pOp, stream: RawStream) -> Result<(), BulkError> {
         let peer = |rank: &RankId| {
             c_int::try_from(rank.0)
                 .map_err(|_| BulkError::new(format!("rank {rank} is out of range")))
         };
-        match leg {
-            Leg::Send { to, values } => {
+        match op {
+            P2pOp::Send { to, values } => {
                 let (peer, count) = (peer(to)?, values.num_elements);
                 let from = source(*values);
                 // SAFETY: the region is the caller's device memory of this length, and stays valid
@@ -145,7 +151,7 @@ impl Communicator {
                 };
                 self.check("ncclSend", code)
             }
-            Leg::Receive { from, into } => {
+            P2pOp::Receive { from, into } => {
                 let (peer, count) = (peer(from)?, into.num_elements);
                 let into = target(*into);
                 // SAFETY: as above.
@@ -175,10 +181,10 @@ impl Communicator {
 
     /// Aborts and frees the communicator, even if it is blocked.
     pub(super) fn abort(mut self) -> Result<(), BulkError> {
-        self.end()
+        self.abort_in_place()
     }
 
-    fn end(&mut self) -> Result<(), BulkError> {
+    fn abort_in_place(&mut self) -> Result<(), BulkError> {
         let raw = std::mem::replace(&mut self.raw, std::ptr::null_mut());
         if raw.is_null() {
             return Ok(());
@@ -199,7 +205,7 @@ impl Communicator {
 impl Drop for Communicator {
     fn drop(&mut self) {
         // A live communicator is dropped only after a failure, which was already reported.
-        let _ = self.end();
+        let _ = self.abort_in_place();
     }
 }
 
@@ -215,14 +221,14 @@ fn address(region: Region) -> usize {
     usize::try_from(region.address).expect("device addresses are as wide as host addresses")
 }
 
-/// Checks that `whole` is `size` times as long as `part`.
-fn same_length(part: Region, whole: Region, size: usize, what: &str) -> Result<(), BulkError> {
-    let (part, whole) = (part.num_elements, whole.num_elements);
-    if part.checked_mul(size) == Some(whole) {
+/// Checks that `total` is `size` times as long as `part`.
+fn check_lengths(part: Region, total: Region, size: usize, what: &str) -> Result<(), BulkError> {
+    let (part, total) = (part.num_elements, total.num_elements);
+    if part.checked_mul(size) == Some(total) {
         return Ok(());
     }
     let what = format!(
-        "length mismatch in {what} among {size} ranks: {whole} elements in total, but {part} \
+        "length mismatch in {what} among {size} ranks: {total} elements in total, but {part} \
          per rank"
     );
     Err(BulkError::new(what))

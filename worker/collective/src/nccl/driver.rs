@@ -28,14 +28,14 @@ pub(super) fn init() -> Result<(), BulkError> {
         ));
     }
     let result = cudarc::driver::result::init();
-    result.map_err(failed(
+    result.map_err(driver_error(
         "initialize the CUDA driver (run nvidia-smi to check for a GPU)",
     ))
 }
 
-/// Returns a function that converts a driver error into a message about the action `doing`.
-pub(super) fn failed(doing: &str) -> impl Fn(DriverError) -> BulkError {
-    move |error| BulkError::new(format!("could not {doing}: {error}"))
+/// Returns a function that converts a driver error into a message about the action `action`.
+pub(super) fn driver_error(action: &str) -> impl Fn(DriverError) -> BulkError {
+    move |error| BulkError::new(format!("could not {action}: {error}"))
 }
 
 /// A reference to a device's primary context. Creating it makes the context current on this thread.
@@ -46,29 +46,29 @@ pub(super) struct Context {
 }
 
 impl Context {
-    pub(super) fn of(ordinal: u32) -> Result<Self, BulkError> {
+    pub(super) fn new(ordinal: u32) -> Result<Self, BulkError> {
         init()?;
-        let count = device::get_count().map_err(failed("count the devices"))?;
-        let found = c_int::try_from(ordinal).ok().filter(|own| *own < count);
-        let found = found.ok_or_else(|| {
+        let count = device::get_count().map_err(driver_error("count the devices"))?;
+        let index = c_int::try_from(ordinal).ok().filter(|index| *index < count);
+        let index = index.ok_or_else(|| {
             BulkError::new(format!(
                 "device {ordinal} does not exist: the CUDA device count is {count}"
             ))
         })?;
-        let device = device::get(found).map_err(failed("find the device"))?;
+        let device = device::get(index).map_err(driver_error("find the device"))?;
         // SAFETY: the device comes from the driver.
         let raw = unsafe { primary_ctx::retain(device) };
-        let raw = raw.map_err(failed("use the device's primary context"))?;
-        let this = Self { device, raw };
-        this.make_current()?;
-        Ok(this)
+        let raw = raw.map_err(driver_error("use the device's primary context"))?;
+        let context = Self { device, raw };
+        context.make_current()?;
+        Ok(context)
     }
 
     /// Makes this context current for all later calls on this thread.
     pub(super) fn make_current(&self) -> Result<(), BulkError> {
         // SAFETY: the context is retained.
         let result = unsafe { ctx::set_current(self.raw) };
-        result.map_err(failed("make the device's context current"))
+        result.map_err(driver_error("make the device's context current"))
     }
 
     pub(super) fn raw(&self) -> sys::CUcontext {
@@ -96,9 +96,9 @@ impl Stream {
     /// the device's multiprocessors.
     pub(super) fn new() -> Result<Self, BulkError> {
         let (_, greatest) =
-            stream::get_priority_range().map_err(failed("query stream priorities"))?;
+            stream::get_priority_range().map_err(driver_error("query stream priorities"))?;
         let raw = stream::create_with_priority(StreamKind::NonBlocking, greatest);
-        let raw = raw.map_err(failed("create a stream"))?;
+        let raw = raw.map_err(driver_error("create a stream"))?;
         Ok(Self { raw })
     }
 
@@ -115,7 +115,7 @@ impl Stream {
         let flags = sys::CUevent_wait_flags::CU_EVENT_WAIT_DEFAULT;
         // SAFETY: the stream and the event are live and belong to the same context.
         let result = unsafe { stream::wait_event(self.raw, event.raw, flags) };
-        result.map_err(failed("make a stream wait for an event"))
+        result.map_err(driver_error("make a stream wait for an event"))
     }
 
     /// Returns whether all queued work has completed or failed.
@@ -143,7 +143,7 @@ pub(super) struct Event {
 impl Event {
     pub(super) fn new() -> Result<Self, BulkError> {
         let raw = event::create(sys::CUevent_flags::CU_EVENT_DISABLE_TIMING);
-        let raw = raw.map_err(failed("create an event"))?;
+        let raw = raw.map_err(driver_error("create an event"))?;
         Ok(Self { raw })
     }
 
@@ -155,16 +155,16 @@ impl Event {
     pub(super) fn record(&self, stream: &Stream) -> Result<(), BulkError> {
         // SAFETY: the stream and the event are live and belong to the same context.
         let result = unsafe { event::record(self.raw, stream.raw) };
-        result.map_err(failed("record an event"))
+        result.map_err(driver_error("record an event"))
     }
 
     /// Returns whether all work before the event has completed.
-    pub(super) fn is_reached(&self) -> Result<bool, BulkError> {
+    pub(super) fn is_complete(&self) -> Result<bool, BulkError> {
         // SAFETY: the event is live.
         match unsafe { event::query(self.raw) } {
             Ok(()) => Ok(true),
             Err(DriverError(sys::CUresult::CUDA_ERROR_NOT_READY)) => Ok(false),
-            Err(error) => Err(failed("complete the queued device work")(error)),
+            Err(error) => Err(driver_error("complete the queued device work")(error)),
         }
     }
 }

@@ -23,7 +23,7 @@ pub(super) struct NcclEngine {
     ordering: Box<dyn Ordering>,
     /// The events recorded after the incomplete transfers, oldest first.
     in_flight: VecDeque<Event>,
-    spare: Vec<Event>,
+    spare_events: Vec<Event>,
     stream: Stream,
     size: usize,
     num_completed: u64,
@@ -39,14 +39,14 @@ impl NcclEngine {
         size: u32,
         ordinal: u32,
     ) -> Result<Self, BulkError> {
-        let context = Context::of(ordinal)?;
+        let context = Context::new(ordinal)?;
         let stream = Stream::new()?;
-        let ordering = ordering::of(&context)?;
+        let ordering = ordering::for_context(&context)?;
         Ok(Self {
             communicator: Communicator::begin(library, id, rank, size)?,
             ordering,
             in_flight: VecDeque::new(),
-            spare: Vec::new(),
+            spare_events: Vec::new(),
             stream,
             size: size as usize,
             num_completed: 0,
@@ -55,26 +55,26 @@ impl NcclEngine {
     }
 
     /// Counts the transfers whose events have completed, and keeps those events for reuse.
-    fn retire(&mut self) -> Result<(), BulkError> {
+    fn reap_completed(&mut self) -> Result<(), BulkError> {
         while let Some(event) = self.in_flight.pop_front() {
-            if !event.is_reached()? {
+            if !event.is_complete()? {
                 self.in_flight.push_front(event);
                 break;
             }
-            self.spare.push(event);
+            self.spare_events.push(event);
             self.num_completed += 1;
         }
         Ok(())
     }
 
-    /// Polls until `is_over` returns `true` or `stop` is set. Returns `false` if it was stopped.
+    /// Polls until `is_done` returns `true` or `stop` is set. Returns `false` if it was stopped.
     fn poll(
         &mut self,
         stop: &StopFlag,
-        mut is_over: impl FnMut(&mut Self) -> Result<bool, BulkError>,
+        mut is_done: impl FnMut(&mut Self) -> Result<bool, BulkError>,
     ) -> Result<bool, BulkError> {
         let mut backoff = PollBackoff::default();
-        while !is_over(self)? {
+        while !is_done(self)? {
             if stop.is_set() {
                 return Ok(false);
             }
@@ -93,7 +93,7 @@ impl TransferEngine for NcclEngine {
         if self.ordering.needs_idle() {
             let is_idle = self.poll(stop, |engine| {
                 engine.communicator.is_settled()?;
-                engine.retire()?;
+                engine.reap_completed()?;
                 Ok(engine.in_flight.is_empty())
             })?;
             if !is_idle {
@@ -106,7 +106,7 @@ impl TransferEngine for NcclEngine {
         // NCCL may still be connecting the two ends on a background thread, and enqueues its
         // kernels only afterwards.
         if self.poll(stop, |engine| engine.communicator.is_settled())? {
-            let event = self.spare.pop().map_or_else(Event::new, Ok)?;
+            let event = self.spare_events.pop().map_or_else(Event::new, Ok)?;
             event.record(&self.stream)?;
             self.in_flight.push_back(event);
         }
@@ -115,7 +115,7 @@ impl TransferEngine for NcclEngine {
 
     fn num_completed(&mut self) -> Result<u64, BulkError> {
         self.communicator.is_settled()?;
-        self.retire()?;
+        self.reap_completed()?;
         Ok(self.num_completed)
     }
 
@@ -124,19 +124,19 @@ impl TransferEngine for NcclEngine {
             communicator,
             stream,
             in_flight,
-            spare,
+            spare_events,
             ordering,
             _context: context,
             ..
         } = self;
         // If the abort fails, the stream never becomes idle, which the loop below detects.
         let _ = communicator.abort();
-        let until = Instant::now() + IDLE_TIMEOUT;
+        let deadline = Instant::now() + IDLE_TIMEOUT;
         let mut backoff = PollBackoff::default();
         while !stream.is_idle() {
-            if Instant::now() >= until {
+            if Instant::now() >= deadline {
                 // Freeing these would block on the stream, and the process is about to exit anyway.
-                std::mem::forget((stream, in_flight, spare, ordering, context));
+                std::mem::forget((stream, in_flight, spare_events, ordering, context));
                 return false;
             }
             backoff.wait();
@@ -144,17 +144,17 @@ impl TransferEngine for NcclEngine {
         true
     }
 
-    fn close(mut self, stop: &StopFlag, until: Instant) -> bool {
-        let begun = self.communicator.finalize();
-        let is_over = begun.and_then(|()| {
+    fn close(mut self, stop: &StopFlag, deadline: Instant) -> bool {
+        let result = self.communicator.finalize();
+        let is_done = result.and_then(|()| {
             let mut has_time = true;
             let is_settled = self.poll(stop, |engine| {
-                has_time = Instant::now() < until;
+                has_time = Instant::now() < deadline;
                 Ok(engine.communicator.is_settled()? || !has_time)
             })?;
             Ok(is_settled && has_time)
         });
-        if is_over == Ok(true) {
+        if is_done == Ok(true) {
             // All transfers have completed, so the result of this call does not matter.
             let _ = self.communicator.destroy();
             true

@@ -19,19 +19,19 @@ use std::sync::{Mutex, PoisonError};
 use crate::device::BulkError;
 
 /// The environment variable that overrides the search with a library file or its directory.
-pub const LIBRARY_VARIABLE: &str = "MUSTER_NCCL_LIB";
+pub const LIBRARY_ENV_VAR: &str = "MUSTER_NCCL_LIB";
 
 /// The library's file names, in search order.
-const NAMES: [&str; 2] = ["libnccl.so.2", "libnccl.so"];
+const FILE_NAMES: [&str; 2] = ["libnccl.so.2", "libnccl.so"];
 
 /// The library's directory, relative to a Python packages directory.
-const IN_PACKAGES: &str = "nvidia/nccl/lib";
+const PACKAGE_LIB_DIR: &str = "nvidia/nccl/lib";
 
 /// The oldest NCCL version that supports the [`Config`] layout used here.
-const OLDEST: c_int = 21800;
+const MIN_VERSION: c_int = 21800;
 
-/// The advice that is appended to every NCCL failure message.
-pub(super) const ADVICE: &str = "rerun with NCCL_DEBUG=INFO for details";
+/// The hint that is appended to every NCCL failure message.
+pub(super) const DEBUG_HINT: &str = "rerun with NCCL_DEBUG=INFO for details";
 
 /// An opaque NCCL communicator handle.
 pub(super) type RawCommunicator = *mut c_void;
@@ -137,22 +137,22 @@ pub(super) struct Functions {
 pub struct Library {
     pub(super) functions: Functions,
     version: u32,
-    place: String,
+    location: String,
 }
 
 impl Library {
-    /// Loads the library from `named` if given, otherwise from the path in the environment,
+    /// Loads the library from `path` if given, otherwise from the path in the environment,
     /// otherwise from the default search locations. Each file is opened only once.
     ///
     /// # Errors
     /// Returns an error that lists the searched locations if nothing is found, or that explains why
     /// the library is unusable.
-    pub fn find(named: Option<&Path>) -> Result<Self, BulkError> {
-        let variable = std::env::var_os(LIBRARY_VARIABLE).filter(|value| !value.is_empty());
-        let named = named.map(Path::to_owned).or(variable.map(PathBuf::from));
-        let search = match named {
-            Some(named) => Search::at(&named),
-            None => Search::everywhere(&|name| std::env::var_os(name)),
+    pub fn find(path: Option<&Path>) -> Result<Self, BulkError> {
+        let env_var = std::env::var_os(LIBRARY_ENV_VAR).filter(|value| !value.is_empty());
+        let path = path.map(Path::to_owned).or(env_var.map(PathBuf::from));
+        let search = match path {
+            Some(path) => Search::for_path(&path),
+            None => Search::default_locations(&|name| std::env::var_os(name)),
         };
         search.open()
     }
@@ -165,8 +165,8 @@ impl Library {
 
     /// Returns the file's path, or the name under which the dynamic loader found it.
     #[must_use]
-    pub fn place(&self) -> &str {
-        &self.place
+    pub fn location(&self) -> &str {
+        &self.location
     }
 
     /// Creates the unique id for a world's rendezvous. NCCL listens on an address of this host
@@ -202,13 +202,13 @@ impl Library {
         if let Some(last) = c_string(last).filter(|last| !last.is_empty()) {
             what += &format!(" (last error: {last})");
         }
-        BulkError::new(format!("{what}; {ADVICE}"))
+        BulkError::new(format!("{what}; {DEBUG_HINT}"))
     }
 }
 
 impl fmt::Debug for Library {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Library({} at {})", self.version, self.place)
+        write!(f, "Library({} at {})", self.version, self.location)
     }
 }
 
@@ -227,62 +227,62 @@ fn c_string(text: *const c_char) -> Option<String> {
 #[derive(Debug, PartialEq)]
 pub(super) struct Search {
     /// File paths, and bare names that the dynamic loader resolves by its own rules.
-    places: Vec<OsString>,
+    locations: Vec<OsString>,
     /// Advice for the error message if nothing is found.
     hint: String,
 }
 
 impl Search {
     /// Searches only the given file or directory.
-    pub(super) fn at(named: &Path) -> Self {
-        let places = if named.is_dir() {
-            let files = NAMES.iter().map(|name| named.join(name));
+    pub(super) fn for_path(path: &Path) -> Self {
+        let locations = if path.is_dir() {
+            let files = FILE_NAMES.iter().map(|name| path.join(name));
             files.map(PathBuf::into_os_string).collect()
         } else {
-            vec![named.as_os_str().to_owned()]
+            vec![path.as_os_str().to_owned()]
         };
         Self {
-            places,
+            locations,
             hint: format!(
-                "set {LIBRARY_VARIABLE} to the library file or to a directory that contains {}",
-                NAMES[0]
+                "set {LIBRARY_ENV_VAR} to the library file or to a directory that contains {}",
+                FILE_NAMES[0]
             ),
         }
     }
 
     /// Searches the dynamic loader's path (including `LD_LIBRARY_PATH`), then the Python package
     /// directories.
-    pub(super) fn everywhere(variable: &dyn Fn(&str) -> Option<OsString>) -> Self {
-        let mut places: Vec<OsString> = NAMES.iter().map(OsString::from).collect();
-        let below = |variable_name: &str, lib: &str| {
-            let root = variable(variable_name).filter(|root| !root.is_empty());
+    pub(super) fn default_locations(env_var: &dyn Fn(&str) -> Option<OsString>) -> Self {
+        let mut locations: Vec<OsString> = FILE_NAMES.iter().map(OsString::from).collect();
+        let env_subdir = |variable_name: &str, lib: &str| {
+            let root = env_var(variable_name).filter(|root| !root.is_empty());
             root.map(|root| PathBuf::from(root).join(lib))
         };
         let roots = [
-            below("VIRTUAL_ENV", "lib"),
-            below("CONDA_PREFIX", "lib"),
-            below("HOME", ".local/lib"),
+            env_subdir("VIRTUAL_ENV", "lib"),
+            env_subdir("CONDA_PREFIX", "lib"),
+            env_subdir("HOME", ".local/lib"),
             Some(PathBuf::from("/usr/local/lib")),
             Some(PathBuf::from("/usr/lib")),
             Some(PathBuf::from("/opt/conda/lib")),
         ];
         for root in roots.into_iter().flatten() {
-            for python in pythons(&root) {
+            for python in python_dirs(&root) {
                 for packages in ["site-packages", "dist-packages"] {
-                    let folder = python.join(packages).join(IN_PACKAGES);
-                    let file = folder.join(NAMES[0]);
+                    let folder = python.join(packages).join(PACKAGE_LIB_DIR);
+                    let file = folder.join(FILE_NAMES[0]);
                     if file.is_file() {
-                        places.push(file.into_os_string());
+                        locations.push(file.into_os_string());
                     }
                 }
             }
         }
         Self {
-            places,
+            locations,
             hint: format!(
                 "install NCCL (the libnccl2 package or the nvidia-nccl-cu13 Python \
-                 package), or set {LIBRARY_VARIABLE} to the library file or its directory; \
-                 also searched {IN_PACKAGES} in the packages of every python3 under \
+                 package), or set {LIBRARY_ENV_VAR} to the library file or its directory; \
+                 also searched {PACKAGE_LIB_DIR} in the packages of every python3 under \
                  VIRTUAL_ENV, CONDA_PREFIX, ~/.local, /usr/local, /usr and /opt/conda"
             ),
         }
@@ -293,25 +293,30 @@ impl Search {
         static OPENED: Mutex<Vec<(OsString, Library)>> = Mutex::new(Vec::new());
         let mut opened = OPENED.lock().unwrap_or_else(PoisonError::into_inner);
         let mut searched = Vec::new();
-        for place in &self.places {
-            if let Some((_, library)) = opened.iter().find(|(known, _)| known == place) {
+        for location in &self.locations {
+            if let Some((_, library)) = opened
+                .iter()
+                .find(|(opened_location, _)| opened_location == location)
+            {
                 return Ok(library.clone());
             }
             // SAFETY: opening the library runs only NCCL's own initialization, which takes no
             // arguments from this crate.
-            match unsafe { libloading::Library::new(place) } {
+            match unsafe { libloading::Library::new(location) } {
                 Ok(file) => {
-                    let library = load(file, &place.to_string_lossy())?;
-                    opened.push((place.clone(), library.clone()));
+                    let library = load(file, &location.to_string_lossy())?;
+                    opened.push((location.clone(), library.clone()));
                     return Ok(library);
                 }
                 Err(error) => {
                     let cause = std::error::Error::source(&error).map(ToString::to_string);
                     let cause = cause.unwrap_or_else(|| error.to_string());
-                    let place = place.to_string_lossy();
+                    let location = location.to_string_lossy();
                     // The loader's message usually starts with the path.
-                    let cause = cause.strip_prefix(&format!("{place}: ")).unwrap_or(&cause);
-                    searched.push(format!("{place} ({cause})"));
+                    let cause = cause
+                        .strip_prefix(&format!("{location}: "))
+                        .unwrap_or(&cause);
+                    searched.push(format!("{location} ({cause})"));
                 }
             }
         }
@@ -324,7 +329,7 @@ impl Search {
 }
 
 /// Returns the `python3*` directories under `root`, sorted by name in descending order.
-fn pythons(root: &Path) -> Vec<PathBuf> {
+fn python_dirs(root: &Path) -> Vec<PathBuf> {
     let entries = std::fs::read_dir(root).into_iter().flatten().flatten();
     let mut found: Vec<PathBuf> = entries
         .filter(|entry| entry.file_name().to_string_lossy().starts_with("python3"))
@@ -336,7 +341,7 @@ fn pythons(root: &Path) -> Vec<PathBuf> {
 }
 
 /// Resolves all functions and checks the library version.
-fn load(file: libloading::Library, place: &str) -> Result<Library, BulkError> {
+fn load(file: libloading::Library, location: &str) -> Result<Library, BulkError> {
     macro_rules! function {
         ($name:literal) => {{
             // SAFETY: the field's type matches the signature in NCCL's header, and the library is
@@ -344,7 +349,7 @@ fn load(file: libloading::Library, place: &str) -> Result<Library, BulkError> {
             let symbol = unsafe { file.get(concat!($name, "\0").as_bytes()) };
             let symbol = symbol.map_err(|_| {
                 BulkError::new(format!(
-                    "{place} has no function {}: expected NCCL 2.18 or newer",
+                    "{location} has no function {}: expected NCCL 2.18 or newer",
                     $name
                 ))
             })?;
@@ -374,14 +379,14 @@ fn load(file: libloading::Library, place: &str) -> Result<Library, BulkError> {
     let mut version = 0;
     // SAFETY: the function writes one integer, and the output pointer is valid.
     let code = unsafe { (functions.get_version)(&raw mut version) };
-    if code != 0 || version < OLDEST {
+    if code != 0 || version < MIN_VERSION {
         return Err(BulkError::new(format!(
-            "{place} is NCCL {version} (code {code}): expected 2.18 ({OLDEST}) or newer"
+            "{location} is NCCL {version} (code {code}): expected 2.18 ({MIN_VERSION}) or newer"
         )));
     }
     Ok(Library {
         functions,
         version: u32::try_from(version).unwrap_or_default(),
-        place: place.to_owned(),
+        location: location.to_owned(),
     })
 }

@@ -9,7 +9,7 @@ use std::fmt;
 use cudarc::driver::result;
 use cudarc::driver::sys;
 
-use super::driver::{Context, Stream, failed};
+use super::driver::{Context, Stream, driver_error};
 use crate::device::{Add, BulkError, Kernels, Region};
 
 /// The kernel's PTX source, which the driver compiles at load time.
@@ -28,10 +28,10 @@ impl Memory {
     ///
     /// # Errors
     /// Returns an error if the driver or the device is missing.
-    pub fn of(ordinal: u32) -> Result<Self, BulkError> {
+    pub fn new(ordinal: u32) -> Result<Self, BulkError> {
         Ok(Self {
             allocated: Vec::new(),
-            context: Context::of(ordinal)?,
+            context: Context::new(ordinal)?,
         })
     }
 
@@ -48,7 +48,7 @@ impl Memory {
         let num_bytes = num_bytes.ok_or_else(|| BulkError::new("the allocation size overflows"))?;
         // SAFETY: the context is current, and `drop` frees the memory exactly once.
         let address = unsafe { result::malloc_sync(num_bytes) };
-        let address = address.map_err(failed(&format!(
+        let address = address.map_err(driver_error(&format!(
             "allocate {num_bytes} bytes of device memory"
         )))?;
         self.allocated.push(address);
@@ -76,7 +76,7 @@ impl Memory {
         // SAFETY: the region and `values` have the same length, and the driver checks that the
         // address is device memory.
         let result = unsafe { result::memcpy_htod_sync(region.address, values) };
-        result.map_err(failed("copy to the device"))
+        result.map_err(driver_error("copy to the device"))
     }
 
     /// Waits for all device work to finish, and returns the contents of `region`.
@@ -89,11 +89,11 @@ impl Memory {
             return Ok(values);
         }
         self.context.make_current()?;
-        result::ctx::synchronize().map_err(failed("synchronize with the device"))?;
+        result::ctx::synchronize().map_err(driver_error("synchronize with the device"))?;
         // SAFETY: the region and `values` have the same length, and the driver checks that the
         // address is device memory.
         let result = unsafe { result::memcpy_dtoh_sync(&mut values, region.address) };
-        result.map_err(failed("copy from the device"))?;
+        result.map_err(driver_error("copy from the device"))?;
         Ok(values)
     }
 }
@@ -130,18 +130,18 @@ impl Adder {
     ///
     /// # Errors
     /// Returns an error if the device does not exist or cannot run the kernel.
-    pub fn of(ordinal: u32) -> Result<Self, BulkError> {
-        let memory = Memory::of(ordinal)?;
+    pub fn new(ordinal: u32) -> Result<Self, BulkError> {
+        let memory = Memory::new(ordinal)?;
         let text = CString::new(PTX)
             .map_err(|_| BulkError::new("the kernel source contains a NUL byte"))?;
         // SAFETY: the source is NUL-terminated, and the context is current.
         let module = unsafe { result::module::load_data(text.as_ptr().cast()) };
-        let module = module.map_err(failed("compile a kernel for the device"))?;
+        let module = module.map_err(driver_error("compile a kernel for the device"))?;
         let name = CString::from_vec_with_nul(KERNEL.to_vec());
         let name = name.map_err(|_| BulkError::new("the kernel name is not NUL-terminated"))?;
         // SAFETY: the module is loaded.
         let kernel = unsafe { result::module::get_function(module, name) };
-        let kernel = kernel.map_err(failed("find a kernel"))?;
+        let kernel = kernel.map_err(driver_error("find a kernel"))?;
         Ok(Self {
             kernel,
             module,
@@ -173,7 +173,7 @@ impl Adder {
             sum.address,
             sum.num_elements as u64,
         ];
-        let mut places = arguments
+        let mut argument_ptrs = arguments
             .each_mut()
             .map(|argument| std::ptr::from_mut(argument).cast::<c_void>());
         // SAFETY: the kernel takes four 64-bit arguments, which the driver copies during this call.
@@ -185,22 +185,27 @@ impl Adder {
                 (THREADS_PER_BLOCK, 1, 1),
                 0,
                 self.stream.raw_stream(),
-                &mut places,
+                &mut argument_ptrs,
             )
         };
-        launched.map_err(failed("launch a kernel"))
+        launched.map_err(driver_error("launch a kernel"))
     }
 
     /// Returns an uninitialized buffer for an intermediate sum.
     fn buffer(&mut self, num_elements: usize) -> Result<Region, BulkError> {
         let fits = |buffer: &Region| buffer.num_elements >= num_elements;
         match self.spare.iter().position(fits) {
-            Some(at) => Ok(self.spare.swap_remove(at)),
+            Some(index) => Ok(self.spare.swap_remove(index)),
             None => self.memory.alloc(num_elements),
         }
     }
 
-    fn sum_up(&mut self, parts: &[Region], adds: &[Add], output: Region) -> Result<(), BulkError> {
+    fn tree_sum(
+        &mut self,
+        parts: &[Region],
+        adds: &[Add],
+        output: Region,
+    ) -> Result<(), BulkError> {
         self.memory.context.make_current()?;
         // Each entry is an input part, or an intermediate sum together with its buffer.
         let mut values: Vec<(Region, Option<Region>)> =
@@ -234,13 +239,13 @@ impl Adder {
                 let copied = unsafe {
                     result::memcpy_dtod_async(output.address, only.address, num_bytes, stream)
                 };
-                copied.map_err(failed("copy on the device"))
+                copied.map_err(driver_error("copy on the device"))
             }
             None => {
                 // SAFETY: the region has this length, and the caller keeps it alive.
                 let filled =
                     unsafe { result::memset_d8_async(output.address, 0, num_bytes, stream) };
-                filled.map_err(failed("zero device memory"))
+                filled.map_err(driver_error("zero device memory"))
             }
         }
     }
@@ -248,7 +253,8 @@ impl Adder {
 
 impl Kernels for Adder {
     fn sum(&mut self, parts: &[Region], adds: &[Add], output: Region) -> Result<(), String> {
-        self.sum_up(parts, adds, output).map_err(|error| error.what)
+        self.tree_sum(parts, adds, output)
+            .map_err(|error| error.what)
     }
 
     fn flush(&mut self) -> Result<(), String> {

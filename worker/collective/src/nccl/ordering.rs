@@ -16,7 +16,7 @@ use std::ffi::c_int;
 use cudarc::driver::result::ctx;
 use cudarc::driver::sys;
 
-use super::driver::{Context, Event, Stream, failed};
+use super::driver::{Context, Event, Stream, driver_error};
 use crate::device::BulkError;
 
 /// A method for ordering a stream after the work of a context.
@@ -30,18 +30,18 @@ pub(super) trait Ordering {
 }
 
 /// Returns the best method that the driver supports. `context` must be current on this thread.
-pub(super) fn of(context: &Context) -> Result<Box<dyn Ordering>, BulkError> {
+pub(super) fn for_context(context: &Context) -> Result<Box<dyn Ordering>, BulkError> {
     match ContextEvents::find(context)? {
         Some(events) => Ok(Box::new(events)),
         None => Ok(Box::new(HostWait)),
     }
 }
 
-type RecordOfContext = unsafe extern "C" fn(sys::CUcontext, sys::CUevent) -> c_int;
+type CtxRecordEventFn = unsafe extern "C" fn(sys::CUcontext, sys::CUevent) -> c_int;
 
 /// Ordering by an event that covers the entire context.
 struct ContextEvents {
-    record: RecordOfContext,
+    record: CtxRecordEventFn,
     context: sys::CUcontext,
     /// Re-recorded for each transfer. A stream waits for the work that the event had captured when
     /// the wait was queued.
@@ -54,7 +54,7 @@ impl ContextEvents {
         // SAFETY: the driver was initialized, so its library is loaded and stays loaded.
         let driver = unsafe { sys::culib() };
         // SAFETY: the type matches the signature in the driver's header.
-        let record = unsafe { driver.get::<RecordOfContext>(b"cuCtxRecordEvent\0") };
+        let record = unsafe { driver.get::<CtxRecordEventFn>(b"cuCtxRecordEvent\0") };
         let Ok(record) = record else {
             return Ok(None);
         };
@@ -99,6 +99,6 @@ impl Ordering for HostWait {
     }
 
     fn order(&self, _: &Stream) -> Result<(), BulkError> {
-        ctx::synchronize().map_err(failed("synchronize with the device"))
+        ctx::synchronize().map_err(driver_error("synchronize with the device"))
     }
 }

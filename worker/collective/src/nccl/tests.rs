@@ -16,7 +16,7 @@ use crate::memory;
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns this machine's NCCL library, or prints a skip notice and returns `None`.
-fn installed(test: &str) -> Option<Library> {
+fn find_or_skip(test: &str) -> Option<Library> {
     match Library::find(None) {
         Ok(library) => Some(library),
         Err(error) => {
@@ -28,24 +28,24 @@ fn installed(test: &str) -> Option<Library> {
 
 /// Returns whether this machine has a device, in which case some expected errors do not occur.
 fn has_device() -> bool {
-    driver::Context::of(0).is_ok()
+    driver::Context::new(0).is_ok()
 }
 
 #[test]
 fn missing_library_error_lists_the_searched_paths() {
     let folder = tempfile::tempdir().expect("a folder");
-    let error = Search::at(folder.path())
+    let error = Search::for_path(folder.path())
         .open()
         .expect_err("the directory is empty");
     for name in ["libnccl.so.2", "libnccl.so"] {
-        let place = folder.path().join(name).display().to_string();
-        assert!(error.what.contains(&place), "{error}");
+        let location = folder.path().join(name).display().to_string();
+        assert!(error.what.contains(&location), "{error}");
     }
-    assert!(error.what.contains(LIBRARY_VARIABLE), "{error}");
+    assert!(error.what.contains(LIBRARY_ENV_VAR), "{error}");
 
     let file = folder.path().join("libnccl.so.2");
     std::fs::write(&file, "no library").expect("written");
-    let error = Search::at(&file)
+    let error = Search::for_path(&file)
         .open()
         .expect_err("the file is not a library");
     assert!(error.what.contains(&file.display().to_string()), "{error}");
@@ -66,12 +66,12 @@ fn packages_of_every_python_version_are_searched() {
     }
     let root = folder.path().as_os_str().to_owned();
     let variable = |name: &str| (name == "VIRTUAL_ENV").then(|| root.clone());
-    let search = format!("{:?}", Search::everywhere(&variable));
+    let search = format!("{:?}", Search::default_locations(&variable));
     for file in &files {
         assert!(search.contains(&file.display().to_string()), "{search}");
     }
-    let nothing = |_: &str| -> Option<OsString> { None };
-    let search = format!("{:?}", Search::everywhere(&nothing));
+    let empty_env = |_: &str| -> Option<OsString> { None };
+    let search = format!("{:?}", Search::default_locations(&empty_env));
     assert!(
         search.contains("libnccl.so.2"),
         "the dynamic loader's path is searched"
@@ -82,7 +82,7 @@ fn packages_of_every_python_version_are_searched() {
 #[test]
 fn library_without_nccl_functions_is_rejected_with_the_missing_name() {
     // libm is available on every test machine.
-    let Err(error) = Search::at(Path::new("libm.so.6")).open() else {
+    let Err(error) = Search::for_path(Path::new("libm.so.6")).open() else {
         panic!("libm is not NCCL");
     };
     assert!(error.what.contains("no function nccl"), "{error}");
@@ -90,20 +90,20 @@ fn library_without_nccl_functions_is_rejected_with_the_missing_name() {
 
 #[test]
 fn library_reports_its_version_and_creates_ids() {
-    let Some(library) = installed("library_reports_its_version_and_creates_ids") else {
+    let Some(library) = find_or_skip("library_reports_its_version_and_creates_ids") else {
         return;
     };
     assert!(library.version() >= 21800, "{library:?}");
-    let (one, other) = (library.unique_id(), library.unique_id());
-    let (one, other) = (one.expect("an id"), other.expect("another"));
-    assert_ne!(one.0, other.0);
-    let again = Library::find(None).expect("the library was found before");
-    assert_eq!(again.place(), library.place());
+    let (first_id, other) = (library.unique_id(), library.unique_id());
+    let (first_id, other) = (first_id.expect("an id"), other.expect("another"));
+    assert_ne!(first_id.0, other.0);
+    let reloaded = Library::find(None).expect("the library was found before");
+    assert_eq!(reloaded.location(), library.location());
 }
 
 #[test]
 fn communicator_without_a_device_fails_with_a_message() {
-    let Some(library) = installed("communicator_without_a_device_fails_with_a_message") else {
+    let Some(library) = find_or_skip("communicator_without_a_device_fails_with_a_message") else {
         return;
     };
     if has_device() {
@@ -114,19 +114,19 @@ fn communicator_without_a_device_fails_with_a_message() {
     }
     // NCCL either accepts the call or rejects it immediately, but never connects.
     let id = library.unique_id().expect("an id");
-    let begun = Instant::now();
+    let start = Instant::now();
     let communicator = communicator::Communicator::begin(&library, id, RankId(0), 2);
     let error = match communicator {
         Err(error) => error,
         Ok(communicator) => loop {
             match communicator.is_settled() {
-                Ok(false) if begun.elapsed() < TIMEOUT => std::thread::yield_now(),
+                Ok(false) if start.elapsed() < TIMEOUT => std::thread::yield_now(),
                 Ok(settled) => panic!("settled: {settled}"),
                 Err(error) => break error,
             }
         },
     };
-    assert!(begun.elapsed() < TIMEOUT, "took {:?}", begun.elapsed());
+    assert!(start.elapsed() < TIMEOUT, "took {:?}", start.elapsed());
     assert!(error.what.contains("NCCL_DEBUG=INFO"), "{error}");
 
     // The engine fails before it calls NCCL.
@@ -149,9 +149,9 @@ fn connect_failure_is_reported_on_all_ranks_and_group_stays_usable() {
     let groups = memory::groups(History(1), Generation(1), 2);
     let ranks = groups.into_iter().map(|mut group| {
         std::thread::spawn(move || {
-            let begun = Instant::now();
+            let start = Instant::now();
             let connected = connect(&mut group, &Options::default(), TIMEOUT);
-            assert!(begun.elapsed() < TIMEOUT, "took {:?}", begun.elapsed());
+            assert!(start.elapsed() < TIMEOUT, "took {:?}", start.elapsed());
             match connected {
                 Err(Error::Device { what }) => {
                     let is_other = what.starts_with("rank 0 cannot use NCCL: ");
@@ -166,10 +166,10 @@ fn connect_failure_is_reported_on_all_ranks_and_group_stays_usable() {
     for rank in ranks.collect::<Vec<_>>() {
         rank.join().expect("no panic");
     }
-    let mut alone = memory::groups(History(1), Generation(1), 1).remove(0);
-    let nothing = connect(&mut alone, &Options::default(), TIMEOUT);
+    let mut single_rank = memory::groups(History(1), Generation(1), 1).remove(0);
+    let result = connect(&mut single_rank, &Options::default(), TIMEOUT);
     assert!(
-        matches!(nothing, Ok(None)),
+        matches!(result, Ok(None)),
         "a single-rank world needs no library"
     );
 }
@@ -182,11 +182,11 @@ fn readiness_messages_are_decoded_or_rejected() {
         rank: RankId(1),
         size: 2,
     };
-    let ready = |version, id| Ready::to_bytes(&Ok(Ready { version, id }));
+    let ready = |version, id| Readiness::to_bytes(&Ok(Readiness { version, id }));
     let id = UniqueId([7; 128]);
-    let agreed = agree(&world, &[ready(22805, Some(id)), ready(22805, None)]);
+    let agreed = check_readiness(&world, &[ready(22805, Some(id)), ready(22805, None)]);
     assert_eq!(agreed.expect("the ranks agree").0, id.0);
-    let missing = Ready::to_bytes(&Err(BulkError::new("no driver")));
+    let missing = Readiness::to_bytes(&Err(BulkError::new("no driver")));
     let refusals: [(Vec<u8>, Vec<u8>, &str); 6] = [
         (
             missing.clone(),
@@ -216,7 +216,7 @@ fn readiness_messages_are_decoded_or_rejected() {
         ),
     ];
     for (first, second, expected) in refusals {
-        match agree(&world, &[first, second]) {
+        match check_readiness(&world, &[first, second]) {
             Err(Error::Device { what }) => assert!(what.contains(expected), "{what}"),
             other => panic!("{:?}", other.map(|id| id.0)),
         }
@@ -235,13 +235,16 @@ fn ranks_rendezvous_at_the_address_of_rank_0() {
             std::thread::spawn(move || check::rendezvous(RankId(rank), 3, address, TIMEOUT))
         })
         .collect();
-    let mut met: Vec<_> = ranks
+    let mut results: Vec<_> = ranks
         .into_iter()
         .map(|rank| rank.join().expect("no panic").expect("all ranks connect"))
         .collect();
-    met.reverse();
-    let own: Vec<_> = met.iter().map(|(listener, _)| listener.addr()).collect();
-    assert!(met.iter().all(|(_, peers)| *peers == own));
+    results.reverse();
+    let addrs: Vec<_> = results
+        .iter()
+        .map(|(listener, _)| listener.addr())
+        .collect();
+    assert!(results.iter().all(|(_, peers)| *peers == addrs));
     let invalid = check::rendezvous(RankId(1), 2, address, Duration::from_millis(50));
     assert!(invalid.is_err(), "rank 0 has stopped listening");
 }
@@ -254,18 +257,18 @@ fn check_spawns_and_waits_for_its_processes() {
         shell.args(["-c", script, &rank.to_string(), &address.to_string()]);
         shell
     };
-    let ended = check::check(2, true, TIMEOUT, shell).expect("both processes exit");
-    assert!(ended[0].status.success());
-    assert!(ended[0].output.ends_with(" muster-check-0\n"), "{ended:?}");
-    assert_eq!(ended[1].status.code(), None, "the process was killed");
+    let exits = check::check(2, true, TIMEOUT, shell).expect("both processes exit");
+    assert!(exits[0].status.success());
+    assert!(exits[0].output.ends_with(" muster-check-0\n"), "{exits:?}");
+    assert_eq!(exits[1].status.code(), None, "the process was killed");
     let hanging = |_: RankId, _: std::net::SocketAddr| {
         let mut sleep = std::process::Command::new("sleep");
         sleep.arg("600");
         sleep
     };
-    let begun = Instant::now();
+    let start = Instant::now();
     let error = check::check(1, false, Duration::from_millis(50), hanging);
     let kind = error.map(|_| ()).map_err(|error| error.kind());
     assert_eq!(kind, Err(std::io::ErrorKind::TimedOut));
-    assert!(begun.elapsed() < TIMEOUT);
+    assert!(start.elapsed() < TIMEOUT);
 }

@@ -62,7 +62,7 @@ pub(super) fn leaves(
 }
 
 /// Validates this rank's note, and checks that its sums are exactly those of `held`.
-pub(super) fn check_own(operation: &Operation, held: &[Run]) -> Result<(), String> {
+pub(super) fn check_local_input(operation: &Operation, held: &[Run]) -> Result<(), String> {
     let Operation {
         num_elements,
         mine,

@@ -181,7 +181,7 @@ fn single_rank_with_the_full_sum_does_not_copy() {
 }
 
 /// Returns a started rank 0 of two with 2000 elements, and the frames that rank 1 sends to it.
-fn started() -> (Reduction, Vec<Frame>) {
+fn start_rank_0() -> (Reduction, Vec<Frame>) {
     let mut machines = machines(&contiguous(2, 2), 2, 2000);
     let mut outputs = Vec::new();
     machines[1].handle(Input::Start, &mut outputs);
@@ -203,7 +203,7 @@ fn outcome(machine: &mut Reduction, input: Input) -> Vec<Output> {
 
 #[test]
 fn timeout_reports_the_missing_ranks() {
-    let (mut machine, _) = started();
+    let (mut machine, _) = start_rank_0();
     let error = Error::TimedOut {
         waiting_for: vec![RankId(1)],
     };
@@ -221,7 +221,7 @@ fn timeout_reports_the_missing_ranks() {
 
 #[test]
 fn revocation_fails_the_operation() {
-    let (mut machine, _) = started();
+    let (mut machine, _) = start_rank_0();
     assert_eq!(
         outcome(&mut machine, Input::Revoke),
         [Output::Failed(Error::Revoked)]
@@ -234,7 +234,7 @@ fn departed_rank_fails_the_operation_only_if_frames_are_outstanding() {
         rank: RankId(rank),
         reason,
     };
-    let (mut machine, _) = started();
+    let (mut machine, _) = start_rank_0();
     let error = Error::PeerLost {
         rank: RankId(1),
         reason: LossReason::Left,
@@ -244,7 +244,7 @@ fn departed_rank_fails_the_operation_only_if_frames_are_outstanding() {
         [Output::Failed(error)]
     );
 
-    let (mut machine, _) = started();
+    let (mut machine, _) = start_rank_0();
     let error = Output::Failed(Error::Revoked);
     assert_eq!(outcome(&mut machine, lost(1, LossReason::Revoked)), [error]);
 
@@ -278,24 +278,24 @@ fn departed_rank_fails_the_operation_only_if_frames_are_outstanding() {
 
 #[test]
 fn every_protocol_violation_is_blamed_on_its_sender() {
-    let (_, frames) = started();
+    let (_, frames) = start_rank_0();
     let [note, sum] = frames.as_slice() else {
         panic!("expected a note and a sum: {frames:?}")
     };
-    let with = |body: Body| Frame {
+    let with_body = |body: Body| Frame {
         body,
         ..sum.clone()
     };
     let values = |len| Values::new(vec![0.0; len]);
-    let sum_of = |piece, start, end, len| {
-        with(Body::Sum {
+    let sum_frame = |piece, start, end, len| {
+        with_body(Body::Sum {
             piece,
             subtree: Run::new(start, end),
             values: values(len),
         })
     };
     let total = |piece, len| {
-        with(Body::Total {
+        with_body(Body::Total {
             piece,
             values: values(len),
         })
@@ -305,21 +305,21 @@ fn every_protocol_violation_is_blamed_on_its_sender() {
         num_parts,
         bytes: Bytes::new(),
     };
-    let broken: &[(&str, Vec<Frame>)] = &[
+    let violations: &[(&str, Vec<Frame>)] = &[
         ("a second note", vec![note.clone(), note.clone()]),
-        ("out of order", vec![with(Body::Note(part(1, 2)))]),
-        ("out of order", vec![with(Body::Note(part(0, 2)))]),
+        ("out of order", vec![with_body(Body::Note(part(1, 2)))]),
+        ("out of order", vec![with_body(Body::Note(part(0, 2)))]),
         ("a second sum", vec![sum.clone(), sum.clone()]),
-        ("does not exist", vec![sum_of(u32::MAX, 1, 2, 1024)]),
-        ("which has 1024", vec![sum_of(0, 1, 2, 1000)]),
-        ("does not hold", vec![sum_of(0, 0, 1, 1024)]),
-        ("does not hold", vec![sum_of(0, 0, 2, 1024)]),
+        ("does not exist", vec![sum_frame(u32::MAX, 1, 2, 1024)]),
+        ("which has 1024", vec![sum_frame(0, 1, 2, 1000)]),
+        ("does not hold", vec![sum_frame(0, 0, 1, 1024)]),
+        ("does not hold", vec![sum_frame(0, 0, 2, 1024)]),
         ("does not exist", vec![total(1, 976)]),
         ("which has 976", vec![total(0, 1024)]),
         ("a second time", vec![total(0, 976), total(0, 976)]),
         (
             "not part of an all-reduce",
-            vec![with(Body::Message(part(0, 1)))],
+            vec![with_body(Body::Message(part(0, 1)))],
         ),
         (
             "at step 4",
@@ -329,8 +329,8 @@ fn every_protocol_violation_is_blamed_on_its_sender() {
             }],
         ),
     ];
-    for (expected, frames) in broken {
-        let (mut machine, _) = started();
+    for (expected, frames) in violations {
+        let (mut machine, _) = start_rank_0();
         let mut outputs = Vec::new();
         for frame in frames {
             machine.handle(
@@ -358,7 +358,7 @@ fn every_protocol_violation_is_blamed_on_its_sender() {
 
 #[test]
 fn invalid_operations_are_rejected_before_anything_is_sent() {
-    let good = || Operation {
+    let valid = || Operation {
         step: Step(0),
         num_shards: 4,
         num_elements: 10,
@@ -367,72 +367,72 @@ fn invalid_operations_are_rejected_before_anything_is_sent() {
         note: Vec::new(),
     };
     let check = |operation| Reduction::new(world(0, 2), 0, operation, &Pool::default()).map(|_| ());
-    assert_eq!(check(good()), Ok(()));
+    assert_eq!(check(valid()), Ok(()));
     let run = |start, end| vec![Run::new(start, end)];
-    let bad = [
+    let invalid_cases = [
         (
             "expected at least one shard",
             Operation {
                 num_shards: 0,
-                ..good()
+                ..valid()
             },
         ),
         (
             "holdings for each",
             Operation {
                 holdings: vec![run(0, 4)],
-                ..good()
+                ..valid()
             },
         ),
         (
             "not a node",
             Operation {
                 holdings: vec![run(0, 2), run(2, 5)],
-                ..good()
+                ..valid()
             },
         ),
         (
             "not a node",
             Operation {
                 holdings: vec![run(0, 1), run(1, 3)],
-                ..good()
+                ..valid()
             },
         ),
         (
             "each shard once",
             Operation {
                 holdings: vec![run(0, 2), run(0, 4)],
-                ..good()
+                ..valid()
             },
         ),
         (
             "no rank holds",
             Operation {
                 holdings: vec![run(0, 2), vec![]],
-                ..good()
+                ..valid()
             },
         ),
         (
             "expected",
             Operation {
                 mine: vec![],
-                ..good()
+                ..valid()
             },
         ),
         (
             "9 elements",
             Operation {
                 mine: vec![subtree(Run::new(0, 2), 9)],
-                ..good()
+                ..valid()
             },
         ),
     ];
-    for (expected, operation) in bad {
+    for (expected, operation) in invalid_cases {
         match check(operation) {
             Err(Error::Invalid { what }) => assert!(what.contains(expected), "{what}"),
             other => panic!("expected {expected:?}: {other:?}"),
         }
     }
-    let invalid = Reduction::new(world(2, 2), 0, good(), &Pool::default());
+    let invalid = Reduction::new(world(2, 2), 0, valid(), &Pool::default());
     assert!(matches!(invalid, Err(Error::Invalid { .. })));
 }

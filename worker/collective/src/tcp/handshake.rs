@@ -77,8 +77,8 @@ impl Handshake {
         (body[1], body[2]) = (self.stream, self.last_stream);
         body[4..12].copy_from_slice(&self.history.0.to_le_bytes());
         body[12..20].copy_from_slice(&self.generation.0.to_le_bytes());
-        for (at, number) in [(20, self.from.0), (24, self.to.0), (28, self.size)] {
-            body[at..at + 4].copy_from_slice(&number.to_le_bytes());
+        for (offset, number) in [(20, self.from.0), (24, self.to.0), (28, self.size)] {
+            body[offset..offset + 4].copy_from_slice(&number.to_le_bytes());
         }
         SEAL.close(body, token)
     }
@@ -89,16 +89,16 @@ impl Handshake {
         let Some(body) = SEAL.open(bytes, token)? else {
             return Ok(None);
         };
-        let u32_at = |at: usize| {
+        let u32_at = |offset: usize| {
             u32::from_le_bytes(
-                body[at..at + 4]
+                body[offset..offset + 4]
                     .try_into()
                     .expect("the range has four bytes"),
             )
         };
-        let u64_at = |at: usize| {
+        let u64_at = |offset: usize| {
             u64::from_le_bytes(
-                body[at..at + 8]
+                body[offset..offset + 8]
                     .try_into()
                     .expect("the range has eight bytes"),
             )
@@ -122,9 +122,9 @@ impl Handshake {
     }
 
     /// Checks that the sender is in the same world as `membership` and is addressing this rank.
-    pub(crate) fn admit(&self, membership: &Membership) -> Result<(), Refusal> {
+    pub(crate) fn validate(&self, membership: &Membership) -> Result<(), Refusal> {
         match (self.history, self.generation).cmp(&(membership.history, membership.generation)) {
-            std::cmp::Ordering::Less => return Err(Refusal::Older),
+            std::cmp::Ordering::Less => return Err(Refusal::Stale),
             std::cmp::Ordering::Greater => return Err(Refusal::Unknown),
             std::cmp::Ordering::Equal => {}
         }
@@ -182,19 +182,22 @@ mod tests {
                 "{len} bytes"
             );
         }
-        let with = |at: usize, byte: u8, len: usize| {
+        let decode_patched = |offset: usize, byte: u8, len: usize| {
             let mut bytes = bytes;
-            bytes[at] = byte;
+            bytes[offset] = byte;
             Handshake::decode(&bytes[..len], TOKEN)
         };
         assert_eq!(
             Handshake::decode(b"GET / HTTP/1.1", TOKEN),
             Err(Refusal::Magic)
         );
-        assert_eq!(with(8, 2, 12), Err(Refusal::Version));
-        assert_eq!(with(15, 0xff, 16), Err(Refusal::Length));
-        assert_eq!(with(16, 2, HANDSHAKE_BYTES), Err(Refusal::Token));
-        assert_eq!(with(79, !bytes[79], HANDSHAKE_BYTES), Err(Refusal::Token));
+        assert_eq!(decode_patched(8, 2, 12), Err(Refusal::Version));
+        assert_eq!(decode_patched(15, 0xff, 16), Err(Refusal::Length));
+        assert_eq!(decode_patched(16, 2, HANDSHAKE_BYTES), Err(Refusal::Token));
+        assert_eq!(
+            decode_patched(79, !bytes[79], HANDSHAKE_BYTES),
+            Err(Refusal::Token)
+        );
         assert_eq!(
             Handshake::decode(&bytes, Token([0; 16])),
             Err(Refusal::Token)
@@ -204,18 +207,18 @@ mod tests {
     #[test]
     fn only_ranks_of_the_same_world_are_admitted() {
         let hello = hello();
-        assert_eq!(hello.admit(&world(1, 7, 2, 3)), Ok(()));
-        assert_eq!(hello.admit(&world(1, 8, 2, 3)), Err(Refusal::Older));
-        assert_eq!(hello.admit(&world(2, 1, 2, 3)), Err(Refusal::Older));
-        assert_eq!(hello.admit(&world(1, 6, 2, 3)), Err(Refusal::Unknown));
-        assert_eq!(hello.admit(&world(1, 7, 1, 3)), Err(Refusal::Receiver));
-        assert_eq!(hello.admit(&world(1, 7, 2, 4)), Err(Refusal::Receiver));
+        assert_eq!(hello.validate(&world(1, 7, 2, 3)), Ok(()));
+        assert_eq!(hello.validate(&world(1, 8, 2, 3)), Err(Refusal::Stale));
+        assert_eq!(hello.validate(&world(2, 1, 2, 3)), Err(Refusal::Stale));
+        assert_eq!(hello.validate(&world(1, 6, 2, 3)), Err(Refusal::Unknown));
+        assert_eq!(hello.validate(&world(1, 7, 1, 3)), Err(Refusal::Receiver));
+        assert_eq!(hello.validate(&world(1, 7, 2, 4)), Err(Refusal::Receiver));
         let from_unknown_rank = Handshake {
             from: RankId(3),
             ..hello
         };
         assert_eq!(
-            from_unknown_rank.admit(&world(1, 7, 2, 3)),
+            from_unknown_rank.validate(&world(1, 7, 2, 3)),
             Err(Refusal::Sender)
         );
     }

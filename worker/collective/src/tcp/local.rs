@@ -20,7 +20,7 @@ use socket2::{Domain, SockAddr, Socket, Type};
 use crate::slots::Slots;
 
 /// The socket type. Packet sockets honor socket filters, which `muster chaos` uses to cut a link.
-pub(super) const KIND: Type = Type::SEQPACKET;
+pub(super) const SOCKET_TYPE: Type = Type::SEQPACKET;
 
 /// Returns the socket name for `addr`. It includes the layout version of [`crate::slots`], so
 /// builds with different layouts fall back to TCP.
@@ -32,9 +32,9 @@ pub(super) fn name(addr: SocketAddr) -> io::Result<SockAddr> {
 pub(crate) fn dial(
     addr: SocketAddr,
     hello: &[u8],
-    num_neighbours: usize,
+    num_local_peers: usize,
 ) -> io::Result<(Socket, Slots)> {
-    let socket = Socket::new(Domain::UNIX, KIND, None)?;
+    let socket = Socket::new(Domain::UNIX, SOCKET_TYPE, None)?;
     socket.set_nonblocking(true)?;
     socket.connect(&name(addr)?)?;
     // Any user can bind an abstract name, even that of a rank on another host, so check the owner.
@@ -42,7 +42,7 @@ pub(crate) fn dial(
     {
         return Err(io::ErrorKind::PermissionDenied.into());
     }
-    let (slots, file) = Slots::create(num_neighbours)?;
+    let (slots, file) = Slots::create(num_local_peers)?;
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
     let files = [file.as_fd()];
     let mut ancillary = SendAncillaryBuffer::new(&mut space);

@@ -27,7 +27,7 @@ use crate::slots::Slots;
 pub(crate) const HELLO_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The delay before redialing a peer, and the maximum delay before a revocation is noticed.
-const TICK: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The number of pending handshakes allowed in addition to one per rank. Beyond that, the oldest
 /// connection is closed.
@@ -42,26 +42,26 @@ const MIN_STREAMS: usize = 4;
 pub(super) struct Connector<'a> {
     pub(super) listener: &'a Listener,
     /// The number of peers on this host.
-    pub(super) num_neighbours: usize,
+    pub(super) num_local_peers: usize,
     pub(super) membership: Membership,
     pub(super) peers: &'a [SocketAddr],
     pub(super) token: Token,
-    pub(super) detect: Duration,
+    pub(super) detect_timeout: Duration,
 }
 
 /// An incoming connection that has not sent a complete handshake yet.
 #[derive(Debug)]
 struct Incoming {
     stream: Socket,
-    received: Arrived,
-    until: Instant,
+    received: HandshakeBuffer,
+    deadline: Instant,
     /// Whether it arrived on the Unix socket, in which case it must include shared memory.
     is_local: bool,
 }
 
 /// The part of a handshake received so far.
 #[derive(Debug, Default)]
-struct Arrived {
+struct HandshakeBuffer {
     bytes: Vec<u8>,
     memory: Option<OwnedFd>,
 }
@@ -73,7 +73,7 @@ struct Dial {
     state: DialState,
     /// The time for which the peer's address has not responded.
     unanswered: Duration,
-    may_share: bool,
+    try_shared_memory: bool,
     /// The hello for the stream being dialed. Streams are dialed one at a time.
     hello: Handshake,
 }
@@ -87,18 +87,18 @@ struct Dial {
 #[derive(Debug)]
 enum DialState {
     Waiting {
-        until: Instant,
+        deadline: Instant,
     },
     Connecting(Socket),
-    Answering {
+    AwaitingReply {
         stream: Socket,
         slots: Option<Slots>,
-        received: Arrived,
+        received: HandshakeBuffer,
     },
 }
 
 /// The result of reading part of a handshake.
-enum Received {
+enum HandshakeStatus {
     Complete(Handshake),
     Partial,
     Refused(Refusal),
@@ -107,28 +107,28 @@ enum Received {
 impl Connector<'_> {
     /// Connects to every peer, and stores the non-blocking connections in `streams`, indexed by
     /// rank. After an error, `streams` holds the established connections, so that the caller can
-    /// send those peers a goodbye.
+    /// send those peers a goodbye (disconnect notice).
     pub(super) fn connect(
         &self,
         streams: &mut [Option<Connection>],
         revoker: &Revoker,
-        deadline: Duration,
+        timeout: Duration,
         counters: &mut Counters,
     ) -> Result<(), Error> {
         let now = Instant::now();
-        let end = now.checked_add(deadline);
+        let deadline = now.checked_add(timeout);
         let mut incoming: VecDeque<Incoming> = VecDeque::new();
         let mut last_check = now;
-        let mut next_heartbeat = now.checked_add(heartbeat_interval(self.detect));
+        let mut next_heartbeat = now.checked_add(heartbeat_interval(self.detect_timeout));
         let mut dials: Vec<Dial> = self
             .membership
             .ranks()
             .filter(|peer| *peer > self.membership.rank)
             .map(|peer| Dial {
                 peer,
-                state: DialState::Waiting { until: now },
+                state: DialState::Waiting { deadline: now },
                 unanswered: Duration::ZERO,
-                may_share: self.listener.local.is_some(),
+                try_shared_memory: self.listener.local.is_some(),
                 hello: Handshake {
                     last_stream: self.num_streams(peer) - 1,
                     ..self.handshake(Kind::Hello, peer)
@@ -142,7 +142,7 @@ impl Connector<'_> {
                 .filter(|peer| {
                     streams[Membership::index(*peer)]
                         .as_ref()
-                        .is_none_or(|made| !made.is_complete)
+                        .is_none_or(|connection| !connection.is_complete)
                 })
                 .collect();
             if missing.is_empty() {
@@ -151,7 +151,7 @@ impl Connector<'_> {
             if revoker.is_revoked() {
                 return Err(Error::Revoked);
             }
-            if end.is_some_and(|end| end <= Instant::now()) {
+            if deadline.is_some_and(|deadline| deadline <= Instant::now()) {
                 let mut waiting_for = missing;
                 waiting_for.sort_unstable();
                 return Err(Error::TimedOut { waiting_for });
@@ -161,14 +161,15 @@ impl Connector<'_> {
             self.read_hellos(&mut incoming, streams, counters);
             dials.retain_mut(|dial| match self.advance(dial, counters) {
                 Some((stream, slots)) => {
-                    let is_complete = keep(
+                    let is_complete = store_stream(
                         &mut streams[Membership::index(dial.peer)],
                         &dial.hello,
                         stream,
                         slots,
                     );
                     dial.hello.stream += 1;
-                    (dial.may_share, dial.state) = (false, DialState::Waiting { until: now });
+                    (dial.try_shared_memory, dial.state) =
+                        (false, DialState::Waiting { deadline: now });
                     !is_complete
                 }
                 None => true,
@@ -183,8 +184,8 @@ impl Connector<'_> {
             // A fully connected peer already expects heartbeats, and must not declare this rank
             // lost while it waits for the others.
             let now = Instant::now();
-            if next_heartbeat.is_some_and(|at| at <= now) {
-                next_heartbeat = now.checked_add(heartbeat_interval(self.detect));
+            if next_heartbeat.is_some_and(|due| due <= now) {
+                next_heartbeat = now.checked_add(heartbeat_interval(self.detect_timeout));
                 streams
                     .iter()
                     .flatten()
@@ -194,25 +195,32 @@ impl Connector<'_> {
         Ok(())
     }
 
-    /// Returns the peers whose addresses have not responded for twice `detect`, which allows for a
-    /// lost first packet. `since` is the time since the last check. A busy rank does not count as
-    /// unreachable, because its kernel accepts the connection.
-    fn unreachable(&self, dials: &mut [Dial], since: Duration) -> Vec<RankId> {
+    /// Returns the peers whose addresses have not responded for twice `detect_timeout`, which
+    /// allows for a lost first packet. `elapsed` is the time since the last check. A busy rank does
+    /// not count as unreachable, because its kernel accepts the connection.
+    fn unreachable(&self, dials: &mut [Dial], elapsed: Duration) -> Vec<RankId> {
         // Cap the elapsed time, in case this thread itself was stalled.
-        let waited = since.min(2 * TICK);
+        let waited = elapsed.min(2 * POLL_INTERVAL);
         for dial in &mut *dials {
             dial.unanswered = match dial.state {
                 DialState::Waiting { .. } | DialState::Connecting(_) => dial.unanswered + waited,
-                DialState::Answering { .. } => Duration::ZERO,
+                DialState::AwaitingReply { .. } => Duration::ZERO,
             };
         }
-        let is_out = |dial: &&Dial| dial.unanswered > self.detect.saturating_mul(2);
-        dials.iter().filter(is_out).map(|dial| dial.peer).collect()
+        let has_expired = |dial: &&Dial| dial.unanswered > self.detect_timeout.saturating_mul(2);
+        dials
+            .iter()
+            .filter(has_expired)
+            .map(|dial| dial.peer)
+            .collect()
     }
 
     /// Waits until a socket is ready, or for one tick.
     fn wait(&self, incoming: &VecDeque<Incoming>, dials: &[Dial]) -> Result<(), Error> {
-        let is_due = |dial: &Dial| matches!(dial.state, DialState::Waiting { until } if until <= Instant::now());
+        let is_due = |dial: &Dial| match dial.state {
+            DialState::Waiting { deadline } => deadline <= Instant::now(),
+            _ => false,
+        };
         if dials.iter().any(is_due) {
             return Ok(());
         }
@@ -231,11 +239,11 @@ impl Connector<'_> {
         fds.extend(dials.iter().filter_map(|dial| match &dial.state {
             DialState::Waiting { .. } => None,
             DialState::Connecting(stream) => Some(PollFd::new(stream, PollFlags::OUT)),
-            DialState::Answering { stream, .. } => Some(PollFd::new(stream, PollFlags::IN)),
+            DialState::AwaitingReply { stream, .. } => Some(PollFd::new(stream, PollFlags::IN)),
         }));
         let tick = Timespec {
             tv_sec: 0,
-            tv_nsec: i64::from(TICK.subsec_nanos()),
+            tv_nsec: i64::from(POLL_INTERVAL.subsec_nanos()),
         };
         match poll(&mut fds, Some(&tick)) {
             Ok(_) | Err(rustix::io::Errno::INTR) => Ok(()),
@@ -255,16 +263,16 @@ impl Connector<'_> {
             if stream.set_nonblocking(true).is_err() {
                 continue;
             }
-            let until = Instant::now() + HELLO_TIMEOUT;
+            let deadline = Instant::now() + HELLO_TIMEOUT;
             incoming.push_back(Incoming {
                 stream,
-                received: Arrived::default(),
-                until,
+                received: HandshakeBuffer::default(),
+                deadline,
                 is_local: from.as_socket().is_none(),
             });
             if incoming.len() > self.membership.len() + MAX_EXTRA_INCOMING {
                 incoming.pop_front();
-                counters.refuse(Refusal::Crowded);
+                counters.record_refusal(Refusal::Crowded);
             }
         }
     }
@@ -275,20 +283,20 @@ impl Connector<'_> {
         streams: &mut [Option<Connection>],
         counters: &mut Counters,
     ) {
-        for mut one in std::mem::take(incoming) {
-            let refusal = match self.read_handshake(&one.stream, &mut one.received) {
-                Received::Partial if one.until > Instant::now() => {
-                    incoming.push_back(one);
+        for mut pending in std::mem::take(incoming) {
+            let refusal = match self.read_handshake(&pending.stream, &mut pending.received) {
+                HandshakeStatus::Partial if pending.deadline > Instant::now() => {
+                    incoming.push_back(pending);
                     continue;
                 }
-                Received::Partial => Refusal::Silent,
-                Received::Refused(refusal) => refusal,
-                Received::Complete(hello) => match self.check(&hello, Kind::Hello) {
+                HandshakeStatus::Partial => Refusal::Silent,
+                HandshakeStatus::Refused(refusal) => refusal,
+                HandshakeStatus::Complete(hello) => match self.check(&hello, Kind::Hello) {
                     Ok(()) if hello.from < self.membership.rank => {
                         // A rank redials only after its previous connection failed, so keep the
                         // newest one.
-                        if let Some((stream, slots)) = self.welcome(one, hello.from) {
-                            keep(
+                        if let Some((stream, slots)) = self.welcome(pending, hello.from) {
+                            store_stream(
                                 &mut streams[Membership::index(hello.from)],
                                 &hello,
                                 stream,
@@ -300,47 +308,47 @@ impl Connector<'_> {
                     Ok(()) => Refusal::Sender,
                     Err(refusal) => {
                         // Send an explicit refusal to a rank of this job, so that it retries.
-                        self.send(&one.stream, &self.handshake(Kind::Refused, hello.from));
+                        self.send(&pending.stream, &self.handshake(Kind::Refused, hello.from));
                         refusal
                     }
                 },
             };
-            counters.refuse(refusal);
+            counters.record_refusal(refusal);
         }
     }
 
     /// Accepts a connection. If its memory cannot be mapped, closes it so that the peer falls back
     /// to TCP.
-    fn welcome(&self, one: Incoming, peer: RankId) -> Option<(Socket, Option<Slots>)> {
-        let slots = if one.is_local {
-            Some(Slots::open(&one.received.memory?).ok()?)
+    fn welcome(&self, pending: Incoming, peer: RankId) -> Option<(Socket, Option<Slots>)> {
+        let slots = if pending.is_local {
+            Some(Slots::open(&pending.received.memory?).ok()?)
         } else {
             None
         };
-        let socket = one.stream;
+        let socket = pending.stream;
         self.send(&socket, &self.handshake(Kind::Welcome, peer))
             .then_some((socket, slots))
     }
 
     /// Advances a dial by one step. Returns its stream once the peer has accepted this rank.
     fn advance(&self, dial: &mut Dial, counters: &mut Counters) -> Option<(Socket, Option<Slots>)> {
-        let again = DialState::Waiting {
-            until: Instant::now() + TICK,
+        let retry = DialState::Waiting {
+            deadline: Instant::now() + POLL_INTERVAL,
         };
-        match std::mem::replace(&mut dial.state, again) {
-            DialState::Waiting { until } if until > Instant::now() => {
-                dial.state = DialState::Waiting { until };
+        match std::mem::replace(&mut dial.state, retry) {
+            DialState::Waiting { deadline } if deadline > Instant::now() => {
+                dial.state = DialState::Waiting { deadline };
             }
             DialState::Waiting { .. } => {
                 let addr = self.peers[Membership::index(dial.peer)];
                 let hello = dial.hello.encode(self.token);
-                if dial.may_share
-                    && let Ok((stream, slots)) = local::dial(addr, &hello, self.num_neighbours)
+                if dial.try_shared_memory
+                    && let Ok((stream, slots)) = local::dial(addr, &hello, self.num_local_peers)
                 {
-                    dial.state = DialState::Answering {
+                    dial.state = DialState::AwaitingReply {
                         stream,
                         slots: Some(slots),
-                        received: Arrived::default(),
+                        received: HandshakeBuffer::default(),
                     };
                 } else if let Some(stream) = start_dial(addr) {
                     dial.state = DialState::Connecting(stream);
@@ -348,10 +356,10 @@ impl Connector<'_> {
             }
             DialState::Connecting(stream) => match (stream.take_error(), stream.peer_addr()) {
                 (Ok(None), Ok(_)) if self.send(&stream, &dial.hello) => {
-                    dial.state = DialState::Answering {
+                    dial.state = DialState::AwaitingReply {
                         stream,
                         slots: None,
-                        received: Arrived::default(),
+                        received: HandshakeBuffer::default(),
                     };
                 }
                 (Ok(None), Err(error)) if error.kind() == ErrorKind::NotConnected => {
@@ -359,13 +367,13 @@ impl Connector<'_> {
                 }
                 _ => {}
             },
-            DialState::Answering {
+            DialState::AwaitingReply {
                 stream,
                 slots,
                 mut received,
             } => match self.read_handshake(&stream, &mut received) {
-                Received::Partial => {
-                    dial.state = DialState::Answering {
+                HandshakeStatus::Partial => {
+                    dial.state = DialState::AwaitingReply {
                         stream,
                         slots,
                         received,
@@ -373,14 +381,14 @@ impl Connector<'_> {
                 }
                 // The peer closed the connection, because it refused or left. Try its TCP port
                 // next.
-                Received::Refused(Refusal::Silent) => dial.may_share = false,
-                Received::Refused(refusal) => counters.refuse(refusal),
-                Received::Complete(answer) => match self.check(&answer, Kind::Welcome) {
-                    Ok(()) if answer.from == dial.peer => return Some((stream, slots)),
-                    Ok(()) => counters.refuse(Refusal::Sender),
+                HandshakeStatus::Refused(Refusal::Silent) => dial.try_shared_memory = false,
+                HandshakeStatus::Refused(refusal) => counters.record_refusal(refusal),
+                HandshakeStatus::Complete(reply) => match self.check(&reply, Kind::Welcome) {
+                    Ok(()) if reply.from == dial.peer => return Some((stream, slots)),
+                    Ok(()) => counters.record_refusal(Refusal::Sender),
                     // The peer has already counted this refusal and its reason.
-                    Err(_) if answer.kind == Kind::Refused => {}
-                    Err(refusal) => counters.refuse(refusal),
+                    Err(_) if reply.kind == Kind::Refused => {}
+                    Err(refusal) => counters.record_refusal(refusal),
                 },
             },
         }
@@ -392,16 +400,16 @@ impl Connector<'_> {
     }
 
     fn num_streams(&self, peer: RankId) -> u8 {
-        let num_distant = self.peers.len() - 1 - self.num_neighbours;
+        let num_remote = self.peers.len() - 1 - self.num_local_peers;
         match self.listener.num_streams {
-            Some(given) => given.get(),
+            Some(count) => count.get(),
             None if self.peers[Membership::index(peer)].ip() == self.listener.addr.ip() => 1,
-            None => MIN_STREAMS.div_ceil(num_distant.max(1)) as u8,
+            None => MIN_STREAMS.div_ceil(num_remote.max(1)) as u8,
         }
     }
 
     fn check(&self, handshake: &Handshake, expected: Kind) -> Result<(), Refusal> {
-        handshake.admit(&self.membership)?;
+        handshake.validate(&self.membership)?;
         if handshake.kind == expected {
             Ok(())
         } else {
@@ -433,24 +441,26 @@ impl Connector<'_> {
     }
 
     /// Reads the available bytes of a handshake, without reading past its end.
-    fn read_handshake(&self, stream: &Socket, arrived: &mut Arrived) -> Received {
-        let received = &mut arrived.bytes;
+    fn read_handshake(&self, stream: &Socket, partial: &mut HandshakeBuffer) -> HandshakeStatus {
+        let received = &mut partial.bytes;
         let mut buffer = [0; HANDSHAKE_BYTES];
         loop {
             match Handshake::decode(received, self.token) {
-                Ok(Some(handshake)) => return Received::Complete(handshake),
+                Ok(Some(handshake)) => return HandshakeStatus::Complete(handshake),
                 Ok(None) => {}
-                Err(refusal) => return Received::Refused(refusal),
+                Err(refusal) => return HandshakeStatus::Refused(refusal),
             }
-            match local::read(stream, &mut buffer[received.len()..], &mut arrived.memory) {
-                Ok(0) => return Received::Refused(Refusal::Silent),
+            match local::read(stream, &mut buffer[received.len()..], &mut partial.memory) {
+                Ok(0) => return HandshakeStatus::Refused(Refusal::Silent),
                 Ok(len) => {
                     let start = received.len();
                     received.extend_from_slice(&buffer[start..start + len]);
                 }
-                Err(error) if error.kind() == ErrorKind::WouldBlock => return Received::Partial,
+                Err(error) if error.kind() == ErrorKind::WouldBlock => {
+                    return HandshakeStatus::Partial;
+                }
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
-                Err(_) => return Received::Refused(Refusal::Silent),
+                Err(_) => return HandshakeStatus::Refused(Refusal::Silent),
             }
         }
     }
@@ -458,17 +468,20 @@ impl Connector<'_> {
 
 /// Stores the stream for `hello`, replacing any earlier attempt. Returns whether the connection is
 /// complete.
-fn keep(
-    made: &mut Option<Connection>,
+fn store_stream(
+    connection: &mut Option<Connection>,
     hello: &Handshake,
     stream: Socket,
     slots: Option<Slots>,
 ) -> bool {
-    let mut sockets = made.take().map(|made| made.sockets).unwrap_or_default();
+    let mut sockets = connection
+        .take()
+        .map(|connection| connection.sockets)
+        .unwrap_or_default();
     sockets.truncate(hello.stream.into());
     sockets.push(stream);
     let is_complete = slots.is_some() || sockets.len() > hello.last_stream.into();
-    *made = Some(Connection {
+    *connection = Some(Connection {
         sockets,
         slots,
         is_complete,

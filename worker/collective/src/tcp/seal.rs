@@ -19,8 +19,8 @@ pub const HANDSHAKE_BYTES: usize = 80;
 /// The length of the body, whose meaning each protocol defines.
 pub const BODY_BYTES: usize = 32;
 
-const BODY_AT: usize = 16;
-const SIGNED_BYTES: usize = BODY_AT + BODY_BYTES;
+const BODY_OFFSET: usize = 16;
+const SIGNED_BYTES: usize = BODY_OFFSET + BODY_BYTES;
 
 /// The secret that a job's ranks share. It is used to sign handshakes and is never transmitted.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -50,8 +50,8 @@ impl Seal {
         let mut bytes = [0; HANDSHAKE_BYTES];
         bytes[0..8].copy_from_slice(&self.magic);
         bytes[8..12].copy_from_slice(&self.version.to_le_bytes());
-        bytes[12..BODY_AT].copy_from_slice(&(HANDSHAKE_BYTES as u32).to_le_bytes());
-        bytes[BODY_AT..SIGNED_BYTES].copy_from_slice(&body);
+        bytes[12..BODY_OFFSET].copy_from_slice(&(HANDSHAKE_BYTES as u32).to_le_bytes());
+        bytes[BODY_OFFSET..SIGNED_BYTES].copy_from_slice(&body);
         let signature = self.signature(&bytes, token);
         bytes[SIGNED_BYTES..].copy_from_slice(signature.as_bytes());
         bytes
@@ -63,25 +63,27 @@ impl Seal {
     /// # Errors
     /// Returns an error as soon as the bytes cannot be a valid handshake.
     pub fn open(&self, bytes: &[u8], token: Token) -> Result<Option<[u8; BODY_BYTES]>, Refusal> {
-        let seen = bytes.len().min(self.magic.len());
-        if bytes[..seen] != self.magic[..seen] {
+        let prefix_len = bytes.len().min(self.magic.len());
+        if bytes[..prefix_len] != self.magic[..prefix_len] {
             return Err(Refusal::Magic);
         }
         if bytes.len() >= 12 && bytes[8..12] != self.version.to_le_bytes() {
             return Err(Refusal::Version);
         }
-        if bytes.len() >= BODY_AT && bytes[12..BODY_AT] != (HANDSHAKE_BYTES as u32).to_le_bytes() {
+        if bytes.len() >= BODY_OFFSET
+            && bytes[12..BODY_OFFSET] != (HANDSHAKE_BYTES as u32).to_le_bytes()
+        {
             return Err(Refusal::Length);
         }
         let Some(bytes) = bytes.first_chunk::<HANDSHAKE_BYTES>() else {
             return Ok(None);
         };
-        let shown = blake3::Hash::from_slice(&bytes[SIGNED_BYTES..]);
+        let signature = blake3::Hash::from_slice(&bytes[SIGNED_BYTES..]);
         // BLAKE3 hashes are compared in constant time.
-        if shown.map_err(|_| Refusal::Field)? != self.signature(bytes, token) {
+        if signature.map_err(|_| Refusal::Field)? != self.signature(bytes, token) {
             return Err(Refusal::Token);
         }
-        let body = bytes[BODY_AT..SIGNED_BYTES].try_into();
+        let body = bytes[BODY_OFFSET..SIGNED_BYTES].try_into();
         Ok(Some(body.expect("the range has the length of a body")))
     }
 

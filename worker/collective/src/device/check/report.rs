@@ -35,24 +35,24 @@ pub struct Report {
     /// The initial world.
     pub world: Membership,
     /// The time that the devices took to connect.
-    pub connecting: Duration,
+    pub connect_time: Duration,
     /// The reductions that were timed, in order.
     pub timings: Vec<Timing>,
     /// The time that a reduction took to fail after a peer was killed.
-    pub loss: Option<Duration>,
+    pub detection_time: Option<Duration>,
     /// The time that the surviving ranks' devices took to reconnect.
-    pub connecting_again: Option<Duration>,
+    pub reconnect_time: Option<Duration>,
 }
 
 impl Report {
-    pub(super) fn new(name: String, world: Membership, connecting: Duration) -> Self {
+    pub(super) fn new(name: String, world: Membership, connect_time: Duration) -> Self {
         Self {
             name,
             world,
-            connecting,
+            connect_time,
             timings: Vec::new(),
-            loss: None,
-            connecting_again: None,
+            detection_time: None,
+            reconnect_time: None,
         }
     }
 }
@@ -65,7 +65,7 @@ impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Membership { rank, size, .. } = self.world;
         writeln!(f, "rank {rank} of {size}: {}", self.name)?;
-        writeln!(f, "  devices connected in {:.1} ms", ms(self.connecting))?;
+        writeln!(f, "  devices connected in {:.1} ms", ms(self.connect_time))?;
         for timing in &self.timings {
             let Some(median) = timing.median else {
                 continue;
@@ -81,11 +81,19 @@ impl fmt::Display for Report {
                 "  {mode:<9} {num_elements:>10} elements {median:>10.3} ms {rate:>8.3} GB/s"
             )?;
         }
-        if let Some(loss) = self.loss {
-            writeln!(f, "  detected a killed peer in {:.1} ms", ms(loss))?;
+        if let Some(detection_time) = self.detection_time {
+            writeln!(
+                f,
+                "  detected a killed peer in {:.1} ms",
+                ms(detection_time)
+            )?;
         }
-        if let Some(again) = self.connecting_again {
-            writeln!(f, "  reconnected without it in {:.1} ms", ms(again))?;
+        if let Some(reconnect_time) = self.reconnect_time {
+            writeln!(
+                f,
+                "  reconnected without it in {:.1} ms",
+                ms(reconnect_time)
+            )?;
         }
         Ok(())
     }

@@ -11,14 +11,14 @@ use crate::device::memory::{self, Device, MemoryBulk};
 /// The fake transfer backends, indexed by generation and then by rank.
 type Fabrics = [Mutex<Vec<Option<MemoryBulk>>>; 2];
 
-struct FakeRig<'a> {
+struct FakeDevice<'a> {
     device: Device,
     fabrics: &'a Fabrics,
     /// Whether to corrupt one element of each sum.
-    is_wrong: bool,
+    corrupts_sums: bool,
 }
 
-impl Kernels for FakeRig<'_> {
+impl Kernels for FakeDevice<'_> {
     fn sum(
         &mut self,
         parts: &[Region],
@@ -26,7 +26,7 @@ impl Kernels for FakeRig<'_> {
         output: Region,
     ) -> Result<(), String> {
         self.device.sum(parts, adds, output)?;
-        if self.is_wrong && output.num_elements > 0 {
+        if self.corrupts_sums && output.num_elements > 0 {
             let last = output.slice(output.num_elements - 1..output.num_elements);
             let written = self.device.write(last, &[0.123]);
             written.map_err(|error| error.to_string())?;
@@ -39,7 +39,7 @@ impl Kernels for FakeRig<'_> {
     }
 }
 
-impl Rig for FakeRig<'_> {
+impl TestDevice for FakeDevice<'_> {
     fn alloc(&mut self, num_elements: usize) -> Result<Region, BulkError> {
         Ok(self.device.alloc(num_elements))
     }
@@ -71,8 +71,8 @@ impl Rig for FakeRig<'_> {
         "host buffers".to_owned()
     }
 
-    fn die(&mut self, group: DeviceGroup) {
-        group.sever();
+    fn crash(&mut self, group: DeviceGroup) {
+        group.simulate_crash();
     }
 }
 
@@ -88,25 +88,25 @@ fn check(size: u32, wrong: Option<u32>) -> Vec<Result<Report, CheckError>> {
         num_repeats: 3,
         bucket_elements: 1 << 17,
         // The machine may be busy with other tests.
-        most_loss: Duration::from_secs(10),
-        detect: Duration::from_secs(30),
+        max_detection_time: Duration::from_secs(10),
+        detect_timeout: Duration::from_secs(30),
         ..CheckOptions::default()
     };
     let devices = Mutex::new(devices.into_iter().map(Some).collect::<Vec<_>>());
-    check_all(size, &options, |rank| FakeRig {
+    check_all(size, &options, |rank| FakeDevice {
         device: devices.lock().expect("no panic")[Membership::index(rank)]
             .take()
             .expect("each rank has a device"),
         fabrics: &fabrics,
-        is_wrong: wrong == Some(rank.0),
+        corrupts_sums: wrong == Some(rank.0),
     })
 }
 
-/// Runs the check for all ranks of a world, each with its own rig and thread.
-pub(in crate::device) fn check_all<R: Rig>(
+/// Runs the check for all ranks of a world, each with its own device and thread.
+pub(in crate::device) fn check_all<R: TestDevice>(
     size: u32,
     options: &CheckOptions,
-    rig: impl Fn(RankId) -> R + Sync,
+    device: impl Fn(RankId) -> R + Sync,
 ) -> Vec<Result<Report, CheckError>> {
     let local = IpAddr::V4(Ipv4Addr::LOCALHOST);
     let listeners: Vec<Listener> = (0..size)
@@ -114,12 +114,12 @@ pub(in crate::device) fn check_all<R: Rig>(
         .collect();
     let peers: Vec<SocketAddr> = listeners.iter().map(Listener::addr).collect();
     thread::scope(|scope| {
-        let (peers, rig) = (&peers, &rig);
+        let (peers, device) = (&peers, &device);
         let threads: Vec<_> = (0..size)
             .map(RankId)
             .zip(listeners)
             .map(|(rank, listener)| {
-                scope.spawn(move || run(&mut rig(rank), &listener, rank, peers, options))
+                scope.spawn(move || run(&mut device(rank), &listener, rank, peers, options))
             })
             .collect();
         let joined = threads.into_iter().map(thread::ScopedJoinHandle::join);
@@ -136,8 +136,8 @@ fn healthy_world_passes_and_survives_a_killed_rank() {
             assert_eq!(report.timings.len(), 4);
             assert!(report.timings.iter().all(|timing| timing.median.is_some()));
             let is_victim = rank == size - 1;
-            assert_eq!(report.loss.is_none(), is_victim);
-            assert_eq!(report.connecting_again.is_none(), is_victim);
+            assert_eq!(report.detection_time.is_none(), is_victim);
+            assert_eq!(report.reconnect_time.is_none(), is_victim);
             let text = report.to_string();
             assert!(
                 text.starts_with(&format!("rank {rank} of {size}: host buffers\n")),
@@ -159,7 +159,7 @@ fn wrong_sum_is_reported_with_its_index() {
     let wrong: Vec<String> = results
         .into_iter()
         .filter_map(|result| match result {
-            Err(CheckError::Wrong { what }) => Some(what),
+            Err(CheckError::WrongResult { what }) => Some(what),
             _ => None,
         })
         .collect();

@@ -21,10 +21,10 @@ pub(super) struct Descriptor {
     holdings: [u8; 16],
 }
 
-const BYTES: usize = 8 + 8 + 8 + 4 + 1 + 16;
+const ENCODED_BYTES: usize = 8 + 8 + 8 + 4 + 1 + 16;
 
 impl Descriptor {
-    pub(super) fn of(plan: &Plan) -> Self {
+    pub(super) fn from_plan(plan: &Plan) -> Self {
         let operation = plan.operation();
         let mut hasher = blake3::Hasher::new();
         for (run, holder) in plan.schedule().leaves() {
@@ -48,7 +48,7 @@ impl Descriptor {
     }
 
     pub(super) fn to_bytes(self) -> Vec<u8> {
-        let mut bytes = Vec::with_capacity(BYTES);
+        let mut bytes = Vec::with_capacity(ENCODED_BYTES);
         for number in [self.step, self.num_elements, self.bucket_elements] {
             bytes.extend(number.to_le_bytes());
         }
@@ -77,8 +77,8 @@ impl Descriptor {
     /// Describes how `theirs` differs from this operation, or returns `None` if they are equal.
     fn difference(&self, theirs: &Self) -> Option<String> {
         let mismatch =
-            |what: &str, theirs: &dyn std::fmt::Display, ours: &dyn std::fmt::Display| {
-                format!("it is at {what} {theirs}, but this rank is at {what} {ours}")
+            |field: &str, theirs: &dyn std::fmt::Display, ours: &dyn std::fmt::Display| {
+                format!("it is at {field} {theirs}, but this rank is at {field} {ours}")
             };
         let (step, num_elements) = (theirs.step, theirs.num_elements);
         if step != self.step {
@@ -99,8 +99,8 @@ impl Descriptor {
 }
 
 /// Checks the descriptors of all ranks, given in rank order, against this rank's plan.
-pub(super) fn agree(plan: &Plan, descriptors: &[Vec<u8>]) -> Result<(), Error> {
-    let ours = Descriptor::of(plan);
+pub(super) fn check_all_equal(plan: &Plan, descriptors: &[Vec<u8>]) -> Result<(), Error> {
+    let ours = Descriptor::from_plan(plan);
     for (rank, bytes) in plan.membership().ranks().zip(descriptors) {
         let what = match Descriptor::from_bytes(bytes) {
             Some(theirs) => ours.difference(&theirs),

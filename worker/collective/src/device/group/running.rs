@@ -9,7 +9,7 @@ use muster_cluster::RankId;
 use super::DeviceGroup;
 use crate::device::schedule::{MAX_IN_FLIGHT, Move, Payload};
 use crate::device::{
-    DeviceOperation, DeviceSubtree, Kernels, Leg, Mode, Region, Schedule, Ticket, Transfer,
+    DeviceOperation, DeviceSubtree, Kernels, Mode, P2pOp, Region, Schedule, Ticket, Transfer,
 };
 use crate::error::Error;
 use crate::group::Revoker;
@@ -84,15 +84,15 @@ impl Plan {
         self.mine.iter().map(part).collect()
     }
 
-    fn legs(&self, bucket: usize, moves: Vec<Move>) -> Transfer {
+    fn ops(&self, bucket: usize, moves: Vec<Move>) -> Transfer {
         let parts = self.parts(bucket);
-        let leg = |one: Move| {
+        let op = |movement: Move| {
             let Move {
                 from,
                 to,
                 payload,
                 range,
-            } = one;
+            } = movement;
             let is_sent = from == self.membership.rank;
             let values = match payload {
                 Payload::Total => self.operation.output.slice(range),
@@ -102,18 +102,20 @@ impl Plan {
                 },
             };
             if is_sent {
-                Leg::Send { to, values }
+                P2pOp::Send { to, values }
             } else {
-                Leg::Receive { from, into: values }
+                P2pOp::Receive { from, into: values }
             }
         };
-        Transfer::Exchange(moves.into_iter().map(leg).collect())
+        Transfer::Exchange(moves.into_iter().map(op).collect())
     }
 
     /// Returns `range` of each of this rank's own sums.
-    fn own(&self, range: &Range<usize>) -> Vec<Region> {
-        let own = self.mine.iter().flatten();
-        own.map(|values| values.slice(range.clone())).collect()
+    fn local_parts(&self, range: &Range<usize>) -> Vec<Region> {
+        let local_sums = self.mine.iter().flatten();
+        local_sums
+            .map(|values| values.slice(range.clone()))
+            .collect()
     }
 }
 
@@ -140,7 +142,7 @@ fn regions_by_leaf(
         }
     }
     match schedule
-        .leaves_of(membership.rank)
+        .leaves_held_by(membership.rank)
         .find(|leaf| mine[*leaf].is_none())
     {
         Some(leaf) => {
@@ -180,12 +182,12 @@ fn check_regions(
             return Err(format!("{region:?} is not a valid f32 region"));
         }
     }
-    for (at, written) in regions.iter().take(2).enumerate() {
-        if let Some(other) = regions[at + 1..]
+    for (index, writable) in regions.iter().take(2).enumerate() {
+        if let Some(other) = regions[index + 1..]
             .iter()
-            .find(|other| written.overlaps(**other))
+            .find(|other| writable.overlaps(**other))
         {
-            return Err(format!("writable {written:?} overlaps {other:?}"));
+            return Err(format!("writable {writable:?} overlaps {other:?}"));
         }
     }
     Ok(())
@@ -200,25 +202,25 @@ fn check_regions(
 pub struct Running<'a> {
     group: &'a mut DeviceGroup,
     plan: Plan,
-    until: Option<Instant>,
+    deadline: Option<Instant>,
     /// The buckets whose first transfer has started, oldest first.
     in_flight: VecDeque<(usize, Option<Ticket>)>,
-    next: usize,
+    next_bucket: usize,
     /// The most recent gather, which has not been waited for yet.
-    last: Option<Ticket>,
-    is_over: bool,
+    last_gather: Option<Ticket>,
+    is_finished: bool,
 }
 
 impl<'a> Running<'a> {
-    pub(super) fn new(group: &'a mut DeviceGroup, plan: Plan, until: Option<Instant>) -> Self {
+    pub(super) fn new(group: &'a mut DeviceGroup, plan: Plan, deadline: Option<Instant>) -> Self {
         Self {
             group,
             plan,
-            until,
+            deadline,
             in_flight: VecDeque::new(),
-            next: 0,
-            last: None,
-            is_over: false,
+            next_bucket: 0,
+            last_gather: None,
+            is_finished: false,
         }
     }
 
@@ -231,7 +233,7 @@ impl<'a> Running<'a> {
     /// Returns the number of buckets started so far.
     #[must_use]
     pub fn num_started(&self) -> usize {
-        self.next
+        self.next_bucket
     }
 
     /// Returns a handle that revokes this operation's generation from another thread.
@@ -248,7 +250,7 @@ impl<'a> Running<'a> {
     /// afterwards.
     pub fn start_next(&mut self, kernels: &mut dyn Kernels) -> Result<bool, Error> {
         self.group.group.check_usable()?;
-        if self.next >= self.plan.schedule.num_buckets() {
+        if self.next_bucket >= self.plan.schedule.num_buckets() {
             return Ok(false);
         }
         let started = self.start(kernels);
@@ -256,7 +258,8 @@ impl<'a> Running<'a> {
         Ok(true)
     }
 
-    /// Starts all remaining buckets, waits for them, and exchanges the notes of all ranks.
+    /// Starts all remaining buckets, waits for them, and exchanges every rank's note (its
+    /// metadata).
     ///
     /// # Errors
     /// Returns the same errors as [`DeviceGroup::all_reduce`].
@@ -266,48 +269,52 @@ impl<'a> Running<'a> {
         kernels: &mut dyn Kernels,
     ) -> Result<Vec<Vec<u8>>, Error> {
         while self.start_next(kernels)? {}
-        let notes = self.end(note, kernels);
+        let notes = self.drain_and_exchange_notes(note, kernels);
         let notes = notes.map_err(|error| self.fail(error))?;
-        self.is_over = true;
+        self.is_finished = true;
         Ok(notes)
     }
 
-    fn end(&mut self, note: Vec<u8>, kernels: &mut dyn Kernels) -> Result<Vec<Vec<u8>>, Error> {
+    fn drain_and_exchange_notes(
+        &mut self,
+        note: Vec<u8>,
+        kernels: &mut dyn Kernels,
+    ) -> Result<Vec<Vec<u8>>, Error> {
         while !self.in_flight.is_empty() {
-            self.drive(kernels)?;
+            self.advance_oldest(kernels)?;
         }
-        if let Some(last) = self.last {
-            self.group.complete(last, self.until)?;
+        if let Some(last_gather) = self.last_gather {
+            self.group.wait_for_transfer(last_gather, self.deadline)?;
         }
-        let left = self.until.map_or(Duration::MAX, |until| {
-            until.saturating_duration_since(Instant::now())
+        let remaining = self.deadline.map_or(Duration::MAX, |deadline| {
+            deadline.saturating_duration_since(Instant::now())
         });
-        self.group.group.all_gather(note, left)
+        self.group.group.all_gather(note, remaining)
     }
 
     fn start(&mut self, kernels: &mut dyn Kernels) -> Result<(), Error> {
         self.group.group.watch(Duration::ZERO)?;
         while self.in_flight.len() >= MAX_IN_FLIGHT {
-            self.drive(kernels)?;
+            self.advance_oldest(kernels)?;
         }
-        let bucket = self.next;
+        let bucket = self.next_bucket;
         let (rank, schedule) = (self.plan.membership.rank, &self.plan.schedule);
         let range = schedule.bucket(bucket);
         let output = self.plan.operation.output.slice(range.clone());
         let transfer = match self.plan.operation.mode {
             _ if self.plan.membership.size == 1 => {
-                let own = self.plan.own(&range);
-                device_error(kernels.sum(&own, schedule.adds(), output))?;
+                let local_sums = self.plan.local_parts(&range);
+                device_error(kernels.sum(&local_sums, schedule.adds(), output))?;
                 None
             }
-            Mode::Canonical => Some(self.plan.legs(bucket, schedule.scatter(bucket, rank))),
+            Mode::Canonical => Some(self.plan.ops(bucket, schedule.scatter(bucket, rank))),
             Mode::Fast => {
-                let own = self.plan.own(&range);
-                let input = match own.as_slice() {
+                let local_sums = self.plan.local_parts(&range);
+                let input = match local_sums.as_slice() {
                     [only] => *only,
-                    own => {
+                    local_sums => {
                         let sum = self.plan.slot(bucket).slice(0..range.len());
-                        device_error(kernels.sum(own, &schedule.adds_of(rank), sum))?;
+                        device_error(kernels.sum(local_sums, &schedule.local_adds(rank), sum))?;
                         sum
                     }
                 };
@@ -319,16 +326,16 @@ impl<'a> Running<'a> {
             None => None,
         };
         self.in_flight.push_back((bucket, ticket));
-        self.next += 1;
+        self.next_bucket += 1;
         Ok(())
     }
 
     /// Advances the oldest bucket: waits for its parts, sums them, and starts sending the total.
-    fn drive(&mut self, kernels: &mut dyn Kernels) -> Result<(), Error> {
+    fn advance_oldest(&mut self, kernels: &mut dyn Kernels) -> Result<(), Error> {
         let Some((bucket, Some(ticket))) = self.in_flight.pop_front() else {
             return Ok(());
         };
-        self.group.complete(ticket, self.until)?;
+        self.group.wait_for_transfer(ticket, self.deadline)?;
         if self.plan.operation.mode == Mode::Fast {
             return Ok(());
         }
@@ -339,8 +346,8 @@ impl<'a> Running<'a> {
             let parts = self.plan.parts(bucket);
             device_error(kernels.sum(&parts, schedule.adds(), output))?;
         }
-        let gather = self.plan.legs(bucket, schedule.gather(bucket, rank));
-        self.last = Some(self.transfer(gather, kernels)?);
+        let gather = self.plan.ops(bucket, schedule.gather(bucket, rank));
+        self.last_gather = Some(self.transfer(gather, kernels)?);
         Ok(())
     }
 
@@ -350,29 +357,29 @@ impl<'a> Running<'a> {
             let what = "this world has no device communicator".to_owned();
             return Err(Error::Invalid { what });
         };
-        let begun = bulk.begin(transfer);
-        begun.map_err(|failure| self.group.explain(&failure, self.until))
+        let result = bulk.begin(transfer);
+        result.map_err(|failure| self.group.diagnose(&failure, self.deadline))
     }
 
     /// Sends an empty message to another rank, concurrently with the transfers.
-    pub(crate) fn notify(&mut self, to: RankId, deadline: Duration) -> Result<(), Error> {
-        self.group.group.send(to, Vec::new(), deadline)
+    pub(crate) fn notify(&mut self, to: RankId, timeout: Duration) -> Result<(), Error> {
+        self.group.group.send(to, Vec::new(), timeout)
     }
 
     /// Abandons the reduction without failing the group, for a rank that is about to be killed.
     pub(crate) fn forget(mut self) {
-        self.is_over = true;
+        self.is_finished = true;
     }
 
     fn fail(&mut self, error: Error) -> Error {
-        self.is_over = true;
+        self.is_finished = true;
         self.group.fail(error)
     }
 }
 
 impl Drop for Running<'_> {
     fn drop(&mut self) {
-        if !self.is_over && self.group.group.check_usable().is_ok() {
+        if !self.is_finished && self.group.group.check_usable().is_ok() {
             let what = "a reduction was dropped before it finished".to_owned();
             self.group.fail(Error::Invalid { what });
         }

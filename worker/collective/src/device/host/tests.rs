@@ -6,10 +6,10 @@ use std::thread;
 
 use super::*;
 use crate::device::check::tests::check_all;
-use crate::device::check::{CheckError, CheckOptions, Report, Rig};
+use crate::device::check::{CheckError, CheckOptions, Report, TestDevice};
 use crate::device::{Add, DeviceGroup, Kernels};
 
-const LOCAL: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
+const LOCALHOST: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 
 /// Buffers in this process whose addresses serve as device addresses.
 #[derive(Default)]
@@ -19,15 +19,15 @@ struct Memory {
 
 impl Kernels for Memory {
     fn sum(&mut self, parts: &[Region], adds: &[Add], output: Region) -> Result<(), String> {
-        let mut values: Vec<Vec<f32>> = parts.iter().map(|part| read(*part).to_vec()).collect();
+        let mut values: Vec<Vec<f32>> = parts.iter().map(|part| as_slice(*part).to_vec()).collect();
         for Add { into, from } in adds {
             let right = std::mem::take(&mut values[*from]);
             let left = values[*into].iter_mut();
             left.zip(right).for_each(|(left, right)| *left += right);
         }
         match values.first() {
-            Some(sum) => written(output).copy_from_slice(sum),
-            None => written(output).fill(0.0),
+            Some(sum) => as_mut_slice(output).copy_from_slice(sum),
+            None => as_mut_slice(output).fill(0.0),
         }
         Ok(())
     }
@@ -37,7 +37,7 @@ impl Kernels for Memory {
     }
 }
 
-impl Rig for Memory {
+impl TestDevice for Memory {
     fn alloc(&mut self, num_elements: usize) -> Result<Region, BulkError> {
         let mut buffer = vec![f32::NAN; num_elements];
         let address = buffer.as_mut_ptr() as u64;
@@ -49,12 +49,12 @@ impl Rig for Memory {
     }
 
     fn write(&mut self, region: Region, values: &[f32]) -> Result<(), BulkError> {
-        written(region).copy_from_slice(values);
+        as_mut_slice(region).copy_from_slice(values);
         Ok(())
     }
 
     fn read(&mut self, region: Region) -> Result<Vec<f32>, BulkError> {
-        Ok(read(region).to_vec())
+        Ok(as_slice(region).to_vec())
     }
 
     fn kernels(&mut self) -> &mut dyn Kernels {
@@ -64,17 +64,17 @@ impl Rig for Memory {
     fn connect(
         &mut self,
         group: &mut Group,
-        deadline: Duration,
+        timeout: Duration,
     ) -> Result<Option<Box<dyn Bulk>>, Error> {
         let options = Options {
-            host: LOCAL,
+            host: LOCALHOST,
             token: Token(*b"vectors of tests"),
             detect: Duration::from_secs(30),
             refuses: false,
         };
         // SAFETY: the regions refer to buffers that live as long as `self`, and only one thread
         // uses each at a time.
-        let bulk = unsafe { connect(group, &options, deadline) }?;
+        let bulk = unsafe { connect(group, &options, timeout) }?;
         Ok(bulk.map(|bulk| Box::new(bulk) as Box<dyn Bulk>))
     }
 
@@ -82,8 +82,8 @@ impl Rig for Memory {
         "process-local buffers".to_owned()
     }
 
-    fn die(&mut self, group: DeviceGroup) {
-        group.sever();
+    fn crash(&mut self, group: DeviceGroup) {
+        group.simulate_crash();
     }
 }
 
@@ -94,8 +94,8 @@ fn check(size: u32) -> Vec<Result<Report, CheckError>> {
         num_repeats: 3,
         bucket_elements: 1 << 19,
         // The machine may be busy with other tests.
-        most_loss: Duration::from_secs(10),
-        detect: Duration::from_secs(30),
+        max_detection_time: Duration::from_secs(10),
+        detect_timeout: Duration::from_secs(30),
         ..CheckOptions::default()
     };
     check_all(size, &options, |_| Memory::default())
@@ -106,7 +106,7 @@ fn sums_are_correct_and_a_crash_is_detected() {
     for size in [2, 3] {
         for (rank, report) in (0..size).zip(check(size)) {
             let report = report.unwrap_or_else(|error| panic!("rank {rank} of {size}: {error:?}"));
-            assert_eq!(report.loss.is_none(), rank == size - 1);
+            assert_eq!(report.detection_time.is_none(), rank == size - 1);
         }
     }
 }
@@ -123,7 +123,7 @@ fn with_bulks(size: u32, drive: impl Fn(RankId, &mut HostBulk) + Sync) {
             let drive = &drive;
             scope.spawn(move || {
                 let options = Options {
-                    host: LOCAL,
+                    host: LOCALHOST,
                     token: Token(*b"vectors of tests"),
                     detect: Duration::from_secs(30),
                     refuses: false,
@@ -150,42 +150,44 @@ fn region(values: &mut [f32]) -> Region {
 #[test]
 fn reduce_scatter_then_all_gather_yields_the_full_sum() {
     with_bulks(3, |rank, bulk| {
-        let mine = rank.0 as f32;
-        let mut input: Vec<f32> = (0_u8..6).map(|at| f32::from(at) + 10.0 * mine).collect();
-        let (mut part, mut all) = (vec![0.0; 2], vec![0.0; 6]);
+        let rank_value = rank.0 as f32;
+        let mut input: Vec<f32> = (0_u8..6)
+            .map(|index| f32::from(index) + 10.0 * rank_value)
+            .collect();
+        let (mut part, mut gathered) = (vec![0.0; 2], vec![0.0; 6]);
         let scatter = Transfer::ReduceScatter {
             input: region(&mut input),
             output: region(&mut part),
         };
         let gather = Transfer::AllGather {
             input: region(&mut part),
-            output: region(&mut all),
+            output: region(&mut gathered),
         };
         for transfer in [scatter, gather] {
             let ticket = bulk.begin(transfer).expect("the ranks are connected");
             let is_complete = bulk.wait(ticket, Duration::from_secs(30));
             assert_eq!(is_complete, Ok(true));
         }
-        assert_eq!(all, [30.0, 33.0, 36.0, 39.0, 42.0, 45.0]);
-        assert_eq!(part, all[2 * rank.0 as usize..][..2]);
+        assert_eq!(gathered, [30.0, 33.0, 36.0, 39.0, 42.0, 45.0]);
+        assert_eq!(part, gathered[2 * rank.0 as usize..][..2]);
     });
 }
 
 #[test]
 fn abort_releases_the_regions_of_a_blocked_transfer() {
-    let both_wait = Barrier::new(2);
+    let barrier = Barrier::new(2);
     with_bulks(2, |rank, bulk| {
         let mut into = vec![0.0; 8];
         let from = RankId(1 - rank.0);
         // Neither rank sends anything.
-        let legs = vec![Leg::Receive {
+        let ops = vec![P2pOp::Receive {
             from,
             into: region(&mut into),
         }];
-        let ticket = bulk.begin(Transfer::Exchange(legs)).expect("connected");
+        let ticket = bulk.begin(Transfer::Exchange(ops)).expect("connected");
         assert_eq!(bulk.wait(ticket, Duration::ZERO), Ok(false));
         // An abort also affects the other rank, so both must get here first.
-        both_wait.wait();
+        barrier.wait();
         assert!(bulk.abort(Duration::from_secs(30)));
         assert!(bulk.wait(ticket, Duration::ZERO).is_err());
     });
@@ -204,17 +206,17 @@ fn unreachable_rank_fails_device_connect_but_group_stays_usable() {
                     _ => Token(*b"vectors of tests"),
                 };
                 let options = Options {
-                    host: LOCAL,
+                    host: LOCALHOST,
                     token,
                     detect: Duration::from_secs(30),
                     refuses: false,
                 };
                 // SAFETY: nothing is transferred.
-                let refused = unsafe { connect(&mut group, &options, Duration::from_secs(10)) };
-                let refused = refused.expect_err("two ranks reject the third");
-                assert!(matches!(refused, Error::Device { .. }), "{refused:?}");
-                let all = group.all_gather(vec![1], Duration::from_secs(30));
-                assert_eq!(all, Ok(vec![vec![1]; 3]));
+                let result = unsafe { connect(&mut group, &options, Duration::from_secs(10)) };
+                let result = result.expect_err("two ranks reject the third");
+                assert!(matches!(result, Error::Device { .. }), "{result:?}");
+                let gathered = group.all_gather(vec![1], Duration::from_secs(30));
+                assert_eq!(gathered, Ok(vec![vec![1]; 3]));
             });
         }
     });

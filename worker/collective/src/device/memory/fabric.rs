@@ -8,7 +8,7 @@ use muster_cluster::RankId;
 
 use super::Device;
 use crate::device::Region;
-use crate::device::bulk::{BulkError, Leg, Transfer};
+use crate::device::bulk::{BulkError, P2pOp, Transfer};
 use crate::membership::Membership;
 
 /// The interconnect of one world of fake devices, with methods for fault injection. Clones refer to
@@ -35,11 +35,11 @@ struct Port {
     device: Device,
     /// The started but incomplete transfers, in order.
     queue: VecDeque<Pending>,
-    num_begun: u64,
+    num_started: u64,
     num_completed: u64,
     failure: Option<BulkError>,
     /// Whether the rank has shut down its communicator.
-    is_ended: bool,
+    is_closed: bool,
     /// Whether a test has blocked all traffic to and from the rank.
     is_held: bool,
     /// Whether memory remains in use after an abort.
@@ -49,7 +49,7 @@ struct Port {
 #[derive(Debug)]
 struct Pending {
     transfer: Transfer,
-    /// For each leg of an exchange, whether it is done.
+    /// For each operation of an exchange, whether it is done.
     done: Vec<bool>,
 }
 
@@ -58,10 +58,10 @@ impl Fabric {
         let port = |device: &Device| Port {
             device: device.clone(),
             queue: VecDeque::new(),
-            num_begun: 0,
+            num_started: 0,
             num_completed: 0,
             failure: None,
-            is_ended: false,
+            is_closed: false,
             is_held: false,
             is_stuck: false,
         };
@@ -78,44 +78,44 @@ impl Fabric {
 
     /// Blocks all traffic to and from a rank until [`Self::release`], as if it were slow or dead.
     pub fn hold(&self, rank: RankId) {
-        self.with(rank, |port| port.is_held = true);
+        self.update_port(rank, |port| port.is_held = true);
     }
 
     /// Undoes [`Self::hold`].
     pub fn release(&self, rank: RankId) {
-        self.with(rank, |port| port.is_held = false);
+        self.update_port(rank, |port| port.is_held = false);
     }
 
     /// Makes a rank's communication library fail with the message `what`.
     pub fn fail(&self, rank: RankId, what: &str) {
-        self.with(rank, |port| port.failure = Some(BulkError::new(what)));
+        self.update_port(rank, |port| port.failure = Some(BulkError::new(what)));
     }
 
     /// Makes a rank's abort leave its memory in use, as with an unresponsive device.
-    pub fn jam(&self, rank: RankId) {
-        self.with(rank, |port| port.is_stuck = true);
+    pub fn make_stuck(&self, rank: RankId) {
+        self.update_port(rank, |port| port.is_stuck = true);
     }
 
     /// Returns the number of transfers that a rank has started.
     #[must_use]
-    pub fn num_begun(&self, rank: RankId) -> u64 {
+    pub fn num_started(&self, rank: RankId) -> u64 {
         let state = self.lock();
         let port = state.ports.get(Membership::index(rank));
-        port.map_or(0, |port| port.num_begun)
+        port.map_or(0, |port| port.num_started)
     }
 
     pub(super) fn begin(&self, rank: RankId, transfer: Transfer) -> Result<(), BulkError> {
         let mut state = self.lock();
         let port = &mut state.ports[Membership::index(rank)];
         port.check()?;
-        let num_legs = match &transfer {
-            Transfer::Exchange(legs) => legs.len(),
+        let num_ops = match &transfer {
+            Transfer::Exchange(ops) => ops.len(),
             _ => 0,
         };
-        port.num_begun += 1;
+        port.num_started += 1;
         port.queue.push_back(Pending {
             transfer,
-            done: vec![false; num_legs],
+            done: vec![false; num_ops],
         });
         drop(state);
         self.advance();
@@ -125,22 +125,22 @@ impl Fabric {
     pub(super) fn wait(
         &self,
         rank: RankId,
-        number: u64,
-        at_most: Duration,
+        sequence: u64,
+        timeout: Duration,
     ) -> Result<bool, BulkError> {
-        let until = Instant::now() + at_most;
+        let deadline = Instant::now() + timeout;
         let mut state = self.lock();
         loop {
             let port = &state.ports[Membership::index(rank)];
-            if port.num_completed >= number {
+            if port.num_completed >= sequence {
                 return Ok(true);
             }
             port.check()?;
-            let left = until.saturating_duration_since(Instant::now());
-            if left.is_zero() {
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            if remaining.is_zero() {
                 return Ok(false);
             }
-            let waited = self.shared.changed.wait_timeout(state, left);
+            let waited = self.shared.changed.wait_timeout(state, remaining);
             state = waited.unwrap_or_else(PoisonError::into_inner).0;
         }
     }
@@ -148,17 +148,17 @@ impl Fabric {
     pub(super) fn abort(&self, rank: RankId, _: Duration) -> bool {
         let mut state = self.lock();
         let port = &mut state.ports[Membership::index(rank)];
-        port.is_ended = true;
+        port.is_closed = true;
         port.queue.clear();
         !port.is_stuck
     }
 
     pub(super) fn close(&self, rank: RankId) {
         // All started transfers are complete, so no other rank is waiting for this one.
-        self.with(rank, |port| port.is_ended = true);
+        self.update_port(rank, |port| port.is_closed = true);
     }
 
-    fn with(&self, rank: RankId, change: impl FnOnce(&mut Port)) {
+    fn update_port(&self, rank: RankId, change: impl FnOnce(&mut Port)) {
         if let Some(port) = self.lock().ports.get_mut(Membership::index(rank)) {
             change(port);
         }
@@ -168,7 +168,7 @@ impl Fabric {
     /// Completes all transfers that can be completed.
     fn advance(&self) {
         let mut state = self.lock();
-        while state.match_legs() || state.match_collective() {
+        while state.match_p2p_ops() || state.match_collective() {
             for port in &mut state.ports {
                 let is_complete = |pending: &Pending| {
                     matches!(pending.transfer, Transfer::Exchange(_))
@@ -192,41 +192,44 @@ impl Fabric {
 
 impl Port {
     fn is_open(&self) -> bool {
-        !self.is_ended && !self.is_held && self.failure.is_none()
+        !self.is_closed && !self.is_held && self.failure.is_none()
     }
 
     fn check(&self) -> Result<(), BulkError> {
         match &self.failure {
             Some(failure) => Err(failure.clone()),
-            None if self.is_ended => Err(BulkError::new("the communicator was shut down")),
+            None if self.is_closed => Err(BulkError::new("the communicator was shut down")),
             None => Ok(()),
         }
     }
 
-    /// Returns the legs of the exchange at the head of the queue.
-    fn legs(&self) -> &[Leg] {
+    /// Returns the operations of the exchange at the head of the queue.
+    fn ops(&self) -> &[P2pOp] {
         match self.queue.front() {
             Some(Pending {
-                transfer: Transfer::Exchange(legs),
+                transfer: Transfer::Exchange(ops),
                 ..
-            }) if self.is_open() => legs,
+            }) if self.is_open() => ops,
             _ => &[],
         }
     }
 
-    /// Returns the first unfinished leg for which `wanted` returns a region.
-    fn first(&self, wanted: impl Fn(&Leg) -> Option<Region>) -> Option<(usize, Region)> {
+    /// Returns the first unfinished operation for which `select_region` returns a region.
+    fn first_pending_op(
+        &self,
+        select_region: impl Fn(&P2pOp) -> Option<Region>,
+    ) -> Option<(usize, Region)> {
         let done = self.queue.front().map_or(&[][..], |pending| &pending.done);
-        let mut legs = self.legs().iter().zip(done).enumerate();
-        legs.find_map(|(at, (leg, done))| {
-            let region = wanted(leg).filter(|_| !done)?;
-            Some((at, region))
+        let mut ops = self.ops().iter().zip(done).enumerate();
+        ops.find_map(|(index, (op, done))| {
+            let region = select_region(op).filter(|_| !done)?;
+            Some((index, region))
         })
     }
 
-    fn done(&mut self, leg: usize) {
+    fn mark_done(&mut self, op: usize) {
         if let Some(pending) = self.queue.front_mut() {
-            pending.done[leg] = true;
+            pending.done[op] = true;
         }
     }
 }
@@ -234,7 +237,7 @@ impl Port {
 impl State {
     /// Copies the data of matching sends and receives, and returns whether there were any. An empty
     /// exchange counts as a match because it is already complete.
-    fn match_legs(&mut self) -> bool {
+    fn match_p2p_ops(&mut self) -> bool {
         let is_empty = |port: &Port| {
             let head = port.queue.front().map(|pending| &pending.transfer);
             port.is_open() && head == Some(&Transfer::Exchange(Vec::new()))
@@ -245,12 +248,12 @@ impl State {
             .clone()
             .flat_map(|from| ranks.clone().map(move |to| (from, to)))
         {
-            let sent = self.ports[from].first(|leg| match leg {
-                Leg::Send { to: peer, values } if Membership::index(*peer) == to => Some(*values),
+            let sent = self.ports[from].first_pending_op(|op| match op {
+                P2pOp::Send { to: peer, values } if Membership::index(*peer) == to => Some(*values),
                 _ => None,
             });
-            let received = self.ports[to].first(|leg| match leg {
-                Leg::Receive { from: peer, into } if Membership::index(*peer) == from => {
+            let received = self.ports[to].first_pending_op(|op| match op {
+                P2pOp::Receive { from: peer, into } if Membership::index(*peer) == from => {
                     Some(*into)
                 }
                 _ => None,
@@ -264,8 +267,8 @@ impl State {
                 self.ports[from].failure = Some(error.clone());
                 self.ports[to].failure = Some(error);
             }
-            self.ports[from].done(sent);
-            self.ports[to].done(received);
+            self.ports[from].mark_done(sent);
+            self.ports[to].mark_done(received);
             has_matched = true;
         }
         has_matched
@@ -286,7 +289,7 @@ impl State {
         if transfers.is_empty() {
             return false;
         }
-        let result = self.collect(&transfers);
+        let result = self.run_collective(&transfers);
         for port in &mut self.ports {
             port.queue.pop_front();
             match &result {
@@ -297,7 +300,7 @@ impl State {
         true
     }
 
-    fn collect(&self, transfers: &[Transfer]) -> Result<(), BulkError> {
+    fn run_collective(&self, transfers: &[Transfer]) -> Result<(), BulkError> {
         let regions = |transfer: &Transfer| match transfer {
             Transfer::AllReduce { input, output } => (0, *input, *output),
             Transfer::ReduceScatter { input, output } => (1, *input, *output),
@@ -313,7 +316,7 @@ impl State {
                 return Err(BulkError::new("the ranks are at different collectives"));
             }
         }
-        let whole = match kind {
+        let result_values = match kind {
             2 => inputs.concat(),
             // Add in reverse rank order, so that the order differs from the tree's.
             _ => inputs
@@ -330,9 +333,9 @@ impl State {
         for (port, (_, _, output)) in self.ports.iter().zip(&regions) {
             let end = start + output.num_elements;
             let part = if kind == 1 {
-                whole.get(start..end)
+                result_values.get(start..end)
             } else {
-                Some(&whole[..])
+                Some(&result_values[..])
             };
             let part = part
                 .ok_or_else(|| BulkError::new("the outputs together are longer than the input"))?;

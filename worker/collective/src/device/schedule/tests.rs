@@ -8,11 +8,15 @@ use crate::membership::Membership;
 use crate::testing::{bits, tree_sum};
 
 /// Returns each rank's holdings, given that rank `of[shard]` holds `shard`.
-fn holdings(size: u32, of: &[u32]) -> Vec<Vec<Run>> {
-    let num_shards = u32::try_from(of.len()).expect("the shard count fits in a u32");
+fn holdings(size: u32, shard_holders: &[u32]) -> Vec<Vec<Run>> {
+    let num_shards = u32::try_from(shard_holders.len()).expect("the shard count fits in a u32");
     let held = |rank: u32| {
-        let shards = (0..).zip(of).filter(|(_, holder)| **holder == rank);
-        let shards: Vec<Run> = shards.map(|(at, _)| Run::new(at, at + 1)).collect();
+        let shards = (0..)
+            .zip(shard_holders)
+            .filter(|(_, holder)| **holder == rank);
+        let shards: Vec<Run> = shards
+            .map(|(shard, _)| Run::new(shard, shard + 1))
+            .collect();
         tree::cover(num_shards, &shards)
     };
     (0..size).map(held).collect()
@@ -22,20 +26,25 @@ fn holdings(size: u32, of: &[u32]) -> Vec<Vec<Run>> {
 fn worlds() -> impl Strategy<Value = (u32, Vec<u32>, usize, usize)> {
     let shards =
         (1u32..9).prop_flat_map(|size| (Just(size), prop::collection::vec(0..size, 1..20)));
-    (shards, 0usize..2_000_000, 1usize..1_500_000)
-        .prop_map(|((size, of), num_elements, bucket)| (size, of, num_elements, bucket))
+    (shards, 0usize..2_000_000, 1usize..1_500_000).prop_map(
+        |((size, shard_holders), num_elements, bucket)| (size, shard_holders, num_elements, bucket),
+    )
 }
 
-fn schedule((size, of, num_elements, bucket): &(u32, Vec<u32>, usize, usize)) -> Schedule {
-    let num_shards = u32::try_from(of.len()).expect("the shard count fits in a u32");
-    let held = holdings(*size, of);
+fn schedule(
+    (size, shard_holders, num_elements, bucket): &(u32, Vec<u32>, usize, usize),
+) -> Schedule {
+    let num_shards = u32::try_from(shard_holders.len()).expect("the shard count fits in a u32");
+    let held = holdings(*size, shard_holders);
     let schedule = Schedule::new(*size, num_shards, *num_elements, *bucket, &held);
     schedule.expect("every shard has one holder")
 }
 
 /// Returns the moves from `from` to `to`, in list order.
 fn between(moves: &[Move], from: RankId, to: RankId) -> Vec<Move> {
-    let moves = moves.iter().filter(|one| one.from == from && one.to == to);
+    let moves = moves
+        .iter()
+        .filter(|movement| movement.from == from && movement.to == to);
     moves.cloned().collect()
 }
 
@@ -69,32 +78,32 @@ proptest! {
             let scatters: Vec<_> = ranks().map(|rank| schedule.scatter(bucket, rank)).collect();
             let gathers: Vec<_> = ranks().map(|rank| schedule.gather(bucket, rank)).collect();
             for (from, to) in ranks().flat_map(|from| ranks().map(move |to| (from, to))) {
-                let of = |moves: &[Vec<Move>], rank| {
+                let moves_at = |moves: &[Vec<Move>], rank| {
                     between(&moves[Membership::index(rank)], from, to)
                 };
                 let expected: Vec<Move> = schedule
-                    .leaves_of(from)
+                    .leaves_held_by(from)
                     .map(Payload::Leaf)
                     .map(|payload| Move { from, to, payload, range: schedule.chunk(bucket, to) })
-                    .filter(|one| from != to && !one.range.is_empty())
+                    .filter(|movement| from != to && !movement.range.is_empty())
                     .collect();
-                prop_assert_eq!(of(&scatters, from), expected.clone());
-                prop_assert_eq!(of(&scatters, to), expected);
+                prop_assert_eq!(moves_at(&scatters, from), expected.clone());
+                prop_assert_eq!(moves_at(&scatters, to), expected);
                 let payload = Payload::Total;
                 let total = Move { from, to, payload, range: schedule.chunk(bucket, from) };
                 let expected: Vec<Move> = [total]
                     .into_iter()
-                    .filter(|one| from != to && !one.range.is_empty())
+                    .filter(|movement| from != to && !movement.range.is_empty())
                     .collect();
-                prop_assert_eq!(of(&gathers, from), expected.clone());
-                prop_assert_eq!(of(&gathers, to), expected);
+                prop_assert_eq!(moves_at(&gathers, from), expected.clone());
+                prop_assert_eq!(moves_at(&gathers, to), expected);
             }
             let num_moves: usize = scatters.iter().chain(&gathers).map(Vec::len).sum();
             let between_all = |moves: &[Vec<Move>]| -> usize {
                 ranks()
                     .map(|rank| {
                         let moves = &moves[Membership::index(rank)];
-                        moves.iter().filter(|one| one.from == rank).count()
+                        moves.iter().filter(|movement| movement.from == rank).count()
                     })
                     .sum()
             };
@@ -124,8 +133,13 @@ proptest! {
 #[test]
 fn schedule_for_a_small_example() {
     // Three ranks, five shards: rank 0 holds 0..2, rank 1 holds 2 and 4, and rank 2 holds 3.
-    let of = [0, 0, 1, 2, 1];
-    let schedule = schedule(&(3, of.to_vec(), 6 * BLOCK_ELEMENTS + 5, 4 * BLOCK_ELEMENTS));
+    let shard_holders = [0, 0, 1, 2, 1];
+    let schedule = schedule(&(
+        3,
+        shard_holders.to_vec(),
+        6 * BLOCK_ELEMENTS + 5,
+        4 * BLOCK_ELEMENTS,
+    ));
     let leaves: Vec<String> = schedule
         .leaves()
         .iter()
@@ -149,24 +163,24 @@ fn schedule_for_a_small_example() {
     let last = schedule.chunk(1, RankId(2));
     assert_eq!(last, 6 * BLOCK_ELEMENTS..6 * BLOCK_ELEMENTS + 5);
     // Rank 0 receives three parts of one block each, for each of two in-flight buckets.
-    let of_rank_0 = schedule.scratch_elements(RankId(0), Mode::Canonical);
-    assert_eq!(of_rank_0, 2 * 3 * BLOCK_ELEMENTS);
+    let rank_0_scratch = schedule.scratch_elements(RankId(0), Mode::Canonical);
+    assert_eq!(rank_0_scratch, 2 * 3 * BLOCK_ELEMENTS);
     assert_eq!(schedule.scratch_elements(RankId(0), Mode::Fast), 0);
-    let of_rank_1 = schedule.scratch_elements(RankId(1), Mode::Fast);
-    assert_eq!(of_rank_1, 2 * 4 * BLOCK_ELEMENTS);
+    let rank_1_scratch = schedule.scratch_elements(RankId(1), Mode::Fast);
+    assert_eq!(rank_1_scratch, 2 * 4 * BLOCK_ELEMENTS);
 }
 
 #[test]
 fn invalid_schedules_are_rejected_with_a_reason() {
-    let whole = vec![vec![Run::new(0, 2)]];
-    let refusal = |num_shards, num_elements, bucket, holdings: &[Vec<Run>]| {
+    let full_holdings = vec![vec![Run::new(0, 2)]];
+    let error_for = |num_shards, num_elements, bucket, holdings: &[Vec<Run>]| {
         Schedule::new(1, num_shards, num_elements, bucket, holdings)
             .expect_err("the schedule is invalid")
     };
-    assert!(refusal(2, 10, 0, &whole).contains("the bucket size is zero"));
-    assert!(refusal(3, 10, 1, &whole).contains("no rank holds shards 2..3"));
-    assert!(refusal(0, 10, 1, &whole).contains("at least one shard"));
-    assert!(refusal(2, usize::MAX, 1, &whole).contains("exceed the address space"));
-    let endless = Schedule::new(1, 2, 10, usize::MAX, &whole).expect("one bucket");
-    assert_eq!(endless.num_buckets(), 1);
+    assert!(error_for(2, 10, 0, &full_holdings).contains("the bucket size is zero"));
+    assert!(error_for(3, 10, 1, &full_holdings).contains("no rank holds shards 2..3"));
+    assert!(error_for(0, 10, 1, &full_holdings).contains("at least one shard"));
+    assert!(error_for(2, usize::MAX, 1, &full_holdings).contains("exceed the address space"));
+    let unbounded = Schedule::new(1, 2, 10, usize::MAX, &full_holdings).expect("one bucket");
+    assert_eq!(unbounded.num_buckets(), 1);
 }

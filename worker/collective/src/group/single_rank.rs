@@ -9,9 +9,9 @@ use crate::queue::{PushError, WhenFull};
 
 /// The no-op transport of a single-rank world.
 #[derive(Debug)]
-struct Alone;
+struct NoopTransport;
 
-impl Transport for Alone {
+impl Transport for NoopTransport {
     fn send(&self, _: RankId, _: Frame, _: WhenFull) -> Result<(), PushError> {
         Err(PushError::Closed)
     }
@@ -22,6 +22,6 @@ impl Transport for Alone {
 }
 
 /// Creates the group for a single-rank world. It uses no threads, sockets or copies.
-pub(crate) fn alone(membership: Membership, revoker: Revoker, counters: Counters) -> Group {
-    Group::new(membership, Box::new(Alone), revoker, counters)
+pub(crate) fn single_rank(membership: Membership, revoker: Revoker, counters: Counters) -> Group {
+    Group::new(membership, Box::new(NoopTransport), revoker, counters)
 }

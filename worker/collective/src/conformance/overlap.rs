@@ -7,25 +7,25 @@ const LEN: usize = 590_001;
 const NUM_SHARDS: u32 = 10;
 
 /// Supplies `num_parts` parts of the last shard early, back to front, and returns the operation.
-fn ahead(group: &mut Group, step: u64, num_parts: usize) -> Operation {
+fn start_overlapped(group: &mut Group, step: u64, num_parts: usize) -> Operation {
     const PART: usize = 70_001;
     let operation = operation(group, step, NUM_SHARDS, LEN);
     let mut shards: Vec<u32> = operation
         .mine
         .iter()
-        .flat_map(|own| own.run.shards())
+        .flat_map(|subtree| subtree.run.shards())
         .collect();
     let last = shards.remove(step as usize % shards.len());
-    let mut held = Accumulator::new(NUM_SHARDS, LEN, group.pool());
-    push(&mut held, shards);
+    let mut accumulator = Accumulator::new(NUM_SHARDS, LEN, group.pool());
+    push(&mut accumulator, shards);
     group.begin_ahead(&operation, ShardId(last));
-    for (number, part) in shard_values(last, LEN)
+    for (index, part) in shard_values(last, LEN)
         .chunks(PART)
         .enumerate()
         .rev()
         .take(num_parts)
     {
-        group.supply_ahead(&held.subtrees(), number * PART, part);
+        group.supply_ahead(&accumulator.subtrees(), index * PART, part);
     }
     operation
 }
@@ -34,13 +34,13 @@ pub(super) fn sending_early_does_not_change_the_result(driver: Driver) {
     let expected = tree_sum(Run::new(0, NUM_SHARDS), LEN);
     on_ranks(driver(3, Generation(1)), |mut group| {
         for (step, parts) in (0..).zip([[9, 9, 9], [0, 5, 9], [4, 0, 0], [8, 8, 1]]) {
-            let (num_parts, before) = (
+            let (num_parts, frames_before) = (
                 parts[group.world().rank.0 as usize],
                 group.counters().frames_sent,
             );
-            let operation = ahead(&mut group, step, num_parts);
+            let operation = start_overlapped(&mut group, step, num_parts);
             assert!(
-                num_parts < 4 || group.counters().frames_sent > before,
+                num_parts < 4 || group.counters().frames_sent > frames_before,
                 "complete stripes are sent immediately"
             );
             let reduced = group
@@ -54,28 +54,28 @@ pub(super) fn sending_early_does_not_change_the_result(driver: Driver) {
 pub(super) fn early_send_errors_are_reported_by_the_operation(driver: Driver) {
     on_ranks(driver(3, Generation(1)), |mut group| {
         // The rank has sent all of its sums, but not its note.
-        let operation = ahead(&mut group, 0, 9);
+        let operation = start_overlapped(&mut group, 0, 9);
         if group.world().rank == RankId(1) {
-            return group.sever();
+            return group.simulate_crash();
         }
-        let lost = group.all_reduce(operation, TIMEOUT).map(|_| ());
+        let result = group.all_reduce(operation, TIMEOUT).map(|_| ());
         assert!(
             matches!(
-                lost,
+                result,
                 Err(Error::PeerLost {
                     rank: RankId(1),
                     ..
                 })
             ),
-            "{lost:?}"
+            "{result:?}"
         );
     });
     on_ranks(driver(2, Generation(1)), |mut group| {
-        ahead(&mut group, 0, 0);
+        start_overlapped(&mut group, 0, 0);
         if group.world().rank == RankId(1) {
             group.supply_ahead(&[], LEN, &[0.0]);
         }
-        let other = group.barrier(TIMEOUT);
-        assert!(matches!(other, Err(Error::Invalid { .. })), "{other:?}");
+        let result = group.barrier(TIMEOUT);
+        assert!(matches!(result, Err(Error::Invalid { .. })), "{result:?}");
     });
 }

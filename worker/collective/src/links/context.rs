@@ -40,17 +40,17 @@ pub(super) enum RankActivity {
 
 /// The configuration and state that all links of a rank share.
 #[derive(Debug)]
-pub(super) struct Common {
+pub(super) struct LinkContext {
     pub(super) membership: Membership,
     pub(super) host: Host,
-    pub(super) detect: Duration,
+    pub(super) detect_timeout: Duration,
     pub(super) inbox: Arc<Inbox>,
     /// The buffer pool for received vectors.
     pub(super) pool: Pool,
     pub(super) activity: AtomicU8,
 }
 
-impl Common {
+impl LinkContext {
     pub(super) fn activity(&self) -> RankActivity {
         [
             RankActivity::Busy,

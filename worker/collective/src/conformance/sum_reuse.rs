@@ -11,7 +11,7 @@ const NUM_ELEMENTS: usize = 400_000;
 
 /// The cause of the first generation's failure.
 #[derive(Clone, Copy, PartialEq)]
-enum End {
+enum FailureCause {
     /// Rank 1 crashes during the operation.
     Crash,
     /// Rank 1 revokes the generation while the others wait for it.
@@ -19,7 +19,11 @@ enum End {
 }
 
 /// Builds an all-reduce for step 3 from the sums in `accumulator`.
-fn salvaging(accumulator: &Accumulator, world: Membership, holdings: Vec<Vec<Run>>) -> Operation {
+fn build_operation(
+    accumulator: &Accumulator,
+    world: Membership,
+    holdings: Vec<Vec<Run>>,
+) -> Operation {
     Operation {
         step: Step(3),
         num_shards: NUM_SHARDS,
@@ -48,56 +52,56 @@ fn assert_sums(subtrees: &[Subtree]) {
 }
 
 pub(super) fn survivors_reuse_their_sums_after_a_crash(driver: Driver) {
-    reduces_again_after(driver, End::Crash);
+    assert_sums_are_reused(driver, FailureCause::Crash);
 }
 
 pub(super) fn survivors_reuse_their_sums_after_a_revocation(driver: Driver) {
-    reduces_again_after(driver, End::Revocation);
+    assert_sums_are_reused(driver, FailureCause::Revocation);
 }
 
 /// Fails a world of four ranks with two shards each. Ranks 0, 2 and 3 then take over rank 1's
 /// shards.
-fn reduces_again_after(driver: Driver, end: End) {
+fn assert_sums_are_reused(driver: Driver, cause: FailureCause) {
     let run = |start, end| vec![Run::new(start, end)];
     let shards = [run(0, 2), run(2, 4), run(4, 6), run(6, 8)];
-    let (revokers, to_revoke) = mpsc::channel::<Revoker>();
-    let to_revoke = Mutex::new(to_revoke);
+    let (revokers, revoker_rx) = mpsc::channel::<Revoker>();
+    let revoker_rx = Mutex::new(revoker_rx);
     let failed = on_ranks(driver(4, Generation(1)), |mut group| {
         let world = group.world();
         let mut accumulator = Accumulator::new(NUM_SHARDS, NUM_ELEMENTS, group.pool());
-        let own = shards[Membership::index(world.rank)].iter();
-        push(&mut accumulator, own.flat_map(|run| run.shards()));
-        let operation = salvaging(&accumulator, world, covers(&shards));
-        if world.rank == RankId(1) && end == End::Crash {
+        let local_shards = shards[Membership::index(world.rank)].iter();
+        push(&mut accumulator, local_shards.flat_map(|run| run.shards()));
+        let operation = build_operation(&accumulator, world, covers(&shards));
+        if world.rank == RankId(1) && cause == FailureCause::Crash {
             crash_during(group, operation, Some(5));
             return None;
         }
         if world.rank == RankId(1) {
-            let revokers = to_revoke.lock().expect("no panic");
+            let revokers = revoker_rx.lock().expect("no panic");
             for rank in [0, 2, 3].map(RankId) {
-                let begins = group.recv(rank, TIMEOUT);
-                begins.expect("every rank announces its start");
+                let announcement = group.recv(rank, TIMEOUT);
+                announcement.expect("every rank announces its start");
                 let revoker = revokers.recv_timeout(TIMEOUT);
                 revoker.expect("every rank sends its revoker").revoke();
             }
             return None;
         }
         // After any rank's announcement, rank 1 may use any revoker, so announce first.
-        let begins = group.send(RankId(1), Vec::new(), TIMEOUT);
-        begins.expect("rank 1 accepts the message");
+        let announcement = group.send(RankId(1), Vec::new(), TIMEOUT);
+        announcement.expect("rank 1 accepts the message");
         revokers.send(group.revoker()).expect("rank 1 is receiving");
-        let kept = accumulator.subtrees();
+        let retained = accumulator.subtrees();
         let error = group
             .all_reduce(operation, TIMEOUT)
             .expect_err("the operation fails");
-        match end {
-            End::Crash => assert!(matches!(error, Error::PeerLost { .. }), "{error:?}"),
-            End::Revocation => assert_eq!(error, Error::Revoked),
+        match cause {
+            FailureCause::Crash => assert!(matches!(error, Error::PeerLost { .. }), "{error:?}"),
+            FailureCause::Revocation => assert_eq!(error, Error::Revoked),
         }
         assert_eq!(accumulator.shards(), shards[Membership::index(world.rank)]);
         assert_sums(&accumulator.subtrees());
         // Keep the failed group alive: its outboxes may still share memory with the sums.
-        Some((group, accumulator, kept))
+        Some((group, accumulator, retained))
     });
     let survivors: Vec<_> = failed.into_iter().flatten().collect();
     assert_eq!(survivors.len(), 3);
@@ -109,30 +113,30 @@ fn reduces_again_after(driver: Driver, end: End) {
     on_ranks(driver(3, Generation(2)), |mut group| {
         let world = group.world();
         let survivor = survivors.lock().expect("no panic")[Membership::index(world.rank)].take();
-        let (failed, mut accumulator, kept) = survivor.expect("one per rank");
+        let (failed, mut accumulator, retained) = survivor.expect("one per rank");
         if world.rank == RankId(0) {
             push(&mut accumulator, [3, 2]);
         }
-        let operation = salvaging(&accumulator, world, covers(&shards));
+        let operation = build_operation(&accumulator, world, covers(&shards));
         let reduced = group.all_reduce(operation, TIMEOUT);
         assert_reduced(&group, 3, &reduced.expect("all ranks take part"), &expected);
-        assert_sums(&kept);
+        assert_sums(&retained);
         drop(failed);
     });
 }
 
 pub(super) fn ranks_may_hold_no_shard(driver: Driver) {
     let run = |start, end| vec![Run::new(start, end)];
-    let of_three = [vec![], [run(0, 1), run(3, 8)].concat(), run(1, 3)];
+    let one_rank_empty = [vec![], [run(0, 1), run(3, 8)].concat(), run(1, 3)];
     let expected = tree_sum(Run::new(0, NUM_SHARDS), NUM_ELEMENTS);
-    for shards in [of_three, [run(0, 8), vec![], vec![]]] {
+    for shards in [one_rank_empty, [run(0, 8), vec![], vec![]]] {
         on_ranks(driver(3, Generation(1)), |mut group| {
             let world = group.world();
             let mut accumulator = Accumulator::new(NUM_SHARDS, NUM_ELEMENTS, group.pool());
-            let own = shards[Membership::index(world.rank)].iter();
-            push(&mut accumulator, own.flat_map(|run| run.shards()));
+            let local_shards = shards[Membership::index(world.rank)].iter();
+            push(&mut accumulator, local_shards.flat_map(|run| run.shards()));
             for _ in 0..2 {
-                let operation = salvaging(&accumulator, world, covers(&shards));
+                let operation = build_operation(&accumulator, world, covers(&shards));
                 let reduced = group.all_reduce(operation, TIMEOUT);
                 assert_reduced(&group, 3, &reduced.expect("all ranks take part"), &expected);
             }

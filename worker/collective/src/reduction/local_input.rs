@@ -1,15 +1,15 @@
 //! Sets up a reduction and feeds it this rank's own sums, either all at the start or some stripes
-//! early.
+//! (fixed-size ranges) early.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
 use muster_cluster::tree::Run;
 
-use super::{NoteState, Operation, Output, Phase, PieceSum, Reduction, number, operation};
+use super::{NoteState, Operation, Output, Phase, PieceSum, Reduction, operation, piece_index};
 use crate::chunks::Chunks;
 use crate::error::Error;
-use crate::frame::{self, Assembly, Body};
+use crate::frame::{self, Body, Reassembler};
 use crate::membership::Membership;
 use crate::values::{Pool, Values};
 
@@ -29,18 +29,19 @@ impl Reduction {
         operation: Operation,
         pool: &Pool,
     ) -> Result<Self, Error> {
-        Self::open(membership, sequence, &operation, pool)?.with_own(operation)
+        Self::without_local_input(membership, sequence, &operation, pool)?
+            .with_local_input(operation)
     }
 
-    /// Like [`Self::new`], but without this rank's sums and note. Supply them with
+    /// Like [`Self::new`], but without this rank's sums and note (its metadata). Supply them with
     /// [`Self::complete`] before starting.
-    pub(crate) fn open(
+    pub(crate) fn without_local_input(
         membership: Membership,
         sequence: u64,
         operation: &Operation,
         pool: &Pool,
     ) -> Result<Self, Error> {
-        if let Some(what) = membership.problem() {
+        if let Some(what) = membership.validation_error() {
             return Err(invalid(what));
         }
         let leaves = operation::leaves(&membership, operation).map_err(invalid)?;
@@ -50,45 +51,46 @@ impl Reduction {
         };
         // In a single-rank world with one sum, that sum is the result: nothing is sent, added or
         // copied.
-        let whole = match operation.mine.as_slice() {
+        let trivial_result = match operation.mine.as_slice() {
             [only] if membership.size == 1 && leaves.len() == 1 => Some(Arc::clone(&only.values)),
             [] if chunks.num_elements == 0 => Some(Arc::default()),
             _ => None,
         };
         let num_pieces = |owner| {
-            if whole.is_some() {
+            if trivial_result.is_some() {
                 0
             } else {
                 chunks.num_pieces(owner)
             }
         };
-        let num_own = num_pieces(membership.rank);
-        let mut owed = vec![0; membership.len()];
+        let num_owned_pieces = num_pieces(membership.rank);
+        let mut outstanding = vec![0; membership.len()];
         for peer in membership.peers() {
-            let at = Membership::index(peer);
-            owed[at] =
-                1 + operation.holdings.get(at).map_or(0, Vec::len) * num_own + num_pieces(peer);
+            let index = Membership::index(peer);
+            outstanding[index] = 1
+                + operation.holdings.get(index).map_or(0, Vec::len) * num_owned_pieces
+                + num_pieces(peer);
         }
         let sum = |_| PieceSum {
             parts: vec![None; leaves.len()],
             missing: leaves.len(),
         };
         Ok(Self {
-            sums: (0..num_own).map(sum).collect(),
+            sums: (0..num_owned_pieces).map(sum).collect(),
             totals: membership
                 .ranks()
                 .map(|owner| vec![false; num_pieces(owner)])
                 .collect(),
             notes: membership
                 .ranks()
-                .map(|_| NoteState::Partial(Assembly::default()))
+                .map(|_| NoteState::Partial(Reassembler::default()))
                 .collect(),
-            vector: if whole.is_some() {
+            vector: if trivial_result.is_some() {
                 Vec::new()
             } else {
                 pool.take(chunks.num_elements)
             },
-            is_sent: vec![whole.is_some(); chunks.num_stripes()],
+            is_sent: vec![trivial_result.is_some(); chunks.num_stripes()],
             mine: Vec::new(),
             note: Bytes::new(),
             phase: Phase::New,
@@ -98,12 +100,12 @@ impl Reduction {
             sequence,
             chunks,
             leaves,
-            owed,
-            whole,
+            outstanding,
+            trivial_result,
         })
     }
 
-    /// Supplies the full operation to a state machine created by [`Self::open`].
+    /// Supplies the full operation to a state machine created by [`Self::without_local_input`].
     pub(crate) fn complete(self, operation: Operation) -> Result<Self, Error> {
         let leaves = operation::leaves(&self.membership, &operation).map_err(invalid)?;
         if (operation.step, operation.num_elements, &leaves)
@@ -113,11 +115,11 @@ impl Reduction {
                 "a different operation was started early".to_owned(),
             ));
         }
-        self.with_own(operation)
+        self.with_local_input(operation)
     }
 
-    fn with_own(mut self, operation: Operation) -> Result<Self, Error> {
-        operation::check_own(&operation, &self.own_runs()).map_err(invalid)?;
+    fn with_local_input(mut self, operation: Operation) -> Result<Self, Error> {
+        operation::check_local_input(&operation, &self.local_runs()).map_err(invalid)?;
         self.notes[Membership::index(self.membership.rank)] =
             NoteState::Complete(operation.note.clone());
         (self.mine, self.note) = (operation.mine, operation.note.into());
@@ -129,12 +131,12 @@ impl Reduction {
     }
 
     /// Returns the subtrees that this rank holds, in tree order.
-    pub(crate) fn own_runs(&self) -> Vec<Run> {
-        let own = self
+    pub(crate) fn local_runs(&self) -> Vec<Run> {
+        let local_leaves = self
             .leaves
             .iter()
             .filter(|(_, holder)| *holder == self.membership.rank);
-        own.map(|(run, _)| *run).collect()
+        local_leaves.map(|(run, _)| *run).collect()
     }
 
     pub(super) fn start(&mut self, outputs: &mut Vec<Output>) {
@@ -148,10 +150,10 @@ impl Reduction {
             }
         }
         for stripe in 0..self.is_sent.len() {
-            let sums = self.mine.iter().map(|own| {
+            let sums = self.mine.iter().map(|subtree| {
                 (
-                    own.run,
-                    Values::slice(&own.values, self.chunks.stripe(stripe)),
+                    subtree.run,
+                    Values::slice(&subtree.values, self.chunks.stripe(stripe)),
                 )
             });
             self.send_stripe(stripe, &sums.collect::<Vec<_>>(), outputs);
@@ -168,26 +170,26 @@ impl Reduction {
         if std::mem::replace(&mut self.is_sent[stripe], true) {
             return;
         }
-        let (own, first) = (self.membership.rank, self.chunks.stripe(stripe).start);
-        for to in self.membership.peers().chain([own]) {
+        let (this_rank, stripe_start) = (self.membership.rank, self.chunks.stripe(stripe).start);
+        for to in self.membership.peers().chain([this_rank]) {
             let Some(range) = self.piece(to, stripe) else {
                 continue;
             };
             for (subtree, values) in sums {
                 let (subtree, values) = (
                     *subtree,
-                    values.part(range.start - first..range.end - first),
+                    values.subrange(range.start - stripe_start..range.end - stripe_start),
                 );
-                if to != own {
+                if to != this_rank {
                     outputs.push(self.send(
                         to,
                         Body::Sum {
-                            piece: number(stripe),
+                            piece: piece_index(stripe),
                             subtree,
                             values,
                         },
                     ));
-                } else if let Ok(leaf) = self.leaves.binary_search(&(subtree, own)) {
+                } else if let Ok(leaf) = self.leaves.binary_search(&(subtree, this_rank)) {
                     let sum = &mut self.sums[stripe];
                     sum.parts[leaf] = Some(values);
                     sum.missing -= 1;
