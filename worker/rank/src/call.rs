@@ -19,24 +19,24 @@ use crate::feed::wire::{self, Frame, Handshake, Kind, WireError};
 use crate::shared::Shared;
 
 /// The initial and maximum delay before reconnecting. The delay doubles after each attempt.
-const FIRST_PAUSE: Duration = Duration::from_millis(100);
-const LONGEST_PAUSE: Duration = Duration::from_secs(10);
+const INITIAL_BACKOFF: Duration = Duration::from_millis(100);
+const MAX_BACKOFF: Duration = Duration::from_secs(10);
 
 /// The timeout for sending a request.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Default)]
-struct Line {
+struct ConnectionState {
     stream: Option<TcpStream>,
-    is_over: bool,
+    is_closed: bool,
 }
 
-/// Maintains a connection to one process on a dedicated thread, until [`hang_up`](Self::hang_up).
+/// Maintains a connection to one process on a dedicated thread, until [`close`](Self::close).
 #[derive(Debug)]
 pub(crate) struct FeedClient {
     process: ProcessId,
-    line: Mutex<Line>,
-    over: Condvar,
+    state: Mutex<ConnectionState>,
+    closed: Condvar,
 }
 
 impl FeedClient {
@@ -48,58 +48,58 @@ impl FeedClient {
         lengths: Lengths,
         shared: &Arc<Shared>,
     ) -> io::Result<Arc<Self>> {
-        let call = Arc::new(Self {
+        let client = Arc::new(Self {
             process,
-            line: Mutex::new(Line::default()),
-            over: Condvar::new(),
+            state: Mutex::new(ConnectionState::default()),
+            closed: Condvar::new(),
         });
-        let (of_thread, shared) = (Arc::clone(&call), Arc::clone(shared));
+        let (thread_client, shared) = (Arc::clone(&client), Arc::clone(shared));
         thread::Builder::new()
             .name("following".to_owned())
-            .spawn(move || of_thread.run(&address, identity, lengths, &shared))?;
-        Ok(call)
+            .spawn(move || thread_client.run(&address, identity, lengths, &shared))?;
+        Ok(client)
     }
 
-    fn lock(&self) -> MutexGuard<'_, Line> {
-        self.line.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> MutexGuard<'_, ConnectionState> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Sends a request. If the connection is lost, the request is dropped and the loss is reported
     /// as an event.
-    pub(crate) fn ask(&self, ask: Ask) {
+    pub(crate) fn send_request(&self, ask: Ask) {
         if let Some(stream) = &self.lock().stream
-            && Frame::Ask(ask).write(&mut &*stream).is_err()
+            && Frame::Request(ask).write(&mut &*stream).is_err()
         {
             let _ = stream.shutdown(Shutdown::Both);
         }
     }
 
     /// Closes the connection and stops reconnecting.
-    pub(crate) fn hang_up(&self) {
-        let mut line = self.lock();
-        line.is_over = true;
-        if let Some(stream) = &line.stream {
+    pub(crate) fn close(&self) {
+        let mut state = self.lock();
+        state.is_closed = true;
+        if let Some(stream) = &state.stream {
             let _ = stream.shutdown(Shutdown::Both);
         }
-        self.over.notify_all();
+        self.closed.notify_all();
     }
 
     /// Connects and reconnects until the client is closed.
     fn run(&self, address: &str, identity: FeedIdentity, lengths: Lengths, shared: &Shared) {
-        let mut pause = FIRST_PAUSE;
+        let mut backoff = INITIAL_BACKOFF;
         loop {
-            let since = Instant::now();
-            let mut is_level = false;
-            let ended = self.connect(address, identity).and_then(|mut stream| {
+            let start = Instant::now();
+            let mut is_caught_up = false;
+            let result = self.connect(address, identity).and_then(|mut stream| {
                 if shared.offer(Event::Reached(self.process)) {
-                    let me = ProcessId(identity.process);
-                    self.forward_events(&mut stream, me, lengths, shared, &mut is_level)
+                    let follower = ProcessId(identity.process);
+                    self.forward_events(&mut stream, follower, lengths, shared, &mut is_caught_up)
                 } else {
                     Ok(())
                 }
             });
             self.lock().stream = None;
-            let reason = match ended {
+            let reason = match result {
                 Ok(()) => "it closed the connection".to_owned(),
                 Err(error) => describe_error(&error),
             };
@@ -109,38 +109,38 @@ impl FeedClient {
             }
             // Back off, so that a follower that is repeatedly dropped for being slow requests the
             // state less often.
-            if is_level || since.elapsed() > LONGEST_PAUSE {
-                pause = FIRST_PAUSE;
+            if is_caught_up || start.elapsed() > MAX_BACKOFF {
+                backoff = INITIAL_BACKOFF;
             }
-            if self.back_off(pause) {
+            if self.back_off(backoff) {
                 return;
             }
-            pause = (2 * pause).min(LONGEST_PAUSE);
+            backoff = (2 * backoff).min(MAX_BACKOFF);
         }
     }
 
     /// Waits before the next attempt. Returns `true` if the client was closed.
-    fn back_off(&self, pause: Duration) -> bool {
-        let until = Instant::now() + pause;
-        let mut line = self.lock();
-        while !line.is_over {
-            let left = until.saturating_duration_since(Instant::now());
-            if left.is_zero() {
+    fn back_off(&self, backoff: Duration) -> bool {
+        let deadline = Instant::now() + backoff;
+        let mut state = self.lock();
+        while !state.is_closed {
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            if remaining.is_zero() {
                 break;
             }
-            let waited = self.over.wait_timeout(line, left);
-            line = waited.unwrap_or_else(PoisonError::into_inner).0;
+            let waited = self.closed.wait_timeout(state, remaining);
+            state = waited.unwrap_or_else(PoisonError::into_inner).0;
         }
-        line.is_over
+        state.is_closed
     }
 
     fn connect(&self, address: &str, identity: FeedIdentity) -> io::Result<TcpStream> {
         // Following is not urgent, so tolerate a brief stall of the other machine.
-        let silence = 2 * identity.detect;
+        let timeout = 2 * identity.detect_timeout;
         let address = SocketAddr::from_str(address).map_err(io::Error::other)?;
-        let mut stream = TcpStream::connect_timeout(&address, silence)?;
+        let mut stream = TcpStream::connect_timeout(&address, timeout)?;
         stream.set_nodelay(true)?;
-        stream.set_read_timeout(Some(silence))?;
+        stream.set_read_timeout(Some(timeout))?;
         stream.set_write_timeout(Some(WRITE_TIMEOUT))?;
         let hello = Handshake {
             kind: Kind::Hello,
@@ -158,11 +158,11 @@ impl FeedClient {
         if Handshake::read(&mut stream, identity.token)? != welcome {
             return Err(WireError::WrongPeer.into());
         }
-        let mut line = self.lock();
-        if line.is_over {
+        let mut state = self.lock();
+        if state.is_closed {
             return Err(io::ErrorKind::Interrupted.into());
         }
-        line.stream = Some(stream.try_clone()?);
+        state.stream = Some(stream.try_clone()?);
         Ok(stream)
     }
 
@@ -170,18 +170,18 @@ impl FeedClient {
     fn forward_events(
         &self,
         stream: &mut TcpStream,
-        me: ProcessId,
+        follower: ProcessId,
         lengths: Lengths,
         shared: &Shared,
-        is_level: &mut bool,
+        is_caught_up: &mut bool,
     ) -> io::Result<()> {
         let from = self.process;
-        let mut wanted = true;
-        while wanted {
-            let event = match Frame::read(stream, me)? {
+        let mut is_open = true;
+        while is_open {
+            let event = match Frame::read(stream, follower)? {
                 Frame::Heartbeat => continue,
                 Frame::Level { step } => {
-                    *is_level = true;
+                    *is_caught_up = true;
                     Event::Level { from, step }
                 }
                 Frame::Refused(ask) => Event::Refused { from, ask },
@@ -203,10 +203,10 @@ impl FeedClient {
                         head,
                         bytes: bytes(num_values),
                     });
-                    let values = wire::read_values(stream, num_values, |at| {
+                    let values = wire::read_values(stream, num_values, |num_received| {
                         // The last piece is reported together with the values.
-                        if at < num_values {
-                            let bytes = bytes(at);
+                        if num_received < num_values {
+                            let bytes = bytes(num_received);
                             shared.offer(Event::Arrived {
                                 from,
                                 attempt,
@@ -233,9 +233,9 @@ impl FeedClient {
                     let last = header.with_vector(vector);
                     Event::Step { from, last }
                 }
-                Frame::Ask(_) => return Err(WireError::Malformed.into()),
+                Frame::Request(_) => return Err(WireError::Malformed.into()),
             };
-            wanted = shared.offer(event);
+            is_open = shared.offer(event);
         }
         Ok(())
     }

@@ -10,7 +10,7 @@ use object::{Object as _, ReadCache};
 
 /// The executable of this process. The kernel keeps it accessible even if the file is replaced or
 /// deleted.
-pub(crate) const OWN_PROGRAM: &str = "/proc/self/exe";
+pub(crate) const CURRENT_EXE: &str = "/proc/self/exe";
 
 /// Returns the numerics class of this process. `canary` returns the digest of a fixed computation.
 ///
@@ -18,7 +18,7 @@ pub(crate) const OWN_PROGRAM: &str = "/proc/self/exe";
 /// Returns an error if the executable cannot be read.
 pub fn class(canary: fn() -> String) -> io::Result<NumericsClass> {
     Ok(NumericsClass {
-        build: build(Path::new(OWN_PROGRAM))?,
+        build: build_id(Path::new(CURRENT_EXE))?,
         canary: canary(),
         libc: libraries(),
         cpu: cpu_id(),
@@ -41,7 +41,7 @@ pub fn probe(canary: fn() -> String) -> io::Result<String> {
 
 /// Identifies a build by the linker's build id, which is a hash of its output. The fallback is the
 /// digest of the file, which delays the start of every rank.
-fn build(program: &Path) -> io::Result<String> {
+fn build_id(program: &Path) -> io::Result<String> {
     let file = ReadCache::new(fs::File::open(program)?);
     let parsed = object::File::parse(&file).ok();
     let id = parsed.as_ref().and_then(|parsed| parsed.build_id().ok()?);
@@ -65,8 +65,8 @@ fn library_files() -> Vec<String> {
     let maps = String::from_utf8_lossy(&maps);
     let paths = maps
         .lines()
-        .filter_map(|line| line.find('/').map(|at| &line[at..]));
-    let mut known: Vec<String> = paths
+        .filter_map(|line| line.find('/').map(|index| &line[index..]));
+    let mut libraries: Vec<String> = paths
         .filter(|path| {
             let name = path.rsplit('/').next().unwrap_or_default();
             name.starts_with("libc.so")
@@ -76,20 +76,20 @@ fn library_files() -> Vec<String> {
         })
         .map(str::to_owned)
         .collect();
-    known.sort();
-    known.dedup();
-    known
+    libraries.sort();
+    libraries.dedup();
+    libraries
 }
 
 /// Returns the name and digest of each of those libraries, since versions may round differently.
 /// Returns `static` if none is mapped.
 fn libraries() -> String {
-    let known = library_files();
-    let named = known.iter().filter_map(|path| {
+    let libraries = library_files();
+    let entries = libraries.iter().filter_map(|path| {
         let name = path.rsplit('/').next()?;
         Some(format!("{name}:{}", &digest(Path::new(path)).ok()?[..16]))
     });
-    let text: Vec<String> = named.collect();
+    let text: Vec<String> = entries.collect();
     if text.is_empty() {
         "static".to_owned()
     } else {
@@ -148,8 +148,8 @@ mod tests {
     fn class_identifies_the_running_executable() {
         let class = class(|| "canary".to_owned()).unwrap();
         let program = std::env::current_exe().unwrap();
-        assert_eq!(class.build, build(&program).unwrap());
-        assert_ne!(class.build, build(Path::new("/bin/sh")).unwrap());
+        assert_eq!(class.build, build_id(&program).unwrap());
+        assert_ne!(class.build, build_id(Path::new("/bin/sh")).unwrap());
         assert_eq!(class.canary, "canary");
         let (architecture, digest) = class.cpu.split_once(':').unwrap();
         assert_eq!((architecture, digest.len()), (std::env::consts::ARCH, 16));

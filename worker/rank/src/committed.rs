@@ -10,7 +10,7 @@ use v1::rank_order::Order;
 use v1::to_rank::Message;
 
 /// Returns the commit notification in `message`, if it contains one.
-pub(crate) fn of(message: &Message) -> Option<v1::CheckpointCommitted> {
+pub(crate) fn from_message(message: &Message) -> Option<v1::CheckpointCommitted> {
     match message {
         Message::Order(v1::RankOrder {
             order: Some(Order::Committed(committed)),

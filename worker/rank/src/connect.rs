@@ -23,7 +23,7 @@ use crate::world_links::WorldLinks;
 /// The minimum vector length for overlapping the reduction with the backward pass. A shorter vector
 /// has too few stripes to send one early. Over shared memory, nothing moves while the rank
 /// computes, so starting early only costs a copy.
-const MIN_OVERLAPPED: usize = 1 << 18;
+const MIN_OVERLAP_ELEMENTS: usize = 1 << 18;
 
 /// Connects a rank to the other ranks of one world.
 pub(crate) struct WorldConnector {
@@ -32,7 +32,7 @@ pub(crate) struct WorldConnector {
     pub(crate) membership: Membership,
     pub(crate) token: Token,
     pub(crate) revoker: Revoker,
-    pub(crate) detect: Duration,
+    pub(crate) detect_timeout: Duration,
     pub(crate) timeout: Duration,
     pub(crate) device: devices::Connector,
     /// The libraries, data and initial state of the rank's program, if it runs one.
@@ -83,7 +83,7 @@ impl Connector for WorldConnector {
             self.membership,
             &parse(&addresses)?,
             self.token,
-            self.detect,
+            self.detect_timeout,
             &self.revoker,
             self.timeout,
         )
@@ -91,7 +91,7 @@ impl Connector for WorldConnector {
             self.shared
                 .update(|control| control.closed_by(generation, &error))
         })?;
-        failpoints::at(&self.shared, "met");
+        failpoints::hit(&self.shared, "met");
         if let Some(origin) = self.origin.as_ref().filter(|_| group.world().size > 1)
             && let Err(rank_error) =
                 origin::compare(&mut group, origin, has_state, &self.shared, self.timeout)
@@ -108,9 +108,9 @@ impl Connector for WorldConnector {
         let group = links.group();
         let has_network = group.counters().num_shared_links + 1 < group.world().size as usize;
         Ok(WorldLinks {
-            overlaps_from: match overlap {
+            min_overlap_elements: match overlap {
                 Some(true) => 0,
-                None if has_network => MIN_OVERLAPPED,
+                None if has_network => MIN_OVERLAP_ELEMENTS,
                 Some(false) | None => usize::MAX,
             },
             links,

@@ -15,7 +15,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A connection that lasts this long counts as accepted, since a daemon immediately disconnects
 /// ranks that it does not know.
-const ADMITTED: Duration = Duration::from_secs(1);
+const ACCEPTED_AFTER: Duration = Duration::from_secs(1);
 
 /// The information needed to connect to the daemon.
 #[derive(Clone, Debug)]
@@ -24,12 +24,12 @@ pub(crate) struct DaemonEndpoint {
     pub(crate) file: PathBuf,
     pub(crate) token: Vec<u8>,
     /// The time that a rank keeps running without a daemon.
-    pub(crate) orphan: Duration,
+    pub(crate) orphan_timeout: Duration,
 }
 
 /// One of a rank's two connections to the daemon.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Side {
+pub(crate) enum Channel {
     /// Carries orders and reports. `is_new` is set until the rank has received an assignment.
     Control { is_new: bool },
     /// Carries records and their acknowledgements.
@@ -37,13 +37,13 @@ pub(crate) enum Side {
 }
 
 impl DaemonEndpoint {
-    /// Returns a source of successive connections for one side.
-    pub(crate) fn connections(&self, side: Side) -> Connections<'_> {
+    /// Returns a source of successive connections for one channel.
+    pub(crate) fn connections(&self, channel: Channel) -> Connections<'_> {
         Connections {
             endpoint: self,
-            side,
+            channel,
             since: Instant::now(),
-            last: None,
+            last_connected: None,
         }
     }
 
@@ -57,9 +57,9 @@ impl DaemonEndpoint {
         &self,
         key: &v1::RankKey,
     ) -> anyhow::Result<Option<(v1::Assignment, TcpStream)>> {
-        let mut connections = self.connections(Side::Control { is_new: true });
+        let mut connections = self.connections(Channel::Control { is_new: true });
         while let Some(mut control) = connections.next(key) {
-            control.set_read_timeout(Some(self.orphan))?;
+            control.set_read_timeout(Some(self.orphan_timeout))?;
             match frame::read::<v1::ToRank>(&mut control) {
                 Ok(Some(v1::ToRank {
                     message: Some(v1::to_rank::Message::Assignment(assignment)),
@@ -71,7 +71,7 @@ impl DaemonEndpoint {
                     anyhow::bail!("expected an assignment from the worker, but received {other:?}")
                 }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                    let orphan_ms = self.orphan.as_millis();
+                    let orphan_ms = self.orphan_timeout.as_millis();
                     tracing::error!("no assignment for {orphan_ms} ms; exiting");
                     return Ok(None);
                 }
@@ -82,14 +82,14 @@ impl DaemonEndpoint {
         Ok(None)
     }
 
-    fn connect(&self, key: &v1::RankKey, side: Side) -> io::Result<TcpStream> {
+    fn connect(&self, key: &v1::RankKey, channel: Channel) -> io::Result<TcpStream> {
         let mut stream = TcpStream::connect(self.address()?)?;
         stream.set_nodelay(true)?;
         let hello = v1::RankHello {
             token: self.token.clone(),
             key: Some(key.clone()),
-            bulk: side == Side::Bulk,
-            is_new: side == Side::Control { is_new: true },
+            bulk: channel == Channel::Bulk,
+            is_new: channel == Channel::Control { is_new: true },
         };
         let hello = v1::FromRank {
             message: Some(v1::from_rank::Message::Hello(hello)),
@@ -117,15 +117,15 @@ impl DaemonEndpoint {
     }
 }
 
-/// Produces a new connection for one side whenever the previous one has ended.
+/// Produces a new connection for one channel whenever the previous one has ended.
 #[derive(Debug)]
 pub(crate) struct Connections<'a> {
     endpoint: &'a DaemonEndpoint,
-    side: Side,
+    channel: Channel,
     /// The start of the period in which no daemon has accepted the rank.
     since: Instant,
     /// The start time of the last connection.
-    last: Option<Instant>,
+    last_connected: Option<Instant>,
 }
 
 impl Connections<'_> {
@@ -133,31 +133,33 @@ impl Connections<'_> {
     /// within the orphan timeout.
     pub(crate) fn next(&mut self, key: &v1::RankKey) -> Option<TcpStream> {
         let (endpoint, now) = (self.endpoint, Instant::now());
-        match self.last {
+        match self.last_connected {
             // The daemon disconnected immediately because it does not know the rank. Pause to avoid
             // a busy loop.
-            Some(last) if now.duration_since(last) < ADMITTED => self.pause(),
+            Some(last_connected) if now.duration_since(last_connected) < ACCEPTED_AFTER => {
+                self.wait_before_retry();
+            }
             _ => self.since = now,
         }
         loop {
-            let connected = endpoint.connect(key, self.side);
-            if self.since.elapsed() >= endpoint.orphan {
-                let (error, orphan_ms) = (connected.err(), endpoint.orphan.as_millis());
+            let connected = endpoint.connect(key, self.channel);
+            if self.since.elapsed() >= endpoint.orphan_timeout {
+                let (error, orphan_ms) = (connected.err(), endpoint.orphan_timeout.as_millis());
                 tracing::error!(?error, "no worker for {orphan_ms} ms; exiting");
                 return None;
             }
             match connected {
                 Ok(stream) => {
-                    self.last = Some(Instant::now());
+                    self.last_connected = Some(Instant::now());
                     return Some(stream);
                 }
-                Err(_) => self.pause(),
+                Err(_) => self.wait_before_retry(),
             }
         }
     }
 
-    fn pause(&self) {
-        thread::sleep(POLL_INTERVAL.min(self.endpoint.orphan));
+    fn wait_before_retry(&self) {
+        thread::sleep(POLL_INTERVAL.min(self.endpoint.orphan_timeout));
     }
 }
 
@@ -183,15 +185,15 @@ mod tests {
     use std::net::TcpListener;
     use std::path::Path;
 
-    fn endpoint(file: &Path, orphan: Duration) -> DaemonEndpoint {
+    fn endpoint(file: &Path, orphan_timeout: Duration) -> DaemonEndpoint {
         DaemonEndpoint {
             file: file.to_owned(),
             token: b"secret".to_vec(),
-            orphan,
+            orphan_timeout,
         }
     }
 
-    fn own_start() -> String {
+    fn own_start_time() -> String {
         let stat = fs::read("/proc/self/stat").unwrap();
         start_time(&stat).unwrap().to_owned()
     }
@@ -201,7 +203,7 @@ mod tests {
         let file = std::env::temp_dir().join(format!("muster-{name}-{}", std::process::id()));
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();
-        let text = format!("{address} {} {}\n", std::process::id(), own_start());
+        let text = format!("{address} {} {}\n", std::process::id(), own_start_time());
         fs::write(&file, text).unwrap();
         (file, listener)
     }
@@ -219,18 +221,18 @@ mod tests {
             std::process::id()
         );
         fs::write(&file, text).unwrap();
-        let of_rank = endpoint(&file, Duration::from_secs(60));
+        let rank_endpoint = endpoint(&file, Duration::from_secs(60));
         let key = v1::RankKey {
             job: "job".to_owned(),
             ..Default::default()
         };
-        let own = key.clone();
+        let rank_key = key.clone();
         let rank = thread::spawn(move || {
-            let mut connections = of_rank.connections(Side::Control { is_new: true });
-            connections.next(&own)
+            let mut connections = rank_endpoint.connections(Channel::Control { is_new: true });
+            connections.next(&rank_key)
         });
         thread::sleep(2 * POLL_INTERVAL);
-        let text = format!("{address} {} {}\n", std::process::id(), own_start());
+        let text = format!("{address} {} {}\n", std::process::id(), own_start_time());
         fs::write(&file, text).unwrap();
         let (mut stream, _) = listener.accept().unwrap();
         assert!(rank.join().unwrap().is_some());
@@ -258,8 +260,8 @@ mod tests {
     #[test]
     fn rank_exits_if_its_assignment_was_lost() {
         let (file, listener) = daemon("lost");
-        let of_rank = endpoint(&file, Duration::from_millis(100));
-        let rank = thread::spawn(move || of_rank.first_assignment(&v1::RankKey::default()));
+        let rank_endpoint = endpoint(&file, Duration::from_millis(100));
+        let rank = thread::spawn(move || rank_endpoint.first_assignment(&v1::RankKey::default()));
         // The daemon accepts the rank but sends nothing.
         let (_stream, _) = listener.accept().unwrap();
         assert!(rank.join().unwrap().unwrap().is_none());
@@ -275,17 +277,17 @@ mod tests {
 
     #[test]
     fn a_rank_without_a_daemon_gives_up_in_time() {
-        let nowhere = endpoint(Path::new("/nonexistent/daemon"), Duration::from_millis(1));
-        let mut connections = nowhere.connections(Side::Bulk);
+        let missing_daemon = endpoint(Path::new("/nonexistent/daemon"), Duration::from_millis(1));
+        let mut connections = missing_daemon.connections(Channel::Bulk);
         assert!(connections.next(&v1::RankKey::default()).is_none());
     }
 
     #[test]
     fn a_rank_that_every_daemon_refuses_gives_up_in_time() {
         let (file, listener) = daemon("refused");
-        let of_rank = endpoint(&file, Duration::from_millis(300));
+        let rank_endpoint = endpoint(&file, Duration::from_millis(300));
         let rank = thread::spawn(move || {
-            let mut connections = of_rank.connections(Side::Bulk);
+            let mut connections = rank_endpoint.connections(Channel::Bulk);
             let key = v1::RankKey::default();
             std::iter::from_fn(|| connections.next(&key)).count()
         });

@@ -23,7 +23,7 @@ use muster_rank_engine::RankError;
 use muster_trainer::Training;
 use muster_trainer::recipe::Reduction;
 
-use self::kernels::Known;
+use self::kernels::KernelSelection;
 use self::links::Connect;
 use crate::prepare::{self, Build, Job};
 use crate::shared::Shared;
@@ -37,7 +37,7 @@ pub(crate) struct PreparedDevice {
     /// The address at which other ranks reach this rank.
     host: IpAddr,
     /// The selected kernels, if the rank computes on a device.
-    known: Option<Known>,
+    selection: Option<KernelSelection>,
     /// The summation order for vectors that stay on devices.
     reduction: Reduction,
 }
@@ -56,9 +56,9 @@ impl PreparedDevice {
     ) -> Result<Self, RankError> {
         // A test build can treat the CPU as a device.
         let is_test = cfg!(feature = "cube-cpu") && std::env::var_os("MUSTER_TEST_CUBE").is_some();
-        let known = match job {
+        let selection = match job {
             Job::Model(recipe) if assignment.cuda.is_some() || is_test => {
-                Some(kernels::learn(assignment, build, class, spec, recipe)?)
+                Some(kernels::select(assignment, build, class, spec, recipe)?)
             }
             // A program chooses its own kernels.
             Job::Model(_) | Job::Program(_) => None,
@@ -69,7 +69,7 @@ impl PreparedDevice {
         };
         Ok(Self {
             host,
-            known,
+            selection,
             reduction,
         })
     }
@@ -83,21 +83,21 @@ impl PreparedDevice {
         token: Token,
     ) -> Result<Connector, RankError> {
         let reduction = self.reduction;
-        let refusal = shared.update(|control| control.refusal());
+        let earlier_failure = shared.update(|control| control.device_link_failure());
         let connect = match trainer.is_on_device() {
             true => links::between_devices(
                 prepare::gpu(assignment)?,
                 self.host,
                 token,
                 Duration::from_millis(assignment.detect_ms.max(1)),
-                refusal.as_deref(),
+                earlier_failure.as_deref(),
             ),
             false => None,
         };
         Ok(Connector {
             connect,
-            known: self
-                .known
+            selection: self
+                .selection
                 .clone()
                 .filter(|_| reduction == Reduction::Canonical),
             reduction,
@@ -110,7 +110,7 @@ pub(crate) struct Connector {
     /// `None` if vectors go through the host.
     connect: Option<Box<Connect>>,
     /// This rank's kernels, if ranks on devices must compute bitwise-identical results.
-    known: Option<Known>,
+    selection: Option<KernelSelection>,
     /// The summation order for vectors that stay on devices.
     reduction: Reduction,
 }
@@ -130,9 +130,9 @@ impl Connector {
         timeout: Duration,
     ) -> Result<Links, RankError> {
         let world = group.world();
-        if let Some(known) = self.known.as_ref().filter(|_| world.size > 1) {
+        if let Some(selection) = self.selection.as_ref().filter(|_| world.size > 1) {
             let fingerprints =
-                group.all_gather(kernels::fingerprint(known.hash, has_state), timeout);
+                group.all_gather(kernels::fingerprint(selection.hash, has_state), timeout);
             let fingerprints = fingerprints.map_err(|error| {
                 shared.update(|control| control.closed_by(world.generation.0, &error))
             })?;
@@ -142,7 +142,7 @@ impl Connector {
                 return Err(kernels::mismatch_error(
                     mismatched.len(),
                     fingerprints.len(),
-                    known,
+                    selection,
                 ));
             }
         }
@@ -151,7 +151,7 @@ impl Connector {
             group,
             connect,
             self.reduction,
-            |why| shared.update(|control| control.refuse_devices(why)),
+            |reason| shared.update(|control| control.disable_device_links(reason)),
             timeout,
         ))
     }

@@ -2,8 +2,8 @@
 //! moment. They do nothing unless `MUSTER_RANK_HALT` names a listener, which only tests do.
 //!
 //! A thread that reaches a failpoint sends one tab-separated line,
-//! `process rank generation step pid place`, and waits until the listener replies with a byte or
-//! disconnects. The rank's other threads keep running, so its peers do not consider it
+//! `process rank generation step pid failpoint`, and waits until the listener replies with a byte
+//! or disconnects. The rank's other threads keep running, so its peers do not consider it
 //! unresponsive.
 
 use std::cell::RefCell;
@@ -25,21 +25,21 @@ fn listener() -> Option<SocketAddr> {
 }
 
 /// A failpoint in a process that has no state yet.
-pub(crate) fn without_state(key: &v1::RankKey, place: &str) {
+pub(crate) fn hit_without_state(key: &v1::RankKey, failpoint: &str) {
     if let Some(listener) = listener() {
-        hold(listener, key, 0, place);
+        notify_and_wait(listener, key, 0, failpoint);
     }
 }
 
 /// Hits the failpoint for a point in the engine's lifecycle, if that point has one.
-pub(crate) fn at_place(shared: &Shared, place: Place) {
+pub(crate) fn hit_lifecycle(shared: &Shared, point: Place) {
     let Some(listener) = listener() else { return };
-    let name = match place {
+    let name = match point {
         Place::Write(step, content) => {
-            return hold(listener, &shared.key(), step.0, &format!("write {content}"));
+            return notify_and_wait(listener, &shared.key(), step.0, &format!("write {content}"));
         }
         Place::Written(step, content) => {
-            return hold(
+            return notify_and_wait(
                 listener,
                 &shared.key(),
                 step.0,
@@ -47,8 +47,8 @@ pub(crate) fn at_place(shared: &Shared, place: Place) {
             );
         }
         // The failpoint before a shard's contribution is computed, such as `compute 3`.
-        Place::Compute(shard) => return at(shared, &format!("compute {shard}")),
-        Place::Backward(shard) => return at(shared, &format!("backward {shard}")),
+        Place::Compute(shard) => return hit(shared, &format!("compute {shard}")),
+        Place::Backward(shard) => return hit(shared, &format!("backward {shard}")),
         Place::Sum => "sum",
         Place::Ready => "ready",
         Place::Meet => "meet",
@@ -63,19 +63,19 @@ pub(crate) fn at_place(shared: &Shared, place: Place) {
         Place::Closed => "closed",
         _ => return,
     };
-    at(shared, name);
+    hit(shared, name);
 }
 
 /// A failpoint between the last applied step and the next one.
-pub(crate) fn at(shared: &Shared, place: &str) {
+pub(crate) fn hit(shared: &Shared, failpoint: &str) {
     if let Some(listener) = listener() {
         let step = shared.update(|control| control.machine().step());
-        hold(listener, &shared.key(), step, place);
+        notify_and_wait(listener, &shared.key(), step, failpoint);
     }
 }
 
 /// Returns the name of the failpoint that follows an order, if it has one.
-pub(crate) fn name(message: &Message) -> Option<&'static str> {
+pub(crate) fn after_order(message: &Message) -> Option<&'static str> {
     listener()?;
     let Message::Order(order) = message else {
         return None;
@@ -95,13 +95,13 @@ pub(crate) fn after_frames(shared: &Arc<Shared>) -> Option<OnSent> {
     listener()?;
     let shared = Arc::clone(shared);
     Some(OnSent::new(move |number, to| {
-        at(&shared, &format!("sent {number} to {to}"));
+        hit(&shared, &format!("sent {number} to {to}"));
     }))
 }
 
-fn hold(listener: SocketAddr, key: &v1::RankKey, step: u64, place: &str) {
+fn notify_and_wait(listener: SocketAddr, key: &v1::RankKey, step: u64, failpoint: &str) {
     thread_local! {
-        static KEPT: RefCell<Option<TcpStream>> = const { RefCell::new(None) };
+        static CONNECTION: RefCell<Option<TcpStream>> = const { RefCell::new(None) };
     }
     let v1::RankKey {
         process,
@@ -110,9 +110,9 @@ fn hold(listener: SocketAddr, key: &v1::RankKey, step: u64, place: &str) {
         ..
     } = key;
     let pid = std::process::id();
-    let line = format!("{process}\t{rank}\t{generation}\t{step}\t{pid}\t{place}\n");
-    KEPT.with_borrow_mut(|kept| {
-        let connected = kept.take().or_else(|| TcpStream::connect(listener).ok());
+    let line = format!("{process}\t{rank}\t{generation}\t{step}\t{pid}\t{failpoint}\n");
+    CONNECTION.with_borrow_mut(|cached| {
+        let connected = cached.take().or_else(|| TcpStream::connect(listener).ok());
         // If the listener is gone, the test does not need this rank paused any more.
         let Some(mut stream) = connected else { return };
         let is_answered =
@@ -120,7 +120,7 @@ fn hold(listener: SocketAddr, key: &v1::RankKey, step: u64, place: &str) {
         // On a network that a test has partitioned, connecting fails immediately but writes are
         // silently dropped.
         if is_answered && listener.ip().is_loopback() {
-            *kept = Some(stream);
+            *cached = Some(stream);
         }
     });
 }

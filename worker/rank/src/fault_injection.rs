@@ -11,26 +11,29 @@ use muster_trainer::{DeviceError, Vector};
 pub(crate) struct FaultInjector {
     /// The first step whose contributions may be corrupted, or `None` if no fault is pending.
     from_step: Option<u64>,
-    lasts: bool,
+    is_permanent: bool,
 }
 
 impl FaultInjector {
     /// Reads the fault for this process from the environment.
-    pub(crate) fn of(process: u64) -> Self {
+    pub(crate) fn for_process(process: u64) -> Self {
         let text = std::env::var("MUSTER_TEST_FLAW").unwrap_or_default();
         Self::parse(&text, process).unwrap_or_default()
     }
 
     fn parse(text: &str, process: u64) -> Option<Self> {
-        let (number, rest) = text.split_once(':')?;
-        let (step, how) = rest.split_once(':')?;
-        let lasts = match how {
+        let (target, rest) = text.split_once(':')?;
+        let (step, mode) = rest.split_once(':')?;
+        let is_permanent = match mode {
             "once" => false,
             "lasting" => true,
             _ => return None,
         };
         let from_step = Some(step.parse().ok()?);
-        (number.parse() == Ok(process)).then_some(Self { from_step, lasts })
+        (target.parse() == Ok(process)).then_some(Self {
+            from_step,
+            is_permanent,
+        })
     }
 
     /// Corrupts a contribution to an audited shard of `step` if a fault is due.
@@ -38,7 +41,7 @@ impl FaultInjector {
         if self.from_step.is_some_and(|from| step >= from) && !values.is_empty() {
             let first = values.part(0..1)?[0];
             values.set_part(0, &[f32::from_bits(first.to_bits() ^ 1)]);
-            if !self.lasts {
+            if !self.is_permanent {
                 self.from_step = None;
             }
         }

@@ -27,16 +27,16 @@ const HELLO_TIMEOUT: Duration = Duration::from_secs(2);
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The delay after `accept` fails.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// The maximum number of concurrent connections.
 const MAX_CONNECTIONS: usize = 256;
 
-/// The queue limit for each follower is the number of steps that fit in `MAX_WAITING_BYTES`,
+/// The queue limit for each follower is the number of steps that fit in `MAX_QUEUED_BYTES`,
 /// clamped to this range.
-const MAX_WAITING: usize = 64;
-const MIN_WAITING: usize = 4;
-const MAX_WAITING_BYTES: usize = 512 << 20;
+const MAX_QUEUED_STEPS: usize = 64;
+const MIN_QUEUED_STEPS: usize = 4;
+const MAX_QUEUED_BYTES: usize = 512 << 20;
 
 /// The identity that a process presents and checks in feed handshakes.
 #[derive(Clone, Copy, Debug)]
@@ -45,7 +45,7 @@ pub(crate) struct FeedIdentity {
     pub(crate) history: u64,
     pub(crate) process: u64,
     /// The failure detection time. A follower receives at least four frames within it.
-    pub(crate) detect: Duration,
+    pub(crate) detect_timeout: Duration,
 }
 
 /// Serves the followers of this process. Shared by the server's threads.
@@ -67,17 +67,17 @@ impl FeedServer {
         let listener = TcpListener::bind((host, 0))?;
         let address = listener.local_addr()?;
         let bytes = num_elements.saturating_mul(size_of::<f32>()).max(1);
-        let max_waiting = (MAX_WAITING_BYTES / bytes).clamp(MIN_WAITING, MAX_WAITING);
+        let max_queued = (MAX_QUEUED_BYTES / bytes).clamp(MIN_QUEUED_STEPS, MAX_QUEUED_STEPS);
         let server = Arc::new(Self {
-            feed: Mutex::new(Feed::new(max_waiting)),
+            feed: Mutex::new(Feed::new(max_queued)),
             changed: Condvar::new(),
             num_connections: AtomicU64::new(0),
             num_refused: AtomicU64::new(0),
         });
-        let of_thread = Arc::clone(&server);
+        let thread_server = Arc::clone(&server);
         thread::Builder::new()
             .name("feed".to_owned())
-            .spawn(move || of_thread.accept(&listener, identity))?;
+            .spawn(move || thread_server.accept(&listener, identity))?;
         Ok((server, address))
     }
 
@@ -86,7 +86,7 @@ impl FeedServer {
     }
 
     /// Applies `change` to the feed and wakes the sender threads.
-    pub(crate) fn change<T>(
+    pub(crate) fn update<T>(
         &self,
         change: impl FnOnce(&mut Feed<OutgoingPart, Arc<AppliedStep>>) -> T,
     ) -> T {
@@ -99,7 +99,7 @@ impl FeedServer {
         let mut connection = 0;
         loop {
             let Ok((stream, _)) = listener.accept() else {
-                thread::sleep(ACCEPT_PAUSE);
+                thread::sleep(ACCEPT_RETRY_DELAY);
                 continue;
             };
             let count = self.num_connections.fetch_add(1, Ordering::SeqCst);
@@ -127,7 +127,7 @@ impl FeedServer {
 
     /// Serves one follower until its connection ends.
     fn serve(self: &Arc<Self>, connection: u64, stream: &TcpStream, identity: FeedIdentity) {
-        let follower = match admit(stream, identity) {
+        let follower = match accept_handshake(stream, identity) {
             Ok(follower) => follower,
             Err(error) => return self.refuse(&error),
         };
@@ -137,15 +137,17 @@ impl FeedServer {
             thread::Builder::new()
                 .name("feeding".to_owned())
                 .spawn(move || {
-                    if let Err(error) = server.send(connection, &stream, identity.detect / 4) {
+                    if let Err(error) =
+                        server.send(connection, &stream, identity.detect_timeout / 4)
+                    {
                         tracing::debug!(%error, "lost a follower");
                     }
                     let _ = stream.shutdown(Shutdown::Both);
                 })
         });
         if sender.is_ok() {
-            let mut reading = stream;
-            while let Ok(Frame::Ask(ask)) = Frame::read(&mut reading, follower) {
+            let mut reader = stream;
+            while let Ok(Frame::Request(ask)) = Frame::read(&mut reader, follower) {
                 self.lock().asked(connection, ask);
                 self.changed.notify_all();
             }
@@ -155,8 +157,13 @@ impl FeedServer {
         let _ = stream.shutdown(Shutdown::Both);
     }
 
-    /// Sends queued items, or a heartbeat after each idle interval of `beat`.
-    fn send(&self, connection: u64, mut stream: &TcpStream, beat: Duration) -> io::Result<()> {
+    /// Sends queued items, or a heartbeat whenever it has been idle for `heartbeat_interval`.
+    fn send(
+        &self,
+        connection: u64,
+        mut stream: &TcpStream,
+        heartbeat_interval: Duration,
+    ) -> io::Result<()> {
         loop {
             let item = {
                 let mut feed = self.lock();
@@ -167,10 +174,10 @@ impl FeedServer {
                     if let Some(item) = feed.next(connection) {
                         break Some(item);
                     }
-                    let waited = self.changed.wait_timeout(feed, beat);
-                    let (again, time) = waited.unwrap_or_else(PoisonError::into_inner);
-                    feed = again;
-                    if time.timed_out() {
+                    let waited = self.changed.wait_timeout(feed, heartbeat_interval);
+                    let (guard, wait_result) = waited.unwrap_or_else(PoisonError::into_inner);
+                    feed = guard;
+                    if wait_result.timed_out() {
                         break None;
                     }
                 }
@@ -190,9 +197,9 @@ impl FeedServer {
                     Frame::Part(header).write(&mut stream)?;
                     wire::write_values(&mut stream, &part.values)?;
                 }
-                Some(Item::Step(last)) => {
-                    Frame::Step(StepHeader::of(&last)).write(&mut stream)?;
-                    let vector = last.vector.view().host().map_err(io::Error::other)?;
+                Some(Item::Step(applied)) => {
+                    Frame::Step(StepHeader::from_step(&applied)).write(&mut stream)?;
+                    let vector = applied.vector.view().host().map_err(io::Error::other)?;
                     wire::write_values(&mut stream, &vector)?;
                 }
             }
@@ -202,12 +209,12 @@ impl FeedServer {
 }
 
 /// Authenticates a follower of the same job and completes the handshake.
-fn admit(mut stream: &TcpStream, identity: FeedIdentity) -> io::Result<ProcessId> {
+fn accept_handshake(mut stream: &TcpStream, identity: FeedIdentity) -> io::Result<ProcessId> {
     stream.set_nodelay(true)?;
     stream.set_read_timeout(Some(HELLO_TIMEOUT))?;
     stream.set_write_timeout(Some(WRITE_TIMEOUT))?;
-    let mut first = stream.take(HANDSHAKE_BYTES as u64);
-    let hello = Handshake::read(&mut first, identity.token)?;
+    let mut limited = stream.take(HANDSHAKE_BYTES as u64);
+    let hello = Handshake::read(&mut limited, identity.token)?;
     let expected = Handshake {
         kind: Kind::Hello,
         history: identity.history,

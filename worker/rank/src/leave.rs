@@ -21,11 +21,11 @@ pub fn leave() {
         std::process::exit(0);
     };
     let now = shared.now();
-    let mut leaving = shared.update(|control| control.leave(now));
+    let mut grace = shared.update(|control| control.leave(now));
     loop {
         thread::sleep(POLL_INTERVAL);
         let now = shared.now();
-        if shared.update(|control| control.is_late(&mut leaving, now)) {
+        if shared.update(|control| control.is_grace_period_over(&mut grace, now)) {
             std::process::exit(0)
         }
     }

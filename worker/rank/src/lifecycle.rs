@@ -14,7 +14,7 @@ use crate::fault_injection::FaultInjector;
 use crate::feed::{FeedIdentity, FeedServer};
 use crate::prepare::{Build, Job, build_trainer, parse_job};
 use crate::program;
-use crate::rank_process::{Parts, RankProcess, run};
+use crate::rank_process::{ProcessResources, RankProcess, block_on};
 use crate::resources::Heap;
 use crate::shared::Shared;
 use crate::telemetry;
@@ -46,7 +46,7 @@ pub(crate) fn run_lifecycle(
         address: listener.addr().to_string(),
         feed: feed_address.to_string(),
     };
-    let process = RankProcess::new(Parts {
+    let process = RankProcess::new(ProcessResources {
         shared: Arc::clone(shared),
         listener: Arc::new(listener),
         device,
@@ -54,15 +54,15 @@ pub(crate) fn run_lifecycle(
         is_on_gpu: assignment.cuda.is_some(),
         feed,
         identity,
-        calls: Mutex::default(),
-        fault_injector: Mutex::new(FaultInjector::of(assignment.process)),
+        feed_clients: Mutex::default(),
+        fault_injector: Mutex::new(FaultInjector::for_process(assignment.process)),
     });
     let job = muster_rank_engine::Job {
         spec,
         train,
         trainer,
     };
-    run(muster_rank_engine::run_lifecycle(
+    block_on(muster_rank_engine::run_lifecycle(
         process, job, assignment, ready,
     ))
 }
@@ -77,6 +77,6 @@ fn identity(assignment: &v1::Assignment) -> Result<FeedIdentity, RankError> {
         token: Token(token),
         history: assignment.history,
         process: assignment.process,
-        detect: Duration::from_millis(assignment.detect_ms.max(1)),
+        detect_timeout: Duration::from_millis(assignment.detect_ms.max(1)),
     })
 }

@@ -2,16 +2,16 @@
 
 /// Returns the peak private memory of this process in bytes, or 0 if it is unavailable.
 pub(crate) fn peak_bytes() -> u64 {
-    peak_of(&status()).unwrap_or_default()
+    parse_peak(&status()).unwrap_or_default()
 }
 
 /// Returns the current private memory of this process in bytes.
-pub(crate) fn present_bytes() -> u64 {
-    bytes_in(&status(), "RssAnon:").unwrap_or_default()
+pub(crate) fn current_bytes() -> u64 {
+    parse_bytes(&status(), "RssAnon:").unwrap_or_default()
 }
 
 /// Resets the peak, so that it excludes checkpoint files that were mapped during startup.
-pub(crate) fn forget_peak() {
+pub(crate) fn reset_peak() {
     // If the kernel refuses, the reported peak is too high (proc_pid_clear_refs(5)).
     let _ = std::fs::write("/proc/self/clear_refs", "5");
 }
@@ -22,7 +22,7 @@ pub(crate) fn status() -> String {
     String::from_utf8_lossy(&status).into_owned()
 }
 
-fn bytes_in(status: &str, name: &str) -> Option<u64> {
+fn parse_bytes(status: &str, name: &str) -> Option<u64> {
     let rest = status.lines().find_map(|line| line.strip_prefix(name))?;
     let number = rest.trim().strip_suffix("kB")?;
     number.trim().parse::<u64>().ok()?.checked_mul(1024)
@@ -31,11 +31,11 @@ fn bytes_in(status: &str, name: &str) -> Option<u64> {
 /// Computes the peak from `/proc/<pid>/status`, whose unit is 1024 bytes (proc_pid_status(5)). The
 /// kernel's peak includes file pages, such as the samples that all ranks of a machine map and that
 /// can be evicted. Their size at the peak is unknown, so their current size is subtracted.
-fn peak_of(status: &str) -> Option<u64> {
-    let bytes = |name| bytes_in(status, name);
-    let of_files = bytes("RssFile:").unwrap_or_default();
-    let own = bytes("RssAnon:").unwrap_or_default();
-    Some(bytes("VmHWM:")?.saturating_sub(of_files).max(own))
+fn parse_peak(status: &str) -> Option<u64> {
+    let bytes = |name| parse_bytes(status, name);
+    let file_bytes = bytes("RssFile:").unwrap_or_default();
+    let anon_bytes = bytes("RssAnon:").unwrap_or_default();
+    Some(bytes("VmHWM:")?.saturating_sub(file_bytes).max(anon_bytes))
 }
 
 #[cfg(test)]
@@ -45,12 +45,12 @@ mod tests {
     #[test]
     fn peak_is_parsed_from_proc_status() {
         let status = "Name:\tmuster\nVmPeak:\t  300 kB\nVmHWM:\t    2048 kB\nVmRSS:\t 1024 kB\n";
-        assert_eq!(peak_of(status), Some(2 << 20));
+        assert_eq!(parse_peak(status), Some(2 << 20));
         let with_files = format!("{status}RssAnon:\t 512 kB\nRssFile:\t 1024 kB\n");
-        assert_eq!(peak_of(&with_files), Some(1 << 20));
+        assert_eq!(parse_peak(&with_files), Some(1 << 20));
         let with_more = format!("{status}RssAnon:\t 512 kB\nRssFile:\t 4096 kB\n");
         assert_eq!(
-            peak_of(&with_more),
+            parse_peak(&with_more),
             Some(512 << 10),
             "files mapped after the peak"
         );
@@ -60,7 +60,7 @@ mod tests {
             "VmHWM:\tmuch kB\n",
             "VmHWM: 18446744073709551615 kB",
         ] {
-            assert_eq!(peak_of(status), None, "{status:?}");
+            assert_eq!(parse_peak(status), None, "{status:?}");
         }
     }
 

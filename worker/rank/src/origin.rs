@@ -32,18 +32,18 @@ pub(crate) fn compare(
     timeout: Duration,
 ) -> Result<(), RankError> {
     let world = group.world();
-    let all = group.all_gather(fingerprint(origin, has_state), timeout);
-    let all = all
+    let fingerprints = group.all_gather(fingerprint(origin, has_state), timeout);
+    let fingerprints = fingerprints
         .map_err(|error| shared.update(|control| control.closed_by(world.generation.0, &error)))?;
-    mismatch(&all, world.rank.0 as usize).map_or(Ok(()), Err)
+    mismatch(&fingerprints, world.rank.0 as usize).map_or(Ok(()), Err)
 }
 
-/// Returns an error describing how rank `own` differs from the reference rank, if it does.
-fn mismatch(all: &[Vec<u8>], own: usize) -> Option<RankError> {
-    let origins: Vec<[String; 4]> = all
+/// Returns an error describing how `rank` differs from the reference rank, if it does.
+fn mismatch(fingerprints: &[Vec<u8>], rank: usize) -> Option<RankError> {
+    let origins: Vec<[String; 4]> = fingerprints
         .iter()
-        .map(|one| {
-            let text = String::from_utf8_lossy(one);
+        .map(|bytes| {
+            let text = String::from_utf8_lossy(bytes);
             let mut parts = text.splitn(4, '\n').map(str::to_owned);
             std::array::from_fn(|_| parts.next().unwrap_or_default())
         })
@@ -51,21 +51,21 @@ fn mismatch(all: &[Vec<u8>], own: usize) -> Option<RankError> {
     let first = origins
         .iter()
         .position(|[has_state, ..]| has_state == "1")?;
-    let [_, numerics, samples, state] = &origins[own];
-    let [_, of_first, samples_of_first, state_of_first] = &origins[first];
-    if numerics != of_first {
+    let [_, numerics, samples, state] = &origins[rank];
+    let [_, first_numerics, first_samples, first_state] = &origins[first];
+    if numerics != first_numerics {
         return Some(RankError::Unable(format!(
-            "its program uses {numerics}, but that of rank {first} uses {of_first}, which \
+            "its program uses {numerics}, but that of rank {first} uses {first_numerics}, which \
              gives different results; install the same versions on this machine"
         )));
     }
-    if samples != samples_of_first {
+    if samples != first_samples {
         return Some(RankError::Unable(format!(
-            "its program has {samples}, but that of rank {first} has {samples_of_first}; \
+            "its program has {samples}, but that of rank {first} has {first_samples}; \
              provide the same data on this machine"
         )));
     }
-    (!state.is_empty() && state != state_of_first).then(|| {
+    (!state.is_empty() && state != first_state).then(|| {
         RankError::Failed(format!(
             "its program starts with a different model or optimizer than that of rank \
              {first}; initialize them identically on every rank, and call \
@@ -78,11 +78,16 @@ fn mismatch(all: &[Vec<u8>], own: usize) -> Option<RankError> {
 mod tests {
     use super::*;
 
-    fn one(numerics: &str, state: &str, has_state: bool) -> Vec<u8> {
-        of(numerics, 10, state, has_state)
+    fn program(numerics: &str, state: &str, has_state: bool) -> Vec<u8> {
+        program_with_samples(numerics, 10, state, has_state)
     }
 
-    fn of(numerics: &str, num_samples: u64, state: &str, has_state: bool) -> Vec<u8> {
+    fn program_with_samples(
+        numerics: &str,
+        num_samples: u64,
+        state: &str,
+        has_state: bool,
+    ) -> Vec<u8> {
         let (numerics, state) = (numerics.to_owned(), state.to_owned());
         let origin = Origin {
             numerics,
@@ -94,23 +99,25 @@ mod tests {
 
     #[test]
     fn different_library_data_or_initial_state_is_a_mismatch() {
-        let all = [
-            one("torch 1", "", false),
-            one("torch 2", "a", true),
-            one("torch 2", "a", true),
-            one("torch 2", "b", true),
-            one("torch 2", "b", false),
-            of("torch 2", 9, "a", true),
+        let fingerprints = [
+            program("torch 1", "", false),
+            program("torch 2", "a", true),
+            program("torch 2", "a", true),
+            program("torch 2", "b", true),
+            program("torch 2", "b", false),
+            program_with_samples("torch 2", 9, "a", true),
         ];
-        let mismatch: Vec<_> = (0..all.len()).map(|own| mismatch(&all, own)).collect();
+        let mismatch: Vec<_> = (0..fingerprints.len())
+            .map(|rank| mismatch(&fingerprints, rank))
+            .collect();
         assert!(
-            matches!(&mismatch[0], Some(RankError::Unable(why)) if why.contains("rank 1 uses torch 2,"))
+            matches!(&mismatch[0], Some(RankError::Unable(reason)) if reason.contains("rank 1 uses torch 2,"))
         );
         assert!(
-            matches!(&mismatch[3], Some(RankError::Failed(why)) if why.contains("torch.manual_seed"))
+            matches!(&mismatch[3], Some(RankError::Failed(reason)) if reason.contains("torch.manual_seed"))
         );
         assert!(
-            matches!(&mismatch[5], Some(RankError::Unable(why)) if why.contains("has 9 samples"))
+            matches!(&mismatch[5], Some(RankError::Unable(reason)) if reason.contains("has 9 samples"))
         );
         assert!(mismatch[1].is_none() && mismatch[2].is_none() && mismatch[4].is_none());
     }

@@ -16,7 +16,7 @@ use muster_trainer::checkpoint::{self, Bytes, CheckpointError, FileRef};
 use muster_trainer::recipe::{NotFinitePolicy, Precision, Recipe, Recompute, Reduction, TrainSpec};
 use muster_trainer::{Dataset, Learner, LearnerError, Trainer, Training};
 
-use crate::class::OWN_PROGRAM;
+use crate::class::CURRENT_EXE;
 
 /// Builds a job's learner on the rank's device.
 pub type Build = fn(&Recipe, Device) -> Result<Box<dyn Learner>, LearnerError>;
@@ -35,9 +35,9 @@ pub(crate) fn gpu(assignment: &v1::Assignment) -> Result<Option<u32>, RankError>
         return Ok(None);
     };
     match std::env::var("MUSTER_RANK_CUDA") {
-        Ok(shown) => shown.parse().map(Some).map_err(|_| {
-            let what = format!("MUSTER_RANK_CUDA is {shown:?}; expected a GPU index");
-            RankError::Fault(what)
+        Ok(value) => value.parse().map(Some).map_err(|_| {
+            let message = format!("MUSTER_RANK_CUDA is {value:?}; expected a GPU index");
+            RankError::Fault(message)
         }),
         Err(_) => Ok(Some(index)),
     }
@@ -58,9 +58,9 @@ pub(crate) fn parse_job(
     check_class(assignment, class)?;
     let Some(job) = assignment.job_spec.clone() else {
         // The job can continue on workers that run the coordinator's build.
-        let what = "the coordinator runs an older build of muster than this worker; restart it with \
+        let message = "the coordinator runs an older build of muster than this worker; restart it with \
              the worker's build";
-        return Err(RankError::Fault(what.to_owned()));
+        return Err(RankError::Fault(message.to_owned()));
     };
     let spec = convert::job_from(job).map_err(|error| failed(error.to_string()))?;
     let program = ProgramSpec::of(&spec.work.table).map_err(|error| failed(error.to_string()))?;
@@ -72,7 +72,7 @@ pub(crate) fn parse_job(
 }
 
 /// Builds a trainer in its state before the first step.
-pub(crate) fn fresh(
+pub(crate) fn new_trainer(
     recipe: &Recipe,
     assignment: &v1::Assignment,
     build: Build,
@@ -97,12 +97,12 @@ pub(crate) fn build_trainer(
 ) -> Result<(TrainSpec, Box<dyn Training>), RankError> {
     match job {
         Job::Program(program) => {
-            let attached = Attached::start(spec, &program, Path::new(OWN_PROGRAM));
+            let attached = Attached::start(spec, &program, Path::new(CURRENT_EXE));
             let attached = attached.map_err(|error| rank_error(&error))?;
-            Ok((train_of(spec, &attached), Box::new(attached)))
+            Ok((program_train_spec(spec, &attached), Box::new(attached)))
         }
         Job::Model(recipe) => {
-            let trainer = fresh(&recipe, assignment, build, spec.workers.partition)?;
+            let trainer = new_trainer(&recipe, assignment, build, spec.workers.partition)?;
             let train = TrainSpec {
                 evaluate_every_steps: trainer.evaluate_every(),
                 ..recipe.train
@@ -113,7 +113,7 @@ pub(crate) fn build_trainer(
 }
 
 /// Returns the training settings that ranks need for a program.
-fn train_of(spec: &JobSpec, program: &Attached) -> TrainSpec {
+fn program_train_spec(spec: &JobSpec, program: &Attached) -> TrainSpec {
     TrainSpec {
         seed: 0,
         global_batch_size: program.batch_size(),
@@ -134,13 +134,13 @@ fn train_of(spec: &JobSpec, program: &Attached) -> TrainSpec {
 /// is compared, since the worker got the rest from the GPU driver.
 fn check_class(assignment: &v1::Assignment, class: &NumericsClass) -> Result<(), RankError> {
     let assigned: NumericsClass = assignment.class.clone().unwrap_or_default().into();
-    let of_gpu = NumericsClass {
+    let gpu_class = NumericsClass {
         build: class.build.clone(),
         gpu: assigned.gpu.clone(),
         ..NumericsClass::default()
     };
     let class = if assignment.cuda.is_some() {
-        &of_gpu
+        &gpu_class
     } else {
         class
     };
@@ -155,25 +155,28 @@ fn check_class(assignment: &v1::Assignment, class: &NumericsClass) -> Result<(),
 
 /// Returns the directory that holds a checkpoint's files: the one they were written to or, if that
 /// was renamed, the job's current checkpoint directory.
-pub(crate) fn folder_of(manifest: &v1::Manifest) -> &Path {
-    let places = [&manifest.folder, &manifest.folder_now].map(Path::new);
-    let has_any = |folder: &&Path| {
+pub(crate) fn checkpoint_folder(manifest: &v1::Manifest) -> &Path {
+    let candidates = [&manifest.folder, &manifest.folder_now].map(Path::new);
+    let has_files = |folder: &&Path| {
         let mut files = manifest.files.iter();
         folder.is_absolute() && files.any(|file| folder.join(&file.name).is_file())
     };
-    places.into_iter().find(has_any).unwrap_or(places[0])
+    candidates
+        .into_iter()
+        .find(has_files)
+        .unwrap_or(candidates[0])
 }
 
 /// Reads a checkpoint file.
 pub(crate) fn read(source: &v1::Manifest, file: &FileRef) -> Result<Bytes, RankError> {
-    let all: Vec<FileRef> = source.files.iter().cloned().map(Into::into).collect();
-    let read = checkpoint::read_part(folder_of(source), file, &all);
-    read.map_err(|error| unusable(source, &error))
+    let files: Vec<FileRef> = source.files.iter().cloned().map(Into::into).collect();
+    let read = checkpoint::read_part(checkpoint_folder(source), file, &files);
+    read.map_err(|error| classify_read_error(source, &error))
 }
 
 /// Classifies an error in reading a checkpoint. A corrupt file invalidates the checkpoint. Any
 /// other error is attributed to this machine and leaves the checkpoint valid.
-fn unusable(source: &v1::Manifest, error: &CheckpointError) -> RankError {
+fn classify_read_error(source: &v1::Manifest, error: &CheckpointError) -> RankError {
     let reason = error_chain(error);
     if error.is_damage() {
         return RankError::Damaged {
@@ -182,7 +185,7 @@ fn unusable(source: &v1::Manifest, error: &CheckpointError) -> RankError {
             reason,
         };
     }
-    let hint = match folder_of(source).try_exists() {
+    let hint = match checkpoint_folder(source).try_exists() {
         Ok(false) => "its folder does not exist, possibly because a file system is not mounted; ",
         _ => "",
     };

@@ -19,7 +19,7 @@ use v1::rank_report::Report;
 
 use crate::class::class;
 use crate::committed;
-use crate::daemon_connection::{DaemonEndpoint, Side};
+use crate::daemon_connection::{Channel, DaemonEndpoint};
 use crate::failpoints;
 use crate::leave;
 use crate::lifecycle::run_lifecycle;
@@ -69,7 +69,7 @@ fn start(build: Build, heap: Heap, canary: fn() -> String) -> anyhow::Result<End
     let daemon = DaemonEndpoint {
         file: variable("MUSTER_RANK_DOOR")?.into(),
         token: variable("MUSTER_RANK_TOKEN")?.into_bytes(),
-        orphan: Duration::from_millis(number("MUSTER_RANK_ORPHAN_MS")?),
+        orphan_timeout: Duration::from_millis(number("MUSTER_RANK_ORPHAN_MS")?),
     };
     let key = v1::RankKey {
         job: variable("MUSTER_RANK_JOB")?,
@@ -87,9 +87,9 @@ fn start(build: Build, heap: Heap, canary: fn() -> String) -> anyhow::Result<End
 /// others continue without it.
 fn raise_oom_score() {
     const FILE: &str = "/proc/self/oom_score_adj";
-    let present = std::fs::read_to_string(FILE).ok();
-    let present = present.and_then(|score| score.trim().parse::<i32>().ok());
-    if present.is_some_and(|score| score < 500) {
+    let current = std::fs::read_to_string(FILE).ok();
+    let current = current.and_then(|score| score.trim().parse::<i32>().ok());
+    if current.is_some_and(|score| score < 500) {
         // Best effort: some systems do not allow this.
         let _ = std::fs::write(FILE, "500");
     }
@@ -104,11 +104,11 @@ fn run_rank(
     class: &NumericsClass,
     host: IpAddr,
 ) -> anyhow::Result<Ending> {
-    failpoints::without_state(key, "begin");
+    failpoints::hit_without_state(key, "begin");
     let Some((assignment, control)) = daemon.first_assignment(key)? else {
         return Ok(Ending::Useless);
     };
-    let Some(bulk) = daemon.connections(Side::Bulk).next(key) else {
+    let Some(bulk) = daemon.connections(Channel::Bulk).next(key) else {
         return Ok(Ending::Useless);
     };
     let (sender, records) = channel();
@@ -120,13 +120,13 @@ fn run_rank(
     leave::register(&shared);
     report_delays(Arc::clone(&shared))?;
     let folder = assignment.checkpoint_folder.clone();
-    let (of_reader, through) = (Arc::clone(&shared), daemon.clone());
+    let (reader_shared, endpoint) = (Arc::clone(&shared), daemon.clone());
     thread::Builder::new()
         .name("orders".to_owned())
-        .spawn(move || receive_orders(&of_reader, control, &through, folder.as_ref()))?;
+        .spawn(move || receive_orders(&reader_shared, control, &endpoint, folder.as_ref()))?;
     records::start(&shared, records, bulk, daemon.clone())?;
-    let lived = run_lifecycle(&shared, &assignment, (build, heap), class, host);
-    match shared.update(|control| control.conclude(lived)) {
+    let result = run_lifecycle(&shared, &assignment, (build, heap), class, host);
+    match shared.update(|control| control.conclude(result)) {
         Ending::Reported => {
             shared.wait(|control| control.is_dismissed().then_some(()));
             Ok(Ending::Reported)
@@ -137,19 +137,19 @@ fn run_rank(
 
 /// Spawns a thread that periodically reports long-running activities until the process exits.
 fn report_delays(shared: Arc<Shared>) -> io::Result<()> {
-    const EVERY: Duration = Duration::from_secs(2);
-    const BETWEEN: Duration = Duration::from_secs(10);
+    const POLL_INTERVAL: Duration = Duration::from_secs(2);
+    const REPORT_INTERVAL: Duration = Duration::from_secs(10);
     let monitor = move || {
-        let mut last = Duration::ZERO;
+        let mut last_report = Duration::ZERO;
         loop {
-            thread::sleep(EVERY);
+            thread::sleep(POLL_INTERVAL);
             let now = shared.now();
-            if now < last + BETWEEN {
+            if now < last_report + REPORT_INTERVAL {
                 continue;
             }
             if let Some(busy) = shared.update(|control| control.busy(now)) {
-                last = now;
-                shared.update(|control| control.mention(Report::Busy(busy)));
+                last_report = now;
+                shared.update(|control| control.report_best_effort(Report::Busy(busy)));
             }
         }
     };
@@ -161,17 +161,17 @@ fn report_delays(shared: Arc<Shared>) -> io::Result<()> {
 
 /// Receives orders from the worker daemon, reconnecting whenever it restarts.
 fn receive_orders(shared: &Shared, mut control: TcpStream, daemon: &DaemonEndpoint, folder: &Path) {
-    let mut connections = daemon.connections(Side::Control { is_new: false });
+    let mut connections = daemon.connections(Channel::Control { is_new: false });
     loop {
         read_orders(shared, &mut control, folder);
         let next = connections.next(&shared.key());
         let next = next.and_then(|stream| Some((stream.try_clone().ok()?, stream)));
-        let Some((writing, reading)) = next else {
+        let Some((writer, reader)) = next else {
             shared.exit_without_worker();
         };
         tracing::info!("reconnected to the worker daemon");
-        shared.reconnect_control(writing);
-        control = reading;
+        shared.reconnect_control(writer);
+        control = reader;
     }
 }
 
@@ -189,13 +189,16 @@ fn read_orders(shared: &Shared, control: &mut TcpStream, folder: &Path) {
                 return;
             }
         };
-        let (failpoint, committed) = (failpoints::name(&message), committed::of(&message));
+        let (failpoint, committed) = (
+            failpoints::after_order(&message),
+            committed::from_message(&message),
+        );
         if let Some(committed) = &committed {
             committed::describe(committed, folder);
         }
         shared.update(|control| control.take(message));
         if let Some(failpoint) = failpoint {
-            failpoints::at(shared, failpoint);
+            failpoints::hit(shared, failpoint);
         }
         if let Some(committed) = committed.filter(|_| shared.key().rank == 0) {
             committed::remove_retired(&committed, folder);

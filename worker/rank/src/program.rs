@@ -21,7 +21,7 @@ use muster_rank_engine::{Control, RankError};
 use rustix::process::Signal;
 use v1::rank_report::Report;
 
-use crate::class::OWN_PROGRAM;
+use crate::class::CURRENT_EXE;
 use crate::shared::Shared;
 use crate::transport::listen;
 
@@ -32,7 +32,7 @@ const RULES: Rules = Rules {
     checkpoint_keep: 1,
     evaluate_every: None,
     num_files: 0,
-    is_shared: false,
+    is_sharded: false,
     is_partitioned: false,
 };
 
@@ -44,36 +44,36 @@ struct Runner<'a> {
     host: IpAddr,
     listener: tcp::Listener,
     program: Program,
-    endings: Arc<Endings>,
+    exit_slot: Arc<ExitSlot>,
 }
 
 /// Passes the program's exit status from the thread that observes it.
 #[derive(Default)]
-struct Endings {
-    last: Mutex<Option<io::Result<ExitReason>>>,
+struct ExitSlot {
+    status: Mutex<Option<io::Result<ExitReason>>>,
     changed: Condvar,
 }
 
-impl Endings {
-    fn put(&self, ending: io::Result<ExitReason>) {
-        *self.last.lock().unwrap_or_else(PoisonError::into_inner) = Some(ending);
+impl ExitSlot {
+    fn set(&self, status: io::Result<ExitReason>) {
+        *self.status.lock().unwrap_or_else(PoisonError::into_inner) = Some(status);
         self.changed.notify_all();
     }
 
     fn take(&self) -> Option<io::Result<ExitReason>> {
-        let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
-        last.take()
+        let mut status = self.status.lock().unwrap_or_else(PoisonError::into_inner);
+        status.take()
     }
 
-    /// Returns the program's exit status if it exits before `until`.
-    fn wait(&self, until: Instant) -> Option<io::Result<ExitReason>> {
-        let last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
-        let left = until.saturating_duration_since(Instant::now());
+    /// Returns the program's exit status if it exits before `deadline`.
+    fn wait(&self, deadline: Instant) -> Option<io::Result<ExitReason>> {
+        let status = self.status.lock().unwrap_or_else(PoisonError::into_inner);
+        let remaining = deadline.saturating_duration_since(Instant::now());
         let waited = self
             .changed
-            .wait_timeout_while(last, left, |last| last.is_none());
-        let (mut last, _) = waited.unwrap_or_else(PoisonError::into_inner);
-        last.take()
+            .wait_timeout_while(status, remaining, |status| status.is_none());
+        let (mut status, _) = waited.unwrap_or_else(PoisonError::into_inner);
+        status.take()
     }
 }
 
@@ -85,14 +85,14 @@ pub(crate) fn run_lifecycle(
     work: ProgramSpec,
     host: IpAddr,
 ) -> Result<(), RankError> {
-    shared.update(|control| control.machine().prepared(RULES, Some(0)));
+    shared.update(|control| control.machine().on_prepared(RULES, Some(0)));
     let listener = listen(host)?;
     let address = listener.addr().to_string();
-    let endings = Arc::new(Endings::default());
-    let (of_thread, ended) = (Arc::clone(shared), Arc::clone(&endings));
-    let program = Program::new(Path::new(OWN_PROGRAM), move |ending| {
-        ended.put(ending);
-        of_thread.wake_all();
+    let exit_slot = Arc::new(ExitSlot::default());
+    let (thread_shared, thread_slot) = (Arc::clone(shared), Arc::clone(&exit_slot));
+    let program = Program::new(Path::new(CURRENT_EXE), move |status| {
+        thread_slot.set(status);
+        thread_shared.wake_all();
     });
     let mut runner = Runner {
         shared,
@@ -101,7 +101,7 @@ pub(crate) fn run_lifecycle(
         host,
         listener,
         program: program.map_err(|error| keeper_lost(&error))?,
-        endings,
+        exit_slot,
     };
     // Libraries read this variable once, when they are imported.
     let threads = (
@@ -138,7 +138,10 @@ impl Runner<'_> {
     /// ready to join.
     fn stand_by(&self) -> Result<Option<v1::Assignment>, RankError> {
         let next = loop {
-            match self.shared.wait_for(|control| control.news().map(Ok))? {
+            match self
+                .shared
+                .wait_for(|control| control.next_standby_message().map(Ok))?
+            {
                 StandbyMessage::World(assignment) => break Some(assignment),
                 StandbyMessage::Dismissed => break None,
                 StandbyMessage::Event(_) => {}
@@ -171,23 +174,23 @@ impl Runner<'_> {
 
     /// Terminates the running program by sending each signal and waiting for its grace period, and
     /// finally kills it.
-    fn end(&mut self, signals: &[(Signal, Duration)]) -> Result<(), RankError> {
-        let last = [(Signal::KILL, KILLED)];
-        for (signal, grace) in signals.iter().chain(&last).copied() {
+    fn terminate(&mut self, signals: &[(Signal, Duration)]) -> Result<(), RankError> {
+        let kill = [(Signal::KILL, KILL_TIMEOUT)];
+        for (signal, grace) in signals.iter().chain(&kill).copied() {
             let sent = self.program.signal(signal);
             sent.map_err(|error| keeper_lost(&error))?;
-            if self.endings.wait(Instant::now() + grace).is_some() {
+            if self.exit_slot.wait(Instant::now() + grace).is_some() {
                 return Ok(());
             }
         }
-        let what = "its program did not exit after being killed";
-        Err(RankError::Fault(what.to_owned()))
+        let message = "its program did not exit after being killed";
+        Err(RankError::Fault(message.to_owned()))
     }
 }
 
 /// The time that a killed process may take to exit. It is long because the process may be blocked
 /// on a disk or a device.
-const KILLED: Duration = Duration::from_secs(60);
+const KILL_TIMEOUT: Duration = Duration::from_secs(60);
 
 fn keeper_lost(error: &io::Error) -> RankError {
     RankError::Fault(format!(

@@ -37,11 +37,11 @@ use crate::world_links::WorldLinks;
 
 /// The process of a rank.
 #[derive(Clone, Debug)]
-pub(crate) struct RankProcess(Arc<Parts>);
+pub(crate) struct RankProcess(Arc<ProcessResources>);
 
 /// The resources of a rank's process.
 #[derive(Debug)]
-pub(crate) struct Parts {
+pub(crate) struct ProcessResources {
     pub(crate) shared: Arc<Shared>,
     pub(crate) listener: Arc<tcp::Listener>,
     pub(crate) device: PreparedDevice,
@@ -51,13 +51,13 @@ pub(crate) struct Parts {
     pub(crate) feed: Arc<FeedServer>,
     pub(crate) identity: FeedIdentity,
     /// The connections to the processes that this one follows.
-    pub(crate) calls: Mutex<BTreeMap<ProcessId, Arc<FeedClient>>>,
+    pub(crate) feed_clients: Mutex<BTreeMap<ProcessId, Arc<FeedClient>>>,
     pub(crate) fault_injector: Mutex<FaultInjector>,
 }
 
 /// Runs an engine task to completion on the current thread. No future in this process returns
 /// `Pending`.
-pub(crate) fn run<T>(task: impl Future<Output = T>) -> T {
+pub(crate) fn block_on<T>(task: impl Future<Output = T>) -> T {
     match pin!(task).poll(&mut Context::from_waker(Waker::noop())) {
         Poll::Ready(done) => done,
         Poll::Pending => {
@@ -67,12 +67,15 @@ pub(crate) fn run<T>(task: impl Future<Output = T>) -> T {
 }
 
 impl RankProcess {
-    pub(crate) fn new(parts: Parts) -> Self {
-        Self(Arc::new(parts))
+    pub(crate) fn new(inner: ProcessResources) -> Self {
+        Self(Arc::new(inner))
     }
 
-    fn calls(&self) -> MutexGuard<'_, BTreeMap<ProcessId, Arc<FeedClient>>> {
-        self.0.calls.lock().unwrap_or_else(PoisonError::into_inner)
+    fn feed_clients(&self) -> MutexGuard<'_, BTreeMap<ProcessId, Arc<FeedClient>>> {
+        self.0
+            .feed_clients
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -92,18 +95,18 @@ impl Process for RankProcess {
         let (process, name) = (self.clone(), task.name());
         let started = thread::Builder::new()
             .name(name.to_owned())
-            .spawn(move || run(task.run(process)));
-        let no_thread =
+            .spawn(move || block_on(task.run(process)));
+        let spawn_error =
             |error| RankError::Fault(format!("cannot spawn the {name} thread: {error}"));
-        started.map(drop).map_err(no_thread)
+        started.map(drop).map_err(spawn_error)
     }
 
-    async fn at(&self, place: Place) {
-        if place == Place::Ready {
-            memory::forget_peak();
-            telemetry::prepared();
+    async fn at(&self, point: Place) {
+        if point == Place::Ready {
+            memory::reset_peak();
+            telemetry::export_prepare_span();
         }
-        failpoints::at_place(&self.0.shared, place);
+        failpoints::hit_lifecycle(&self.0.shared, point);
     }
 
     fn now(&self) -> Duration {
@@ -128,50 +131,50 @@ impl Process for RankProcess {
         assignment: &v1::Assignment,
         trainer: &dyn Training,
     ) -> Result<WorldConnector, RankError> {
-        let parts = &*self.0;
+        let inner = &*self.0;
         let token = token(assignment)?;
         Ok(WorldConnector {
-            shared: Arc::clone(&parts.shared),
-            listener: Arc::clone(&parts.listener),
+            shared: Arc::clone(&inner.shared),
+            listener: Arc::clone(&inner.listener),
             membership: membership(assignment),
             token,
             revoker: Revoker::default(),
-            detect: Duration::from_millis(assignment.detect_ms.max(1)),
+            detect_timeout: Duration::from_millis(assignment.detect_ms.max(1)),
             timeout: Duration::from_millis(assignment.collective_timeout_ms),
-            device: parts
+            device: inner
                 .device
-                .connector(&parts.shared, trainer, assignment, token)?,
+                .connector(&inner.shared, trainer, assignment, token)?,
             origin: trainer.origin().map_err(|error| failed(&error))?,
         })
     }
 
     fn feed<T>(&self, change: impl FnOnce(&mut Feed<OutgoingPart, Arc<AppliedStep>>) -> T) -> T {
-        self.0.feed.change(change)
+        self.0.feed.update(change)
     }
 
     fn call(&self, process: ProcessId, address: &str, lengths: Lengths) -> Result<(), RankError> {
         let (address, identity) = (address.to_owned(), self.0.identity);
-        let call = FeedClient::start(process, address, identity, lengths, &self.0.shared);
-        let call = call.map_err(|error| {
+        let client = FeedClient::start(process, address, identity, lengths, &self.0.shared);
+        let client = client.map_err(|error| {
             RankError::Fault(format!(
                 "cannot spawn a thread to follow the ranks: {error}"
             ))
         })?;
-        self.calls().insert(process, call);
+        self.feed_clients().insert(process, client);
         Ok(())
     }
 
     fn ask(&self, process: ProcessId, ask: Ask) {
-        let call = self.calls().get(&process).cloned();
-        if let Some(call) = call {
-            call.ask(ask);
+        let client = self.feed_clients().get(&process).cloned();
+        if let Some(client) = client {
+            client.send_request(ask);
         }
     }
 
     fn hang_up(&self, process: ProcessId) {
-        let call = self.calls().remove(&process);
-        if let Some(call) = call {
-            call.hang_up();
+        let client = self.feed_clients().remove(&process);
+        if let Some(client) = client {
+            client.close();
         }
     }
 
@@ -194,27 +197,27 @@ impl Process for RankProcess {
     }
 
     fn resources(&self) -> Resources {
-        resources::of(&(self.0.heap.look)(self.0.is_on_gpu))
+        resources::from_free_memory(&(self.0.heap.look)(self.0.is_on_gpu))
     }
 
     fn release_memory(&self) {
         (self.0.heap.release)();
     }
 
-    fn made(&self, record: &v1::StepRecord) {
-        telemetry::applied(record);
+    fn on_step_computed(&self, record: &v1::StepRecord) {
+        telemetry::export_step(record);
     }
 
     async fn exit(&self) -> Infallible {
         self.0.shared.exit_now()
     }
 
-    fn interfere(&self, seam: FaultSite<'_>) {
+    fn interfere(&self, site: FaultSite<'_>) {
         if let FaultSite::Contribution {
             step,
             is_audited: true,
             values,
-        } = seam
+        } = site
         {
             let injector = self.0.fault_injector.lock();
             let mut injector = injector.unwrap_or_else(PoisonError::into_inner);

@@ -9,7 +9,7 @@ use std::{io, thread};
 
 use muster_proto::{frame, v1};
 
-use crate::daemon_connection::{DaemonEndpoint, Side};
+use crate::daemon_connection::{Channel, DaemonEndpoint};
 use crate::shared::{RecordMessage, Shared};
 
 /// The interval at which the records of fast steps are batched. Each message wakes a worker, the
@@ -23,11 +23,11 @@ pub(crate) fn start(
     bulk: TcpStream,
     daemon: DaemonEndpoint,
 ) -> io::Result<()> {
-    let reading = bulk.try_clone()?;
-    let of_reader = Arc::clone(shared);
+    let reader = bulk.try_clone()?;
+    let reader_shared = Arc::clone(shared);
     thread::Builder::new()
         .name("acks".to_owned())
-        .spawn(move || receive_acks(&of_reader, reading, &daemon))?;
+        .spawn(move || receive_acks(&reader_shared, reader, &daemon))?;
     thread::Builder::new()
         .name("records".to_owned())
         .spawn(move || send(&records, bulk))?;
@@ -37,39 +37,39 @@ pub(crate) fn start(
 fn send(records: &Receiver<RecordMessage>, bulk: TcpStream) {
     let mut bulk = Some(bulk);
     // The first record is sent immediately, because the user is waiting to see the job run.
-    let (mut waiting, mut due) = (Vec::new(), Instant::now());
+    let (mut buffer, mut flush_at) = (Vec::new(), Instant::now());
     loop {
-        let next = if waiting.is_empty() {
+        let next = if buffer.is_empty() {
             records.recv().map_err(|_| RecvTimeoutError::Disconnected)
         } else {
-            records.recv_timeout(due.saturating_duration_since(Instant::now()))
+            records.recv_timeout(flush_at.saturating_duration_since(Instant::now()))
         };
-        let is_over = matches!(next, Err(RecvTimeoutError::Disconnected));
+        let is_disconnected = matches!(next, Err(RecvTimeoutError::Disconnected));
         match next {
             Ok(RecordMessage::Connection(stream)) => {
                 bulk = Some(stream);
                 // These are resent along with all other unacknowledged records.
-                waiting.clear();
+                buffer.clear();
                 continue;
             }
             Ok(RecordMessage::Record(record)) => {
                 let message = v1::FromRank {
                     message: Some(v1::from_rank::Message::Record(record)),
                 };
-                waiting.extend(frame::encode(&message));
-                if Instant::now() < due {
+                buffer.extend(frame::encode(&message));
+                if Instant::now() < flush_at {
                     continue;
                 }
             }
             Ok(RecordMessage::Flush) | Err(_) => {}
         }
-        if !waiting.is_empty() {
+        if !buffer.is_empty() {
             // A lost record is never acknowledged, so it is resent over the next connection.
-            bulk = bulk.and_then(|mut stream| stream.write_all(&waiting).ok().map(|()| stream));
-            waiting.clear();
-            due = Instant::now() + BATCH_INTERVAL;
+            bulk = bulk.and_then(|mut stream| stream.write_all(&buffer).ok().map(|()| stream));
+            buffer.clear();
+            flush_at = Instant::now() + BATCH_INTERVAL;
         }
-        if is_over {
+        if is_disconnected {
             return;
         }
     }
@@ -77,16 +77,16 @@ fn send(records: &Receiver<RecordMessage>, bulk: TcpStream) {
 
 /// Receives acknowledgements from the worker daemon, reconnecting whenever it restarts.
 fn receive_acks(shared: &Shared, mut bulk: TcpStream, daemon: &DaemonEndpoint) {
-    let mut connections = daemon.connections(Side::Bulk);
+    let mut connections = daemon.connections(Channel::Bulk);
     loop {
         read_acks(shared, &mut bulk);
         let next = connections.next(&shared.key());
         let next = next.and_then(|stream| Some((stream.try_clone().ok()?, stream)));
-        let Some((writing, reading)) = next else {
+        let Some((writer, reader)) = next else {
             shared.exit_without_worker();
         };
-        shared.reconnect_records(writing);
-        bulk = reading;
+        shared.reconnect_records(writer);
+        bulk = reader;
     }
 }
 

@@ -32,8 +32,8 @@ pub struct FreeMemory {
 /// The size assumed for unknown memory, which is more than any model needs.
 const UNKNOWN_BYTES: u64 = 1 << 44;
 
-pub(crate) fn of(free: &FreeMemory) -> Resources {
-    let machine = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
+pub(crate) fn from_free_memory(free: &FreeMemory) -> Resources {
+    let boot_id = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
     // Use the inode, because containers see different cgroups at the same path.
     let group = free
         .group
@@ -41,29 +41,29 @@ pub(crate) fn of(free: &FreeMemory) -> Resources {
         .and_then(|folder| folder.metadata().ok())
         .map(|folder| folder.ino());
     let device = free.gpu.as_ref().map(|(uuid, bytes)| Memory {
-        pool: number(uuid),
+        pool: hash_id(uuid),
         free_bytes: *bytes,
         own_bytes: 0,
     });
     let status = memory::status();
-    let allowed = status
+    let allowed_cpus = status
         .lines()
         .find(|line| line.starts_with("Cpus_allowed:"));
     let num_cpus = std::thread::available_parallelism().map_or(1, NonZero::get);
     Resources {
-        compute_id: device.map_or(number(&format!("{machine}{allowed:?}")), |device| {
+        compute_id: device.map_or(hash_id(&format!("{boot_id}{allowed_cpus:?}")), |device| {
             device.pool
         }),
         num_places: device.map_or(num_cpus / muster_trainer::num_threads(), |_| 1) as u64,
         host: Memory {
-            pool: number(&format!("{machine}{group:?}")),
+            pool: hash_id(&format!("{boot_id}{group:?}")),
             free_bytes: free.host_bytes.unwrap_or(UNKNOWN_BYTES),
-            own_bytes: memory::present_bytes(),
+            own_bytes: memory::current_bytes(),
         },
         device,
     }
 }
 
-fn number(name: &str) -> u64 {
+fn hash_id(name: &str) -> u64 {
     bytemuck::pod_read_unaligned(&blake3::hash(name.as_bytes()).as_bytes()[..8])
 }

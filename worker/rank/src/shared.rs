@@ -20,7 +20,7 @@ pub(crate) struct Shared {
     changed: Condvar,
     reports: Mutex<TcpStream>,
     records: Sender<RecordMessage>,
-    since: Instant,
+    started_at: Instant,
 }
 
 /// A message to the thread that sends records.
@@ -44,7 +44,7 @@ impl Shared {
             changed: Condvar::new(),
             reports: Mutex::new(reports),
             records,
-            since: Instant::now(),
+            started_at: Instant::now(),
         }
     }
 
@@ -54,7 +54,7 @@ impl Shared {
 
     /// Returns the time since the process started.
     pub(crate) fn now(&self) -> Duration {
-        self.since.elapsed()
+        self.started_at.elapsed()
     }
 
     /// Returns the current identity of this process.
@@ -109,8 +109,8 @@ impl Shared {
             }
             control = match time.map(|time| time.saturating_sub(self.now())) {
                 Some(Duration::ZERO) => return None,
-                Some(left) => {
-                    let changed = self.changed.wait_timeout(control, left);
+                Some(remaining) => {
+                    let changed = self.changed.wait_timeout(control, remaining);
                     changed.unwrap_or_else(PoisonError::into_inner).0
                 }
                 None => {
@@ -152,8 +152,8 @@ impl Shared {
         *reports = stream;
         // A thread that reports concurrently has already added its report to the outbox, and sends
         // it again after these.
-        let again = self.lock().reports_again();
-        for report in again {
+        let pending = self.lock().reports_to_resend();
+        for report in pending {
             send(&mut reports, report);
         }
     }
@@ -164,7 +164,7 @@ impl Shared {
             // In the channel, all resent records come after the new connection and all others
             // before it.
             let _ = self.records.send(RecordMessage::Connection(stream));
-            control.machine().send_records_again();
+            control.machine().resend_records();
         });
     }
 

@@ -9,13 +9,13 @@ use muster_telemetry::{Attribute, Part, Span, Trace, measure};
 use v1::step_record::Record;
 
 /// The minimum interval between steps that are exported as spans.
-const EVERY: Duration = Duration::from_secs(1);
+const SPAN_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The trace of the job submission that this process belongs to.
 static TRACE: OnceLock<Trace> = OnceLock::new();
 
 /// The id of this process and the time at which it started preparing.
-static PREPARES: OnceLock<(u64, SystemTime)> = OnceLock::new();
+static PREPARE_START: OnceLock<(u64, SystemTime)> = OnceLock::new();
 
 /// Stores the assignment's trace and marks the start of preparation.
 pub(crate) fn begin(assignment: &v1::Assignment) {
@@ -23,13 +23,13 @@ pub(crate) fn begin(assignment: &v1::Assignment) {
         && let Some(trace) = Trace::of(&assignment.trace)
     {
         TRACE.get_or_init(|| trace);
-        PREPARES.get_or_init(|| (assignment.process, SystemTime::now()));
+        PREPARE_START.get_or_init(|| (assignment.process, SystemTime::now()));
     }
 }
 
 /// Exports the preparation span.
-pub(crate) fn prepared() {
-    if let (Some(trace), Some((process, begin))) = (TRACE.get(), PREPARES.get()) {
+pub(crate) fn export_prepare_span() {
+    if let (Some(trace), Some((process, begin))) = (TRACE.get(), PREPARE_START.get()) {
         trace.export(span(
             (Part::Leaf, Part::Process(*process)),
             "prepare".to_owned(),
@@ -55,7 +55,7 @@ fn span(
 }
 
 /// Exports the step that was just applied.
-pub(crate) fn applied(record: &v1::StepRecord) {
+pub(crate) fn export_step(record: &v1::StepRecord) {
     let (Some(key), Some(Record::Applied(step))) = (&record.key, &record.record) else {
         return;
     };
@@ -65,7 +65,7 @@ pub(crate) fn applied(record: &v1::StepRecord) {
     let Some(trace) = TRACE.get() else { return };
     static LAST: Mutex<Option<Instant>> = Mutex::new(None);
     let mut last = LAST.lock().unwrap_or_else(PoisonError::into_inner);
-    if last.is_some_and(|last| last.elapsed() < EVERY) {
+    if last.is_some_and(|last| last.elapsed() < SPAN_INTERVAL) {
         return;
     }
     *last = Some(Instant::now());
@@ -81,14 +81,14 @@ fn spans(key: &v1::RankKey, step: &v1::StepApplied, time: f64) -> Vec<Span<'stat
         let since_epoch = (time - ms.max(0.0) / 1000.0).max(0.0);
         SystemTime::UNIX_EPOCH + Duration::try_from_secs_f64(since_epoch).unwrap_or_default()
     };
-    let whole = Part::Step(key.process, step.step);
+    let step_part = Part::Step(key.process, step.step);
     let mut spans = vec![Span {
         attributes: vec![
             ("muster.rank", Attribute::Integer(key.rank.into())),
             ("muster.loss", Attribute::Number(step.loss)),
         ],
         ..span(
-            (whole, Part::World(key.generation)),
+            (step_part, Part::World(key.generation)),
             format!("step {}", step.step),
             (ago(step.wall_ms), ago(0.0)),
         )
@@ -100,7 +100,7 @@ fn spans(key: &v1::RankKey, step: &v1::StepApplied, time: f64) -> Vec<Span<'stat
         ("contribute", step.contribute_ms),
     ] {
         let times = (ago(end_ms + ms), ago(end_ms));
-        spans.push(span((Part::Leaf, whole), name.to_owned(), times));
+        spans.push(span((Part::Leaf, step_part), name.to_owned(), times));
         end_ms += ms;
     }
     spans

@@ -9,10 +9,10 @@ use muster_rank_engine::RankError;
 /// Binds the listener on which other ranks reach this one.
 pub(crate) fn listen(host: IpAddr) -> Result<Listener, RankError> {
     let mut listener = Listener::bind(host).map_err(|error| cannot_listen(host, &error))?;
-    if switch("MUSTER_SHARED_MEMORY")? == Some(false) {
+    if env_flag("MUSTER_SHARED_MEMORY")? == Some(false) {
         listener = listener.without_shared_memory();
     }
-    if let Some(number) = variable("MUSTER_STREAMS", "a number from 1 to 255", |text| {
+    if let Some(number) = env_value("MUSTER_STREAMS", "a number from 1 to 255", |text| {
         text.parse().ok()
     })? {
         listener = listener.with_streams(number);
@@ -34,31 +34,34 @@ pub(crate) fn cannot_listen(host: IpAddr, error: &io::Error) -> RankError {
 
 /// Returns whether reductions start during the backward pass, or `None` to let the rank decide.
 pub(crate) fn overlap() -> Result<Option<bool>, RankError> {
-    switch("MUSTER_OVERLAP")
+    env_flag("MUSTER_OVERLAP")
 }
 
-fn switch(name: &str) -> Result<Option<bool>, RankError> {
-    variable(name, "on or off", |text| match text {
+fn env_flag(name: &str) -> Result<Option<bool>, RankError> {
+    env_value(name, "on or off", |text| match text {
         "on" | "1" | "true" => Some(true),
         "off" | "0" | "false" => Some(false),
         _ => None,
     })
 }
 
-fn variable<T>(
+fn env_value<T>(
     name: &str,
     expected: &str,
-    read: impl Fn(&str) -> Option<T>,
+    parse_value: impl Fn(&str) -> Option<T>,
 ) -> Result<Option<T>, RankError> {
     let Some(text) = std::env::var_os(name).filter(|text| !text.is_empty()) else {
         return Ok(None);
     };
-    let wrong = || {
+    let invalid = || {
         RankError::Failed(format!(
             "{name} is {text:?} on this worker; set it to {expected}, or unset it"
         ))
     };
-    text.to_str().and_then(read).map(Some).ok_or_else(wrong)
+    text.to_str()
+        .and_then(parse_value)
+        .map(Some)
+        .ok_or_else(invalid)
 }
 
 #[cfg(test)]

@@ -12,12 +12,12 @@ use muster_cluster::{Device, error_chain};
 use muster_program::jobs::ProgramSpec;
 use muster_program::order::{Order, Replay as ProgramReplay};
 use muster_proto::{convert, v1};
-use muster_rank_engine::identity_of;
+use muster_rank_engine::checkpoint_identity;
 use muster_trainer::checkpoint::{self, Content};
 use muster_trainer::recipe::Recipe;
 use muster_trainer::{Dataset, Replay, Trainer};
 
-use crate::prepare::{Build, folder_of};
+use crate::prepare::{Build, checkpoint_folder};
 
 /// The parts of a ledger that the job's data and checkpoints confirm.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -41,19 +41,20 @@ pub struct Verified {
 /// # Errors
 /// Returns every mismatch, each with its step and file.
 pub fn verify(ledger: &v1::LedgerReply, build: Build) -> Result<Verified, Vec<String>> {
-    let one = |problem: String| vec![problem];
-    let spec = spec_of(ledger).map_err(one)?;
+    let single = |problem: String| vec![problem];
+    let spec = job_spec(ledger).map_err(single)?;
     if let Ok(Some(program)) = ProgramSpec::of(&spec.work.table) {
         return verify_program(ledger, &program);
     }
-    let recipe = Recipe::of(&spec).map_err(|error| one(error.to_string()))?;
-    Dataset::check_file(&recipe.data).map_err(|error| one(error_chain(&error)))?;
-    let dataset = Dataset::load(&recipe.data).map_err(|error| one(error_chain(&error)))?;
+    let recipe = Recipe::of(&spec).map_err(|error| single(error.to_string()))?;
+    Dataset::check_file(&recipe.data).map_err(|error| single(error_chain(&error)))?;
+    let dataset = Dataset::load(&recipe.data).map_err(|error| single(error_chain(&error)))?;
     let mut problems = Vec::new();
-    let mut verified = count(&recipe, &dataset, &claims(ledger), &mut problems).map_err(one)?;
-    let learner = build(&recipe, Device::Cpu).map_err(|error| one(error.to_string()))?;
+    let mut verified =
+        replay_claims(&recipe, &dataset, &claims(ledger), &mut problems).map_err(single)?;
+    let learner = build(&recipe, Device::Cpu).map_err(|error| single(error.to_string()))?;
     let mut trainer =
-        Trainer::new(&recipe, learner, dataset).map_err(|error| one(error_chain(&error)))?;
+        Trainer::new(&recipe, learner, dataset).map_err(|error| single(error_chain(&error)))?;
     for manifest in &ledger.manifests {
         match read_back(&mut trainer, manifest) {
             Ok(()) => verified.checkpoints.push(manifest.step),
@@ -73,19 +74,20 @@ fn verify_program(
     program: &ProgramSpec,
 ) -> Result<Verified, Vec<String>> {
     let Some(num_shards) = program.num_shards else {
-        let what = "the program does not set train.logical_shards, so its steps cannot be verified";
-        return Err(vec![what.to_owned()]);
+        let message =
+            "the program does not set train.logical_shards, so its steps cannot be verified";
+        return Err(vec![message.to_owned()]);
     };
     let (mut verified, mut problems, mut order) = (Verified::default(), Vec::new(), None);
     for manifest in &ledger.manifests {
-        let found = files_of(manifest).and_then(|files| {
+        let state_bytes = read_files(manifest).and_then(|files| {
             let params = files
                 .get("params")
                 .map(|bytes| &bytes[..])
                 .unwrap_or_default();
             checkpoint::tensor(params, "rest").map_err(|error| error_chain(&error))
         });
-        match found {
+        match state_bytes {
             Ok(state) => {
                 order = Order::of_state(&state).or(order);
                 verified.checkpoints.push(manifest.step);
@@ -130,7 +132,7 @@ fn verify_program(
 }
 
 /// Returns the ledger's job after checking its identity.
-fn spec_of(ledger: &v1::LedgerReply) -> Result<JobSpec, String> {
+fn job_spec(ledger: &v1::LedgerReply) -> Result<JobSpec, String> {
     let job = ledger
         .job_spec
         .clone()
@@ -150,16 +152,16 @@ fn spec_of(ledger: &v1::LedgerReply) -> Result<JobSpec, String> {
 struct Claim<'a> {
     step: Step,
     trace: &'a str,
-    what: &'static str,
+    source: &'static str,
 }
 
 impl Claim<'_> {
-    /// Compares the recorded trace with the one recomputed from `by`.
-    fn compare(&self, found: &str, by: &str, problems: &mut Vec<String>) {
-        if found != self.trace {
+    /// Compares the recorded trace with the one recomputed from `basis`.
+    fn compare(&self, actual: &str, basis: &str, problems: &mut Vec<String>) {
+        if actual != self.trace {
             problems.push(format!(
-                "step {}: {} records the sample trace {}, but {by} gives {found}",
-                self.step, self.what, self.trace
+                "step {}: {} records the sample trace {}, but {basis} gives {actual}",
+                self.step, self.source, self.trace
             ));
         }
     }
@@ -170,12 +172,12 @@ fn claims(ledger: &v1::LedgerReply) -> Vec<Claim<'_>> {
     let manifests = ledger.manifests.iter().map(|manifest| Claim {
         step: Step(manifest.step),
         trace: &manifest.trace,
-        what: "the manifest",
+        source: "the manifest",
     });
     let outcome = ledger.outcome.iter().map(|outcome| Claim {
         step: Step(outcome.step),
         trace: &outcome.trace,
-        what: "the job's final result",
+        source: "the job's final result",
     });
     // A job that was stopped without a checkpoint has no trace.
     let mut claims: Vec<_> = manifests
@@ -187,7 +189,7 @@ fn claims(ledger: &v1::LedgerReply) -> Vec<Claim<'_>> {
 }
 
 /// Replays all steps up to the newest claim, checking each claim along the way.
-fn count(
+fn replay_claims(
     recipe: &Recipe,
     dataset: &Dataset,
     claims: &[Claim<'_>],
@@ -211,9 +213,9 @@ fn count(
 }
 
 /// Reads the files of a checkpoint and verifies their hashes.
-fn files_of(recorded: &v1::Manifest) -> Result<checkpoint::Files, String> {
+fn read_files(recorded: &v1::Manifest) -> Result<checkpoint::Files, String> {
     let manifest = Manifest::from(recorded.clone());
-    let (step, folder) = (manifest.step, folder_of(recorded));
+    let (step, folder) = (manifest.step, checkpoint_folder(recorded));
     let mut files = BTreeMap::new();
     for file in &manifest.files {
         let bytes = checkpoint::read_verified(folder, file)
@@ -230,37 +232,37 @@ fn files_of(recorded: &v1::Manifest) -> Result<checkpoint::Files, String> {
 fn read_back(trainer: &mut Trainer, recorded: &v1::Manifest) -> Result<(), String> {
     let manifest = &Manifest::from(recorded.clone());
     let step = manifest.step;
-    let folder = folder_of(recorded);
-    let files = files_of(recorded)?;
-    let identity = identity_of(recorded, trainer).to_owned();
+    let folder = checkpoint_folder(recorded);
+    let files = read_files(recorded)?;
+    let identity = checkpoint_identity(recorded, trainer).to_owned();
     trainer
         .restore(&files, &identity)
         .map_err(|error| format!("step {step}: {}", error_chain(&error)))?;
-    let unread = |error| format!("step {step}: {error}");
+    let read_error = |error| format!("step {step}: {error}");
     let pairs = [
         ("step", trainer.step().to_string(), step.to_string()),
         (
             "hash of the parameters",
-            trainer.arena_hash().map_err(unread)?,
+            trainer.arena_hash().map_err(read_error)?,
             manifest.arena_hash.clone(),
         ),
         (
             "hash of the optimizer state",
             trainer
                 .optimizer_hash()
-                .map_err(unread)?
+                .map_err(read_error)?
                 .unwrap_or_default(),
             manifest.optimizer_hash.clone(),
         ),
         ("sample trace", trainer.trace(), manifest.trace.clone()),
     ];
-    let differs = pairs
+    let mismatch = pairs
         .into_iter()
-        .find(|(_, found, expected)| found != expected);
-    differs.map_or(Ok(()), |(what, found, expected)| {
+        .find(|(_, actual, expected)| actual != expected);
+    mismatch.map_or(Ok(()), |(field, actual, expected)| {
         Err(format!(
-            "step {step}: the manifest records the {what} as {expected}, but the checkpoint in \
-             {} contains {found}",
+            "step {step}: the manifest records the {field} as {expected}, but the checkpoint in \
+             {} contains {actual}",
             folder.display()
         ))
     })
@@ -299,11 +301,11 @@ mod tests {
         let claim = |step, trace| Claim {
             step: Step(step),
             trace,
-            what: "the manifest",
+            source: "the manifest",
         };
         let mut problems = Vec::new();
         let valid = [claim(10, &traces[10]), claim(30, &traces[30])];
-        let verified = count(&recipe, &dataset, &valid, &mut problems).unwrap();
+        let verified = replay_claims(&recipe, &dataset, &valid, &mut problems).unwrap();
         assert_eq!(problems, [""; 0]);
         // 30 steps of 64 samples are one epoch of 1438 samples plus 482.
         assert_eq!(
@@ -311,7 +313,7 @@ mod tests {
             (1, 482)
         );
         let tampered = [claim(10, &traces[11]), claim(30, &traces[30])];
-        count(&recipe, &dataset, &tampered, &mut problems).unwrap();
+        replay_claims(&recipe, &dataset, &tampered, &mut problems).unwrap();
         assert_eq!(
             problems,
             [format!(

@@ -15,7 +15,7 @@ use crate::devices::{self, Links};
 pub(crate) struct WorldLinks {
     pub(crate) links: Links,
     /// Reductions of at least this many elements start during the backward pass.
-    pub(crate) overlaps_from: usize,
+    pub(crate) min_overlap_elements: usize,
     pub(crate) timeout: Duration,
 }
 
@@ -65,17 +65,17 @@ impl process::Links for WorldLinks {
         group.recv_vector(from, len, timeout)
     }
 
-    async fn all_gather(&mut self, mine: Vec<u8>) -> Result<Vec<Vec<u8>>, Error> {
+    async fn all_gather(&mut self, local: Vec<u8>) -> Result<Vec<Vec<u8>>, Error> {
         let (group, timeout) = self.group();
-        group.all_gather(mine, timeout)
+        group.all_gather(local, timeout)
     }
 
     async fn reduce(&mut self, sum: StepSum<'_>) -> Result<Summed, Error> {
         if self.links.group().world().size == 1
-            && let Some(whole) = sum.held.whole_on_device(sum.num_shards)
+            && let Some(total) = sum.held.total_on_device(sum.num_shards)
         {
             let notes = self.all_gather(sum.note).await?;
-            return Ok((Reduced::Device(whole), notes));
+            return Ok((Reduced::Device(total), notes));
         }
         match devices::reduce(&mut self.links, &sum, self.timeout)? {
             Some(reduced) => Ok(reduced),
@@ -83,10 +83,10 @@ impl process::Links for WorldLinks {
         }
     }
 
-    fn begin_ahead(&mut self, sum: StepSum<'_>, last: ShardId) {
+    fn begin_overlap(&mut self, sum: StepSum<'_>, last: ShardId) {
         let num_elements = sum.held.num_elements();
         if matches!(sum.held, Held::Host(_))
-            && num_elements >= self.overlaps_from
+            && num_elements >= self.min_overlap_elements
             && sum.trainer.chain().is_ok()
         {
             let outline = Operation {
@@ -101,11 +101,11 @@ impl process::Links for WorldLinks {
         }
     }
 
-    fn supply_ahead(&mut self, held: &Held, at: usize, values: &[f32]) {
+    fn supply_overlap(&mut self, held: &Held, offset: usize, values: &[f32]) {
         if let Held::Host(sums) = held {
             self.links
                 .group()
-                .supply_ahead(&sums.subtrees(), at, values);
+                .supply_ahead(&sums.subtrees(), offset, values);
         }
     }
 

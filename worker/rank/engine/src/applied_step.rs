@@ -35,7 +35,7 @@ pub struct StepContext {
 impl StepContext {
     /// Passes the preceding evaluation, which ran on other ranks, to a trainer that is about to
     /// apply the step.
-    pub(crate) fn learn(&self, trainer: &mut dyn Training) -> Result<(), RankError> {
+    pub(crate) fn apply_evaluation(&self, trainer: &mut dyn Training) -> Result<(), RankError> {
         let record = self.evaluation.as_ref();
         match record.and_then(|record| record.record.as_ref()) {
             // A rank that received a step may forward that step's evaluation with the next step.

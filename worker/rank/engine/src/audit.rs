@@ -1,6 +1,7 @@
 //! Step audits: chooses which shard is recomputed and by which rank, and finds the faulty ranks if
 //! the two results differ. Every rank reaches the same decision from the same inputs. The
-//! consequences for the job are decided elsewhere.
+//! consequences for the job are decided elsewhere. A contribution is a shard's gradient, and its
+//! note is its metadata.
 
 use std::collections::BTreeMap;
 
@@ -26,9 +27,9 @@ pub struct Audit {
     /// The shard that is computed twice.
     pub shard: u32,
     /// The rank whose contribution is used in the step.
-    pub brings: u32,
+    pub contributor: u32,
     /// The rank that recomputes the shard. In a single-rank world, this is the same rank.
-    pub audits: u32,
+    pub auditor: u32,
 }
 
 /// The result of computing the audited shard once.
@@ -44,41 +45,44 @@ pub struct Vote {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Verdict {
     /// The faulty ranks, in ascending order.
-    Wrong(Vec<u32>),
+    Faulty(Vec<u32>),
     /// The votes are inconclusive.
     Undecided,
 }
 
-/// Returns the shard to audit in `step`, if any. The last of each `every` steps is audited. The
+/// Returns the shard to audit in `step`, if any. The last of each `interval` steps is audited. The
 /// choice depends only on the job and the step, so it stays the same if the world is replaced in
 /// the middle of the step.
 #[must_use]
-pub fn shard(seed: u64, step: u64, every: Option<u64>, num_shards: u32) -> Option<u32> {
-    let is_due = step.checked_add(1)?.is_multiple_of(every?);
-    let pick = draw(seed, step, Draw::Shard).checked_rem(u64::from(num_shards))?;
+pub fn audited_shard(seed: u64, step: u64, interval: Option<u64>, num_shards: u32) -> Option<u32> {
+    let is_due = step.checked_add(1)?.is_multiple_of(interval?);
+    let pick = derive_random(seed, step, RandomStream::Shard).checked_rem(u64::from(num_shards))?;
     is_due.then(|| u32::try_from(pick).expect("a remainder modulo a u32 fits in a u32"))
 }
 
 impl Audit {
-    /// Plans the audit of `shard` in a step. `brings` lists each rank's shards. Returns `None` if
-    /// no rank contributes this shard.
+    /// Plans the audit of `shard` in a step. `shards_by_rank` lists each rank's shards. Returns
+    /// `None` if no rank contributes this shard.
     #[must_use]
-    pub fn new(seed: u64, step: u64, shard: u32, brings: &[Vec<Run>]) -> Option<Self> {
-        let has = |runs: &Vec<Run>| runs.iter().any(|run| run.shards().any(|one| one == shard));
-        let of = u32::try_from(brings.iter().position(has)?).ok()?;
-        let size = u32::try_from(brings.len()).ok()?;
-        let others = u64::from(size.saturating_sub(1));
-        let audits = match draw(seed, step, Draw::Rank).checked_rem(others) {
-            None => of,
+    pub fn new(seed: u64, step: u64, shard: u32, shards_by_rank: &[Vec<Run>]) -> Option<Self> {
+        let has_shard = |runs: &Vec<Run>| {
+            runs.iter()
+                .any(|run| run.shards().any(|other| other == shard))
+        };
+        let contributor = u32::try_from(shards_by_rank.iter().position(has_shard)?).ok()?;
+        let size = u32::try_from(shards_by_rank.len()).ok()?;
+        let num_others = u64::from(size.saturating_sub(1));
+        let auditor = match derive_random(seed, step, RandomStream::Rank).checked_rem(num_others) {
+            None => contributor,
             Some(pick) => {
-                let place = (u64::from(of) + 1 + pick) % u64::from(size);
-                u32::try_from(place).expect("a remainder modulo a u32 fits in a u32")
+                let auditor_index = (u64::from(contributor) + 1 + pick) % u64::from(size);
+                u32::try_from(auditor_index).expect("a remainder modulo a u32 fits in a u32")
             }
         };
         Some(Self {
             shard,
-            brings: of,
-            audits,
+            contributor,
+            auditor,
         })
     }
 }
@@ -87,7 +91,7 @@ impl Audit {
 /// rest, with one vote per rank. The verdict is undecided if there is no majority or if the
 /// majority's result was computed only once.
 #[must_use]
-pub fn judge(votes: &[Vote]) -> Verdict {
+pub fn tally_votes(votes: &[Vote]) -> Verdict {
     let mut ballots: BTreeMap<u32, Option<Hash>> = BTreeMap::new();
     for vote in votes {
         let ballot = ballots.entry(vote.rank).or_insert(Some(vote.hash));
@@ -98,34 +102,34 @@ pub fn judge(votes: &[Vote]) -> Verdict {
         *counts.entry(*hash).or_default() += 1;
     }
     let num_ballots: usize = counts.values().sum();
-    let is_seen_twice = |hash: &Hash| votes.iter().filter(|vote| vote.hash == *hash).count() > 1;
+    let is_confirmed = |hash: &Hash| votes.iter().filter(|vote| vote.hash == *hash).count() > 1;
     let majority = counts.iter().find(|(_, count)| **count * 2 > num_ballots);
-    let Some((right, _)) = majority.filter(|(hash, _)| is_seen_twice(hash)) else {
+    let Some((majority_hash, _)) = majority.filter(|(hash, _)| is_confirmed(hash)) else {
         return Verdict::Undecided;
     };
     let wrong = ballots
         .iter()
-        .filter(|(_, ballot)| **ballot != Some(*right));
-    Verdict::Wrong(wrong.map(|(rank, _)| *rank).collect())
+        .filter(|(_, ballot)| **ballot != Some(*majority_hash));
+    Verdict::Faulty(wrong.map(|(rank, _)| *rank).collect())
 }
 
 /// The purpose of a pseudorandom number.
 #[derive(Clone, Copy)]
-enum Draw {
+enum RandomStream {
     Shard = 1,
     Rank = 2,
 }
 
 /// Derives a pseudorandom number from the arguments by applying the SplitMix64 finalizer (Steele,
 /// Lea and Flood 2014) to each in turn.
-fn draw(seed: u64, step: u64, what: Draw) -> u64 {
+fn derive_random(seed: u64, step: u64, stream: RandomStream) -> u64 {
     let mix = |state: u64, part: u64| {
         let mut z = (state ^ part).wrapping_add(0x9e37_79b9_7f4a_7c15);
         z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
         z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
         z ^ (z >> 31)
     };
-    [seed, step, what as u64].into_iter().fold(0, mix)
+    [seed, step, stream as u64].into_iter().fold(0, mix)
 }
 
 #[cfg(test)]
@@ -133,33 +137,33 @@ mod tests {
     use super::*;
     use muster_cluster::tree;
 
-    fn brings(num_shards: u32, size: u32) -> Vec<Vec<Run>> {
+    fn shards_by_rank(num_shards: u32, size: u32) -> Vec<Vec<Run>> {
         let runs = tree::runs(num_shards, size).expect("no more ranks than shards");
         runs.into_iter().map(|run| vec![run]).collect()
     }
 
     #[test]
     fn every_nth_step_is_audited_and_all_shards_and_ranks_are_chosen() {
-        let audited = |every| {
+        let audited = |interval| {
             let steps = 0..12;
-            let due = steps.filter(|step| shard(3, *step, every, 8).is_some());
+            let due = steps.filter(|step| audited_shard(3, *step, interval, 8).is_some());
             due.collect::<Vec<u64>>()
         };
         assert_eq!(audited(None), [0; 0]);
         assert_eq!(audited(Some(1)), (0..12).collect::<Vec<_>>());
         assert_eq!(audited(Some(5)), [4, 9]);
         for size in 1..=8 {
-            let brings = brings(8, size);
+            let shards_by_rank = shards_by_rank(8, size);
             let mut pairs = BTreeMap::new();
             for step in 0..4000 {
-                let shard = shard(3, step, Some(1), 8).expect("each step is audited");
-                let audit =
-                    Audit::new(3, step, shard, &brings).expect("a rank contributes the shard");
-                let run = brings[audit.brings as usize][0];
-                assert!(run.shards().any(|one| one == shard));
-                assert!(audit.audits < size);
-                assert_eq!(audit.audits == audit.brings, size == 1, "{audit:?}");
-                *pairs.entry((shard, audit.audits)).or_insert(0u32) += 1;
+                let shard = audited_shard(3, step, Some(1), 8).expect("each step is audited");
+                let audit = Audit::new(3, step, shard, &shards_by_rank)
+                    .expect("a rank contributes the shard");
+                let run = shards_by_rank[audit.contributor as usize][0];
+                assert!(run.shards().any(|other| other == shard));
+                assert!(audit.auditor < size);
+                assert_eq!(audit.auditor == audit.contributor, size == 1, "{audit:?}");
+                *pairs.entry((shard, audit.auditor)).or_insert(0u32) += 1;
             }
             let num_pairs = 8 * (size as usize - 1).max(1);
             assert_eq!(pairs.len(), num_pairs, "every other rank audits each shard");
@@ -171,18 +175,18 @@ mod tests {
 
     #[test]
     fn audited_shard_depends_on_the_seed_but_not_on_the_ranks() {
-        let picks = |seed| (0..50).map(move |step| shard(seed, step, Some(1), 64));
+        let picks = |seed| (0..50).map(move |step| audited_shard(seed, step, Some(1), 64));
         assert!(picks(1).eq(picks(1)));
         let num_same = picks(1).zip(picks(2)).filter(|(a, b)| a == b).count();
         assert!(num_same < 10, "{num_same} of 50");
         // Ranks contribute non-contiguous shards, as in the first step after a recovery.
         let runs = |list: &[(u32, u32)]| list.iter().map(|(a, b)| Run::new(*a, *b)).collect();
-        let brings: Vec<Vec<Run>> = vec![runs(&[(0, 2), (5, 6)]), runs(&[(2, 5), (6, 8)])];
-        let audit = Audit::new(1, 4, 5, &brings).expect("rank 0 contributes the shard");
-        assert_eq!((audit.brings, audit.audits), (0, 1));
-        assert_eq!(Audit::new(1, 4, 8, &brings), None);
-        assert_eq!(shard(1, 4, Some(1), 0), None);
-        assert_eq!(shard(1, u64::MAX, Some(1), 8), None);
+        let shards_by_rank: Vec<Vec<Run>> = vec![runs(&[(0, 2), (5, 6)]), runs(&[(2, 5), (6, 8)])];
+        let audit = Audit::new(1, 4, 5, &shards_by_rank).expect("rank 0 contributes the shard");
+        assert_eq!((audit.contributor, audit.auditor), (0, 1));
+        assert_eq!(Audit::new(1, 4, 8, &shards_by_rank), None);
+        assert_eq!(audited_shard(1, 4, Some(1), 0), None);
+        assert_eq!(audited_shard(1, u64::MAX, Some(1), 8), None);
     }
 
     /// Judges votes written as text: `0a 1b 2a` means that ranks 0 and 2 got the same result.
@@ -195,12 +199,12 @@ mod tests {
             }
         };
         let votes: Vec<Vote> = votes.split_whitespace().map(vote).collect();
-        judge(&votes)
+        tally_votes(&votes)
     }
 
     #[test]
     fn minority_ranks_are_faulty_and_no_majority_is_undecided() {
-        let wrong = |ranks: &[u32]| Verdict::Wrong(ranks.to_vec());
+        let wrong = |ranks: &[u32]| Verdict::Faulty(ranks.to_vec());
         for (votes, expected) in [
             // The contributing rank is wrong, always or once; then the auditing rank is.
             ("0b 1a  0b 1a 2a", wrong(&[0])),
@@ -223,6 +227,6 @@ mod tests {
         ] {
             assert_eq!(verdict(votes), expected, "{votes}");
         }
-        assert_eq!(judge(&[]), Verdict::Undecided);
+        assert_eq!(tally_votes(&[]), Verdict::Undecided);
     }
 }

@@ -5,7 +5,7 @@ mod activity;
 mod handoff;
 mod leaving;
 mod mailbox;
-mod turn;
+mod program_event;
 
 use std::fmt;
 use std::time::Duration;
@@ -21,12 +21,12 @@ use crate::outbox::Outbox;
 use activity::Activity;
 pub use activity::ActivityKind;
 use handoff::Handoff;
-pub(crate) use handoff::{Next, Received, RendezvousResult};
-pub use leaving::Leaving;
-pub(crate) use leaving::Outside;
+pub(crate) use handoff::{Received, RendezvousEvent, RendezvousResult};
+pub use leaving::GracePeriod;
+pub(crate) use leaving::IdleAction;
 use mailbox::Mailbox;
 pub use mailbox::{Event, ReceivedPart, StandbyMessage};
-pub use turn::Turn;
+pub use program_event::ProgramEvent;
 
 /// The maximum number of unacknowledged records. A rank that reaches it blocks.
 const MAX_UNACKED: usize = 65_536;
@@ -53,18 +53,18 @@ pub struct Control<L> {
     revoker: Option<Revoker>,
     handoff: Handoff<L>,
     /// The reason to close the world after the current step.
-    pause: Option<String>,
+    pause_reason: Option<String>,
     /// Whether this rank was ordered to stop. The flag is sent in the next step's note.
     is_stopped: bool,
     /// The time at which this process was asked to exit. It exits once that loses no step.
-    leaves_since: Option<Duration>,
+    leave_requested_at: Option<Duration>,
     is_dismissed: bool,
     /// Whether a snapshot is being written.
     is_writing: bool,
     rank_error: Option<RankError>,
     /// The device-to-device transport failure that makes later worlds send vectors through the
     /// host.
-    refusal: Option<String>,
+    device_link_failure: Option<String>,
     activity: Activity,
 }
 
@@ -121,13 +121,13 @@ impl<L> Control<L> {
             mailbox: Mailbox::default(),
             revoker: None,
             handoff: Handoff::default(),
-            pause: None,
+            pause_reason: None,
             is_stopped: false,
-            leaves_since: None,
+            leave_requested_at: None,
             is_dismissed: false,
             is_writing: false,
             rank_error: None,
-            refusal: None,
+            device_link_failure: None,
             activity: Activity::default(),
         }
     }
@@ -139,7 +139,7 @@ impl<L> Control<L> {
     }
 
     /// Returns the identity of this process with an earlier generation.
-    pub(crate) fn key_in(&self, generation: u64) -> v1::RankKey {
+    pub(crate) fn key_with_generation(&self, generation: u64) -> v1::RankKey {
         v1::RankKey {
             generation,
             ..self.key.clone()
@@ -147,9 +147,9 @@ impl<L> Control<L> {
     }
 
     /// Records the start of an activity after `step` steps.
-    pub(crate) fn begin(&mut self, doing: ActivityKind, step: u64, now: Duration) {
+    pub(crate) fn begin(&mut self, kind: ActivityKind, step: u64, now: Duration) {
         self.activity = Activity {
-            doing,
+            kind,
             step,
             since: now,
         };
@@ -176,8 +176,8 @@ impl<L> Control<L> {
         for record in &mut records {
             // Records inherited with a state came from another process; report them under this
             // one's key.
-            let is_own = |made: &v1::RankKey| made.process == self.key.process;
-            if !record.key.as_ref().is_some_and(is_own) {
+            let is_own_key = |key: &v1::RankKey| key.process == self.key.process;
+            if !record.key.as_ref().is_some_and(is_own_key) {
                 record.key = Some(self.key.clone());
             }
         }
@@ -189,18 +189,18 @@ impl<L> Control<L> {
         Effects {
             records,
             reports: std::mem::take(&mut self.reports),
-            ends: self.leaves_since.is_some() && self.machine.may_leave(),
+            ends: self.leave_requested_at.is_some() && self.machine.may_leave(),
         }
     }
 
     /// Queues a report for the coordinator, and keeps it for resending.
     pub fn report(&mut self, report: Report) {
-        self.outbox.keep(&self.key, &report);
-        self.mention(report);
+        self.outbox.insert(&self.key, &report);
+        self.report_best_effort(report);
     }
 
     /// Queues an informational report, which may be lost if the connection drops.
-    pub fn mention(&mut self, report: Report) {
+    pub fn report_best_effort(&mut self, report: Report) {
         self.reports.push(v1::RankReport {
             key: Some(self.key.clone()),
             report: Some(report),
@@ -209,8 +209,8 @@ impl<L> Control<L> {
 
     /// Returns the reports to resend to a restarted worker daemon.
     #[must_use]
-    pub fn reports_again(&self) -> Vec<v1::RankReport> {
-        self.outbox.again(&self.key)
+    pub fn reports_to_resend(&self) -> Vec<v1::RankReport> {
+        self.outbox.to_resend(&self.key)
     }
 
     /// Handles a message from the worker. Repeated orders have no effect.
@@ -221,15 +221,15 @@ impl<L> Control<L> {
                 self.key = assignment.key();
                 // Orders for this world come after the assignment, possibly before the rank enters
                 // it.
-                self.pause = None;
+                self.pause_reason = None;
                 self.outbox.enter_world(&self.key);
-                self.machine.assigned(assignment.generation);
+                self.machine.on_assigned(assignment.generation);
                 self.assignment = Some(assignment);
             }
             Message::Order(v1::RankOrder {
                 key: Some(key),
                 order: Some(order),
-            }) => self.take_order(key.generation, order),
+            }) => self.handle_order(key.generation, order),
             Message::Ack(ack) if ack.job == self.key.job && ack.history == self.key.history => {
                 self.machine.acked((ack.step, ack.evaluated));
             }
@@ -237,14 +237,14 @@ impl<L> Control<L> {
         }
     }
 
-    fn take_order(&mut self, generation: u64, order: Order) {
+    fn handle_order(&mut self, generation: u64, order: Order) {
         match order {
             Order::Peers(peers) => self.peers = Some((generation, peers)),
             Order::Follow(follow) => self.follow = Some(follow),
             Order::Stop(_) => self.is_stopped = true,
             Order::Committed(committed) => {
-                self.outbox.committed(committed.step);
-                self.machine.committed(committed.step);
+                self.outbox.on_committed(committed.step);
+                self.machine.on_committed(committed.step);
             }
             Order::Dismiss(_) => self.is_dismissed = true,
             Order::Close(close) => {
@@ -256,7 +256,7 @@ impl<L> Control<L> {
             }
             Order::Pause(pause) => {
                 if self.machine.generation() == generation {
-                    self.pause = Some(pause.reason);
+                    self.pause_reason = Some(pause.reason);
                 }
             }
         }
@@ -309,7 +309,7 @@ impl<L> Control<L> {
         }
         if let Error::Device { what } = error {
             // Every rank's holdings are intact, so the next world can continue through the host.
-            self.refuse_devices(what);
+            self.disable_device_links(what);
         }
         let cause = Cause {
             lost: error.missed().iter().map(|rank| rank.0).collect(),
@@ -321,14 +321,15 @@ impl<L> Control<L> {
     }
 
     /// Makes later worlds send vectors through the host. Only the first reason is kept.
-    pub fn refuse_devices(&mut self, why: &str) {
-        self.refusal.get_or_insert_with(|| why.to_owned());
+    pub fn disable_device_links(&mut self, reason: &str) {
+        self.device_link_failure
+            .get_or_insert_with(|| reason.to_owned());
     }
 
     /// Returns the reason for falling back to host transfers, if any.
     #[must_use]
-    pub fn refusal(&self) -> Option<String> {
-        self.refusal.clone()
+    pub fn device_link_failure(&self) -> Option<String> {
+        self.device_link_failure.clone()
     }
 
     /// Whether this rank was ordered to stop.
@@ -338,8 +339,8 @@ impl<L> Control<L> {
     }
 
     /// Returns the reason to close the world after the current step, if any.
-    pub(crate) fn pause(&self) -> Option<String> {
-        self.pause.clone()
+    pub(crate) fn pause_reason(&self) -> Option<String> {
+        self.pause_reason.clone()
     }
 
     /// Returns the next assignment, `Some(None)` if the process is dismissed, or `None` if neither
@@ -356,12 +357,15 @@ impl<L> Control<L> {
         if !self.machine.is_open() {
             return Some(Err(RankError::Closed));
         }
-        let peers = self.peers.as_ref().filter(|(of, _)| *of == generation);
+        let peers = self
+            .peers
+            .as_ref()
+            .filter(|(world, _)| *world == generation);
         peers.map(|(_, peers)| Ok(peers.clone()))
     }
 
     /// Wait condition for an idle world: ready once the world is closed.
-    pub(crate) fn is_suspended(&self) -> Option<Result<(), RankError>> {
+    pub(crate) fn poll_closed(&self) -> Option<Result<(), RankError>> {
         (!self.machine.is_open()).then_some(Err(RankError::Closed))
     }
 
@@ -374,12 +378,12 @@ impl<L> Control<L> {
     }
 
     /// Releases that right after the checkpoint is written or abandoned.
-    pub(crate) fn has_written(&mut self) {
+    pub(crate) fn finish_writing(&mut self) {
         self.is_writing = false;
     }
 
     /// Wait condition: ready when no checkpoint is being written.
-    pub(crate) fn writes_nothing(&self) -> Option<Result<(), RankError>> {
+    pub(crate) fn poll_write_finished(&self) -> Option<Result<(), RankError>> {
         if !self.machine.is_open() {
             return Some(Err(RankError::Closed));
         }
@@ -387,7 +391,7 @@ impl<L> Control<L> {
     }
 
     /// Wait condition: ready when there is capacity for another step record.
-    pub(crate) fn has_record_capacity(&self) -> Option<Result<(), RankError>> {
+    pub(crate) fn poll_record_capacity(&self) -> Option<Result<(), RankError>> {
         if !self.machine.is_open() {
             return Some(Err(RankError::Closed));
         }
@@ -396,8 +400,8 @@ impl<L> Control<L> {
 
     /// Converts the result of the rank's lifecycle into an [`Ending`], and queues a report if one
     /// is needed.
-    pub fn conclude(&mut self, lived: Result<(), RankError>) -> Ending {
-        let report = match lived {
+    pub fn conclude(&mut self, result: Result<(), RankError>) -> Ending {
+        let report = match result {
             Ok(()) => return Ending::Dismissed,
             Err(RankError::Closed) => return Ending::Useless,
             Err(RankError::Fault(message)) => {
@@ -411,7 +415,7 @@ impl<L> Control<L> {
             }) => {
                 return match was_killed {
                     true => Ending::Fault { message, exit_code },
-                    false => self.end_the_job(message, Vec::new(), exit_code),
+                    false => self.fail_job(message, Vec::new(), exit_code),
                 };
             }
             Err(RankError::Unable(reason)) => {
@@ -430,18 +434,18 @@ impl<L> Control<L> {
                     reason,
                 })
             }
-            Err(RankError::Failed(message)) => return self.end_the_job(message, Vec::new(), 0),
+            Err(RankError::Failed(message)) => return self.fail_job(message, Vec::new(), 0),
             Err(RankError::Undecided { message, ranks }) => {
-                return self.end_the_job(message, ranks, 0);
+                return self.fail_job(message, ranks, 0);
             }
         };
         self.report(report);
         Ending::Reported
     }
 
-    fn end_the_job(&mut self, message: String, ranks: Vec<u32>, exit_code: u8) -> Ending {
+    fn fail_job(&mut self, message: String, ranks: Vec<u32>, exit_code: u8) -> Ending {
         tracing::error!(reason = message, "the job cannot continue");
-        self.machine.failed(v1::Failed {
+        self.machine.on_failed(v1::Failed {
             message,
             ranks,
             program_exit_code: exit_code.into(),

@@ -7,7 +7,8 @@
 //! its part.
 //!
 //! Ranks never wait for a follower. A follower with too many queued steps is dropped and starts
-//! over.
+//! over. A follower is a standby process, and a step note is the metadata that ranks exchange in
+//! each step.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -79,11 +80,11 @@ pub struct OutgoingPart {
 #[derive(Debug)]
 pub struct Feed<S, T> {
     /// The number of steps that this rank has applied, or `None` while it has no state.
-    at: Option<u64>,
+    num_applied: Option<u64>,
     /// The last step, kept for followers that are one step behind.
     last: Option<(u64, T)>,
     /// The maximum number of queued steps per follower.
-    max_waiting: usize,
+    max_queued: usize,
     /// The followers, keyed by connection.
     followers: BTreeMap<u64, Follower<S, T>>,
 }
@@ -92,26 +93,26 @@ pub struct Feed<S, T> {
 struct Follower<S, T> {
     ticket: Option<Ticket>,
     /// Messages that are sent before any step.
-    first: VecDeque<Item<S, T>>,
+    priority: VecDeque<Item<S, T>>,
     /// The steps waiting to be sent.
     steps: VecDeque<(u64, T)>,
     /// The first step to keep for the follower, or `None` if no steps are kept.
-    keeps_from: Option<u64>,
+    retain_from: Option<u64>,
     /// Whether steps are being sent, which starts once the follower names the first one.
-    flows: bool,
+    is_streaming: bool,
     /// Whether [`Item::Level`] has been sent since the last step.
-    is_level: bool,
+    is_caught_up: bool,
 }
 
 impl<S, T> Default for Follower<S, T> {
     fn default() -> Self {
         Self {
             ticket: None,
-            first: VecDeque::new(),
+            priority: VecDeque::new(),
             steps: VecDeque::new(),
-            keeps_from: None,
-            flows: false,
-            is_level: false,
+            retain_from: None,
+            is_streaming: false,
+            is_caught_up: false,
         }
     }
 }
@@ -119,25 +120,25 @@ impl<S, T> Default for Follower<S, T> {
 impl<S, T> Follower<S, T> {
     fn refuse(&mut self, ask: Ask) {
         self.stop();
-        self.first.push_back(Item::Refused(ask));
+        self.priority.push_back(Item::Refused(ask));
     }
 
     fn stop(&mut self) {
         self.steps.clear();
-        self.keeps_from = None;
-        self.flows = false;
-        self.is_level = false;
+        self.retain_from = None;
+        self.is_streaming = false;
+        self.is_caught_up = false;
     }
 }
 
 impl<S, T: Clone> Feed<S, T> {
-    /// Creates a feed that queues at most `max_waiting` steps per follower.
+    /// Creates a feed that queues at most `max_queued` steps per follower.
     #[must_use]
-    pub fn new(max_waiting: usize) -> Self {
+    pub fn new(max_queued: usize) -> Self {
         Self {
-            at: None,
+            num_applied: None,
             last: None,
-            max_waiting,
+            max_queued,
             followers: BTreeMap::new(),
         }
     }
@@ -173,7 +174,7 @@ impl<S, T: Clone> Feed<S, T> {
         };
         follower.ticket = None;
         follower.steps.retain(|(step, _)| *step >= from);
-        let Some(at) = self.at else {
+        let Some(num_applied) = self.num_applied else {
             return follower.refuse(ask);
         };
         if follower.steps.is_empty()
@@ -181,13 +182,16 @@ impl<S, T: Clone> Feed<S, T> {
         {
             follower.steps.push_back(last);
         }
-        let next = follower.steps.front().map_or(at, |(step, _)| *step);
+        let next = follower
+            .steps
+            .front()
+            .map_or(num_applied, |(step, _)| *step);
         if next > from {
             return follower.refuse(ask);
         }
-        follower.keeps_from = Some(from);
-        follower.flows = true;
-        follower.is_level = false;
+        follower.retain_from = Some(from);
+        follower.is_streaming = true;
+        follower.is_caught_up = false;
     }
 
     /// Returns the followers' tickets, for this rank's next step note.
@@ -199,14 +203,14 @@ impl<S, T: Clone> Feed<S, T> {
 
     /// Takes the tickets whose parts all appear in a step's `notes`, each with its connection.
     /// These followers receive their parts after that step.
-    pub fn agreed(&mut self, notes: &[Ticket]) -> Vec<(u64, Ticket)> {
-        let held: BTreeSet<&Ticket> = notes.iter().collect();
-        let is_held = |ticket: &Ticket| {
-            (0..ticket.parts).all(|part| held.contains(&Ticket { part, ..*ticket }))
+    pub fn take_agreed(&mut self, notes: &[Ticket]) -> Vec<(u64, Ticket)> {
+        let announced: BTreeSet<&Ticket> = notes.iter().collect();
+        let is_complete = |ticket: &Ticket| {
+            (0..ticket.parts).all(|part| announced.contains(&Ticket { part, ..*ticket }))
         };
         let followers = self.followers.iter_mut();
         let agreed = followers.filter_map(|(connection, follower)| {
-            let ticket = follower.ticket.take_if(|ticket| is_held(ticket))?;
+            let ticket = follower.ticket.take_if(|ticket| is_complete(ticket))?;
             Some((*connection, ticket))
         });
         agreed.collect()
@@ -214,17 +218,17 @@ impl<S, T: Clone> Feed<S, T> {
 
     /// Queues a part of the current state for a follower. The rank that sends part 0 also keeps all
     /// later steps for that follower.
-    pub fn give(&mut self, connection: u64, ticket: Ticket, part: S) {
+    pub fn push_part(&mut self, connection: u64, ticket: Ticket, part: S) {
         if let Some(follower) = self.followers.get_mut(&connection) {
             follower.stop();
-            follower.first.push_back(Item::Part(part));
-            follower.keeps_from = self.at.filter(|_| ticket.part == 0);
+            follower.priority.push_back(Item::Part(part));
+            follower.retain_from = self.num_applied.filter(|_| ticket.part == 0);
         }
     }
 
     /// Refuses all outstanding tickets when a new world starts, because the ranks that hold them
     /// may be at different steps.
-    pub fn entered(&mut self) {
+    pub fn on_new_world(&mut self) {
         for follower in self.followers.values_mut() {
             if let Some(ticket) = follower.ticket.take() {
                 follower.refuse(Ask::State(ticket));
@@ -233,11 +237,11 @@ impl<S, T: Clone> Feed<S, T> {
     }
 
     /// Records that this rank's state was replaced by one at `step`.
-    pub fn restarted(&mut self, step: u64) {
-        self.at = Some(step);
+    pub fn reset_to(&mut self, step: u64) {
+        self.num_applied = Some(step);
         self.last = None;
         for follower in self.followers.values_mut() {
-            if let Some(from) = follower.keeps_from {
+            if let Some(from) = follower.retain_from {
                 follower.refuse(Ask::Steps { from });
             }
         }
@@ -245,40 +249,40 @@ impl<S, T: Clone> Feed<S, T> {
 
     /// Queues a step that this rank has applied or is about to apply. Drops the followers with too
     /// many queued steps, and returns their connections for the caller to close.
-    pub fn applied(&mut self, step: u64, what: &T) -> Vec<u64> {
-        self.at = Some(step + 1);
-        self.last = Some((step, what.clone()));
-        let mut slow = Vec::new();
+    pub fn push_step(&mut self, step: u64, data: &T) -> Vec<u64> {
+        self.num_applied = Some(step + 1);
+        self.last = Some((step, data.clone()));
+        let mut slow_followers = Vec::new();
         for (connection, follower) in &mut self.followers {
-            if follower.keeps_from.is_none_or(|from| from > step) {
+            if follower.retain_from.is_none_or(|from| from > step) {
                 continue;
             }
-            follower.is_level = false;
-            follower.steps.push_back((step, what.clone()));
-            if follower.steps.len() > self.max_waiting {
-                slow.push(*connection);
+            follower.is_caught_up = false;
+            follower.steps.push_back((step, data.clone()));
+            if follower.steps.len() > self.max_queued {
+                slow_followers.push(*connection);
             }
         }
-        for connection in &slow {
+        for connection in &slow_followers {
             self.followers.remove(connection);
         }
-        slow
+        slow_followers
     }
 
     /// Takes the next message for this connection, if any.
     pub fn next(&mut self, connection: u64) -> Option<Item<S, T>> {
         let follower = self.followers.get_mut(&connection)?;
-        if let Some(first) = follower.first.pop_front() {
-            return Some(first);
+        if let Some(item) = follower.priority.pop_front() {
+            return Some(item);
         }
-        if !follower.flows {
+        if !follower.is_streaming {
             return None;
         }
         if let Some((_, step)) = follower.steps.pop_front() {
             return Some(Item::Step(step));
         }
-        let is_new = !std::mem::replace(&mut follower.is_level, true);
-        let step = self.at.filter(|_| is_new)?;
+        let is_new = !std::mem::replace(&mut follower.is_caught_up, true);
+        let step = self.num_applied.filter(|_| is_new)?;
         Some(Item::Level { step })
     }
 }
@@ -287,7 +291,7 @@ impl<S, T: Clone> Feed<S, T> {
 mod tests {
     use super::*;
 
-    type Fed = Item<&'static str, u64>;
+    type TestItem = Item<&'static str, u64>;
 
     fn ticket(process: u64, part: u8) -> Ticket {
         Ticket {
@@ -300,38 +304,41 @@ mod tests {
 
     fn feed_at(step: u64) -> Feed<&'static str, u64> {
         let mut feed = Feed::new(3);
-        feed.restarted(step);
+        feed.reset_to(step);
         feed.connected(1);
         feed
     }
 
-    fn all(feed: &mut Feed<&'static str, u64>) -> Vec<Fed> {
+    fn drain(feed: &mut Feed<&'static str, u64>) -> Vec<TestItem> {
         std::iter::from_fn(|| feed.next(1)).collect()
     }
 
     #[test]
     fn part_is_copied_after_the_step_whose_notes_contain_all_tickets() {
         let mut feed = feed_at(5);
-        let mine = ticket(9, 0);
-        feed.asked(1, Ask::State(mine));
-        assert_eq!(feed.tickets(), [mine]);
-        assert_eq!(feed.agreed(&[mine, ticket(8, 1)]), []);
-        let older = Ticket {
+        let requested = ticket(9, 0);
+        feed.asked(1, Ask::State(requested));
+        assert_eq!(feed.tickets(), [requested]);
+        assert_eq!(feed.take_agreed(&[requested, ticket(8, 1)]), []);
+        let stale_ticket = Ticket {
             attempt: 0,
             ..ticket(9, 1)
         };
-        assert_eq!(feed.agreed(&[mine, older]), []);
-        assert_eq!(feed.agreed(&[ticket(9, 1), mine]), [(1, mine)]);
+        assert_eq!(feed.take_agreed(&[requested, stale_ticket]), []);
+        assert_eq!(
+            feed.take_agreed(&[ticket(9, 1), requested]),
+            [(1, requested)]
+        );
         assert_eq!(feed.tickets(), []);
-        feed.applied(5, &5);
-        feed.give(1, mine, "half");
+        feed.push_step(5, &5);
+        feed.push_part(1, requested, "half");
         // Later steps are kept, and are sent once the part has arrived.
-        feed.applied(6, &6);
-        assert_eq!(all(&mut feed), [Item::Part("half")]);
+        feed.push_step(6, &6);
+        assert_eq!(drain(&mut feed), [Item::Part("half")]);
         feed.asked(1, Ask::Steps { from: 6 });
-        assert_eq!(all(&mut feed), [Item::Step(6), Item::Level { step: 7 }]);
-        feed.applied(7, &7);
-        assert_eq!(all(&mut feed), [Item::Step(7), Item::Level { step: 8 }]);
+        assert_eq!(drain(&mut feed), [Item::Step(6), Item::Level { step: 7 }]);
+        feed.push_step(7, &7);
+        assert_eq!(drain(&mut feed), [Item::Step(7), Item::Level { step: 8 }]);
     }
 
     #[test]
@@ -343,16 +350,16 @@ mod tests {
             (6, vec![Item::Refused(Ask::Steps { from: 6 })]),
         ] {
             let mut feed = feed_at(7);
-            feed.applied(7, &7);
+            feed.push_step(7, &7);
             feed.asked(1, Ask::Steps { from });
-            assert_eq!(all(&mut feed), expected, "from {from}");
+            assert_eq!(drain(&mut feed), expected, "from {from}");
         }
         // A follower that is ahead does not receive steps that it already has.
         let mut feed = feed_at(8);
         feed.asked(1, Ask::Steps { from: 9 });
-        feed.applied(8, &8);
-        feed.applied(9, &9);
-        assert_eq!(all(&mut feed), [Item::Step(9), Item::Level { step: 10 }]);
+        feed.push_step(8, &8);
+        feed.push_step(9, &9);
+        assert_eq!(drain(&mut feed), [Item::Step(9), Item::Level { step: 10 }]);
         // A rank without a state has no steps to send.
         let mut empty = Feed::<&str, u64>::new(3);
         empty.connected(1);
@@ -365,9 +372,9 @@ mod tests {
         let mut feed = feed_at(0);
         feed.asked(1, Ask::Steps { from: 0 });
         for step in 0..3 {
-            assert_eq!(feed.applied(step, &step), [0; 0]);
+            assert_eq!(feed.push_step(step, &step), [0; 0]);
         }
-        assert_eq!(feed.applied(3, &3), [1]);
+        assert_eq!(feed.push_step(3, &3), [1]);
         assert!(!feed.has(1));
         assert_eq!(feed.next(1), None);
     }
@@ -376,12 +383,12 @@ mod tests {
     fn new_world_or_new_state_refuses_outstanding_requests() {
         let mut feed = feed_at(3);
         feed.asked(1, Ask::State(ticket(9, 1)));
-        feed.entered();
+        feed.on_new_world();
         assert_eq!(feed.tickets(), []);
         let refused = Item::Refused(Ask::State(ticket(9, 1)));
-        assert_eq!(all(&mut feed), [refused]);
+        assert_eq!(drain(&mut feed), [refused]);
         feed.asked(1, Ask::Steps { from: 3 });
-        feed.restarted(5);
-        assert_eq!(all(&mut feed), [Item::Refused(Ask::Steps { from: 3 })]);
+        feed.reset_to(5);
+        assert_eq!(drain(&mut feed), [Item::Refused(Ask::Steps { from: 3 })]);
     }
 }

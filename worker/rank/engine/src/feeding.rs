@@ -9,7 +9,7 @@ use crate::work::Work;
 impl<P: Process> Work<P> {
     /// Copies the state parts that all ranks agreed to send after this step.
     pub(crate) async fn copy_parts(&self, tickets: &[Ticket]) -> Result<(), RankError> {
-        let agreed = self.process.feed(|feed| feed.agreed(tickets));
+        let agreed = self.process.feed(|feed| feed.take_agreed(tickets));
         if agreed.is_empty() {
             return Ok(());
         }
@@ -20,8 +20,8 @@ impl<P: Process> Work<P> {
             (records, machine.last_acked())
         });
         for (connection, ticket) in agreed {
-            let (place, count) = (usize::from(ticket.part), usize::from(ticket.parts));
-            let range = part_range(self.trainer.num_state_values(), place, count);
+            let (index, count) = (usize::from(ticket.part), usize::from(ticket.parts));
+            let range = part_range(self.trainer.num_state_values(), index, count);
             let part = OutgoingPart {
                 attempt: ticket.attempt,
                 head: self.trainer.head(),
@@ -30,7 +30,7 @@ impl<P: Process> Work<P> {
                 acked,
             };
             self.process
-                .feed(|feed| feed.give(connection, ticket, part));
+                .feed(|feed| feed.push_part(connection, ticket, part));
         }
         Ok(())
     }

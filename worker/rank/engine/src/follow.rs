@@ -16,14 +16,14 @@ use crate::follower::{Follower, Input, Output};
 use crate::machine::RankMachine;
 use crate::process::{Lengths, Place, Process, wait_for};
 use crate::work::Work;
-use crate::world::Times;
+use crate::world::StepTimes;
 
 /// The follower task's state machine and the data that it has received.
-struct Following<'a, P: Process> {
+struct FollowerTask<'a, P: Process> {
     work: &'a mut Work<P>,
     machine: Follower,
     addresses: BTreeMap<ProcessId, String>,
-    calls: BTreeSet<ProcessId>,
+    connections: BTreeSet<ProcessId>,
     heads: BTreeMap<ProcessId, (u64, Head)>,
     parts: BTreeMap<ProcessId, (u64, ReceivedPart)>,
 }
@@ -31,21 +31,21 @@ struct Following<'a, P: Process> {
 /// Follows the job until a world is assigned. Returns `None` if the process is dismissed.
 pub(crate) async fn follow<P: Process>(
     work: &mut Work<P>,
-    me: ProcessId,
+    process_id: ProcessId,
 ) -> Result<Option<v1::Assignment>, RankError> {
     let process = work.process.clone();
-    let mut following = Following {
+    let mut following = FollowerTask {
         work,
-        machine: Follower::new(me),
+        machine: Follower::new(process_id),
         addresses: BTreeMap::new(),
-        calls: BTreeSet::new(),
+        connections: BTreeSet::new(),
         heads: BTreeMap::new(),
         parts: BTreeMap::new(),
     };
-    let result = following.until_a_world().await;
+    let result = following.run_until_assigned().await;
     process.update(Control::close_mailbox);
-    for call in &following.calls {
-        process.hang_up(*call);
+    for peer in &following.connections {
+        process.hang_up(*peer);
     }
     match result {
         // The assigned world is already closed. Keep the holdings as reported, and wait for the
@@ -55,20 +55,24 @@ pub(crate) async fn follow<P: Process>(
     }
 }
 
-impl<P: Process> Following<'_, P> {
-    async fn until_a_world(&mut self) -> Result<Option<v1::Assignment>, RankError> {
+impl<P: Process> FollowerTask<'_, P> {
+    async fn run_until_assigned(&mut self) -> Result<Option<v1::Assignment>, RankError> {
         loop {
-            match wait_for(&self.work.process, |control| control.news().map(Ok)).await? {
+            match wait_for(&self.work.process, |control| {
+                control.next_standby_message().map(Ok)
+            })
+            .await?
+            {
                 StandbyMessage::World(assignment) => return Ok(Some(assignment)),
                 StandbyMessage::Dismissed => return Ok(None),
                 StandbyMessage::Follow(follow) => self.set_peers(follow).await?,
-                StandbyMessage::Event(event) => self.happened(event).await?,
+                StandbyMessage::Event(event) => self.handle_event(event).await?,
             }
         }
     }
 
     async fn set_peers(&mut self, follow: v1::Follow) -> Result<(), RankError> {
-        let mut set = |feeds: Vec<v1::Feed>| -> BTreeSet<ProcessId> {
+        let mut register = |feeds: Vec<v1::Feed>| -> BTreeSet<ProcessId> {
             // A process without a feed address cannot be followed.
             let feeds = feeds.into_iter().filter(|feed| !feed.address.is_empty());
             let feeds = feeds.map(|feed| {
@@ -78,11 +82,11 @@ impl<P: Process> Following<'_, P> {
             });
             feeds.collect()
         };
-        let (ranks, others) = (set(follow.ranks), set(follow.others));
+        let (ranks, others) = (register(follow.ranks), register(follow.others));
         self.handle(Input::Peers { ranks, others }, None).await
     }
 
-    async fn happened(&mut self, event: Event) -> Result<(), RankError> {
+    async fn handle_event(&mut self, event: Event) -> Result<(), RankError> {
         let mut step = None;
         let input = match event {
             Event::Reached(process) => Input::Reached(process),
@@ -147,18 +151,18 @@ impl<P: Process> Following<'_, P> {
         let mut outputs = outputs.into_iter();
         while let Some(output) = outputs.next() {
             match output {
-                Output::Call(process) => self.call(process)?,
-                Output::HangUp(process) => {
-                    if self.calls.remove(&process) {
+                Output::Connect(process) => self.connect(process)?,
+                Output::Disconnect(process) => {
+                    if self.connections.remove(&process) {
                         self.work.process.hang_up(process);
                     }
                 }
-                Output::Ask(process, ask) => self.work.process.ask(process, ask),
-                Output::TakeOver(senders, attempt) => {
-                    if !self.take_over(&senders, attempt).await? {
+                Output::Request(process, ask) => self.work.process.ask(process, ask),
+                Output::AdoptState(senders, attempt) => {
+                    if !self.adopt_state(&senders, attempt).await? {
                         // Discard the remaining outputs, which assumed that the state was adopted.
                         let mut retry = Vec::new();
-                        self.machine.handle(Input::Spoiled, &mut retry);
+                        self.machine.handle(Input::PartsMismatch, &mut retry);
                         outputs = retry.into_iter();
                     }
                 }
@@ -176,7 +180,7 @@ impl<P: Process> Following<'_, P> {
         Ok(())
     }
 
-    fn call(&mut self, process: ProcessId) -> Result<(), RankError> {
+    fn connect(&mut self, process: ProcessId) -> Result<(), RankError> {
         let Some(address) = self.addresses.get(&process) else {
             return Ok(());
         };
@@ -185,19 +189,29 @@ impl<P: Process> Following<'_, P> {
             num_state_values: self.work.trainer.num_state_values(),
         };
         self.work.process.call(process, address, lengths)?;
-        self.calls.insert(process);
+        self.connections.insert(process);
         Ok(())
     }
 
     /// Adopts the state whose parts these senders sent. Returns `false` if the parts do not match.
-    async fn take_over(&mut self, senders: &[ProcessId], attempt: u64) -> Result<bool, RankError> {
+    async fn adopt_state(
+        &mut self,
+        senders: &[ProcessId],
+        attempt: u64,
+    ) -> Result<bool, RankError> {
         let mut parts = Vec::new();
         let mut heads = Vec::new();
         let mut acked = (0, false);
         let mut records = Vec::new();
         for sender in senders {
-            let head = self.heads.get(sender).filter(|(of, _)| *of == attempt);
-            let part = self.parts.remove(sender).filter(|(of, _)| *of == attempt);
+            let head = self
+                .heads
+                .get(sender)
+                .filter(|(part_attempt, _)| *part_attempt == attempt);
+            let part = self
+                .parts
+                .remove(sender)
+                .filter(|(part_attempt, _)| *part_attempt == attempt);
             let (Some((_, head)), Some((_, part))) = (head, part) else {
                 return Ok(false);
             };
@@ -215,17 +229,17 @@ impl<P: Process> Following<'_, P> {
         if heads.iter().any(|other| *other != head) {
             return Ok(false);
         }
-        self.begin(Place::TakeOver).await?;
+        self.begin_change(Place::TakeOver).await?;
         let work = &mut *self.work;
         work.trainer
             .take_over(head, &parts)
             .map_err(|error| failed(&error))?;
         work.last = None;
-        work.process.feed(|feed| feed.restarted(head.step.0));
+        work.process.feed(|feed| feed.reset_to(head.step.0));
         work.machine(|machine| {
-            machine.inherited(records);
+            machine.inherit_records(records);
             machine.acked(acked);
-            machine.received(head.step.0);
+            machine.on_state_received(head.step.0);
         });
         tracing::info!(
             step = head.step.0,
@@ -235,18 +249,18 @@ impl<P: Process> Following<'_, P> {
     }
 
     /// Starts a change to this process's holdings, unless they have already been reported.
-    async fn begin(&self, place: Place) -> Result<(), RankError> {
+    async fn begin_change(&self, point: Place) -> Result<(), RankError> {
         if !self.work.machine(RankMachine::begin_follow) {
             return Err(RankError::Closed);
         }
-        self.work.process.at(place).await;
+        self.work.process.at(point).await;
         Ok(())
     }
 
     async fn apply(&mut self, last: AppliedStep) -> Result<(), RankError> {
-        self.begin(Place::Follow).await?;
+        self.begin_change(Place::Follow).await?;
         let work = &mut *self.work;
-        last.context.learn(&mut *work.trainer)?;
+        last.context.apply_evaluation(&mut *work.trainer)?;
         let report = work.trainer.apply(last.vector.view(), &last.notes);
         let report = report.map_err(|error| rank_error(&error))?;
         let StepContext {
@@ -254,16 +268,18 @@ impl<P: Process> Following<'_, P> {
             acked,
             evaluation,
         } = last.context.clone();
-        let key = work.process.update(|control| control.key_in(generation));
-        let times = Times::empty(work.process.now());
-        let record = work.record_of(report, &times, key);
+        let key = work
+            .process
+            .update(|control| control.key_with_generation(generation));
+        let times = StepTimes::empty(work.process.now());
+        let record = work.build_step_record(report, &times, key);
         let last = Arc::new(last);
         work.feed_step(&last);
         work.last = Some(last);
         work.machine(|machine| {
-            machine.inherited(evaluation.into_iter().chain([record]).collect());
+            machine.inherit_records(evaluation.into_iter().chain([record]).collect());
             machine.acked(acked);
-            machine.followed();
+            machine.finish_follow();
         });
         self.work.process.at(Place::Followed).await;
         Ok(())

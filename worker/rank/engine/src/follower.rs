@@ -20,7 +20,7 @@ use muster_proto::v1;
 use crate::feed::{Ask, MAX_PARTS, Ticket};
 
 /// The number of progress reports sent during one state transfer.
-const REPORTS_OF_A_STATE: u64 = 16;
+const NUM_PROGRESS_REPORTS: u64 = 16;
 
 /// An event that a standby process reacts to.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -62,7 +62,7 @@ pub enum Input {
         bytes: u64,
     },
     /// The parts to be adopted do not belong to the same state.
-    Spoiled,
+    PartsMismatch,
     /// The reduced vector of a step has arrived.
     Step {
         /// The sending rank.
@@ -90,13 +90,13 @@ pub enum Input {
 #[derive(Clone, Debug, PartialEq)]
 pub enum Output {
     /// Connect to a process, and reconnect whenever the connection is lost.
-    Call(ProcessId),
+    Connect(ProcessId),
     /// Close the connection to a process.
-    HangUp(ProcessId),
+    Disconnect(ProcessId),
     /// Send a request to a rank.
-    Ask(ProcessId, Ask),
+    Request(ProcessId, Ask),
     /// Adopt the state made of these ranks' parts, in this order, from the given attempt.
-    TakeOver(Vec<ProcessId>, u64),
+    AdoptState(Vec<ProcessId>, u64),
     /// Apply the step that has just arrived.
     Apply,
     /// Report progress to the coordinator.
@@ -124,21 +124,21 @@ enum Phase {
         /// The ranks that do not have the next step.
         missing_step: BTreeSet<ProcessId>,
         /// The step at which this process first caught up.
-        level: Option<u64>,
+        caught_up_at: Option<u64>,
     },
 }
 
 /// The state machine of a standby process.
 #[derive(Debug)]
 pub struct Follower {
-    me: ProcessId,
+    process_id: ProcessId,
     ranks: BTreeSet<ProcessId>,
     others: BTreeSet<ProcessId>,
     reached: BTreeSet<ProcessId>,
     unreached: BTreeMap<ProcessId, String>,
     attempt: u64,
     /// The rank that sent part 0 of the last state, and therefore keeps the steps after it.
-    keeper: Option<ProcessId>,
+    step_holder: Option<ProcessId>,
     phase: Phase,
     reported: Option<v1::Following>,
 }
@@ -146,15 +146,15 @@ pub struct Follower {
 impl Follower {
     /// Creates a follower that knows no ranks yet.
     #[must_use]
-    pub fn new(me: ProcessId) -> Self {
+    pub fn new(process_id: ProcessId) -> Self {
         Self {
-            me,
+            process_id,
             ranks: BTreeSet::new(),
             others: BTreeSet::new(),
             reached: BTreeSet::new(),
             unreached: BTreeMap::new(),
             attempt: 0,
-            keeper: None,
+            step_holder: None,
             phase: Phase::Waiting,
             reported: None,
         }
@@ -178,29 +178,32 @@ impl Follower {
                 attempt,
                 step,
                 bytes,
-            } => self.part_begins(from, attempt, step, bytes, outputs),
+            } => self.on_part_started(from, attempt, step, bytes, outputs),
             Input::Arrived {
                 from,
                 attempt,
                 bytes,
-            } => self.arrived(from, attempt, bytes, outputs),
-            Input::Spoiled => self.phase = Phase::Waiting,
-            Input::Step { from, step } => self.step(from, step, outputs),
-            Input::Level { from, step: theirs } => {
+            } => self.on_bytes_arrived(from, attempt, bytes, outputs),
+            Input::PartsMismatch => self.phase = Phase::Waiting,
+            Input::Step { from, step } => self.on_step(from, step, outputs),
+            Input::Level {
+                from,
+                step: peer_step,
+            } => {
                 if let Phase::Following {
                     step,
                     source,
                     missing_step,
-                    level,
+                    caught_up_at,
                 } = &mut self.phase
                     && *source == Some(from)
-                    && *step >= theirs
+                    && *step >= peer_step
                 {
                     missing_step.clear();
-                    level.get_or_insert(*step);
+                    caught_up_at.get_or_insert(*step);
                 }
             }
-            Input::Refused { from, ask } => self.refused(from, ask),
+            Input::Refused { from, ask } => self.on_refused(from, ask),
             Input::Reached(_) | Input::Lost { .. } => {}
         }
         self.request_missing(outputs);
@@ -217,22 +220,25 @@ impl Follower {
         others: BTreeSet<ProcessId>,
         outputs: &mut Vec<Output>,
     ) {
-        let all = |ranks: &BTreeSet<ProcessId>, others: &BTreeSet<ProcessId>| -> BTreeSet<_> {
+        let union = |ranks: &BTreeSet<ProcessId>, others: &BTreeSet<ProcessId>| -> BTreeSet<_> {
             ranks.union(others).copied().collect()
         };
-        let (old, new) = (all(&self.ranks, &self.others), all(&ranks, &others));
+        let (old, new) = (union(&self.ranks, &self.others), union(&ranks, &others));
         (self.ranks, self.others) = (ranks, others);
         for process in old.difference(&new) {
-            outputs.push(Output::HangUp(*process));
+            outputs.push(Output::Disconnect(*process));
             self.reached.remove(process);
             self.unreached.remove(process);
         }
         // A process that has stopped being a rank sends nothing more.
-        let left: Vec<ProcessId> = old.difference(&self.ranks).copied().collect();
-        for process in left {
+        let former_ranks: Vec<ProcessId> = old.difference(&self.ranks).copied().collect();
+        for process in former_ranks {
             self.drop_source(process);
         }
-        outputs.extend(new.difference(&old).map(|process| Output::Call(*process)));
+        outputs.extend(
+            new.difference(&old)
+                .map(|process| Output::Connect(*process)),
+        );
     }
 
     /// Stops relying on a process. A state transfer that involves it is abandoned, and steps are
@@ -251,7 +257,7 @@ impl Follower {
         }
     }
 
-    fn refused(&mut self, from: ProcessId, ask: Ask) {
+    fn on_refused(&mut self, from: ProcessId, ask: Ask) {
         match (&mut self.phase, ask) {
             (Phase::Fetching(_), Ask::State(ticket)) if ticket.attempt == self.attempt => {
                 self.drop_source(from);
@@ -271,7 +277,7 @@ impl Follower {
         }
     }
 
-    fn part(&mut self, sender: ProcessId, attempt: u64) -> Option<&mut Part> {
+    fn part_mut(&mut self, sender: ProcessId, attempt: u64) -> Option<&mut Part> {
         let Phase::Fetching(parts) = &mut self.phase else {
             return None;
         };
@@ -279,7 +285,7 @@ impl Follower {
         parts.find(|part| part.sender == sender && attempt == self.attempt)
     }
 
-    fn part_begins(
+    fn on_part_started(
         &mut self,
         from: ProcessId,
         attempt: u64,
@@ -287,15 +293,21 @@ impl Follower {
         bytes: u64,
         outputs: &mut Vec<Output>,
     ) {
-        if let Some(part) = self.part(from, attempt) {
+        if let Some(part) = self.part_mut(from, attempt) {
             part.step = Some(step);
             part.total = bytes;
-            self.arrived(from, attempt, 0, outputs);
+            self.on_bytes_arrived(from, attempt, 0, outputs);
         }
     }
 
-    fn arrived(&mut self, from: ProcessId, attempt: u64, bytes: u64, outputs: &mut Vec<Output>) {
-        let Some(part) = self.part(from, attempt) else {
+    fn on_bytes_arrived(
+        &mut self,
+        from: ProcessId,
+        attempt: u64,
+        bytes: u64,
+        outputs: &mut Vec<Output>,
+    ) {
+        let Some(part) = self.part_mut(from, attempt) else {
             return;
         };
         part.bytes = bytes;
@@ -313,22 +325,22 @@ impl Follower {
             None => Phase::Waiting,
             Some(step) => {
                 let senders: Vec<ProcessId> = parts.iter().map(|part| part.sender).collect();
-                self.keeper = senders.first().copied();
-                outputs.push(Output::TakeOver(senders, attempt));
+                self.step_holder = senders.first().copied();
+                outputs.push(Output::AdoptState(senders, attempt));
                 Phase::Following {
                     step,
                     source: None,
                     missing_step: BTreeSet::new(),
-                    level: None,
+                    caught_up_at: None,
                 }
             }
         };
     }
 
-    fn step(&mut self, from: ProcessId, theirs: u64, outputs: &mut Vec<Output>) {
+    fn on_step(&mut self, from: ProcessId, peer_step: u64, outputs: &mut Vec<Output>) {
         if let Phase::Following { step, source, .. } = &mut self.phase
             && *source == Some(from)
-            && *step == theirs
+            && *step == peer_step
         {
             *step += 1;
             outputs.push(Output::Apply);
@@ -344,48 +356,54 @@ impl Follower {
             ..
         } = &mut self.phase
         {
-            let able = |one: &ProcessId| self.reached.contains(one) && !missing_step.contains(one);
-            let mut able = self.ranks.iter().copied().filter(able).collect::<Vec<_>>();
-            able.sort_by_key(|one| Some(*one) != self.keeper);
-            match able.first() {
+            let is_candidate =
+                |peer: &ProcessId| self.reached.contains(peer) && !missing_step.contains(peer);
+            let mut candidates = self
+                .ranks
+                .iter()
+                .copied()
+                .filter(is_candidate)
+                .collect::<Vec<_>>();
+            candidates.sort_by_key(|peer| Some(*peer) != self.step_holder);
+            match candidates.first() {
                 Some(next) => {
                     *source = Some(*next);
-                    outputs.push(Output::Ask(*next, Ask::Steps { from: *step }));
+                    outputs.push(Output::Request(*next, Ask::Steps { from: *step }));
                 }
                 // A rank that is currently unreachable may still have the step.
                 None if missing_step.is_empty() => {}
                 None => self.phase = Phase::Waiting,
             }
         }
-        let is_settled =
-            |one: &ProcessId| self.reached.contains(one) || self.unreached.contains_key(one);
-        if matches!(self.phase, Phase::Waiting) && self.ranks.iter().all(is_settled) {
+        let is_resolved =
+            |peer: &ProcessId| self.reached.contains(peer) || self.unreached.contains_key(peer);
+        if matches!(self.phase, Phase::Waiting) && self.ranks.iter().all(is_resolved) {
             self.request_state(outputs);
         }
     }
 
     fn request_state(&mut self, outputs: &mut Vec<Output>) {
-        let able: Vec<ProcessId> = self.ranks.intersection(&self.reached).copied().collect();
-        if able.is_empty() {
+        let candidates: Vec<ProcessId> = self.ranks.intersection(&self.reached).copied().collect();
+        if candidates.is_empty() {
             return;
         }
         self.attempt += 1;
         // Each standby starts at a different rank, to spread the load.
-        let start = usize::try_from(self.me.0).unwrap_or_default() % able.len();
-        let senders = able.iter().cycle().skip(start);
+        let start = usize::try_from(self.process_id.0).unwrap_or_default() % candidates.len();
+        let senders = candidates.iter().cycle().skip(start);
         let senders: Vec<ProcessId> = senders
-            .take(able.len().min(usize::from(MAX_PARTS)))
+            .take(candidates.len().min(usize::from(MAX_PARTS)))
             .copied()
             .collect();
         let parts = u8::try_from(senders.len()).unwrap_or(MAX_PARTS);
         for (part, sender) in (0u8..).zip(&senders) {
             let ticket = Ticket {
-                process: self.me,
+                process: self.process_id,
                 attempt: self.attempt,
                 part,
                 parts,
             };
-            outputs.push(Output::Ask(*sender, Ask::State(ticket)));
+            outputs.push(Output::Request(*sender, Ask::State(ticket)));
         }
         let part = |sender| Part {
             sender,
@@ -415,12 +433,12 @@ impl Follower {
             Phase::Waiting => {}
             Phase::Fetching(parts) => {
                 let total: u64 = parts.iter().map(|part| part.total).sum();
-                let taken: u64 = parts.iter().map(|part| part.bytes).sum();
-                let grain = (total / REPORTS_OF_A_STATE).max(1);
+                let received: u64 = parts.iter().map(|part| part.bytes).sum();
+                let granularity = (total / NUM_PROGRESS_REPORTS).max(1);
                 following.bytes_total = total;
-                following.bytes_taken = taken - taken % grain;
+                following.bytes_taken = received - received % granularity;
             }
-            Phase::Following { level, .. } => following.step = *level,
+            Phase::Following { caught_up_at, .. } => following.step = *caught_up_at,
         }
         if self.reported.as_ref() != Some(&following) {
             self.reported = Some(following.clone());

@@ -1,5 +1,5 @@
-//! The partial sums of a rank's contributions to the next step, stored on the host or on the
-//! model's device.
+//! The partial sums of a rank's contributions (per-shard gradients) to the next step, stored on the
+//! host or on the model's device.
 
 use std::sync::Arc;
 
@@ -62,7 +62,7 @@ impl Held {
     }
 
     /// Adds the contribution of `shard`, which must be on the same device as the others.
-    pub fn push(&mut self, shard: ShardId, values: Vector) -> Result<(), Refused> {
+    pub fn push(&mut self, shard: ShardId, values: Vector) -> Result<(), HeldError> {
         match (self, values) {
             (Held::Host(sums), values) => Ok(sums.push(shard, values.into_host()?)?),
             (Held::Device(sums), values) => Ok(sums.push(shard, DeviceSummand(values))?),
@@ -93,12 +93,12 @@ impl Held {
     }
 
     /// Returns the sum over all shards, if it is complete and on a device.
-    pub fn whole_on_device(&self, num_shards: u32) -> Option<Vector> {
+    pub fn total_on_device(&self, num_shards: u32) -> Option<Vector> {
         let Held::Device(sums) = self else {
             return None;
         };
         match &sums.subtrees()[..] {
-            [whole] if whole.run == Run::new(0, num_shards) => Some(whole.values.0.clone()),
+            [total] if total.run == Run::new(0, num_shards) => Some(total.values.0.clone()),
             _ => None,
         }
     }
@@ -114,7 +114,7 @@ impl Held {
 
 /// An error in adding a contribution.
 #[derive(Debug, thiserror::Error)]
-pub enum Refused {
+pub enum HeldError {
     #[error(transparent)]
     Push(#[from] PushError),
     #[error(transparent)]

@@ -54,4 +54,4 @@ pub use feed::OutgoingPart;
 pub use held::{DeviceSummand, Held, Reduced};
 pub use lifecycle::{Job, run_lifecycle};
 pub use process::{Connector, Links, Process, Task};
-pub use restore::identity_of;
+pub use restore::checkpoint_identity;

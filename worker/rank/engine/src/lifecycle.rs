@@ -13,7 +13,7 @@ use muster_trainer::checkpoint::{Content, Meta};
 use muster_trainer::recipe::TrainSpec;
 use v1::rank_report::Report;
 
-use crate::control::Outside;
+use crate::control::IdleAction;
 use crate::error::RankError;
 use crate::follow::follow;
 use crate::held::Held;
@@ -21,7 +21,7 @@ use crate::machine::{RankMachine, Rules};
 use crate::process::task::{Destination, Purpose};
 use crate::process::{Place, Process, Task, wait_for};
 use crate::restore::restore;
-use crate::work::{Measurements, Spent, Work};
+use crate::work::{Measurements, TimeSpent, Work};
 
 /// The job that a rank runs.
 #[derive(Debug)]
@@ -49,8 +49,8 @@ pub async fn run_lifecycle<P: Process>(
     let process = work.process.clone();
     process.at(Place::Ready).await;
     process.update(|control| control.report(Report::Ready(ready)));
-    let follows = assignment.generation == 0 && work.spec.standbys_follow();
-    let mut next = if follows {
+    let should_follow = assignment.generation == 0 && work.spec.standbys_follow();
+    let mut next = if should_follow {
         follow(&mut work, ProcessId(assignment.process)).await?
     } else {
         wait_for(&process, |control| control.next_world().map(Ok)).await?
@@ -61,7 +61,7 @@ pub async fn run_lifecycle<P: Process>(
             Err(RankError::Closed) => process.at(Place::Closed).await,
             Err(rank_error) => return Err(rank_error),
         }
-        next = outside(&work).await?;
+        next = wait_for_next_world(&work).await?;
     }
     Ok(())
 }
@@ -70,7 +70,7 @@ impl<P: Process> Task<P> {
     /// Runs the background task to completion.
     pub async fn run(self, process: P) {
         match self {
-            Task::Meet(rendezvous) => rendezvous.run(&process).await,
+            Task::Rendezvous(rendezvous) => rendezvous.run(&process).await,
             Task::Write(writing) => writing.run(&process).await,
         }
     }
@@ -86,12 +86,12 @@ async fn prepare<P: Process>(
         train,
         mut trainer,
     } = job;
-    let is_shared = spec.workers.redundancy.is_shared();
+    let is_sharded = spec.workers.redundancy.is_shared();
     let is_partitioned = spec.workers.partition.is_partitioned();
     let files = if is_partitioned {
         Content::all_partitioned()
     } else {
-        Content::all(is_shared)
+        Content::all(is_sharded)
     };
     let has_state = restore(&process, assignment, &spec.workers, &mut *trainer).await?;
     let rules = Rules {
@@ -100,28 +100,28 @@ async fn prepare<P: Process>(
         checkpoint_keep: spec.checkpoint.keep,
         evaluate_every: train.evaluate_every_steps,
         num_files: u32::try_from(files.len()).unwrap_or(u32::MAX),
-        is_shared,
+        is_sharded,
         is_partitioned,
     };
     let state = has_state.then(|| trainer.step().0);
-    let kept = if is_shared {
+    let held_segments = if is_sharded {
         segments::runs(trainer.kept())
     } else {
         Vec::new()
     };
     process.update(|control| {
         let machine = control.machine();
-        machine.prepared(rules, state);
+        machine.on_prepared(rules, state);
         if trainer.keeps_evaluations() {
-            machine.evaluates_again();
+            machine.repeat_evaluation();
         }
         if has_foreign_checkpoint(assignment) {
-            machine.has_foreign_checkpoint();
+            machine.mark_foreign_checkpoint();
         }
-        machine.keeps(kept);
+        machine.set_segments(held_segments);
     });
     if let Some(step) = state {
-        process.feed(|feed| feed.restarted(step));
+        process.feed(|feed| feed.reset_to(step));
     }
     let checkpoints = Arc::new(Destination {
         folder: assignment.checkpoint_folder.clone(),
@@ -142,10 +142,10 @@ async fn prepare<P: Process>(
         sums: None,
         measurements: Measurements::default(),
         last: None,
-        leaves_at: None,
+        leave_announced_step: None,
         evaluation: None,
         since: process.now(),
-        spent: Spent::default(),
+        time_spent: TimeSpent::default(),
         process,
         spec,
         train,
@@ -164,24 +164,26 @@ fn has_foreign_checkpoint(assignment: &v1::Assignment) -> bool {
 
 /// Waits for the next world, or returns `None` on dismissal. If the process is asked to exit in the
 /// meantime, it saves any state that it may be the only one to hold.
-async fn outside<P: Process>(work: &Work<P>) -> Result<Option<v1::Assignment>, RankError> {
+async fn wait_for_next_world<P: Process>(
+    work: &Work<P>,
+) -> Result<Option<v1::Assignment>, RankError> {
     loop {
-        match wait_for(&work.process, |control| control.outside().map(Ok)).await? {
-            Outside::Enters(assignment) => return Ok(Some(assignment)),
-            Outside::Dismissed => return Ok(None),
-            Outside::Saves => {
+        match wait_for(&work.process, |control| control.next_idle_action().map(Ok)).await? {
+            IdleAction::Enter(assignment) => return Ok(Some(assignment)),
+            IdleAction::Dismissed => return Ok(None),
+            IdleAction::Save => {
                 tracing::info!(
                     step = work.trainer.step().0,
                     "saving the state before exiting"
                 );
-                work.machine(RankMachine::save);
+                work.machine(RankMachine::begin_save);
                 let snapshot = || work.trainer.snapshot();
                 let files = Content::all(false);
-                match work.write(snapshot, files, Purpose::Alone).await {
+                match work.write(snapshot, files, Purpose::BeforeExit).await {
                     // An earlier attempt has only just failed, and its failure was attributed to
                     // this one.
                     Err(RankError::Closed) => {}
-                    saved => saved?,
+                    result => result?,
                 }
             }
         }

@@ -1,18 +1,18 @@
-//! The state machine of a rank: its world membership, its action at each step boundary, its
-//! holdings for the current step, and the reports that it may send. It computes nothing and has no
-//! access to sockets, files or models.
+//! The state machine of a rank: its membership in a world (the current set of ranks), its action at
+//! each step boundary, its holdings (state and partial results) for the current step, and the
+//! reports that it may send. It computes nothing and has no access to sockets, files or models.
 //!
 //! ```text
 //!            enter              begin_apply
 //! Waiting -----------> Open <---------------> Applying
-//!    ^                  |        applied         |
-//!    |  enter           | close                  | applied, after a deferred close
+//!    ^                  |      finish_apply      |
+//!    |  enter           | close                  | finish_apply, after a deferred close
 //!    +---- Closed <-----+------------------------+
 //! ```
 //!
 //! A standby process may follow the job's steps, bracketing each with [`RankMachine::begin_follow`]
-//! and [`RankMachine::followed`]. A close that arrives between the two is deferred until after the
-//! step, just as when a rank is applying a step.
+//! and [`RankMachine::finish_follow`]. A close that arrives between the two is deferred until after
+//! the step, just as when a rank is applying a step.
 //!
 //! After closing a generation, a rank applies nothing from it, even if an operation completes. The
 //! holdings that it reported therefore stay valid until it enters a newer generation.
@@ -32,10 +32,10 @@ use muster_proto::v1;
 
 pub use closing::Cause;
 use holdings::Holdings;
-pub use leaving::Leaving;
-use leaving::Saving;
+pub use leaving::LeaveOutcome;
+use leaving::SaveState;
 pub use plan::{RankPlan, Rules};
-pub use records::Place;
+pub use records::RecordPosition;
 use records::Records;
 use snapshots::Snapshots;
 
@@ -53,7 +53,7 @@ pub enum Next {
     },
     /// Skip the checkpoint that is due, because too many earlier ones are waiting for the
     /// coordinator.
-    LeaveOut,
+    SkipCheckpoint,
     /// Run no more steps.
     End {
         /// Whether the work ends before the job's last step, because of a stop or because the world
@@ -87,13 +87,13 @@ pub struct RankMachine {
     plan: RankPlan,
     phase: Phase,
     holdings: Holdings,
-    stopping: bool,
+    is_stopping: bool,
     /// The effect of leaving ranks on the world.
-    leaving: Leaving,
+    leave_outcome: LeaveOutcome,
     /// The progress of saving the state alone, for a process that is leaving and is in no world.
-    saving: Saving,
+    save_state: SaveState,
     /// The step of the restored checkpoint, whose evaluation has already run.
-    restored: Option<u64>,
+    restored_step: Option<u64>,
     snapshots: Snapshots,
     /// The mean metrics of the last evaluation.
     metrics: BTreeMap<String, f64>,
@@ -105,7 +105,7 @@ pub struct RankMachine {
     /// The pending report that the job has failed.
     failed: Option<v1::Failed>,
     /// Whether this rank finished its work in this world.
-    has_ended: bool,
+    is_finished: bool,
     /// The pending report that the world is closed.
     closed: Option<v1::Closed>,
 }
@@ -122,82 +122,82 @@ impl RankMachine {
                 checkpoint_keep: 1,
                 evaluate_every: None,
                 num_files: 0,
-                is_shared: false,
+                is_sharded: false,
                 is_partitioned: false,
             },
             plan: RankPlan::default(),
             phase: Phase::Waiting { generation },
             holdings: Holdings::default(),
-            stopping: false,
-            leaving: Leaving::NoRank,
-            saving: Saving::No,
-            restored: None,
+            is_stopping: false,
+            leave_outcome: LeaveOutcome::NoneLeaving,
+            save_state: SaveState::Idle,
+            restored_step: None,
             snapshots: Snapshots::default(),
             metrics: BTreeMap::new(),
             records: Records::default(),
             parts: VecDeque::new(),
             done: None,
             failed: None,
-            has_ended: false,
+            is_finished: false,
             closed: None,
         }
     }
 
     /// Records that the process has loaded its job. `state` is the step of its state: that of a
     /// committed checkpoint, 0 for initial values, or `None` if it has no state.
-    pub fn prepared(&mut self, rules: Rules, state: Option<u64>) {
+    pub fn on_prepared(&mut self, rules: Rules, state: Option<u64>) {
         self.rules = rules;
         if let Some(step) = state {
-            self.restored = Some(step);
-            self.snapshots.restored(step);
-            self.holdings.restart(step);
+            self.restored_step = Some(step);
+            self.snapshots.on_restored(step);
+            self.holdings.reset(step);
         }
     }
 
     /// Repeats the evaluation at the restored checkpoint's step, since the state may not include
     /// its result.
-    pub fn evaluates_again(&mut self) {
-        self.restored = None;
+    pub fn repeat_evaluation(&mut self) {
+        self.restored_step = None;
     }
 
     /// Records that the restored checkpoint was committed by another cluster's log. That cluster
     /// may delete it, so the job writes its own checkpoint after the first step.
-    pub fn has_foreign_checkpoint(&mut self) {
-        self.snapshots.taken_over();
+    pub fn mark_foreign_checkpoint(&mut self) {
+        self.snapshots.mark_overdue();
     }
 
     /// Records that the process has adopted another rank's state at `step`. If the optimizer state
     /// is sharded, its segments are not included. A close deferred since [`Self::begin_apply`] or
     /// [`Self::begin_follow`] is reported with the new state.
-    pub fn received(&mut self, step: u64) {
-        self.holdings.restart(step);
-        self.holdings.partial = self.rules.is_partial();
-        self.settle();
+    pub fn on_state_received(&mut self, step: u64) {
+        self.holdings.reset(step);
+        self.holdings.lacks_parameters = self.rules.needs_gather();
+        self.resolve_deferred_close();
     }
 
     /// Records the segments of the optimizer state that the rank holds at its step.
-    pub fn keeps(&mut self, segments: Vec<Run>) {
-        self.holdings.kept = segments;
+    pub fn set_segments(&mut self, segments: Vec<Run>) {
+        self.holdings.segments = segments;
     }
 
     /// Records that the rank is about to free all other segments. Returns `false` if the world is
     /// closed, in which case the rank must keep every segment that it reported.
-    pub fn releases_all_but(&mut self, segments: Vec<Run>) -> bool {
+    pub fn try_retain_segments(&mut self, segments: Vec<Run>) -> bool {
         let is_open = self.phase == Phase::Open;
         if is_open {
-            self.holdings.kept = segments;
+            self.holdings.segments = segments;
         }
         is_open
     }
 
     /// Records that the rank has all parameters of its step.
-    pub fn gathered(&mut self) {
-        self.holdings.partial = false;
+    pub fn on_parameters_gathered(&mut self) {
+        self.holdings.lacks_parameters = false;
     }
 
     /// Returns whether a standby may apply a followed step or adopt a state. If so, the caller must
-    /// then call [`Self::followed`] or [`Self::received`]. Returns `false` once the assigned world
-    /// is closed, because the holdings have been reported.
+    /// then call [`Self::finish_follow`] or [`Self::on_state_received`]. Returns `false` once the
+    /// assigned world is closed, because the holdings have been reported.
     pub fn begin_follow(&mut self) -> bool {
         let Phase::Waiting { generation } = self.phase else {
             return false;
@@ -208,9 +208,9 @@ impl RankMachine {
     }
 
     /// Records that the standby has applied the next step.
-    pub fn followed(&mut self) {
+    pub fn finish_follow(&mut self) {
         self.holdings.advance(false);
-        self.settle();
+        self.resolve_deferred_close();
     }
 
     /// Returns the step of the state, or `None` if there is no state.
@@ -221,14 +221,14 @@ impl RankMachine {
 
     /// Adopts the records that came with another rank's state and are not known to be durable. This
     /// rank sends them if all ranks that created them fail.
-    pub fn inherited(&mut self, records: Vec<v1::StepRecord>) {
+    pub fn inherit_records(&mut self, records: Vec<v1::StepRecord>) {
         for record in records {
             self.records.push(record);
         }
     }
 
     /// Records an assignment to a new world, which ends the previous one.
-    pub fn assigned(&mut self, generation: u64) {
+    pub fn on_assigned(&mut self, generation: u64) {
         if generation <= self.generation() {
             return;
         }
@@ -247,7 +247,7 @@ impl RankMachine {
             Phase::Open | Phase::Closed | Phase::Waiting { .. } => {
                 self.closed = None;
                 self.done = None;
-                self.has_ended = false;
+                self.is_finished = false;
                 self.phase = Phase::Waiting { generation };
             }
         }
@@ -266,18 +266,18 @@ impl RankMachine {
         let was_first = self.plan.rank == 0 && self.plan.size > 0;
         if plan.rank == 0 && !was_first {
             // The previous rank 0 may have failed before sending some records.
-            self.records.send_all_again();
+            self.records.mark_all_unsent();
         }
         self.snapshots.enter(&plan, &self.rules);
         if let Some(evaluated) = plan.healed {
-            self.restored = None;
-            self.holdings.evaluated = evaluated;
+            self.restored_step = None;
+            self.holdings.is_evaluated = evaluated;
         }
         // A rank that was ordered to stop announces it again in this world, so that all ranks stop
         // after the same step.
-        self.stopping = false;
-        self.leaving = Leaving::NoRank;
-        self.saving = Saving::No;
+        self.is_stopping = false;
+        self.leave_outcome = LeaveOutcome::NoneLeaving;
+        self.save_state = SaveState::Idle;
         self.plan = plan;
         self.phase = Phase::Open;
         self.closed = None;
@@ -302,7 +302,7 @@ impl RankMachine {
     /// Returns the segments of the optimizer state that the rank reports holding.
     #[must_use]
     pub fn segments(&self) -> &[Run] {
-        &self.holdings.kept
+        &self.holdings.segments
     }
 
     /// Whether the rank is working in a world that is not closed.
@@ -319,18 +319,19 @@ impl RankMachine {
         let is_last = step >= self.rules.total_steps;
         let is_due = |every: u64| step > 0 && step.is_multiple_of(every.max(1));
         let wants_evaluation = is_last
-            || (self.restored != Some(step) && self.rules.evaluate_every.is_some_and(is_due));
-        if wants_evaluation && !self.holdings.evaluated {
+            || (self.restored_step != Some(step) && self.rules.evaluate_every.is_some_and(is_due));
+        if wants_evaluation && !self.holdings.is_evaluated {
             return Next::Evaluate;
         }
-        let ends = is_last || self.stopping || self.leaving == Leaving::Suspended;
-        if self.snapshots.wants(step, ends, &self.rules) {
-            return match self.snapshots.is_full(&self.rules) && !ends {
-                true => Next::LeaveOut,
-                false => Next::Checkpoint { is_last: ends },
+        let is_ending =
+            is_last || self.is_stopping || self.leave_outcome == LeaveOutcome::Suspended;
+        if self.snapshots.is_due(step, is_ending, &self.rules) {
+            return match self.snapshots.is_full(&self.rules) && !is_ending {
+                true => Next::SkipCheckpoint,
+                false => Next::Checkpoint { is_last: is_ending },
             };
         }
-        if ends {
+        if is_ending {
             Next::End { stopped: !is_last }
         } else {
             Next::Step
@@ -344,7 +345,7 @@ impl RankMachine {
     }
 
     /// Returns the shards of the current step that this rank has computed or is computing.
-    pub fn holds(&self) -> &[Run] {
+    pub fn held_shards(&self) -> &[Run] {
         self.holdings.shards()
     }
 
@@ -353,18 +354,18 @@ impl RankMachine {
     pub fn begin_shard(&mut self, shard: u32) -> bool {
         let is_open = self.phase == Phase::Open;
         if is_open {
-            self.holdings.add(shard);
+            self.holdings.add_shard(shard);
         }
         is_open
     }
 
     /// Discards this rank's contributions to the current step.
     pub fn drop_contributions(&mut self) {
-        self.holdings.clear();
+        self.holdings.clear_shards();
     }
 
     /// Returns whether the rank may apply the step or adopt another rank's state. If so, the caller
-    /// must then call [`Self::applied`] or [`Self::received`].
+    /// must then call [`Self::finish_apply`] or [`Self::on_state_received`].
     pub fn begin_apply(&mut self) -> bool {
         let is_open = self.phase == Phase::Open;
         if is_open {
@@ -375,9 +376,9 @@ impl RankMachine {
 
     /// Records that the step was applied. `stop` is set if a rank's note asked all ranks to stop
     /// after this step. `pause` is the reason if a note asked them to close the world after it.
-    pub fn applied(&mut self, stop: bool, pause: Option<String>) {
-        self.holdings.advance(self.rules.is_partial());
-        self.stopping |= stop;
+    pub fn finish_apply(&mut self, stop: bool, pause: Option<String>) {
+        self.holdings.advance(self.rules.needs_gather());
+        self.is_stopping |= stop;
         if let (Phase::Applying { close }, Some(reason)) = (&mut self.phase, pause) {
             close.get_or_insert(Cause {
                 reason,
@@ -385,17 +386,17 @@ impl RankMachine {
                 ..Cause::default()
             });
         }
-        self.settle();
+        self.resolve_deferred_close();
     }
 
     /// Records the evaluation after this step.
-    pub fn evaluated(&mut self, metrics: BTreeMap<String, f64>) {
-        self.holdings.evaluated = true;
+    pub fn on_evaluated(&mut self, metrics: BTreeMap<String, f64>) {
+        self.holdings.is_evaluated = true;
         self.metrics = metrics;
     }
 
     /// Makes this step the job's last in all later worlds, because of early stopping.
-    pub fn ends_early(&mut self) {
+    pub fn stop_early(&mut self) {
         self.rules.total_steps = self.step();
     }
 
@@ -406,13 +407,13 @@ impl RankMachine {
     }
 
     /// Records that this step's snapshot was taken. Its files are reported later.
-    pub fn snapped(&mut self) {
-        self.snapshots.taken(self.holdings.step);
+    pub fn on_snapshot_taken(&mut self) {
+        self.snapshots.on_taken(self.holdings.step);
     }
 
     /// Records that this step's checkpoint was skipped.
-    pub fn left_out(&mut self) {
-        self.snapshots.left_out(self.holdings.step);
+    pub fn on_checkpoint_skipped(&mut self) {
+        self.snapshots.mark_handled(self.holdings.step);
     }
 
     /// Adds the record of a step or an evaluation. Every rank keeps it until it is acknowledged,
@@ -435,32 +436,31 @@ impl RankMachine {
     }
 
     /// Marks all unacknowledged records for resending, since they may have been lost in transit.
-    pub fn send_records_again(&mut self) {
-        self.records.send_all_again();
+    pub fn resend_records(&mut self) {
+        self.records.mark_all_unsent();
     }
 
     /// Notes that all records up to this position are durable at the coordinator.
-    pub fn acked(&mut self, place: Place) {
-        self.records.acked(place);
+    pub fn acked(&mut self, position: RecordPosition) {
+        self.records.remove_acked(position);
     }
 
-    /// Like [`Self::acked`], for an acknowledgement that all ranks learn in this step. Only these
-    /// may affect decisions at a step boundary, because a checkpoint is useless if one rank skips
-    /// it.
-    pub fn all_acked(&mut self, place: Place) {
-        self.acked(place);
-        self.snapshots.recorded(place.0);
+    /// Records an acknowledgement that all ranks learn in this step. Only these may affect
+    /// decisions at a step boundary, because a checkpoint is useless if one rank skips it.
+    pub fn on_acked_by_all(&mut self, position: RecordPosition) {
+        self.acked(position);
+        self.snapshots.on_records_durable(position.0);
     }
 
     /// Returns the position of the newest record that is known to be durable.
     #[must_use]
-    pub fn last_acked(&self) -> Place {
+    pub fn last_acked(&self) -> RecordPosition {
         self.records.last_acked()
     }
 
     /// Returns the unacknowledged records, for a rank that adopts this rank's state.
     pub fn unacked(&self) -> impl Iterator<Item = &v1::StepRecord> {
-        self.records.kept()
+        self.records.iter()
     }
 
     /// Returns the number of unacknowledged records.
@@ -470,8 +470,8 @@ impl RankMachine {
     }
 
     /// Records that the checkpoint of `step` is committed, which covers all earlier ones.
-    pub fn committed(&mut self, step: u64) {
-        self.snapshots.committed(step);
+    pub fn on_committed(&mut self, step: u64) {
+        self.snapshots.on_committed(step);
     }
 }
 

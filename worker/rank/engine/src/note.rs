@@ -29,7 +29,7 @@ pub(crate) struct StepNote {
     /// The newest record that is known to be durable.
     pub(crate) acked: (u64, bool),
     /// The timings of each rank; one entry in a single rank's note.
-    pub(crate) paces: Vec<Pace>,
+    pub(crate) rank_timings: Vec<RankTimings>,
     /// The hashes of the audited shard from the contributing rank and the auditing rank.
     pub(crate) audit: [Option<Hash>; 2],
     /// The tickets of followers that requested a part of the state.
@@ -40,7 +40,7 @@ pub(crate) struct StepNote {
 
 /// The timings of one rank, in microseconds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Pace {
+pub(crate) struct RankTimings {
     /// The mean time to compute one shard, or 0 if the rank computed none.
     pub(crate) shard: u32,
     /// The total time spent reading samples.
@@ -51,37 +51,44 @@ pub(crate) struct Pace {
     pub(crate) update: u32,
     /// The peer that the previous step's reduction waited for longest, and the duration of that
     /// wait.
-    pub(crate) awaited: u32,
-    pub(crate) awaited_for: u32,
+    pub(crate) straggler: u32,
+    pub(crate) straggler_wait: u32,
 }
 
 /// An error in decoding a step note.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum BadNote {
+pub(crate) enum StepNoteError {
     #[error("a rank's step note is truncated")]
     Truncated,
     #[error("a rank's step note contains an invalid shard note")]
     Shard(#[from] NoteError),
 }
 
-const STOP: u8 = 1;
-const PAUSE: u8 = 2;
-const AUDIT: [u8; 2] = [4, 8];
-const TICKETS: u8 = 16;
-const LEAVES: u8 = 32;
+const STOP_FLAG: u8 = 1;
+const PAUSE_FLAG: u8 = 2;
+const AUDIT_FLAGS: [u8; 2] = [4, 8];
+const TICKETS_FLAG: u8 = 16;
+const LEAVING_FLAG: u8 = 32;
 
 impl StepNote {
     pub(crate) fn encode(&self) -> Vec<u8> {
-        let mut flags = u8::from(self.stop) * STOP + u8::from(self.pause.is_some()) * PAUSE;
-        for (hash, flag) in self.audit.iter().zip(AUDIT) {
+        let mut flags =
+            u8::from(self.stop) * STOP_FLAG + u8::from(self.pause.is_some()) * PAUSE_FLAG;
+        for (hash, flag) in self.audit.iter().zip(AUDIT_FLAGS) {
             flags += u8::from(hash.is_some()) * flag;
         }
-        flags += u8::from(!self.tickets.is_empty()) * TICKETS;
-        flags += u8::from(self.num_leaving > 0) * LEAVES;
+        flags += u8::from(!self.tickets.is_empty()) * TICKETS_FLAG;
+        flags += u8::from(self.num_leaving > 0) * LEAVING_FLAG;
         let mut out = vec![flags];
         out.extend(self.acked.0.to_le_bytes());
         out.push(u8::from(self.acked.1));
-        for number in self.paces.first().copied().unwrap_or_default().numbers() {
+        for number in self
+            .rank_timings
+            .first()
+            .copied()
+            .unwrap_or_default()
+            .to_array()
+        {
             out.extend(number.to_le_bytes());
         }
         if let Some(reason) = &self.pause {
@@ -107,33 +114,35 @@ impl StepNote {
         out
     }
 
-    fn decode(mut bytes: &[u8]) -> Result<Self, BadNote> {
-        let [flags] = take(&mut bytes)?;
-        let step = u64::from_le_bytes(take(&mut bytes)?);
-        let [evaluated] = take(&mut bytes)?;
+    fn decode(mut bytes: &[u8]) -> Result<Self, StepNoteError> {
+        let [flags] = read_array(&mut bytes)?;
+        let step = u64::from_le_bytes(read_array(&mut bytes)?);
+        let [evaluated] = read_array(&mut bytes)?;
         let mut note = Self {
-            stop: flags & STOP != 0,
-            num_leaving: u32::from(flags & LEAVES != 0),
+            stop: flags & STOP_FLAG != 0,
+            num_leaving: u32::from(flags & LEAVING_FLAG != 0),
             acked: (step, evaluated != 0),
-            paces: vec![Pace::decode(&mut bytes)?],
+            rank_timings: vec![RankTimings::decode(&mut bytes)?],
             ..Self::default()
         };
-        if flags & PAUSE != 0 {
-            let length = usize::from(u16::from_le_bytes(take(&mut bytes)?));
-            let (reason, rest) = bytes.split_at_checked(length).ok_or(BadNote::Truncated)?;
+        if flags & PAUSE_FLAG != 0 {
+            let length = usize::from(u16::from_le_bytes(read_array(&mut bytes)?));
+            let (reason, rest) = bytes
+                .split_at_checked(length)
+                .ok_or(StepNoteError::Truncated)?;
             note.pause = Some(String::from_utf8_lossy(reason).into_owned());
             bytes = rest;
         }
-        for (hash, flag) in note.audit.iter_mut().zip(AUDIT) {
+        for (hash, flag) in note.audit.iter_mut().zip(AUDIT_FLAGS) {
             if flags & flag != 0 {
-                *hash = Some(take(&mut bytes)?);
+                *hash = Some(read_array(&mut bytes)?);
             }
         }
-        if flags & TICKETS != 0 {
-            for _ in 0..u16::from_le_bytes(take(&mut bytes)?) {
-                let process = ProcessId(u64::from_le_bytes(take(&mut bytes)?));
-                let attempt = u64::from_le_bytes(take(&mut bytes)?);
-                let [part, parts] = take(&mut bytes)?;
+        if flags & TICKETS_FLAG != 0 {
+            for _ in 0..u16::from_le_bytes(read_array(&mut bytes)?) {
+                let process = ProcessId(u64::from_le_bytes(read_array(&mut bytes)?));
+                let attempt = u64::from_le_bytes(read_array(&mut bytes)?);
+                let [part, parts] = read_array(&mut bytes)?;
                 note.tickets.push(Ticket {
                     process,
                     attempt,
@@ -149,65 +158,65 @@ impl StepNote {
     }
 
     /// Merges the notes of all ranks, sorting the shard notes by shard.
-    pub(crate) fn merge(notes: &[Vec<u8>]) -> Result<Self, BadNote> {
-        let mut all = Self::default();
+    pub(crate) fn merge(notes: &[Vec<u8>]) -> Result<Self, StepNoteError> {
+        let mut merged = Self::default();
         for bytes in notes {
             let note = Self::decode(bytes)?;
-            all.stop |= note.stop;
-            all.pause = all.pause.or(note.pause);
-            all.num_leaving += note.num_leaving;
-            all.acked = all.acked.max(note.acked);
-            all.paces.extend(note.paces);
-            for (hash, other) in all.audit.iter_mut().zip(note.audit) {
+            merged.stop |= note.stop;
+            merged.pause = merged.pause.or(note.pause);
+            merged.num_leaving += note.num_leaving;
+            merged.acked = merged.acked.max(note.acked);
+            merged.rank_timings.extend(note.rank_timings);
+            for (hash, other) in merged.audit.iter_mut().zip(note.audit) {
                 *hash = hash.or(other);
             }
-            all.tickets.extend(note.tickets);
-            all.shards.extend(note.shards);
+            merged.tickets.extend(note.tickets);
+            merged.shards.extend(note.shards);
         }
-        all.shards.sort_by_key(|note| note.shard);
-        Ok(all)
+        merged.shards.sort_by_key(|note| note.shard);
+        Ok(merged)
     }
 }
 
-impl From<&Pace> for v1::RankPace {
-    fn from(pace: &Pace) -> Self {
+impl From<&RankTimings> for v1::RankPace {
+    fn from(timings: &RankTimings) -> Self {
         Self {
-            shard_us: pace.shard,
-            update_us: pace.update,
-            awaited: pace.awaited,
-            awaited_us: pace.awaited_for,
+            shard_us: timings.shard,
+            update_us: timings.update,
+            awaited: timings.straggler,
+            awaited_us: timings.straggler_wait,
         }
     }
 }
 
-impl Pace {
-    fn numbers(self) -> [u32; 6] {
+impl RankTimings {
+    fn to_array(self) -> [u32; 6] {
         let Self {
             shard,
             data,
             checkpoint,
             update,
-            awaited,
-            awaited_for,
+            straggler,
+            straggler_wait,
         } = self;
-        [shard, data, checkpoint, update, awaited, awaited_for]
+        [shard, data, checkpoint, update, straggler, straggler_wait]
     }
 
-    fn decode(bytes: &mut &[u8]) -> Result<Self, BadNote> {
-        let mut next = || Ok::<u32, BadNote>(u32::from_le_bytes(take(bytes)?));
+    fn decode(bytes: &mut &[u8]) -> Result<Self, StepNoteError> {
+        let mut next = || Ok::<u32, StepNoteError>(u32::from_le_bytes(read_array(bytes)?));
         Ok(Self {
             shard: next()?,
             data: next()?,
             checkpoint: next()?,
             update: next()?,
-            awaited: next()?,
-            awaited_for: next()?,
+            straggler: next()?,
+            straggler_wait: next()?,
         })
     }
 }
 
-fn take<const N: usize>(bytes: &mut &[u8]) -> Result<[u8; N], BadNote> {
-    let (head, rest) = bytes.split_first_chunk().ok_or(BadNote::Truncated)?;
+fn read_array<const N: usize>(bytes: &mut &[u8]) -> Result<[u8; N], StepNoteError> {
+    let (head, rest) = bytes.split_first_chunk().ok_or(StepNoteError::Truncated)?;
     *bytes = rest;
     Ok(*head)
 }
@@ -225,11 +234,11 @@ mod tests {
             digest: [number as u8; 32],
             not_finite: None,
         };
-        let pace = |shard| Pace {
+        let timings = |shard| RankTimings {
             shard,
-            awaited: 2,
-            awaited_for: 9,
-            ..Pace::default()
+            straggler: 2,
+            straggler_wait: 9,
+            ..RankTimings::default()
         };
         let ticket = |part: u8| Ticket {
             process: ProcessId(9),
@@ -239,7 +248,7 @@ mod tests {
         };
         let first = StepNote {
             acked: (7, true),
-            paces: vec![pace(1)],
+            rank_timings: vec![timings(1)],
             audit: [Some([3; 32]), None],
             tickets: vec![ticket(1)],
             shards: vec![shard(2), shard(0)],
@@ -250,7 +259,7 @@ mod tests {
             pause: Some("w12 is being drained".to_owned()),
             num_leaving: 1,
             acked: (7, false),
-            paces: vec![pace(2)],
+            rank_timings: vec![timings(2)],
             audit: [None, Some([4; 32])],
             tickets: vec![ticket(0)],
             shards: vec![shard(1)],
@@ -262,7 +271,7 @@ mod tests {
             pause: second.pause.clone(),
             num_leaving: 1,
             acked: (7, true),
-            paces: vec![pace(1), pace(2)],
+            rank_timings: vec![timings(1), timings(2)],
             audit: [Some([3; 32]), Some([4; 32])],
             tickets: vec![ticket(1), ticket(0)],
             shards: vec![shard(0), shard(1), shard(2)],
@@ -270,10 +279,10 @@ mod tests {
         assert_eq!(merged, expected);
         let bytes = second.encode();
         for end in 0..bytes.len() {
-            let cut = StepNote::merge(&[bytes[..end].to_vec()]);
+            let truncated = StepNote::merge(&[bytes[..end].to_vec()]);
             assert!(
-                cut.is_err() || end == 10 + 24 + 2 + 20 + 32 + 2 + 18,
-                "cut at {end}: {cut:?}"
+                truncated.is_err() || end == 10 + 24 + 2 + 20 + 32 + 2 + 18,
+                "cut at {end}: {truncated:?}"
             );
         }
     }

@@ -35,7 +35,7 @@ pub struct Memory {
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Offer {
     pub(crate) resources: Resources,
-    pub(crate) kept: BTreeSet<u32>,
+    pub(crate) segments: BTreeSet<u32>,
     pub(crate) is_stopped: bool,
     pub(crate) has_timings: bool,
     /// The link performance measured in an earlier world.
@@ -50,11 +50,11 @@ impl Offer {
             host,
             device,
         } = self.resources;
-        let kept = self.kept.iter().map(|segment| 1 << segment).sum();
+        let segments = self.segments.iter().map(|segment| 1 << segment).sum();
         let memory = |memory: Memory| [memory.pool, memory.free_bytes, memory.own_bytes];
         let link = self.link.unwrap_or(Link::FREE);
         [
-            [compute_id, num_places, kept],
+            [compute_id, num_places, segments],
             [self.is_stopped, self.has_timings, device.is_some()].map(u64::from),
             [
                 self.link.is_some().into(),
@@ -68,7 +68,16 @@ impl Offer {
     }
 
     pub(crate) fn decode(words: &[u64]) -> Option<Self> {
-        let (&[[compute_id, num_places, kept], flags, link, host, device], []) = words.as_chunks()
+        let (
+            &[
+                [compute_id, num_places, segments],
+                flags,
+                link,
+                host,
+                device,
+            ],
+            [],
+        ) = words.as_chunks()
         else {
             return None;
         };
@@ -85,8 +94,8 @@ impl Offer {
                 host: memory(host),
                 device: has_device.then(|| memory(device)),
             },
-            kept: (0..NUM_SEGMENTS)
-                .filter(|segment| kept >> segment & 1 == 1)
+            segments: (0..NUM_SEGMENTS)
+                .filter(|segment| segments >> segment & 1 == 1)
                 .collect(),
             is_stopped,
             has_timings,
@@ -100,11 +109,11 @@ impl Offer {
 
 impl Resources {
     /// Returns the memory available to this rank if it does not share its pools.
-    pub(crate) fn room(&self) -> MemoryLimit {
-        let all = |memory: Memory| memory.free_bytes.saturating_add(memory.own_bytes);
+    pub(crate) fn memory_limit(&self) -> MemoryLimit {
+        let total = |memory: Memory| memory.free_bytes.saturating_add(memory.own_bytes);
         MemoryLimit {
-            host_bytes: all(self.host),
-            device_bytes: self.device.map(all),
+            host_bytes: total(self.host),
+            device_bytes: self.device.map(total),
         }
     }
 }
@@ -112,14 +121,14 @@ impl Resources {
 /// Returns each rank's resources and assigned shards. A memory pool is split equally among its
 /// ranks.
 pub(crate) fn ranks(offers: &[Offer], shards: &[Run]) -> Vec<Rank> {
-    let all = || offers.iter().map(|offer| offer.resources);
+    let resources = || offers.iter().map(|offer| offer.resources);
     let (hosts, devices) = (
-        parts(all().map(|one| one.host)),
-        parts(all().filter_map(|one| one.device)),
+        per_rank_bytes(resources().map(|item| item.host)),
+        per_rank_bytes(resources().filter_map(|item| item.device)),
     );
-    let mut crowds: BTreeMap<u64, f64> = BTreeMap::new();
-    for one in all() {
-        *crowds.entry(one.compute_id).or_default() += 1.0 / one.num_places.max(1) as f64;
+    let mut contention: BTreeMap<u64, f64> = BTreeMap::new();
+    for item in resources() {
+        *contention.entry(item.compute_id).or_default() += 1.0 / item.num_places.max(1) as f64;
     }
     let ranks = offers.iter().zip(shards).map(|(offer, &shards)| Rank {
         room: MemoryLimit {
@@ -127,31 +136,31 @@ pub(crate) fn ranks(offers: &[Offer], shards: &[Run]) -> Vec<Rank> {
             device_bytes: offer.resources.device.map(|device| devices[&device.pool]),
         },
         shards,
-        num_kept: offer.kept.len() as u32,
-        crowd: crowds[&offer.resources.compute_id].max(1.0),
+        num_kept: offer.segments.len() as u32,
+        crowd: contention[&offer.resources.compute_id].max(1.0),
     });
     ranks.collect()
 }
 
 /// Returns the bytes available per rank in each pool.
-fn parts(memories: impl Iterator<Item = Memory>) -> BTreeMap<u64, u64> {
+fn per_rank_bytes(memories: impl Iterator<Item = Memory>) -> BTreeMap<u64, u64> {
     let mut pools: BTreeMap<u64, Vec<Memory>> = BTreeMap::new();
     for memory in memories {
         pools.entry(memory.pool).or_default().push(memory);
     }
-    let parts = pools.into_iter().map(|(pool, ranks)| {
+    let shares = pools.into_iter().map(|(pool, ranks)| {
         let free = ranks
             .iter()
-            .map(|one| one.free_bytes)
+            .map(|item| item.free_bytes)
             .min()
             .unwrap_or_default();
-        let all = ranks
+        let total = ranks
             .iter()
-            .map(|one| one.own_bytes)
+            .map(|item| item.own_bytes)
             .fold(free, u64::saturating_add);
-        (pool, all / ranks.len() as u64)
+        (pool, total / ranks.len() as u64)
     });
-    parts.collect()
+    shares.collect()
 }
 
 pub(crate) fn encode_timings(timings: &Timings) -> Vec<u64> {
@@ -203,7 +212,7 @@ mod tests {
                 host,
                 device: None,
             },
-            kept: [0, 31].into(),
+            segments: [0, 31].into(),
             is_stopped: false,
             has_timings: true,
             link: Some(Link::FREE),
@@ -216,11 +225,11 @@ mod tests {
             &[offer(1, 100), offer(2, 100), offer(1, 300)],
             &[Run::new(0, 1); 3],
         );
-        let found: Vec<_> = ranks
+        let actual: Vec<_> = ranks
             .iter()
             .map(|rank| (rank.room.host_bytes, rank.crowd))
             .collect();
-        assert_eq!(found, [(500, 2.0), (700, 1.0), (500, 2.0)]);
+        assert_eq!(actual, [(500, 2.0), (700, 1.0), (500, 2.0)]);
     }
 
     #[test]

@@ -17,7 +17,7 @@ pub(crate) struct Outbox {
 }
 
 impl Outbox {
-    pub(crate) fn keep(&mut self, key: &v1::RankKey, report: &Report) {
+    pub(crate) fn insert(&mut self, key: &v1::RankKey, report: &Report) {
         match report {
             Report::Ready(_) => self.ready = Some(report.clone()),
             Report::CheckpointPart(part) => {
@@ -36,28 +36,30 @@ impl Outbox {
     /// Drops the reports that become obsolete when the rank is assigned to a new world.
     pub(crate) fn enter_world(&mut self, key: &v1::RankKey) {
         self.progress.enter_world();
-        self.parts.retain(|(of, _)| of.history == key.history);
+        self.parts
+            .retain(|(part_key, _)| part_key.history == key.history);
     }
 
     /// Drops the files covered by the committed checkpoint of `step`.
-    pub(crate) fn committed(&mut self, step: u64) {
+    pub(crate) fn on_committed(&mut self, step: u64) {
         self.parts.retain(|(_, part)| part.step > step);
     }
 
     /// Returns all relevant reports in the order in which to resend them.
-    pub(crate) fn again(&self, present: &v1::RankKey) -> Vec<v1::RankReport> {
-        let as_present = |report: &Report| (present.clone(), report.clone());
-        let ready = self.ready.iter().map(as_present);
+    pub(crate) fn to_resend(&self, current_key: &v1::RankKey) -> Vec<v1::RankReport> {
+        let with_current_key = |report: &Report| (current_key.clone(), report.clone());
+        let ready = self.ready.iter().map(with_current_key);
         let parts = self.parts.iter().cloned();
         let parts = parts.map(|(key, part)| (key, Report::CheckpointPart(part)));
-        let all = ready
+        let reports = ready
             .chain(parts)
-            .chain(self.progress.reports().map(as_present));
-        all.map(|(key, report)| v1::RankReport {
-            key: Some(key),
-            report: Some(report),
-        })
-        .collect()
+            .chain(self.progress.reports().map(with_current_key));
+        reports
+            .map(|(key, report)| v1::RankReport {
+                key: Some(key),
+                report: Some(report),
+            })
+            .collect()
     }
 }
 
@@ -80,7 +82,7 @@ mod tests {
         })
     }
 
-    fn sent(key: v1::RankKey, report: Report) -> v1::RankReport {
+    fn rank_report(key: v1::RankKey, report: Report) -> v1::RankReport {
         v1::RankReport {
             key: Some(key),
             report: Some(report),
@@ -96,20 +98,26 @@ mod tests {
         });
         let closed = Report::Closed(v1::Closed::default());
         for report in [ready.clone(), part(5), part(10), closed.clone()] {
-            outbox.keep(&key(1, 2), &report);
+            outbox.insert(&key(1, 2), &report);
         }
         let expected = [
-            sent(key(1, 2), ready.clone()),
-            sent(key(1, 2), part(5)),
-            sent(key(1, 2), part(10)),
-            sent(key(1, 2), closed),
+            rank_report(key(1, 2), ready.clone()),
+            rank_report(key(1, 2), part(5)),
+            rank_report(key(1, 2), part(10)),
+            rank_report(key(1, 2), closed),
         ];
-        assert_eq!(outbox.again(&key(1, 2)), expected);
-        outbox.committed(5);
+        assert_eq!(outbox.to_resend(&key(1, 2)), expected);
+        outbox.on_committed(5);
         outbox.enter_world(&key(1, 3));
-        let expected = [sent(key(1, 3), ready.clone()), sent(key(1, 2), part(10))];
-        assert_eq!(outbox.again(&key(1, 3)), expected);
+        let expected = [
+            rank_report(key(1, 3), ready.clone()),
+            rank_report(key(1, 2), part(10)),
+        ];
+        assert_eq!(outbox.to_resend(&key(1, 3)), expected);
         outbox.enter_world(&key(2, 4));
-        assert_eq!(outbox.again(&key(2, 4)), [sent(key(2, 4), ready)]);
+        assert_eq!(
+            outbox.to_resend(&key(2, 4)),
+            [rank_report(key(2, 4), ready)]
+        );
     }
 }

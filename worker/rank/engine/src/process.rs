@@ -37,7 +37,7 @@ pub trait Process: Clone {
     /// The type that establishes those connections.
     type Connector: Connector<Links = Self::Links>;
 
-    /// Applies `change` to the shared state and carries out its effects ([`Control::settle`]).
+    /// Applies `change` to the shared state and carries out its [`Effects`](crate::Effects).
     fn update<T>(&self, change: impl FnOnce(&mut Control<Self::Links>) -> T) -> T;
 
     /// Waits until `ready` returns a value. It is called again after each change.
@@ -53,7 +53,7 @@ pub trait Process: Clone {
     fn start(&self, task: Task<Self>) -> Result<(), RankError>;
 
     /// Signals that a task has reached the given point in the lifecycle.
-    fn at(&self, place: Place) -> impl Future<Output = ()>;
+    fn at(&self, point: Place) -> impl Future<Output = ()>;
 
     /// Returns the time since an origin that is the same for all tasks.
     fn now(&self) -> Duration;
@@ -127,14 +127,14 @@ pub trait Process: Clone {
     fn release_memory(&self) {}
 
     /// Receives the record of each step that this rank helped to compute.
-    fn made(&self, _record: &v1::StepRecord) {}
+    fn on_step_computed(&self, _record: &v1::StepRecord) {}
 
     /// Exits the process immediately, once nothing more is needed from it. Peers get no goodbye
     /// message, because an abruptly closed connection is their proof that the process is gone.
     fn exit(&self) -> impl Future<Output = Infallible>;
 
     /// A hook for fault injection, used only by tests to check that faults are detected.
-    fn interfere(&self, _seam: FaultSite<'_>) {}
+    fn interfere(&self, _site: FaultSite<'_>) {}
 }
 
 /// Connects a rank to the other ranks of one world.
@@ -180,17 +180,17 @@ pub trait Links: fmt::Debug {
     ) -> impl Future<Output = Result<Vec<f32>, Error>>;
 
     /// Sends bytes to all ranks and returns every rank's bytes, indexed by rank.
-    fn all_gather(&mut self, mine: Vec<u8>) -> impl Future<Output = Result<Vec<Vec<u8>>, Error>>;
+    fn all_gather(&mut self, local: Vec<u8>) -> impl Future<Output = Result<Vec<Vec<u8>>, Error>>;
 
     /// All-reduces the contributions to a step. Returns the sum and the notes, indexed by rank.
     fn reduce(&mut self, sum: StepSum<'_>) -> impl Future<Output = Result<Summed, Error>>;
 
     /// Starts the next [`Self::reduce`] early if that is worthwhile. `sum` does not yet include its
     /// note or the shard `last`.
-    fn begin_ahead(&mut self, _sum: StepSum<'_>, _last: ShardId) {}
+    fn begin_overlap(&mut self, _sum: StepSum<'_>, _last: ShardId) {}
 
     /// Supplies a finished part of that shard's contribution, starting at element `at`.
-    fn supply_ahead(&mut self, _held: &Held, _at: usize, _values: &[f32]) {}
+    fn supply_overlap(&mut self, _held: &Held, _offset: usize, _values: &[f32]) {}
 
     /// Returns the rank that the last reduction waited for longest, and the duration of that wait.
     fn awaited(&mut self) -> Option<(RankId, Duration)>;
@@ -316,9 +316,9 @@ pub(crate) async fn wait_for<P: Process, T>(
     wait.await
 }
 
-/// Returns the range of a `len`-value state that sender `place` of `count` sends.
+/// Returns the range of a `len`-value state that sender `index` of `count` sends.
 #[must_use]
-pub fn part_range(len: usize, place: usize, count: usize) -> Range<usize> {
-    let at = |place: usize| len / count * place + (len % count).min(place);
-    at(place)..at(place + 1)
+pub fn part_range(len: usize, index: usize, count: usize) -> Range<usize> {
+    let offset = |index: usize| len / count * index + (len % count).min(index);
+    offset(index)..offset(index + 1)
 }

@@ -35,20 +35,20 @@ impl<P: Process> Work<P> {
         assignment: &v1::Assignment,
         connector: P::Connector,
     ) -> Result<Rendezvous<P>, RankError> {
-        let own = RankId(assignment.rank);
+        let local_rank = RankId(assignment.rank);
         let finish = assignment.finish.clone().map(Finish::try_from);
         let finish = finish.transpose().map_err(|error| failed(&error))?;
         let step = assignment.first_step;
         let last = self.last.clone().filter(|last| last.step + 1 == step);
-        let (at, records) = self.process.update(|control| {
+        let (local_step, records) = self.process.update(|control| {
             let machine = control.machine();
             let records: Vec<_> = machine.unacked().cloned().collect();
             (machine.state(), records)
         });
         // The values of a sharded state are transferred separately, as segments.
-        let is_shared = self.rules.is_shared;
-        let request = match at.and_then(|at| step.checked_sub(at)) {
-            _ if is_shared => TransferRequest::State,
+        let is_sharded = self.rules.is_sharded;
+        let request = match local_step.and_then(|local_step| step.checked_sub(local_step)) {
+            _ if is_sharded => TransferRequest::State,
             Some(0) => TransferRequest::Nothing,
             Some(1) => TransferRequest::Reduced,
             _ => TransferRequest::State,
@@ -65,7 +65,7 @@ impl<P: Process> Work<P> {
                 true => 0,
                 false => self.trainer.num_elements(),
             },
-            num_state_values: if is_shared {
+            num_state_values: if is_sharded {
                 0
             } else {
                 self.trainer.num_state_values()
@@ -74,8 +74,8 @@ impl<P: Process> Work<P> {
         let parts = finish.map(|finish| finish.parts).unwrap_or_default();
         for (rank, part) in (0u32..).map(RankId).zip(parts) {
             match &part.heal {
-                heal if rank == own => rendezvous.need = heal.clone(),
-                Some(Heal::Reduced { from }) if *from == own => {
+                heal if rank == local_rank => rendezvous.need = heal.clone(),
+                Some(Heal::Reduced { from }) if *from == local_rank => {
                     let last = rendezvous.last.clone().ok_or_else(|| {
                         RankError::Failed(format!(
                             "rank {rank} needs the reduced vector of the step before step \
@@ -86,9 +86,9 @@ impl<P: Process> Work<P> {
                     rendezvous.outgoing.push((rank, transfer));
                 }
                 Some(Heal::State { from }) => {
-                    if let Some(place) = from.iter().position(|from| *from == own) {
+                    if let Some(index) = from.iter().position(|from| *from == local_rank) {
                         let count = from.len();
-                        let transfer = OutgoingTransfer::OnRequest { place, count };
+                        let transfer = OutgoingTransfer::OnRequest { index, count };
                         rendezvous.outgoing.push((rank, transfer));
                     }
                 }
@@ -101,7 +101,7 @@ impl<P: Process> Work<P> {
 
 impl<P: Process> Rendezvous<P> {
     /// Whether this rank must receive data before it can compute.
-    pub(crate) fn needs(&self) -> bool {
+    pub(crate) fn needs_transfer(&self) -> bool {
         match self.need {
             None => false,
             Some(Heal::Reduced { .. }) => true,
@@ -112,8 +112,8 @@ impl<P: Process> Rendezvous<P> {
     pub(crate) async fn run(self, process: &P) {
         let generation = self.generation;
         let outcome = self.run_rendezvous(process).await;
-        let unwanted = process.update(|control| control.end_rendezvous(generation, outcome));
-        if let Some(Ok((links, _))) = unwanted {
+        let unclaimed = process.update(|control| control.end_rendezvous(generation, outcome));
+        if let Some(Ok((links, _))) = unclaimed {
             links.retire();
         }
     }
@@ -133,10 +133,10 @@ impl<P: Process> Rendezvous<P> {
             num_elements: self.num_elements,
             num_state_values: self.num_state_values,
         };
-        let exchanged = exchange
+        let result = exchange
             .run(&mut links, &self.outgoing, self.need.as_ref(), self.request)
             .await;
-        match exchanged {
+        match result {
             Ok(received) => {
                 process.at(Place::Healed).await;
                 Ok((links, received))

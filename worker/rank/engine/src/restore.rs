@@ -14,7 +14,7 @@ use muster_trainer::checkpoint::Content;
 use crate::error::{RankError, failed};
 use crate::process::{Place, Process};
 use crate::segments::SegmentPlan;
-use crate::world::arranging::{needing, report};
+use crate::world::arrangement::{min_ranks_report, report_arrangement};
 
 /// Initializes a trainer. Returns `false` if it has no usable state yet and must receive one from
 /// another rank.
@@ -33,8 +33,8 @@ pub(crate) async fn restore<P: Process>(
         } else {
             None
         };
-        let kept = plan.map(|plan| plan.kept());
-        trainer.keep(&kept.unwrap_or_default());
+        let segments = plan.map(|plan| plan.kept());
+        trainer.keep(&segments.unwrap_or_default());
     }
     if is_partitioned {
         check_memory(process, assignment, workers, trainer)?;
@@ -43,10 +43,10 @@ pub(crate) async fn restore<P: Process>(
     if let Some(source) = &assignment.source {
         let mut files = BTreeMap::new();
         for file in source.files.iter().cloned().map(FileRef::from) {
-            let is_kept = |segment| trainer.kept().contains(&segment);
+            let is_held = |segment| trainer.kept().contains(&segment);
             let content = Content::of_file(&file.name).filter(|content| match content {
-                Content::Segment(segment) => is_kept(*segment),
-                Content::Partitioned(segment) => !is_partitioned || is_kept(*segment),
+                Content::Segment(segment) => is_held(*segment),
+                Content::Partitioned(segment) => !is_partitioned || is_held(*segment),
                 Content::Params | Content::Optimizer | Content::Head => true,
             });
             if let Some(content) = content {
@@ -54,7 +54,7 @@ pub(crate) async fn restore<P: Process>(
                 files.insert(content.to_string(), bytes);
             }
         }
-        let identity = identity_of(source, trainer).to_owned();
+        let identity = checkpoint_identity(source, trainer).to_owned();
         trainer
             .restore(&files, &identity)
             .map_err(|error| failed(&error))?;
@@ -62,9 +62,9 @@ pub(crate) async fn restore<P: Process>(
         trainer.begin().map_err(|error| failed(&error))?;
     }
     if has_state && trainer.step().0 != assignment.first_step {
-        let (step, first) = (trainer.step(), assignment.first_step);
+        let (step, first_step) = (trainer.step(), assignment.first_step);
         return Err(RankError::Failed(format!(
-            "the assignment starts at step {first}, but its checkpoint is at step {step}"
+            "the assignment starts at step {first_step}, but its checkpoint is at step {step}"
         )));
     }
     Ok(has_state)
@@ -78,9 +78,9 @@ fn check_memory<P: Process>(
     workers: &WorkersSpec,
     trainer: &dyn Training,
 ) -> Result<(), RankError> {
-    let (model, room) = (
+    let (model, limit) = (
         trainer.sizes().map_err(|error| failed(&error))?,
-        process.resources().room(),
+        process.resources().memory_limit(),
     );
     // A standby needs the least memory in the largest possible world.
     let is_standby = assignment.generation == 0;
@@ -89,31 +89,31 @@ fn check_memory<P: Process>(
     } else {
         assignment.num_ranks()
     };
-    let Some(setting) = Setting::uniform(size, room, model.num_shards, workers.redundancy) else {
+    let Some(setting) = Setting::uniform(size, limit, model.num_shards, workers.redundancy) else {
         return Ok(());
     };
     let segment_bytes = (1 + model.num_vectors) * model.parameter_bytes() / u64::from(NUM_SEGMENTS);
-    if segment_bytes * u64::from(setting.ranks[0].num_kept) <= room.host_bytes / 10 * 9 {
+    if segment_bytes * u64::from(setting.ranks[0].num_kept) <= limit.host_bytes / 10 * 9 {
         return Ok(());
     }
-    let Some(why) = shortage(&model, &setting, workers) else {
+    let Some(reason) = shortage(&model, &setting, workers) else {
         return Ok(());
     };
-    Err(match model.fewest_ranks(workers, |_| room) {
+    Err(match model.fewest_ranks(workers, |_| limit) {
         // Other ranks hold the state and can continue without this process.
-        _ if is_standby || assignment.finish.is_some() => RankError::Fault(why),
-        Some(fewest) if fewest <= workers.max => {
-            report(process, assignment.generation, needing(fewest));
-            RankError::Fault(why)
+        _ if is_standby || assignment.finish.is_some() => RankError::Fault(reason),
+        Some(min_ranks) if min_ranks <= workers.max => {
+            report_arrangement(process, assignment.generation, min_ranks_report(min_ranks));
+            RankError::Fault(reason)
         }
-        _ => RankError::Failed(why),
+        _ => RankError::Failed(reason),
     })
 }
 
 /// Returns the identity stored in a checkpoint's files: that of the job, or the one it had before
 /// its settings were changed.
 #[must_use]
-pub fn identity_of<'a>(manifest: &'a v1::Manifest, trainer: &'a dyn Training) -> &'a str {
+pub fn checkpoint_identity<'a>(manifest: &'a v1::Manifest, trainer: &'a dyn Training) -> &'a str {
     match manifest.identity.as_str() {
         "" => trainer.identity(),
         identity => identity,

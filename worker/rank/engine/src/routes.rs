@@ -2,10 +2,13 @@
 //! keep their segments. This module moves no data.
 //!
 //! ```text
-//!   the stages of an entry --subtree sums--> one adder --total--> the keepers of its segment
+//!   the stages of an entry --subtree sums--> one reducer --total--> the holders of its segment
 //! ```
-//! Each block of the gradient norm has one adder: the owner of the segment in which the block
-//! starts. The adder also counts the block towards the norm. A stage that computed all shards
+//! An entry is a parameter tensor, a segment is a slice of the optimizer state, and the arena is
+//! the flat parameter buffer.
+//!
+//! Each block of the gradient norm has one reducer: the owner of the segment in which the block
+//! starts. The reducer also counts the block towards the norm. A stage that computed all shards
 //! already has the total and does not receive it.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,7 +23,7 @@ use muster_trainer::clip::BLOCK;
 use muster_trainer::passage;
 use muster_trainer::segments::{self, Cut};
 
-/// The approximate number of elements that an adder receives per round (8 MiB).
+/// The approximate number of elements that a reducer receives per round (8 MiB).
 const ROUND_ELEMENTS: usize = 32 * BLOCK;
 
 /// A range of elements within one entry, one segment and one block.
@@ -28,23 +31,23 @@ const ROUND_ELEMENTS: usize = 32 * BLOCK;
 pub(crate) struct Piece {
     pub(crate) entry: usize,
     /// The range relative to the start of the entry.
-    pub(crate) inside: Range<usize>,
+    pub(crate) range_in_entry: Range<usize>,
     /// The offset of the first element in the arena.
     pub(crate) start: usize,
-    pub(crate) adder: RankId,
+    pub(crate) reducer: RankId,
     segment: u32,
 }
 
 /// The routes of a world, which are identical on all of its ranks.
 #[derive(Debug)]
 pub(crate) struct Routes {
-    /// The pieces of each round. Within a round, all adders work concurrently.
+    /// The pieces of each round. Within a round, all reducers work concurrently.
     pub(crate) rounds: Vec<Vec<Piece>>,
     /// For each entry, the subtrees of shards that have been summed, and the rank that holds each
     /// sum.
     leaves: Vec<Vec<(Run, RankId)>>,
     /// The ranks that keep each segment.
-    keepers: Vec<Vec<RankId>>,
+    segment_holders: Vec<Vec<RankId>>,
 }
 
 /// Returns the entries whose sums a stage with these sections holds. Tied entries belong to the
@@ -58,14 +61,14 @@ pub(crate) fn summed_entries(chain: &dyn Chain, sections: &Range<usize>) -> BTre
 }
 
 impl Routes {
-    /// Plans the routes. `kept` lists each rank's segments, including those that it has yet to
-    /// release.
+    /// Plans the routes. `held_segments` lists each rank's segments, including those that it has
+    /// yet to release.
     pub(crate) fn new(
         chain: &dyn Chain,
         arrangement: &Arrangement,
         num_shards: u32,
         holders: &[Holders],
-        kept: &[&BTreeSet<u32>],
+        held_segments: &[&BTreeSet<u32>],
     ) -> Self {
         let (layout, ranks) = (chain.layout(), || (0u32..).map(RankId));
         let mut leaves = vec![Vec::new(); layout.entries().len()];
@@ -75,47 +78,52 @@ impl Routes {
                 leaves[entry].extend(subtrees.iter().map(|run| (*run, rank)));
             }
         }
-        let (mut rounds, mut loads) = (BTreeMap::<usize, Vec<Piece>>::new(), vec![0; kept.len()]);
-        let mut adder = RankId(0);
-        for (number, entry) in layout.entries().iter().enumerate() {
-            for (segment, mut rest) in Cut::new(layout.len()).parts(entry.range()) {
-                while !rest.is_empty() {
+        let (mut rounds, mut loads) = (
+            BTreeMap::<usize, Vec<Piece>>::new(),
+            vec![0; held_segments.len()],
+        );
+        let mut reducer = RankId(0);
+        for (index, entry) in layout.entries().iter().enumerate() {
+            for (segment, mut remaining) in Cut::new(layout.len()).parts(entry.range()) {
+                while !remaining.is_empty() {
                     let (start, end) = (
-                        rest.start,
-                        rest.end.min((rest.start + 1).next_multiple_of(BLOCK)),
+                        remaining.start,
+                        remaining
+                            .end
+                            .min((remaining.start + 1).next_multiple_of(BLOCK)),
                     );
                     if start.is_multiple_of(BLOCK) {
-                        adder = holders[segment as usize].owner;
+                        reducer = holders[segment as usize].owner;
                     }
-                    let (load, inside) = (
-                        &mut loads[adder.0 as usize],
+                    let (load, range_in_entry) = (
+                        &mut loads[reducer.0 as usize],
                         start - entry.offset..end - entry.offset,
                     );
                     rounds
                         .entry(*load / ROUND_ELEMENTS)
                         .or_default()
                         .push(Piece {
-                            entry: number,
-                            inside,
+                            entry: index,
+                            range_in_entry,
                             start,
-                            adder,
+                            reducer,
                             segment,
                         });
-                    *load += (end - start) * leaves[number].len();
-                    rest.start = end;
+                    *load += (end - start) * leaves[index].len();
+                    remaining.start = end;
                 }
             }
         }
-        let keepers = segments::all().map(|segment| {
-            let keepers = ranks()
-                .zip(kept)
-                .filter(|(_, kept)| kept.contains(&segment));
-            keepers.map(|(rank, _)| rank).collect()
+        let segment_holders = segments::all().map(|segment| {
+            let segment_holders = ranks()
+                .zip(held_segments)
+                .filter(|(_, held_segments)| held_segments.contains(&segment));
+            segment_holders.map(|(rank, _)| rank).collect()
         });
         Self {
             rounds: rounds.into_values().collect(),
             leaves,
-            keepers: keepers.collect(),
+            segment_holders: segment_holders.collect(),
         }
     }
 
@@ -129,9 +137,9 @@ impl Routes {
         matches!(self.leaves(piece), [(_, only)] if *only == rank)
     }
 
-    /// Returns the ranks to which the adder sends a piece's total.
+    /// Returns the ranks to which the reducer sends a piece's total.
     pub(crate) fn receivers(&self, piece: &Piece) -> impl Iterator<Item = RankId> {
-        let keepers = self.keepers[piece.segment as usize].iter().copied();
-        keepers.filter(|rank| *rank != piece.adder && !self.has_total(piece, *rank))
+        let segment_holders = self.segment_holders[piece.segment as usize].iter().copied();
+        segment_holders.filter(|rank| *rank != piece.reducer && !self.has_total(piece, *rank))
     }
 }

@@ -10,6 +10,7 @@
 //! release    = notify, then free
 //! ```
 //!
+//! A segment is one of the fixed slices into which the optimizer state is divided.
 //! The planner decides which rank keeps which segments and which copies are needed (ADR 4).
 
 use std::collections::BTreeSet;
@@ -78,9 +79,9 @@ impl Notice {
     #[must_use]
     pub fn update(self, machine: &mut RankMachine) -> bool {
         match self {
-            Self::Left(segments) => return machine.releases_all_but(segments),
-            Self::Kept(segments) => machine.keeps(segments),
-            Self::Gathered => machine.gathered(),
+            Self::Left(segments) => return machine.try_retain_segments(segments),
+            Self::Kept(segments) => machine.set_segments(segments),
+            Self::Gathered => machine.on_parameters_gathered(),
         }
         true
     }
@@ -120,7 +121,7 @@ impl SegmentPlan {
             gather: finish.is_some_and(|finish| finish.gather),
             is_partitioned: false,
         };
-        plan.is_possible().then_some(Some(plan)).ok_or(BadSegments)
+        plan.is_valid().then_some(Some(plan)).ok_or(BadSegments)
     }
 
     /// Adapts the plan to ranks that keep only the parameters of their segments.
@@ -134,20 +135,21 @@ impl SegmentPlan {
     }
 
     /// Whether every segment has a holder and every named rank exists.
-    fn is_possible(&self) -> bool {
+    fn is_valid(&self) -> bool {
         let is_rank = |rank: RankId| (rank.0 as usize) < self.size;
-        let has_ranks = |one: &Holders| is_rank(one.owner) && one.shadow.is_none_or(is_rank);
-        let has_move =
-            |one: &Move| one.segment < NUM_SEGMENTS && is_rank(one.from) && is_rank(one.to);
+        let has_valid_ranks =
+            |item: &Holders| is_rank(item.owner) && item.shadow.is_none_or(is_rank);
+        let is_valid_move =
+            |item: &Move| item.segment < NUM_SEGMENTS && is_rank(item.from) && is_rank(item.to);
         self.holders.len() == NUM_SEGMENTS as usize
-            && self.holders.iter().all(has_ranks)
-            && self.moves.iter().all(has_move)
+            && self.holders.iter().all(has_valid_ranks)
+            && self.moves.iter().all(is_valid_move)
     }
 
     /// Whether some rank is missing parameters when the world starts. If so, no rank can compute
     /// until they are gathered.
     #[must_use]
-    pub fn begins_with_gathering(&self) -> bool {
+    pub fn needs_initial_gather(&self) -> bool {
         self.gather
     }
 
@@ -160,7 +162,7 @@ impl SegmentPlan {
 
     /// Whether this rank writes the checkpoint file that belongs to no segment.
     #[must_use]
-    pub fn is_first(&self) -> bool {
+    pub fn is_rank_zero(&self) -> bool {
         self.rank == RankId(0)
     }
 
@@ -190,66 +192,66 @@ impl SegmentPlan {
     /// Returns the segments assigned to this rank.
     #[must_use]
     pub fn kept(&self) -> BTreeSet<u32> {
-        self.segments(|one| one.has(self.rank))
+        self.segments(|item| item.has(self.rank))
     }
 
     /// Returns the segments that this rank writes to checkpoints and whose parameters it sends to
     /// the others.
     #[must_use]
     pub fn owned(&self) -> BTreeSet<u32> {
-        self.segments(|one| one.owner == self.rank)
+        self.segments(|item| item.owner == self.rank)
     }
 
-    fn segments(&self, is_wanted: impl Fn(&Holders) -> bool) -> BTreeSet<u32> {
+    fn segments(&self, predicate: impl Fn(&Holders) -> bool) -> BTreeSet<u32> {
         let holders = (0u32..).zip(&self.holders);
-        let wanted = holders.filter(|(_, one)| is_wanted(one));
-        wanted.map(|(segment, _)| segment).collect()
+        let matching = holders.filter(|(_, item)| predicate(item));
+        matching.map(|(segment, _)| segment).collect()
     }
 
-    /// Returns the actions to run when the world starts. `here` lists the segments that this rank
+    /// Returns the actions to run when the world starts. `local` lists the segments that this rank
     /// holds.
     #[must_use]
-    pub fn begin(&self, here: &BTreeSet<u32>) -> Vec<Action> {
+    pub fn begin(&self, local: &BTreeSet<u32>) -> Vec<Action> {
         // Every holder of a copied segment keeps it until the receiver has it too.
-        let mut kept = self.kept();
-        kept.extend(self.moves.iter().map(|one| one.segment));
-        let mut actions = release_all_but(&kept, here);
-        let mut here: BTreeSet<u32> = here.intersection(&kept).copied().collect();
-        for one in &self.moves {
-            let (segment, from, to) = (one.segment, one.from, one.to);
+        let mut retained = self.kept();
+        retained.extend(self.moves.iter().map(|item| item.segment));
+        let mut actions = release_all_but(&retained, local);
+        let mut local: BTreeSet<u32> = local.intersection(&retained).copied().collect();
+        for item in &self.moves {
+            let (segment, from, to) = (item.segment, item.from, item.to);
             if from == self.rank {
                 actions.push(Action::Give { segment, to });
             } else if to == self.rank {
-                here.insert(segment);
+                local.insert(segment);
                 actions.push(Action::Take { segment, from });
-                let kept = segments::runs(here.iter().copied());
-                actions.push(Action::Notify(Notice::Kept(kept)));
+                let retained = segments::runs(local.iter().copied());
+                actions.push(Action::Notify(Notice::Kept(retained)));
             }
         }
         if self.gather {
-            actions.extend(self.gather());
+            actions.extend(self.gather_actions());
         }
         actions
     }
 
-    /// Returns the actions to run after each update. `here` lists the segments that this rank
+    /// Returns the actions to run after each update. `local` lists the segments that this rank
     /// holds.
     #[must_use]
-    pub fn after_step(&self, here: &BTreeSet<u32>) -> Vec<Action> {
+    pub fn after_step(&self, local: &BTreeSet<u32>) -> Vec<Action> {
         let mut actions = match self.is_partitioned {
             true => Vec::new(),
-            false => self.gather(),
+            false => self.gather_actions(),
         };
         // When the gather or barrier completes, all ranks have applied the step. No rank does that
         // before all copies are made, so every copied segment has arrived.
         if !self.moves.is_empty() {
-            actions.extend(release_all_but(&self.kept(), here));
+            actions.extend(release_all_but(&self.kept(), local));
         }
         actions
     }
 
     /// Returns the actions by which each owner sends the parameters of its segments.
-    fn gather(&self) -> Vec<Action> {
+    fn gather_actions(&self) -> Vec<Action> {
         let mut senders = vec![Vec::new(); self.size];
         for (segment, holders) in (0u32..).zip(&self.holders) {
             senders[holders.owner.0 as usize].push(segment);
@@ -258,16 +260,19 @@ impl SegmentPlan {
     }
 }
 
-/// Releases the segments in `here` that are not in `kept`. The notice precedes freeing: if the
+/// Releases the segments in `local` that are not in `retained`. The notice precedes freeing: if the
 /// world closes first, the segments are reported to the coordinator, which may use them for
 /// recovery.
-fn release_all_but(kept: &BTreeSet<u32>, here: &BTreeSet<u32>) -> Vec<Action> {
-    if here.is_subset(kept) {
+fn release_all_but(retained: &BTreeSet<u32>, local: &BTreeSet<u32>) -> Vec<Action> {
+    if local.is_subset(retained) {
         return Vec::new();
     }
-    let left = segments::runs(here.intersection(kept).copied());
-    let all_but = kept.clone();
-    vec![Action::Notify(Notice::Left(left)), Action::Free { all_but }]
+    let remaining = segments::runs(local.intersection(retained).copied());
+    let all_but = retained.clone();
+    vec![
+        Action::Notify(Notice::Left(remaining)),
+        Action::Free { all_but },
+    ]
 }
 
 /// Splits a gather into one or more rounds. In each round, a rank sends at most `max_elements`

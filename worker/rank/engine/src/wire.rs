@@ -27,7 +27,7 @@ impl PartHeader {
         let mut bytes = self.attempt.to_le_bytes().to_vec();
         encode_head(self.head, &mut bytes);
         bytes.extend(self.num_values.to_le_bytes());
-        encode_place(self.acked, &mut bytes);
+        encode_position(self.acked, &mut bytes);
         bytes.extend(encode_records(&self.records));
         bytes
     }
@@ -35,10 +35,10 @@ impl PartHeader {
     #[must_use]
     pub fn decode(mut bytes: &[u8]) -> Option<Self> {
         Some(Self {
-            attempt: number(&mut bytes)?,
+            attempt: read_u64(&mut bytes)?,
             head: decode_head(&mut bytes)?,
-            num_values: number(&mut bytes)?,
-            acked: decode_place(&mut bytes)?,
+            num_values: read_u64(&mut bytes)?,
+            acked: decode_position(&mut bytes)?,
             records: decode_records(bytes)?,
         })
     }
@@ -56,12 +56,12 @@ pub struct StepHeader {
 
 impl StepHeader {
     #[must_use]
-    pub fn of(last: &AppliedStep) -> Self {
+    pub fn from_step(applied: &AppliedStep) -> Self {
         Self {
-            step: last.step,
-            num_values: last.vector.num_elements() as u64,
-            context: last.context.clone(),
-            notes: last.notes.clone(),
+            step: applied.step,
+            num_values: applied.vector.num_elements() as u64,
+            context: applied.context.clone(),
+            notes: applied.notes.clone(),
         }
     }
 
@@ -80,7 +80,7 @@ impl StepHeader {
     pub fn encode(&self) -> Vec<u8> {
         let numbers = [self.step, self.num_values, self.context.generation];
         let mut bytes = numbers.map(u64::to_le_bytes).concat();
-        encode_place(self.context.acked, &mut bytes);
+        encode_position(self.context.acked, &mut bytes);
         let records = encode_records(self.context.evaluation.as_slice());
         encode_sized(&records, &mut bytes);
         self.notes.iter().for_each(|note| note.encode(&mut bytes));
@@ -90,11 +90,11 @@ impl StepHeader {
     #[must_use]
     pub fn decode(mut bytes: &[u8]) -> Option<Self> {
         let mut header = Self {
-            step: number(&mut bytes)?,
-            num_values: number(&mut bytes)?,
+            step: read_u64(&mut bytes)?,
+            num_values: read_u64(&mut bytes)?,
             context: StepContext {
-                generation: number(&mut bytes)?,
-                acked: decode_place(&mut bytes)?,
+                generation: read_u64(&mut bytes)?,
+                acked: decode_position(&mut bytes)?,
                 evaluation: decode_records(decode_sized(&mut bytes)?)?.pop(),
             },
             notes: Vec::new(),
@@ -131,20 +131,20 @@ fn encode_sized(value: &[u8], bytes: &mut Vec<u8>) {
 }
 
 fn decode_sized<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
-    let length = usize::try_from(u32::from_le_bytes(take(rest)?)).ok()?;
+    let length = usize::try_from(u32::from_le_bytes(read_array(rest)?)).ok()?;
     rest.split_off(..length)
 }
 
 /// Appends a record's position: its step (u64), and whether it is an evaluation (u8).
-fn encode_place((step, is_evaluation): (u64, bool), bytes: &mut Vec<u8>) {
+fn encode_position((step, is_evaluation): (u64, bool), bytes: &mut Vec<u8>) {
     bytes.extend(step.to_le_bytes());
     bytes.push(u8::from(is_evaluation));
 }
 
 /// Reads a record's position and advances `rest` past it.
-fn decode_place(rest: &mut &[u8]) -> Option<(u64, bool)> {
-    let step = number(rest)?;
-    let [is_evaluation] = take(rest)?;
+fn decode_position(rest: &mut &[u8]) -> Option<(u64, bool)> {
+    let step = read_u64(rest)?;
+    let [is_evaluation] = read_array(rest)?;
     Some((step, is_evaluation != 0))
 }
 
@@ -165,26 +165,26 @@ fn encode_head(head: Head, bytes: &mut Vec<u8>) {
 
 /// Reads the head of a state and advances `rest` past it.
 fn decode_head(rest: &mut &[u8]) -> Option<Head> {
-    let (step, trace) = (Step(number(rest)?), take(rest)?);
-    let best = match take(rest)? {
+    let (step, trace) = (Step(read_u64(rest)?), read_array(rest)?);
+    let best = match read_array(rest)? {
         [0] => None,
         _ => Some(Score {
-            step: number(rest)?,
-            loss: f64::from_bits(number(rest)?),
-            accuracy: f64::from_bits(number(rest)?),
+            step: read_u64(rest)?,
+            loss: f64::from_bits(read_u64(rest)?),
+            accuracy: f64::from_bits(read_u64(rest)?),
         }),
     };
     Some(Head { step, trace, best })
 }
 
 /// Reads `N` bytes and advances `rest` past them.
-pub fn take<const N: usize>(rest: &mut &[u8]) -> Option<[u8; N]> {
-    let (head, others) = rest.split_first_chunk()?;
-    *rest = others;
+pub fn read_array<const N: usize>(rest: &mut &[u8]) -> Option<[u8; N]> {
+    let (head, remaining) = rest.split_first_chunk()?;
+    *rest = remaining;
     Some(*head)
 }
 
 /// Reads a u64 and advances `rest` past it.
-pub fn number(rest: &mut &[u8]) -> Option<u64> {
-    take(rest).map(u64::from_le_bytes)
+pub fn read_u64(rest: &mut &[u8]) -> Option<u64> {
+    read_array(rest).map(u64::from_le_bytes)
 }

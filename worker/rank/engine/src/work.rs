@@ -40,18 +40,18 @@ pub(crate) struct Work<P: Process> {
     pub(crate) measurements: Measurements,
     pub(crate) last: Option<Arc<AppliedStep>>,
     /// The first step whose note announced that this rank is leaving.
-    pub(crate) leaves_at: Option<u64>,
+    pub(crate) leave_announced_step: Option<u64>,
     /// The record of the evaluation at this step, if there was one.
     pub(crate) evaluation: Option<v1::StepRecord>,
     /// The time at which the previous step ended or the world started.
     pub(crate) since: Duration,
     /// The timings measured since then.
-    pub(crate) spent: Spent,
+    pub(crate) time_spent: TimeSpent,
 }
 
 /// The time that a rank has spent on each activity since the previous step.
 #[derive(Debug, Default)]
-pub(crate) struct Spent {
+pub(crate) struct TimeSpent {
     pub(crate) contributing: Duration,
     /// The number of shards computed. A stage counts the equivalent in whole-model shards.
     pub(crate) num_contributed: f64,
@@ -61,7 +61,7 @@ pub(crate) struct Spent {
     /// The duration of the previous step's update.
     pub(crate) update: Duration,
     /// The rank that the previous step's reduction waited for longest, and the wait.
-    pub(crate) awaited: Option<(RankId, Duration)>,
+    pub(crate) straggler: Option<(RankId, Duration)>,
 }
 
 /// Profiling results from earlier worlds.

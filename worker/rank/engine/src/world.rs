@@ -1,7 +1,8 @@
-//! A rank's main loop in one world: runs and times the steps, evaluations and checkpoints that the
-//! state machine requests.
+//! A rank's main loop in one world (one set of ranks): runs and times the steps, evaluations and
+//! checkpoints that the state machine requests. A contribution is the gradient of one shard
+//! (micro-batch), and a note is the metadata that is exchanged with it.
 
-pub(crate) mod arranging;
+pub(crate) mod arrangement;
 mod assignment;
 mod audit;
 mod boundary;
@@ -22,21 +23,21 @@ use muster_proto::v1;
 use muster_trainer::passage;
 
 use crate::applied_step::{AppliedStep, StepContext};
-use crate::control::{ActivityKind, Control, Next as RendezvousEvent, Received};
+use crate::control::{ActivityKind, Control, Received, RendezvousEvent};
 use crate::error::{RankError, failed, rank_error};
 use crate::feed::Feed;
 use crate::held::Reduced;
-use crate::machine::{Leaving, Next, RankMachine};
+use crate::machine::{LeaveOutcome, Next, RankMachine};
 use crate::note::StepNote;
 use crate::process::{
     Connector as _, FaultSite, Links as _, Place, Process, StepSum, Task, wait_for,
 };
 use crate::segments::SegmentPlan;
 use crate::suspects;
-use crate::work::{Spent, Work};
-use arranging::Arranged;
+use crate::work::{TimeSpent, Work};
+use arrangement::AgreedArrangement;
 use assignment::WorldPlan;
-pub(crate) use timings::Times;
+pub(crate) use timings::StepTimes;
 
 /// The time that a leaving rank waits for other ranks to announce that they are leaving too. When a
 /// whole cluster shuts down, its machines are signalled one after another.
@@ -45,9 +46,9 @@ const LEAVE_DELAY: Duration = Duration::from_secs(1);
 impl<P: Process> Work<P> {
     /// Runs a world until its work is finished or it is closed.
     pub(crate) async fn run(&mut self, assignment: &v1::Assignment) -> Result<(), RankError> {
-        let mut world = self.world(assignment)?;
+        let mut world = self.plan_world(assignment)?;
         self.since = self.process.now();
-        self.spent = Spent::default();
+        self.time_spent = TimeSpent::default();
         let connector = self.process.connector(assignment, &*self.trainer)?;
         let revoker = connector.revoker();
         if !self
@@ -60,7 +61,7 @@ impl<P: Process> Work<P> {
         if let Some(suspect) = &assignment.suspect {
             suspects::report(&self.process, &*self.trainer, suspect);
         }
-        self.process.feed(Feed::entered);
+        self.process.feed(Feed::on_new_world);
         self.trainer.entered(world.plan.rank, world.plan.size);
         let outcome = self.run_rendezvous(assignment, connector, &world).await;
         if outcome.is_err()
@@ -70,10 +71,10 @@ impl<P: Process> Work<P> {
         }
         let (mut links, received) = outcome?;
         let result = self.run_steps(&mut links, received, &mut world).await;
-        self.begin(ActivityKind::Nothing);
-        // The next world must not wait for the goodbye to reach every peer.
+        self.begin(ActivityKind::Idle);
+        // The next world must not wait for the disconnect message to reach every peer.
         links.retire();
-        self.release_if_tight(world.arranged.as_ref());
+        self.release_if_tight(world.agreed.as_ref());
         result
     }
 
@@ -86,24 +87,24 @@ impl<P: Process> Work<P> {
     ) -> Result<(P::Links, Option<Received>), RankError> {
         let rendezvous = self.rendezvous(assignment, connector)?;
         let lacks_parameters = world.segments.as_ref();
-        let lacks_parameters = lacks_parameters.is_some_and(SegmentPlan::begins_with_gathering)
+        let lacks_parameters = lacks_parameters.is_some_and(SegmentPlan::needs_initial_gather)
             || self.rules.is_partitioned;
-        let may_compute = !rendezvous.needs() && !lacks_parameters;
+        let may_compute = !rendezvous.needs_transfer() && !lacks_parameters;
         self.process
             .update(|control| control.begin_rendezvous(assignment.generation));
-        self.process.start(Task::Meet(rendezvous))?;
+        self.process.start(Task::Rendezvous(rendezvous))?;
         if may_compute {
             // Start early: the other ranks are connecting, and some will wait for these
             // contributions.
-            let assigned = world.first.get(world.plan.rank as usize);
+            let assigned = world.first_step_shards.get(world.plan.rank as usize);
             self.contribute(assigned.map_or(&[], Vec::as_slice), None)
                 .await?;
         }
-        self.begin(ActivityKind::Meets);
+        self.begin(ActivityKind::Connecting);
         loop {
             match self.process.wait(Control::next_rendezvous_event).await {
                 RendezvousEvent::StateRequest(range) => self.provide_state(range)?,
-                RendezvousEvent::Ended(outcome) => return outcome,
+                RendezvousEvent::Finished(outcome) => return outcome,
             }
         }
     }
@@ -115,10 +116,10 @@ impl<P: Process> Work<P> {
         world: &mut WorldPlan,
     ) -> Result<(), RankError> {
         self.receive(received, world).await?;
-        let at = self.trainer.step().0;
-        if at != world.plan.first_step {
+        let start_step = self.trainer.step().0;
+        if start_step != world.plan.first_step {
             return Err(RankError::Failed(format!(
-                "this world starts at step {}, but the rank is at step {at}",
+                "this world starts at step {}, but the rank is at step {start_step}",
                 world.plan.first_step
             )));
         }
@@ -128,7 +129,7 @@ impl<P: Process> Work<P> {
             let actions = plan.begin(&self.local_segments());
             self.run_actions(links, actions).await?;
         }
-        world.arranged = self.arrange(links, world).await?;
+        world.agreed = self.arrange(links, world).await?;
         loop {
             let next = self.process.update(|control| {
                 control.check()?;
@@ -136,32 +137,32 @@ impl<P: Process> Work<P> {
             });
             match next? {
                 Next::Step => {
-                    let is_over = |arranged: &Arranged| {
-                        arranged.is_for_one_step && self.trainer.step().0 > at
+                    let is_outdated = |agreed: &AgreedArrangement| {
+                        agreed.is_temporary && self.trainer.step().0 > start_step
                     };
-                    if world.arranged.as_ref().is_some_and(is_over) {
-                        world.arranged = self.arrange(links, world).await?;
+                    if world.agreed.as_ref().is_some_and(is_outdated) {
+                        world.agreed = self.arrange(links, world).await?;
                     }
                     self.step(links, world).await?;
                 }
                 Next::Evaluate => self.evaluate(links, world).await?,
                 Next::Checkpoint { is_last } => self.checkpoint(links, world, is_last).await?,
-                Next::LeaveOut => {
+                Next::SkipCheckpoint => {
                     tracing::warn!(
                         step = self.trainer.step().0,
                         "skipped a checkpoint: too many are waiting for the coordinator to \
                          commit them"
                     );
-                    self.machine(RankMachine::left_out);
+                    self.machine(RankMachine::on_checkpoint_skipped);
                 }
                 Next::End { .. } if self.machine(|machine| machine.is_suspended()) => {
-                    return wait_for(&self.process, |control| control.is_suspended()).await;
+                    return wait_for(&self.process, |control| control.poll_closed()).await;
                 }
                 Next::End { stopped } => {
                     self.trainer
                         .finish(stopped)
                         .map_err(|error| rank_error(&error))?;
-                    return self.end(links, world, stopped).await;
+                    return self.finish_job(links, world, stopped).await;
                 }
             }
         }
@@ -183,7 +184,7 @@ impl<P: Process> Work<P> {
                     return Err(RankError::Closed);
                 }
                 self.process.at(Place::TakeOver).await;
-                self.forget();
+                self.discard_contributions();
                 self.last = None;
                 if world.segments.is_some() {
                     // The local segments belong to a different step, so all of them are sent again.
@@ -194,20 +195,22 @@ impl<P: Process> Work<P> {
                         .take_over(head, &parts)
                         .map_err(|error| failed(&error))?;
                 }
-                self.process.feed(|feed| feed.restarted(head.step.0));
+                self.process.feed(|feed| feed.reset_to(head.step.0));
                 self.machine(|machine| {
-                    machine.inherited(records);
-                    machine.received(head.step.0);
+                    machine.inherit_records(records);
+                    machine.on_state_received(head.step.0);
                 });
             }
             Some(Received::Reduced { last, mut records }) => {
                 records.extend(last.context.evaluation.clone());
-                self.machine(|machine| machine.inherited(records));
-                last.context.learn(&mut *self.trainer)?;
-                let times = Times::empty(self.process.now());
+                self.machine(|machine| machine.inherit_records(records));
+                last.context.apply_evaluation(&mut *self.trainer)?;
+                let times = StepTimes::empty(self.process.now());
                 self.apply(last, false, None, &times).await?;
             }
-            Some(Received::Records(records)) => self.machine(|machine| machine.inherited(records)),
+            Some(Received::Records(records)) => {
+                self.machine(|machine| machine.inherit_records(records));
+            }
             None => {}
         }
         Ok(())
@@ -215,52 +218,52 @@ impl<P: Process> Work<P> {
 
     async fn step(&mut self, links: &mut P::Links, world: &WorldPlan) -> Result<(), RankError> {
         if world.plan.rank == 0 {
-            wait_for(&self.process, |control| control.has_record_capacity()).await?;
+            wait_for(&self.process, |control| control.poll_record_capacity()).await?;
         }
         let step = self.trainer.step();
         let (assigned, rank) = (world.shards_by_rank(step.0), world.plan.rank);
-        self.free_memory(world.arranged.as_ref()).await?;
-        let begun = self.process.now();
-        match &world.arranged {
-            Some(arranged) => self.sum_partitioned(links, arranged).await?,
+        self.free_memory(world.agreed.as_ref()).await?;
+        let start = self.process.now();
+        match &world.agreed {
+            Some(agreed) => self.sum_partitioned(links, agreed).await?,
             None => {
                 self.contribute(&assigned[rank as usize], Some((links, world)))
                     .await?;
             }
         }
-        let audit = self.audit(world);
+        let audit = self.plan_audit(world);
         let mut hashes = [None; 2];
         if let Some(audit) = audit {
-            hashes[0] = self.audited.filter(|_| audit.brings == rank);
-            if audit.audits == rank {
-                hashes[1] = Some(self.hash_again(audit.shard)?);
+            hashes[0] = self.audited.filter(|_| audit.contributor == rank);
+            if audit.auditor == rank {
+                hashes[1] = Some(self.recompute_hash(audit.shard)?);
             }
         }
         let contributed = match self.rules.is_partitioned {
             // The rest of the time was spent communicating.
-            true => begun + self.spent.contributing,
+            true => start + self.time_spent.contributing,
             false => self.process.now(),
         };
-        self.begin(ActivityKind::Sums);
+        self.begin(ActivityKind::Reducing);
         self.process.at(Place::Reduce).await;
-        let pace = self.pace();
+        let timings = self.rank_timings();
         let tickets = self.process.feed(|feed| feed.tickets());
-        let (mut note, leaves_since) = self.process.update(|control| {
+        let (mut note, leave_requested_at) = self.process.update(|control| {
             let note = StepNote {
                 stop: control.is_stopped(),
-                pause: control.pause(),
-                num_leaving: u32::from(control.leaves_since().is_some()),
+                pause: control.pause_reason(),
+                num_leaving: u32::from(control.leave_requested_at().is_some()),
                 acked: control.machine().last_acked(),
-                paces: vec![pace],
+                rank_timings: vec![timings],
                 audit: hashes,
                 tickets,
                 shards: Vec::new(),
             };
-            (note, control.leaves_since())
+            (note, control.leave_requested_at())
         });
         note.shards.clone_from(&self.notes);
-        if leaves_since.is_some() {
-            self.leaves_at.get_or_insert(step.0);
+        if leave_requested_at.is_some() {
+            self.leave_announced_step.get_or_insert(step.0);
         }
         let (vector, notes) = if self.rules.is_partitioned {
             // No rank applies the step until all have confirmed that they have the sums of their
@@ -277,14 +280,14 @@ impl<P: Process> Work<P> {
         if self.rules.is_partitioned {
             passage::join_notes(&mut notes.shards);
         }
-        self.spent.awaited = links.awaited();
+        self.time_spent.straggler = links.awaited();
         if let Some(audit) = audit {
-            self.settle(audit, notes.audit, links, world).await?;
+            self.check_audit(audit, notes.audit, links, world).await?;
         }
-        let times = Times {
+        let times = StepTimes {
             contributed,
             reduced: self.process.now(),
-            paces: notes.paces,
+            rank_timings: notes.rank_timings,
         };
         let last = AppliedStep {
             step: step.0,
@@ -296,22 +299,27 @@ impl<P: Process> Work<P> {
                 evaluation: self.evaluation.take(),
             },
         };
-        let leaving = Leaving::of(
+        let leave_outcome = LeaveOutcome::decide(
             world.plan.size,
             notes.num_leaving,
             self.spec.workers.min,
-            self.rules.is_shared,
+            self.rules.is_sharded,
         );
         self.machine(|machine| {
-            machine.all_acked(notes.acked);
-            machine.leave(leaving);
+            machine.on_acked_by_all(notes.acked);
+            machine.set_leave_outcome(leave_outcome);
         });
         self.apply(last, notes.stop, notes.pause, &times).await?;
         // The state is valid for this step even if the world is closing.
         self.copy_parts(&notes.tickets).await?;
-        let is_late = |since: Duration| self.process.now() > since + LEAVE_DELAY;
-        let has_announced = self.leaves_at.is_some_and(|at| at < step.0);
-        if leaving == Leaving::Continues && has_announced && leaves_since.is_some_and(is_late) {
+        let is_delay_over = |since: Duration| self.process.now() > since + LEAVE_DELAY;
+        let has_announced = self
+            .leave_announced_step
+            .is_some_and(|announced| announced < step.0);
+        if leave_outcome == LeaveOutcome::Continues
+            && has_announced
+            && leave_requested_at.is_some_and(is_delay_over)
+        {
             match self.process.exit().await {}
         }
         match &world.segments {
@@ -347,14 +355,17 @@ impl<P: Process> Work<P> {
         last: AppliedStep,
         stop: bool,
         pause: Option<String>,
-        times: &Times,
+        times: &StepTimes,
     ) -> Result<(), RankError> {
         let (step, now) = (self.trainer.step().0, self.process.now());
         // A rank that received the step records the generation that computed it.
         let generation = last.context.generation;
         let (mut may_apply, key) = self.process.update(|control| {
-            control.begin(ActivityKind::Updates, step, now);
-            (control.machine().begin_apply(), control.key_in(generation))
+            control.begin(ActivityKind::Updating, step, now);
+            (
+                control.machine().begin_apply(),
+                control.key_with_generation(generation),
+            )
         });
         self.process.interfere(FaultSite::Update(&mut may_apply));
         if !may_apply {
@@ -372,7 +383,7 @@ impl<P: Process> Work<P> {
         self.feed_step(&last);
         let report = if self.rules.is_partitioned {
             // A lagging rank has its own sums too, so none are sent to it.
-            if !times.is_own() {
+            if !times.is_measured_locally() {
                 self.process.interfere(FaultSite::Sums(&mut self.sums));
             }
             let sums = self.sums.take().ok_or_else(|| {
@@ -384,28 +395,28 @@ impl<P: Process> Work<P> {
         };
         let report = report.map_err(|error| rank_error(&error))?;
         self.process.at(Place::Updated).await;
-        self.forget();
-        if let Some(old) = self.last.replace(last)
-            && let Ok(old) = Arc::try_unwrap(old)
-            && let Reduced::Host(vector) = old.vector
+        self.discard_contributions();
+        if let Some(previous) = self.last.replace(last)
+            && let Ok(previous) = Arc::try_unwrap(previous)
+            && let Reduced::Host(vector) = previous.vector
         {
             self.pool.recycle_shared(vector);
         }
-        let record = self.record_of(report, times, key);
-        if times.is_own() {
-            self.process.made(&record);
+        let record = self.build_step_record(report, times, key);
+        if times.is_measured_locally() {
+            self.process.on_step_computed(&record);
         }
         self.machine(|machine| {
             machine.record(record);
-            machine.applied(stop, pause);
+            machine.finish_apply(stop, pause);
         });
         Ok(())
     }
 
     /// Queues a step for the followers.
     pub(crate) fn feed_step(&self, last: &Arc<AppliedStep>) {
-        let slow = self.process.feed(|feed| feed.applied(last.step, last));
-        if !slow.is_empty() {
+        let slow_followers = self.process.feed(|feed| feed.push_step(last.step, last));
+        if !slow_followers.is_empty() {
             tracing::warn!(step = last.step, "dropped a follower that is too slow");
         }
     }
@@ -415,10 +426,10 @@ impl<P: Process> Work<P> {
         self.process.update(|control| change(control.machine()))
     }
 
-    fn begin(&self, doing: ActivityKind) {
+    fn begin(&self, kind: ActivityKind) {
         let (step, now) = (self.trainer.step().0, self.process.now());
         self.process
-            .update(|control| control.begin(doing, step, now));
+            .update(|control| control.begin(kind, step, now));
     }
 
     fn closed_by(&self, world: &WorldPlan, error: &Error) -> RankError {

@@ -29,15 +29,15 @@ use muster_rank_engine::{RankError, failed};
 use muster_trainer::recipe::Recipe;
 use muster_trainer::{ShardNote, Trainer, Vector};
 
-use crate::prepare::{Build, fresh};
+use crate::prepare::{Build, new_trainer};
 use folder::Folder;
 
 /// The environment variable that overrides the location of the cache.
-const ROOT: &str = "MUSTER_KERNELS";
+const ROOT_ENV_VAR: &str = "MUSTER_KERNELS";
 
 /// The result of kernel selection.
 #[derive(Clone, Debug)]
-pub(super) struct Known {
+pub(super) struct KernelSelection {
     /// The hash of one of the job's contributions.
     pub(super) hash: Hash,
     /// The cache directory, if there is one.
@@ -48,13 +48,13 @@ pub(super) struct Known {
 ///
 /// # Errors
 /// Returns an error if the job's warm-up steps fail.
-pub(super) fn learn(
+pub(super) fn select(
     assignment: &v1::Assignment,
     build: Build,
     class: &NumericsClass,
     spec: &JobSpec,
     recipe: &Recipe,
-) -> Result<Known, RankError> {
+) -> Result<KernelSelection, RankError> {
     // Activation checkpointing uses different kernels, so that setting is part of the cache key.
     let recompute = recipe.table.get("train.recompute").unwrap_or_default();
     let partition = spec.workers.partition;
@@ -64,23 +64,23 @@ pub(super) fn learn(
         ""
     };
     let job = format!("{} {recompute}{partitioned}", recipe.identity);
-    let warm_up = || hash_of(spec, fresh(recipe, assignment, build, partition)?);
-    let mut folder = match root().map(|root| Folder::open(of(&root, assignment, class))) {
+    let warm_up = || run_warm_up(spec, new_trainer(recipe, assignment, build, partition)?);
+    let mut folder = match root().map(|root| Folder::open(cache_dir(&root, assignment, class))) {
         Some(Ok(folder)) => folder,
-        kept => {
-            let why = kept.and_then(Result::err).map_or_else(
+        unavailable => {
+            let why = unavailable.and_then(Result::err).map_or_else(
                 || "this user has no cache directory".to_owned(),
                 |error| error.to_string(),
             );
             tracing::warn!(why, "cannot use the kernel cache");
             folder::open_temporary();
             let hash = warm_up()?;
-            return Ok(Known { hash, folder: None });
+            return Ok(KernelSelection { hash, folder: None });
         }
     };
     let path = folder.path().to_owned();
     folder::remove_unused(&path, SystemTime::now());
-    let hash = match folder.hash_of(&job) {
+    let hash = match folder.job_hash(&job) {
         Some(expected) => {
             // No tuning is needed, so release the lock for other ranks.
             drop(folder);
@@ -94,14 +94,14 @@ pub(super) fn learn(
         None => {
             tracing::info!("compiling and tuning kernels for this job (once per machine)");
             let hash = warm_up()?;
-            if let Err(error) = folder.keep(&job, hash) {
+            if let Err(error) = folder.save(&job, hash) {
                 let path = path.display();
                 tracing::warn!(%error, %path, "cannot save the kernel cache");
             }
             hash
         }
     };
-    Ok(Known {
+    Ok(KernelSelection {
         hash,
         folder: Some(path),
     })
@@ -115,12 +115,12 @@ fn root() -> Option<PathBuf> {
         let cache = folder("XDG_CACHE_HOME").map(PathBuf::from).or_else(home);
         cache.map(|cache| cache.join("muster/kernels"))
     };
-    folder(ROOT).map(PathBuf::from).or_else(cache)
+    folder(ROOT_ENV_VAR).map(PathBuf::from).or_else(cache)
 }
 
 /// Returns the cache directory, keyed by everything that affects which kernels exist and which are
 /// fastest.
-fn of(root: &Path, assignment: &v1::Assignment, class: &NumericsClass) -> PathBuf {
+fn cache_dir(root: &Path, assignment: &v1::Assignment, class: &NumericsClass) -> PathBuf {
     let assigned = assignment.class.clone().unwrap_or_default();
     let mut hasher = blake3::Hasher::new();
     for text in [&class.build, &assigned.gpu, &assigned.cpu] {
@@ -134,11 +134,11 @@ fn of(root: &Path, assignment: &v1::Assignment, class: &NumericsClass) -> PathBu
 const NUM_WARMUP_STEPS: u32 = 3;
 
 /// Runs the warm-up steps and returns the hash of the last one's contribution.
-fn hash_of(spec: &JobSpec, mut trainer: Trainer) -> Result<Hash, RankError> {
+fn run_warm_up(spec: &JobSpec, mut trainer: Trainer) -> Result<Hash, RankError> {
     if spec.workers.partition.is_partitioned() {
         // A rank may be assigned any section, but none has the memory for all at once.
-        let trial = trainer.profile_sections(&Duration::default);
-        return Ok(trial.map_err(|error| failed(&error))?.hash);
+        let profile = trainer.profile_sections(&Duration::default);
+        return Ok(profile.map_err(|error| failed(&error))?.hash);
     }
     if spec.workers.redundancy.is_shared() {
         // The complete state may not fit in memory.
@@ -197,29 +197,33 @@ pub(super) fn mismatched_ranks(fingerprints: &[Vec<u8>]) -> Vec<usize> {
         None => (false, Vec::new()),
     };
     let fingerprints: Vec<(bool, Vec<u8>)> = fingerprints.iter().map(parts).collect();
-    let has_any = fingerprints.iter().any(|(has_state, _)| *has_state);
+    let any_has_state = fingerprints.iter().any(|(has_state, _)| *has_state);
     let voters: Vec<&Vec<u8>> = fingerprints
         .iter()
-        .filter(|(has_state, _)| *has_state == has_any)
+        .filter(|(has_state, _)| *has_state == any_has_state)
         .map(|(_, hash)| hash)
         .collect();
     let mut counts: BTreeMap<&Vec<u8>, usize> = BTreeMap::new();
     for hash in &voters {
         *counts.entry(hash).or_default() += 1;
     }
-    let most = counts.values().max().copied().unwrap_or(0);
-    let Some(right) = voters.into_iter().find(|hash| counts[hash] == most) else {
+    let max_count = counts.values().max().copied().unwrap_or(0);
+    let Some(reference) = voters.into_iter().find(|hash| counts[hash] == max_count) else {
         return Vec::new();
     };
     let ranks = fingerprints.iter().enumerate();
     ranks
-        .filter_map(|(rank, (_, hash))| (hash != right).then_some(rank))
+        .filter_map(|(rank, (_, hash))| (hash != reference).then_some(rank))
         .collect()
 }
 
 /// Builds the error for a rank that is one of the [`mismatched_ranks`].
-pub(super) fn mismatch_error(num_mismatched: usize, size: usize, known: &Known) -> RankError {
-    let folder = known.folder.as_ref().map_or_else(
+pub(super) fn mismatch_error(
+    num_mismatched: usize,
+    size: usize,
+    selection: &KernelSelection,
+) -> RankError {
+    let folder = selection.folder.as_ref().map_or_else(
         || "is not cached".to_owned(),
         |folder| format!("is cached in {}", folder.display()),
     );
@@ -239,27 +243,40 @@ mod tests {
 
     #[test]
     fn minority_ranks_mismatch_and_ties_go_to_the_lowest_rank() {
-        let all = |hashes: &[u8]| -> Vec<Vec<u8>> {
+        let fingerprints = |hashes: &[u8]| -> Vec<Vec<u8>> {
             hashes
                 .iter()
                 .map(|hash| fingerprint([*hash; 32], true))
                 .collect()
         };
-        assert_eq!(mismatched_ranks(&all(&[])), [0; 0]);
-        assert_eq!(mismatched_ranks(&all(&[7, 7, 7])), [0; 0]);
-        assert_eq!(mismatched_ranks(&all(&[1, 7, 7])), [0]);
-        assert_eq!(mismatched_ranks(&all(&[7, 1])), [1]);
-        assert_eq!(mismatched_ranks(&all(&[7, 1, 2, 7, 1])), [1, 2, 4]);
+        assert_eq!(mismatched_ranks(&fingerprints(&[])), [0; 0]);
+        assert_eq!(mismatched_ranks(&fingerprints(&[7, 7, 7])), [0; 0]);
+        assert_eq!(mismatched_ranks(&fingerprints(&[1, 7, 7])), [0]);
+        assert_eq!(mismatched_ranks(&fingerprints(&[7, 1])), [1]);
+        assert_eq!(mismatched_ranks(&fingerprints(&[7, 1, 2, 7, 1])), [1, 2, 4]);
     }
 
     #[test]
     fn only_ranks_with_the_state_vote() {
-        let one = |has_state, hash: u8| fingerprint([hash; 32], has_state);
-        let world = [one(true, 7), one(false, 1), one(false, 1)];
+        let rank_entry = |has_state, hash: u8| fingerprint([hash; 32], has_state);
+        let world = [
+            rank_entry(true, 7),
+            rank_entry(false, 1),
+            rank_entry(false, 1),
+        ];
         assert_eq!(mismatched_ranks(&world), [1, 2]);
-        let world = [one(false, 1), one(true, 7), one(true, 7), one(false, 7)];
+        let world = [
+            rank_entry(false, 1),
+            rank_entry(true, 7),
+            rank_entry(true, 7),
+            rank_entry(false, 7),
+        ];
         assert_eq!(mismatched_ranks(&world), [0]);
-        let stateless = [one(false, 1), one(false, 7), one(false, 7)];
+        let stateless = [
+            rank_entry(false, 1),
+            rank_entry(false, 7),
+            rank_entry(false, 7),
+        ];
         assert_eq!(mismatched_ranks(&stateless), [0]);
     }
 }

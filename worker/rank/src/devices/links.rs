@@ -38,7 +38,7 @@ pub(super) fn between_devices(
     host: IpAddr,
     token: Token,
     detect: Duration,
-    refusal: Option<&str>,
+    earlier_failure: Option<&str>,
 ) -> Option<Box<Connect>> {
     match gpu {
         #[cfg(feature = "cuda")]
@@ -47,10 +47,11 @@ pub(super) fn between_devices(
             let options = nccl::Options {
                 ordinal,
                 library: None,
-                refusal: refusal.map(|why| format!("it failed on this rank earlier: {why}")),
+                refusal: earlier_failure
+                    .map(|reason| format!("it failed on this rank earlier: {reason}")),
             };
-            Some(Box::new(move |group: &mut Group, deadline| {
-                let bulk = nccl::connect(group, &options, deadline)?;
+            Some(Box::new(move |group: &mut Group, timeout| {
+                let bulk = nccl::connect(group, &options, timeout)?;
                 Ok(bulk.map(|bulk| Box::new(bulk) as Box<dyn Bulk>))
             }))
         }
@@ -61,14 +62,14 @@ pub(super) fn between_devices(
                 host,
                 token,
                 detect,
-                refuses: refusal.is_some(),
+                refuses: earlier_failure.is_some(),
             };
-            Some(Box::new(move |group: &mut Group, deadline| {
+            Some(Box::new(move |group: &mut Group, timeout| {
                 #[allow(unsafe_code, reason = "regions are of vectors that a reduction holds")]
                 // SAFETY: an operation's regions point into tensors in this process's memory, which
                 // `devices::reduce` keeps alive and does not touch until the operation has
                 // finished.
-                let bulk = unsafe { sockets::connect(group, &options, deadline) }?;
+                let bulk = unsafe { sockets::connect(group, &options, timeout) }?;
                 Ok(bulk.map(|bulk| Box::new(bulk) as Box<dyn Bulk>))
             }))
         }
@@ -88,12 +89,12 @@ impl Links {
         connect: Option<&Connect>,
         reduction: Reduction,
         on_failure: impl FnOnce(&str),
-        deadline: Duration,
+        timeout: Duration,
     ) -> Self {
         let Some(connect) = connect else {
             return Links::Host(group);
         };
-        match connect(&mut group, deadline.min(CONNECT_TIMEOUT)) {
+        match connect(&mut group, timeout.min(CONNECT_TIMEOUT)) {
             Ok(Some(bulk)) => {
                 tracing::info!(
                     generation = group.world().generation.0,

@@ -28,7 +28,7 @@ pub(crate) fn reduce(
     let Links::Devices(devices, reduction) = links else {
         return Ok(None);
     };
-    let Some(mine) = sums_on_device(sum.held) else {
+    let Some(local) = sums_on_device(sum.held) else {
         return Ok(None);
     };
     let num_elements = sum.trainer.num_elements();
@@ -46,13 +46,13 @@ pub(crate) fn reduce(
     let schedule = schedule.map_err(|what| CollectiveError::Invalid { what })?;
     let rank = devices.world().rank;
     let scratch_elements = schedule.scratch_elements(rank, mode);
-    let buffers = Buffers::new(sum.trainer, &mine, num_elements, scratch_elements);
+    let buffers = Buffers::new(sum.trainer, &local, num_elements, scratch_elements);
     // Nothing has started yet, and the host may have enough memory.
     let buffers = buffers.map_err(|error| {
         let what = error.to_string();
         CollectiveError::Device { what }
     })?;
-    let subtrees = mine.iter().zip(&buffers.mine);
+    let subtrees = local.iter().zip(&buffers.local);
     let operation = DeviceOperation {
         step: sum.step,
         mode,
@@ -69,7 +69,12 @@ pub(crate) fn reduce(
         output: region(&buffers.output),
         scratch: region(&buffers.scratch),
     };
-    let reduced = devices.all_reduce(operation, sum.note.clone(), &mut Sums(&buffers), timeout);
+    let reduced = devices.all_reduce(
+        operation,
+        sum.note.clone(),
+        &mut SumKernels(&buffers),
+        timeout,
+    );
     if let Err(CollectiveError::Stuck { .. }) = &reduced {
         // The stuck operation may still use this memory, so it must never be reused.
         std::mem::forget(buffers);
@@ -91,7 +96,7 @@ fn sums_on_device(held: &Held) -> Option<Vec<(Run, Vector)>> {
 /// The device buffers of one reduction, whose addresses are stable until this value is dropped.
 struct Buffers {
     /// The sums that this rank contributes, one per subtree.
-    mine: Vec<Memory>,
+    local: Vec<Memory>,
     sum: Vector,
     output: Memory,
     scratch: Memory,
@@ -100,22 +105,22 @@ struct Buffers {
 impl Buffers {
     fn new(
         trainer: &dyn Training,
-        mine: &[(Run, Vector)],
+        local: &[(Run, Vector)],
         num_elements: usize,
         scratch_elements: usize,
     ) -> Result<Self, DeviceError> {
         let device = trainer.tensor_device();
         let device = device.ok_or_else(|| DeviceError("the state is on the host".to_owned()))?;
-        let mine = mine.iter().map(|(_, vector)| match vector {
+        let local = local.iter().map(|(_, vector)| match vector {
             Vector::Device(tensor) => Memory::of(tensor),
             Vector::Host(_) => Err(DeviceError("a sum is on the host".to_owned())),
         });
-        let mine = mine.collect::<Result<_, _>>()?;
+        let local = local.collect::<Result<_, _>>()?;
         let (sum, output) = Memory::empty(num_elements, &device)?;
         // An empty tensor has no allocation.
         let (_, scratch) = Memory::empty(scratch_elements.max(1), &device)?;
         Ok(Self {
-            mine,
+            local,
             sum: Vector::Device(sum),
             output,
             scratch,
@@ -123,7 +128,7 @@ impl Buffers {
     }
 
     fn all(&self) -> impl Iterator<Item = &Memory> {
-        self.mine.iter().chain([&self.output, &self.scratch])
+        self.local.iter().chain([&self.output, &self.scratch])
     }
 
     /// Resolves a region to a range within one of the buffers.
@@ -150,9 +155,9 @@ fn region(memory: &Memory) -> Region {
 }
 
 /// Sums on the device with the tensor library's kernels.
-struct Sums<'a>(&'a Buffers);
+struct SumKernels<'a>(&'a Buffers);
 
-impl Kernels for Sums<'_> {
+impl Kernels for SumKernels<'_> {
     fn sum(&mut self, parts: &[Region], adds: &[Add], output: Region) -> Result<(), String> {
         if output.num_elements == 0 {
             return Ok(());

@@ -12,10 +12,10 @@ const IDENTITY: FeedIdentity = FeedIdentity {
     token: Token(*b"sixteen letters."),
     history: 3,
     process: 4,
-    detect: Duration::from_millis(400),
+    detect_timeout: Duration::from_millis(400),
 };
 
-fn last(step: u64) -> Arc<AppliedStep> {
+fn applied_step(step: u64) -> Arc<AppliedStep> {
     let note = ShardNote {
         shard: ShardId(0),
         metrics: Metrics::default(),
@@ -45,7 +45,7 @@ fn hello(identity: FeedIdentity, to: u64) -> [u8; HANDSHAKE_BYTES] {
 }
 
 /// Reads the next frame that is not a heartbeat.
-fn next(stream: &mut TcpStream) -> Frame {
+fn next_frame(stream: &mut TcpStream) -> Frame {
     loop {
         let frame = Frame::read(stream, ProcessId(9)).unwrap();
         if frame != Frame::Heartbeat {
@@ -57,8 +57,8 @@ fn next(stream: &mut TcpStream) -> Frame {
 #[test]
 fn follower_receives_requested_data_or_a_refusal() {
     let (server, address) = FeedServer::start(Ipv4Addr::LOCALHOST.into(), IDENTITY, 2).unwrap();
-    server.change(|feed| feed.restarted(6));
-    server.change(|feed| feed.applied(6, &last(6)));
+    server.update(|feed| feed.reset_to(6));
+    server.update(|feed| feed.push_step(6, &applied_step(6)));
     let mut stream = TcpStream::connect(address).unwrap();
     stream.write_all(&hello(IDENTITY, 4)).unwrap();
     let welcome = Handshake::read(&mut stream, IDENTITY.token).unwrap();
@@ -72,24 +72,24 @@ fn follower_receives_requested_data_or_a_refusal() {
         Frame::Heartbeat
     );
     let too_old = Ask::Steps { from: 5 };
-    Frame::Ask(too_old).write(&mut stream).unwrap();
-    assert_eq!(next(&mut stream), Frame::Refused(too_old));
-    Frame::Ask(Ask::Steps { from: 6 })
+    Frame::Request(too_old).write(&mut stream).unwrap();
+    assert_eq!(next_frame(&mut stream), Frame::Refused(too_old));
+    Frame::Request(Ask::Steps { from: 6 })
         .write(&mut stream)
         .unwrap();
     for step in [6, 7] {
         let expected = Frame::Step(StepHeader {
             step,
             num_values: 2,
-            context: last(step).context.clone(),
-            notes: last(step).notes.clone(),
+            context: applied_step(step).context.clone(),
+            notes: applied_step(step).notes.clone(),
         });
-        assert_eq!(next(&mut stream), expected);
+        assert_eq!(next_frame(&mut stream), expected);
         let values = wire::read_values(&mut stream, 2, |_| {}).unwrap();
         assert_eq!(values, [0.5, 1.5]);
-        assert_eq!(next(&mut stream), Frame::Level { step: step + 1 });
+        assert_eq!(next_frame(&mut stream), Frame::Level { step: step + 1 });
         if step == 6 {
-            server.change(|feed| feed.applied(7, &last(7)));
+            server.update(|feed| feed.push_step(7, &applied_step(7)));
         }
     }
     // A ticket is held until the ranks agree on it or a new world starts.
@@ -99,12 +99,14 @@ fn follower_receives_requested_data_or_a_refusal() {
         part: 1,
         parts: 2,
     };
-    Frame::Ask(Ask::State(ticket)).write(&mut stream).unwrap();
-    while server.change(|feed| feed.tickets()) != [ticket] {
+    Frame::Request(Ask::State(ticket))
+        .write(&mut stream)
+        .unwrap();
+    while server.update(|feed| feed.tickets()) != [ticket] {
         thread::yield_now();
     }
-    server.change(Feed::entered);
-    while next(&mut stream) != Frame::Refused(Ask::State(ticket)) {}
+    server.update(Feed::on_new_world);
+    while next_frame(&mut stream) != Frame::Refused(Ask::State(ticket)) {}
     // Invalid bytes close the connection.
     stream.write_all(&[7; 400]).unwrap();
     while Frame::read(&mut stream, ProcessId(9)).is_ok() {}
@@ -117,13 +119,13 @@ fn unknown_peers_are_refused_and_counted() {
         token: Token([0; 16]),
         ..IDENTITY
     };
-    let older = FeedIdentity {
+    let old_history = FeedIdentity {
         history: 2,
         ..IDENTITY
     };
     for bytes in [
         hello(foreign, 4),
-        hello(older, 4),
+        hello(old_history, 4),
         hello(IDENTITY, 5),
         [b'G'; 80],
     ] {

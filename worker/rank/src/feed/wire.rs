@@ -26,13 +26,13 @@ use muster_cluster::ids::ProcessId;
 use muster_collective::tcp::Token;
 use muster_collective::tcp::seal::{BODY_BYTES, HANDSHAKE_BYTES, Seal};
 use muster_rank_engine::feed::{Ask, MAX_PARTS, Ticket};
-use muster_rank_engine::wire::{PartHeader, StepHeader, number, take};
+use muster_rank_engine::wire::{PartHeader, StepHeader, read_array, read_u64};
 
 /// The maximum number of values in one piece.
 const PIECE_VALUES: usize = 1 << 20;
 
 /// The maximum payload size of a frame.
-const MAX_BYTES: usize = 64 << 20;
+const MAX_PAYLOAD_BYTES: usize = 64 << 20;
 
 const SEAL: Seal = Seal {
     magic: *b"MSTRFEED",
@@ -41,10 +41,10 @@ const SEAL: Seal = Seal {
 };
 
 /// The length of the prefix that identifies a feed handshake.
-const FIRST_BYTES: usize = 16;
+const PREFIX_BYTES: usize = 16;
 
-const HEAD_BYTES: usize = 40;
-const PIECE: u8 = 5;
+const HEADER_BYTES: usize = 40;
+const PIECE_KIND: u8 = 5;
 
 /// The type of a handshake.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -70,7 +70,7 @@ pub(crate) enum WireError {
     #[error("the peer belongs to a different job, history or process")]
     WrongPeer,
     #[error("a frame was corrupted in transit")]
-    Damaged,
+    Corrupted,
     #[error("a frame is malformed")]
     Malformed,
 }
@@ -88,8 +88,8 @@ impl Handshake {
             Kind::Hello => 1,
             Kind::Welcome => 2,
         };
-        for (at, number) in [(8, self.history), (16, self.from), (24, self.to)] {
-            body[at..at + 8].copy_from_slice(&number.to_le_bytes());
+        for (offset, number) in [(8, self.history), (16, self.from), (24, self.to)] {
+            body[offset..offset + 8].copy_from_slice(&number.to_le_bytes());
         }
         SEAL.close(body, token)
     }
@@ -97,7 +97,7 @@ impl Handshake {
     /// Reads a handshake. Other protocols are rejected as soon as the first bytes arrive.
     pub(crate) fn read(stream: &mut impl Read, token: Token) -> io::Result<Self> {
         let mut bytes = [0; HANDSHAKE_BYTES];
-        let (first, rest) = bytes.split_at_mut(FIRST_BYTES);
+        let (first, rest) = bytes.split_at_mut(PREFIX_BYTES);
         stream.read_exact(first)?;
         SEAL.open(first, token)
             .map_err(|_| WireError::UnknownProtocol)?;
@@ -105,12 +105,12 @@ impl Handshake {
         let body = SEAL.open(&bytes, token).map_err(|_| WireError::WrongPeer)?;
         let body = body.ok_or(WireError::Malformed)?;
         let mut rest = &body[..];
-        let kind = match number(&mut rest) {
+        let kind = match read_u64(&mut rest) {
             Some(1) => Kind::Hello,
             Some(2) => Kind::Welcome,
             _ => return Err(WireError::Malformed.into()),
         };
-        let mut next = || number(&mut rest).ok_or(WireError::Malformed);
+        let mut next = || read_u64(&mut rest).ok_or(WireError::Malformed);
         Ok(Self {
             kind,
             history: next()?,
@@ -124,7 +124,7 @@ impl Handshake {
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Frame {
     /// A request. The ticket's process is not sent, since it is always the connection's follower.
-    Ask(Ask),
+    Request(Ask),
     Refused(Ask),
     Part(PartHeader),
     Step(StepHeader),
@@ -143,13 +143,13 @@ impl Frame {
     fn encode(&self) -> (u8, Vec<u8>) {
         let mut payload = Vec::new();
         let kind = match self {
-            Frame::Ask(ask) => {
-                let (kind, ask) = encode_ask(*ask);
+            Frame::Request(ask) => {
+                let (kind, ask) = encode_request(*ask);
                 payload = ask;
                 kind
             }
             Frame::Refused(ask) => {
-                let (kind, ask) = encode_ask(*ask);
+                let (kind, ask) = encode_request(*ask);
                 payload.push(kind);
                 payload.extend(ask);
                 3
@@ -165,32 +165,32 @@ impl Frame {
         (kind, payload)
     }
 
-    /// Reads the next frame from a connection whose follower is `asker`.
-    pub(crate) fn read(stream: &mut impl Read, asker: ProcessId) -> io::Result<Self> {
-        let (kind, length, hash) = read_head(stream)?;
-        if length > MAX_BYTES {
+    /// Reads the next frame from the connection of `follower`.
+    pub(crate) fn read(stream: &mut impl Read, follower: ProcessId) -> io::Result<Self> {
+        let (kind, length, hash) = read_header(stream)?;
+        if length > MAX_PAYLOAD_BYTES {
             return Err(WireError::Malformed.into());
         }
         let mut payload = vec![0; length];
         stream.read_exact(&mut payload)?;
-        if hash_of(kind, &payload) != hash {
-            return Err(WireError::Damaged.into());
+        if frame_hash(kind, &payload) != hash {
+            return Err(WireError::Corrupted.into());
         }
-        Self::decode(kind, &payload, asker).ok_or_else(|| WireError::Malformed.into())
+        Self::decode(kind, &payload, follower).ok_or_else(|| WireError::Malformed.into())
     }
 
-    fn decode(kind: u8, payload: &[u8], asker: ProcessId) -> Option<Self> {
+    fn decode(kind: u8, payload: &[u8], follower: ProcessId) -> Option<Self> {
         let mut rest = payload;
         let frame = match kind {
-            1 | 2 => Frame::Ask(decode_ask(kind, &mut rest, asker)?),
+            1 | 2 => Frame::Request(decode_request(kind, &mut rest, follower)?),
             3 => {
-                let [kind] = take(&mut rest)?;
-                Frame::Refused(decode_ask(kind, &mut rest, asker)?)
+                let [kind] = read_array(&mut rest)?;
+                Frame::Refused(decode_request(kind, &mut rest, follower)?)
             }
             4 => return PartHeader::decode(payload).map(Frame::Part),
             6 => return StepHeader::decode(payload).map(Frame::Step),
             7 => Frame::Level {
-                step: number(&mut rest)?,
+                step: read_u64(&mut rest)?,
             },
             8 => Frame::Heartbeat,
             _ => return None,
@@ -203,60 +203,60 @@ impl Frame {
 pub(crate) fn write_values(stream: &mut impl Write, values: &[f32]) -> io::Result<()> {
     values
         .chunks(PIECE_VALUES)
-        .try_for_each(|piece| write(stream, PIECE, bytemuck::cast_slice(piece)))
+        .try_for_each(|piece| write(stream, PIECE_KIND, bytemuck::cast_slice(piece)))
 }
 
-/// Reads `num_values` values piece by piece, calling `arrived` with the count received so far.
+/// Reads `num_values` values piece by piece, calling `on_progress` with the count received so far.
 pub(crate) fn read_values(
     stream: &mut impl Read,
     num_values: usize,
-    mut arrived: impl FnMut(usize),
+    mut on_progress: impl FnMut(usize),
 ) -> io::Result<Vec<f32>> {
     let mut values = vec![0.0; num_values];
-    let mut at = 0;
-    while at < num_values {
-        let (kind, length, hash) = read_head(stream)?;
-        let rest: &mut [u8] = bytemuck::cast_slice_mut(&mut values[at..]);
-        let is_whole = length > 0 && length.is_multiple_of(size_of::<f32>());
-        if kind != PIECE || !is_whole || length > rest.len() {
+    let mut offset = 0;
+    while offset < num_values {
+        let (kind, length, hash) = read_header(stream)?;
+        let rest: &mut [u8] = bytemuck::cast_slice_mut(&mut values[offset..]);
+        let is_aligned = length > 0 && length.is_multiple_of(size_of::<f32>());
+        if kind != PIECE_KIND || !is_aligned || length > rest.len() {
             return Err(WireError::Malformed.into());
         }
         stream.read_exact(&mut rest[..length])?;
-        if hash_of(PIECE, &rest[..length]) != hash {
-            return Err(WireError::Damaged.into());
+        if frame_hash(PIECE_KIND, &rest[..length]) != hash {
+            return Err(WireError::Corrupted.into());
         }
-        at += length / size_of::<f32>();
-        arrived(at);
+        offset += length / size_of::<f32>();
+        on_progress(offset);
     }
     Ok(values)
 }
 
 fn write(stream: &mut impl Write, kind: u8, payload: &[u8]) -> io::Result<()> {
-    let mut head = [0; HEAD_BYTES];
+    let mut head = [0; HEADER_BYTES];
     head[0] = kind;
     let length = u32::try_from(payload.len()).map_err(|_| WireError::Malformed)?;
     head[4..8].copy_from_slice(&length.to_le_bytes());
-    head[8..].copy_from_slice(hash_of(kind, payload).as_bytes());
+    head[8..].copy_from_slice(frame_hash(kind, payload).as_bytes());
     stream.write_all(&head)?;
     stream.write_all(payload)
 }
 
-fn read_head(stream: &mut impl Read) -> io::Result<(u8, usize, blake3::Hash)> {
-    let mut head = [0; HEAD_BYTES];
+fn read_header(stream: &mut impl Read) -> io::Result<(u8, usize, blake3::Hash)> {
+    let mut head = [0; HEADER_BYTES];
     stream.read_exact(&mut head)?;
     let length = u32::from_le_bytes(head[4..8].try_into().expect("the range is 4 bytes long"));
     let hash: [u8; 32] = head[8..].try_into().expect("the range is 32 bytes long");
     Ok((head[0], length as usize, hash.into()))
 }
 
-fn hash_of(kind: u8, payload: &[u8]) -> blake3::Hash {
+fn frame_hash(kind: u8, payload: &[u8]) -> blake3::Hash {
     let mut hasher = blake3::Hasher::new();
     hasher.update(&[kind]);
     hasher.update(payload);
     hasher.finalize()
 }
 
-fn encode_ask(ask: Ask) -> (u8, Vec<u8>) {
+fn encode_request(ask: Ask) -> (u8, Vec<u8>) {
     match ask {
         Ask::State(ticket) => {
             let mut payload = ticket.attempt.to_le_bytes().to_vec();
@@ -267,11 +267,11 @@ fn encode_ask(ask: Ask) -> (u8, Vec<u8>) {
     }
 }
 
-fn decode_ask(kind: u8, rest: &mut &[u8], process: ProcessId) -> Option<Ask> {
+fn decode_request(kind: u8, rest: &mut &[u8], process: ProcessId) -> Option<Ask> {
     match kind {
         1 => {
-            let attempt = number(rest)?;
-            let [part, parts] = take(rest)?;
+            let attempt = read_u64(rest)?;
+            let [part, parts] = read_array(rest)?;
             let ticket = Ticket {
                 process,
                 attempt,
@@ -281,7 +281,7 @@ fn decode_ask(kind: u8, rest: &mut &[u8], process: ProcessId) -> Option<Ask> {
             (part < parts && parts <= MAX_PARTS).then_some(Ask::State(ticket))
         }
         2 => Some(Ask::Steps {
-            from: number(rest)?,
+            from: read_u64(rest)?,
         }),
         _ => None,
     }

@@ -17,7 +17,7 @@ use muster_program::keeper::ExitReason;
 use muster_program::pmi::Pmi;
 use muster_program::store::Store;
 use muster_proto::{convert, v1};
-use muster_rank_engine::control::Turn;
+use muster_rank_engine::control::ProgramEvent;
 use muster_rank_engine::machine::{Cause, RankPlan};
 use muster_rank_engine::process;
 use muster_rank_engine::{RankError, failed};
@@ -30,12 +30,12 @@ use crate::shared::Shared;
 use crate::transport::cannot_listen;
 
 /// The signals and grace periods for terminating a program after another rank's program has failed.
-const AFTER_FAILURE: &[(Signal, Duration)] = &[(Signal::TERM, Duration::from_secs(2))];
+const FAILURE_SIGNALS: &[(Signal, Duration)] = &[(Signal::TERM, Duration::from_secs(2))];
 /// The signals and grace periods before all programs restart with a different size or placement.
-const BEFORE_RESTART: &[(Signal, Duration)] = &[(Signal::TERM, Duration::from_secs(30))];
+const RESTART_SIGNALS: &[(Signal, Duration)] = &[(Signal::TERM, Duration::from_secs(30))];
 /// The signals and grace periods when the user stops the job. The program may save its state on
 /// either signal; Python raises `KeyboardInterrupt` for the first.
-const AFTER_STOP: &[(Signal, Duration)] = &[
+const STOP_SIGNALS: &[(Signal, Duration)] = &[
     (Signal::INT, Duration::from_secs(20)),
     (Signal::TERM, Duration::from_secs(10)),
 ];
@@ -44,37 +44,37 @@ const AFTER_STOP: &[(Signal, Duration)] = &[
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The information that ranks exchange before they start their programs.
-struct Introduction {
+struct PeerInfo {
     /// The address of rank 0's store.
     store: Option<SocketAddr>,
     /// A free address for the rank's program, for frameworks that need one.
-    free: SocketAddr,
+    free_address: SocketAddr,
     /// The rank's GPU, as named in `CUDA_VISIBLE_DEVICES`.
     gpu: String,
 }
 
-impl Introduction {
+impl PeerInfo {
     fn encode(&self) -> Vec<u8> {
         let store = self
             .store
             .map_or_else(String::new, |store| store.to_string());
-        format!("{store}\n{}\n{}", self.free, self.gpu).into_bytes()
+        format!("{store}\n{}\n{}", self.free_address, self.gpu).into_bytes()
     }
 
     fn decode(bytes: &[u8]) -> Option<Self> {
         let (store, rest) = std::str::from_utf8(bytes).ok()?.split_once('\n')?;
-        let (free, gpu) = rest.split_once('\n')?;
+        let (free_address, gpu) = rest.split_once('\n')?;
         Some(Self {
             store: store.parse().ok(),
-            free: free.parse().ok()?,
+            free_address: free_address.parse().ok()?,
             gpu: gpu.to_owned(),
         })
     }
 }
 
 impl Runner<'_> {
-    /// Runs the program in a world until the job ends. Returns [`RankError::Closed`] if another world
-    /// will follow.
+    /// Runs the program in a world until the job ends. Returns [`RankError::Closed`] if another
+    /// world will follow.
     pub(super) fn run(&mut self, assignment: &v1::Assignment) -> Result<(), RankError> {
         let generation = assignment.generation;
         let plan = RankPlan {
@@ -86,8 +86,8 @@ impl Runner<'_> {
             committed: 0,
         };
         let revoker = Revoker::default();
-        let of_control = revoker.clone();
-        let revoke = process::Revoker(Box::new(move || of_control.revoke()));
+        let control_revoker = revoker.clone();
+        let revoke = process::Revoker(Box::new(move || control_revoker.revoke()));
         if !self.shared.update(|control| control.enter(plan, revoke)) {
             return Err(RankError::Closed);
         }
@@ -104,29 +104,29 @@ impl Runner<'_> {
         let pmi = (is_first && is_mpi).then(|| Pmi::start(self.host, &hosts));
         let pmi = pmi.transpose();
         let pmi = pmi.map_err(|error| cannot_listen(self.host, &error))?;
-        let free = match &pmi {
+        let free_address = match &pmi {
             Some(pmi) => Ok(pmi.address()),
             // The port stays free until the program binds it, unless another process happens to get
             // it first.
             None => TcpListener::bind((self.host, 0)).and_then(|listener| listener.local_addr()),
         };
-        let own = Introduction {
+        let local_info = PeerInfo {
             store: store.as_ref().map(Store::address),
-            free: free.map_err(|error| cannot_listen(self.host, &error))?,
+            free_address: free_address.map_err(|error| cannot_listen(self.host, &error))?,
             gpu: assignment.cuda.map_or_else(String::new, |_| {
                 std::env::var("CUDA_VISIBLE_DEVICES").unwrap_or_default()
             }),
         };
         let timeout = Duration::from_millis(assignment.collective_timeout_ms);
-        let all = group
-            .all_gather(own.encode(), timeout)
+        let peer_infos = group
+            .all_gather(local_info.encode(), timeout)
             .map_err(|error| self.closed_by(generation, &error))?;
-        let variables = self.variables(assignment, &hosts, &all)?;
-        let have_met = Arc::new(AtomicBool::new(false));
-        let watch = Watch {
+        let variables = self.variables(assignment, &hosts, &peer_infos)?;
+        let rendezvous_started = Arc::new(AtomicBool::new(false));
+        let watch = PeerMonitor {
             shared: Arc::clone(self.shared),
             generation,
-            have_met: Arc::clone(&have_met),
+            rendezvous_started: Arc::clone(&rendezvous_started),
             store,
             pmi,
         };
@@ -146,7 +146,7 @@ impl Runner<'_> {
         }
         let started = self.program.run(launch);
         started.map_err(|error| keeper_lost(&error))?;
-        let result = self.until_the_end(assignment, &have_met, log_start);
+        let result = self.supervise(assignment, &rendezvous_started, log_start);
         let _ = std::fs::remove_file(error_file);
         result
     }
@@ -174,17 +174,19 @@ impl Runner<'_> {
             .update(|control| control.closed_by(generation, error))
     }
 
-    /// Builds the environment of this rank's program from the introductions of all ranks.
+    /// Builds the environment of this rank's program from the [`PeerInfo`] of all ranks.
     fn variables(
         &self,
         assignment: &v1::Assignment,
         hosts: &[IpAddr],
-        all: &[Vec<u8>],
+        peer_infos: &[Vec<u8>],
     ) -> Result<Vec<(String, String)>, RankError> {
-        let all: Option<Vec<Introduction>> =
-            all.iter().map(|one| Introduction::decode(one)).collect();
-        let all = all.unwrap_or_default();
-        let store = all.first().and_then(|first| first.store);
+        let peer_infos: Option<Vec<PeerInfo>> = peer_infos
+            .iter()
+            .map(|peer| PeerInfo::decode(peer))
+            .collect();
+        let peer_infos = peer_infos.unwrap_or_default();
+        let store = peer_infos.first().and_then(|first| first.store);
         let store = store.ok_or_else(|| {
             RankError::Fault("rank 0 did not send the address of this world's store".to_owned())
         })?;
@@ -202,56 +204,60 @@ impl Runner<'_> {
             },
         );
         if let Some(framework) = self.work.framework {
-            let free: Vec<SocketAddr> = all.iter().map(|one| one.free).collect();
-            variables.extend(framework.variables(&place, &free));
+            let free_addresses: Vec<SocketAddr> =
+                peer_infos.iter().map(|peer| peer.free_address).collect();
+            variables.extend(framework.variables(&place, &free_addresses));
         }
         // A program selects its GPU by local rank from all of the job's GPUs on its machine.
-        let own = hosts[assignment.rank as usize];
-        let here = all.iter().zip(hosts).filter(|(_, host)| **host == own);
-        let gpus: Vec<&str> = here.map(|(one, _)| one.gpu.as_str()).collect();
+        let local_host = hosts[assignment.rank as usize];
+        let local_peers = peer_infos
+            .iter()
+            .zip(hosts)
+            .filter(|(_, host)| **host == local_host);
+        let gpus: Vec<&str> = local_peers.map(|(peer, _)| peer.gpu.as_str()).collect();
         if gpus.iter().all(|gpu| !gpu.is_empty()) {
             variables.push(("CUDA_VISIBLE_DEVICES".to_owned(), gpus.join(",")));
         }
         Ok(variables)
     }
 
-    fn until_the_end(
+    fn supervise(
         &mut self,
         assignment: &v1::Assignment,
-        have_met: &AtomicBool,
+        rendezvous_started: &AtomicBool,
         log_start: u64,
     ) -> Result<(), RankError> {
-        let (generation, begun) = (assignment.generation, Instant::now());
-        let mut runs = true;
+        let (generation, start) = (assignment.generation, Instant::now());
+        let mut is_running = true;
         loop {
-            let endings = Arc::clone(&self.endings);
-            let turn = self
+            let exit_slot = Arc::clone(&self.exit_slot);
+            let event = self
                 .shared
-                .wait_for(|control| control.turn(runs, endings.take()));
-            match turn {
-                Ok(Turn::Dismissed) => return Ok(()),
-                Ok(Turn::Ended(ending)) => {
-                    runs = false;
-                    let ending = ending.map_err(|error| keeper_lost(&error))?;
-                    if ending == ExitReason::Code(0) {
-                        self.done(false);
+                .wait_for(|control| control.next_program_event(is_running, exit_slot.take()));
+            match event {
+                Ok(ProgramEvent::Dismissed) => return Ok(()),
+                Ok(ProgramEvent::Exited(exit_reason)) => {
+                    is_running = false;
+                    let exit_reason = exit_reason.map_err(|error| keeper_lost(&error))?;
+                    if exit_reason == ExitReason::Code(0) {
+                        self.report_done(false);
                         continue;
                     }
                     let log = log_since(log_start).unwrap_or_default();
-                    let reason = describe(&ending, &log);
-                    match ending {
+                    let reason = describe(&exit_reason, &log);
+                    match exit_reason {
                         ExitReason::NotStarted(_) => return Err(RankError::Unable(reason)),
                         // The program failed before it contacted its peers, so a restart would fail
                         // again.
                         ExitReason::Code(_)
                             if assignment.finish.is_none()
-                                && !have_met.load(Ordering::SeqCst)
-                                && !self.may_have_met(begun.elapsed()) =>
+                                && !rendezvous_started.load(Ordering::SeqCst)
+                                && !self.may_have_connected(start.elapsed()) =>
                         {
                             let failed = v1::Failed {
                                 message: reason,
                                 ranks: Vec::new(),
-                                program_exit_code: ending.exit_code().into(),
+                                program_exit_code: exit_reason.exit_code().into(),
                             };
                             self.shared
                                 .update(|control| control.report(Report::Failed(failed)));
@@ -261,14 +267,14 @@ impl Runner<'_> {
                     }
                     let cause = Cause {
                         reason,
-                        program_exit_code: ending.exit_code(),
+                        program_exit_code: exit_reason.exit_code(),
                         ..Cause::default()
                     };
                     self.close(generation, cause);
                 }
-                Ok(Turn::Paused(reason)) => {
-                    if std::mem::take(&mut runs) {
-                        self.end(BEFORE_RESTART)?;
+                Ok(ProgramEvent::Paused(reason)) => {
+                    if std::mem::take(&mut is_running) {
+                        self.terminate(RESTART_SIGNALS)?;
                     }
                     let cause = Cause {
                         reason,
@@ -277,14 +283,14 @@ impl Runner<'_> {
                     };
                     self.close(generation, cause);
                 }
-                Ok(Turn::Stopped) => {
-                    self.end(AFTER_STOP)?;
-                    self.done(true);
-                    runs = false;
+                Ok(ProgramEvent::Stopped) => {
+                    self.terminate(STOP_SIGNALS)?;
+                    self.report_done(true);
+                    is_running = false;
                 }
                 Err(rank_error) => {
-                    if runs {
-                        self.end(AFTER_FAILURE)?;
+                    if is_running {
+                        self.terminate(FAILURE_SIGNALS)?;
                     }
                     return Err(rank_error);
                 }
@@ -294,21 +300,21 @@ impl Runner<'_> {
 
     /// Whether programs that have run this long may have connected through a mechanism that the
     /// rank cannot observe.
-    fn may_have_met(&self, since: Duration) -> bool {
-        const BY_NOW: Duration = Duration::from_secs(30);
-        let is_seen = matches!(self.work.framework, None | Some(Framework::Mpi));
-        !is_seen && since > BY_NOW
+    fn may_have_connected(&self, elapsed: Duration) -> bool {
+        const ASSUME_CONNECTED_AFTER: Duration = Duration::from_secs(30);
+        let is_observable = matches!(self.work.framework, None | Some(Framework::Mpi));
+        !is_observable && elapsed > ASSUME_CONNECTED_AFTER
     }
 
     /// Reports that this rank's work is done. There is no checkpoint to wait for.
-    fn done(&self, stopped: bool) {
+    fn report_done(&self, stopped: bool) {
         let done = v1::Done {
             stopped,
             ..v1::Done::default()
         };
         self.shared.update(|control| {
-            control.machine().committed(done.step);
-            control.machine().ended(done);
+            control.machine().on_committed(done.step);
+            control.machine().on_done(done);
         });
     }
 
@@ -324,18 +330,18 @@ fn error_file() -> PathBuf {
 }
 
 /// Monitors the other ranks while the programs run.
-struct Watch {
+struct PeerMonitor {
     shared: Arc<Shared>,
     generation: u64,
     /// Whether any program has tried to contact its peers.
-    have_met: Arc<AtomicBool>,
+    rendezvous_started: Arc<AtomicBool>,
     /// The world's store, on rank 0 only.
     store: Option<Store>,
     /// The PMI server, which MPI programs use instead of the store.
     pmi: Option<Pmi>,
 }
 
-impl Watch {
+impl PeerMonitor {
     fn monitor(self, mut group: Group) {
         loop {
             match group.watch(POLL_INTERVAL) {
@@ -350,8 +356,8 @@ impl Watch {
                     break;
                 }
             }
-            if !self.have_met.load(Ordering::SeqCst) && self.poll_store(&mut group) {
-                self.have_met.store(true, Ordering::SeqCst);
+            if !self.rendezvous_started.load(Ordering::SeqCst) && self.poll_store(&mut group) {
+                self.rendezvous_started.store(true, Ordering::SeqCst);
             }
         }
         group.retire();

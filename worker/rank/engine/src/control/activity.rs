@@ -7,41 +7,41 @@ use std::time::Duration;
 use muster_proto::v1;
 
 /// The minimum duration of an activity before it is reported.
-const LONG: Duration = Duration::from_secs(10);
+const REPORT_THRESHOLD: Duration = Duration::from_secs(10);
 
 /// An activity of a rank.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ActivityKind {
     /// Waiting for a world or for dismissal.
     #[default]
-    Nothing,
+    Idle,
     /// Connecting to the other ranks and transferring missing state.
-    Meets,
+    Connecting,
     /// Computing the contribution of a shard.
-    Computes(u32),
+    Computing(u32),
     /// Reducing with the other ranks.
-    Sums,
+    Reducing,
     /// Sending or receiving parameters or activations.
-    Passes,
+    Transferring,
     /// Updating the parameters.
-    Updates,
+    Updating,
     /// Evaluating the validation set.
-    Evaluates,
+    Evaluating,
     /// Waiting for the previous checkpoint to be written.
-    Saves,
+    Checkpointing,
 }
 
 impl ActivityKind {
     fn description(self) -> String {
         match self {
-            Self::Nothing => String::new(),
-            Self::Meets => "has been connecting to its peers".to_owned(),
-            Self::Computes(shard) => format!("has been computing shard {shard}"),
-            Self::Sums => "has been waiting in an all-reduce".to_owned(),
-            Self::Passes => "has been waiting for parameters or activations".to_owned(),
-            Self::Updates => "has been updating the parameters".to_owned(),
-            Self::Evaluates => "has been evaluating".to_owned(),
-            Self::Saves => "has been waiting for a checkpoint write".to_owned(),
+            Self::Idle => String::new(),
+            Self::Connecting => "has been connecting to its peers".to_owned(),
+            Self::Computing(shard) => format!("has been computing shard {shard}"),
+            Self::Reducing => "has been waiting in an all-reduce".to_owned(),
+            Self::Transferring => "has been waiting for parameters or activations".to_owned(),
+            Self::Updating => "has been updating the parameters".to_owned(),
+            Self::Evaluating => "has been evaluating".to_owned(),
+            Self::Checkpointing => "has been waiting for a checkpoint write".to_owned(),
         }
     }
 }
@@ -49,23 +49,23 @@ impl ActivityKind {
 /// A rank's current activity, with its step and start time.
 #[derive(Debug, Default)]
 pub(super) struct Activity {
-    pub(super) doing: ActivityKind,
+    pub(super) kind: ActivityKind,
     pub(super) step: u64,
     pub(super) since: Duration,
 }
 
 impl Activity {
-    /// Returns a report if the activity has lasted at least [`LONG`].
+    /// Returns a report if the activity has lasted at least [`REPORT_THRESHOLD`].
     pub(super) fn busy(&self, now: Duration) -> Option<v1::Busy> {
-        let Activity { doing, step, since } = *self;
-        let so_long = now.saturating_sub(since);
-        (doing != ActivityKind::Nothing && so_long >= LONG).then(|| v1::Busy {
-            doing: doing.description(),
+        let Activity { kind, step, since } = *self;
+        let elapsed = now.saturating_sub(since);
+        (kind != ActivityKind::Idle && elapsed >= REPORT_THRESHOLD).then(|| v1::Busy {
+            doing: kind.description(),
             step,
-            for_ms: u64::try_from(so_long.as_millis()).unwrap_or(u64::MAX),
+            for_ms: u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX),
             waits: matches!(
-                doing,
-                ActivityKind::Meets | ActivityKind::Sums | ActivityKind::Passes
+                kind,
+                ActivityKind::Connecting | ActivityKind::Reducing | ActivityKind::Transferring
             ),
         })
     }
@@ -78,17 +78,17 @@ mod tests {
 
     #[test]
     fn only_long_activities_are_reported() {
-        let (begin, later) = (Duration::from_secs(100), Duration::from_secs(120));
+        let (start, later) = (Duration::from_secs(100), Duration::from_secs(120));
         let mut control = Control::<()>::new(v1::Assignment::default());
         assert_eq!(control.busy(later), None);
-        control.begin(ActivityKind::Computes(3), 7, begin);
-        assert_eq!(control.busy(begin), None);
+        control.begin(ActivityKind::Computing(3), 7, start);
+        assert_eq!(control.busy(start), None);
         let busy = control.busy(later).unwrap();
         assert_eq!(
             (busy.doing.as_str(), busy.step, busy.for_ms, busy.waits),
             ("has been computing shard 3", 7, 20_000, false)
         );
-        control.begin(ActivityKind::Sums, 7, begin);
+        control.begin(ActivityKind::Reducing, 7, start);
         assert!(control.busy(later).unwrap().waits);
     }
 }

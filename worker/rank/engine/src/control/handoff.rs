@@ -34,18 +34,18 @@ pub(crate) type RendezvousResult<L> = Result<(L, Option<Received>), RankError>;
 
 /// A message from the rendezvous task to the main task.
 #[derive(Debug)]
-pub(crate) enum Next<L> {
+pub(crate) enum RendezvousEvent<L> {
     /// A request for this range of the state.
     StateRequest(Range<usize>),
-    Ended(RendezvousResult<L>),
+    Finished(RendezvousResult<L>),
 }
 
 #[derive(Debug)]
 pub(super) struct Handoff<L> {
     /// The generation of the rendezvous in progress, or 0 if there is none.
     generation: u64,
-    wanted: Option<Range<usize>>,
-    given: Option<(Head, Vec<f32>)>,
+    requested_range: Option<Range<usize>>,
+    provided_part: Option<(Head, Vec<f32>)>,
     outcome: Option<RendezvousResult<L>>,
 }
 
@@ -53,8 +53,8 @@ impl<L> Default for Handoff<L> {
     fn default() -> Self {
         Self {
             generation: 0,
-            wanted: None,
-            given: None,
+            requested_range: None,
+            provided_part: None,
             outcome: None,
         }
     }
@@ -70,29 +70,29 @@ impl<L> Control<L> {
     }
 
     /// Asks the main task for a range of the state.
-    pub(crate) fn want(&mut self, generation: u64, range: Range<usize>) {
+    pub(crate) fn request_state_part(&mut self, generation: u64, range: Range<usize>) {
         if self.handoff.generation == generation {
-            self.handoff.wanted = Some(range);
+            self.handoff.requested_range = Some(range);
         }
     }
 
     /// Takes the requested part once it is ready. Returns `Some(None)` if it will never be
     /// provided.
-    pub(crate) fn given(&mut self, generation: u64) -> Option<Option<(Head, Vec<f32>)>> {
+    pub(crate) fn poll_state_part(&mut self, generation: u64) -> Option<Option<(Head, Vec<f32>)>> {
         if self.handoff.generation != generation || self.check().is_err() {
             return Some(None);
         }
-        self.handoff.given.take().map(Some)
+        self.handoff.provided_part.take().map(Some)
     }
 
     /// Takes the rendezvous task's pending request, if any.
-    pub(crate) fn wanted(&mut self) -> Option<Range<usize>> {
-        self.handoff.wanted.take()
+    pub(crate) fn take_state_request(&mut self) -> Option<Range<usize>> {
+        self.handoff.requested_range.take()
     }
 
     /// Provides the requested part to the rendezvous task.
-    pub(crate) fn give(&mut self, head: Head, values: Vec<f32>) {
-        self.handoff.given = Some((head, values));
+    pub(crate) fn provide_state_part(&mut self, head: Head, values: Vec<f32>) {
+        self.handoff.provided_part = Some((head, values));
     }
 
     /// Stores the result of a rendezvous, or returns it if the main task has stopped waiting.
@@ -109,12 +109,12 @@ impl<L> Control<L> {
     }
 
     /// Takes the next message for the main task.
-    pub(crate) fn next_rendezvous_event(&mut self) -> Option<Next<L>> {
+    pub(crate) fn next_rendezvous_event(&mut self) -> Option<RendezvousEvent<L>> {
         if let Some(outcome) = self.handoff.outcome.take() {
             self.handoff.generation = 0;
-            return Some(Next::Ended(outcome));
+            return Some(RendezvousEvent::Finished(outcome));
         }
-        self.wanted().map(Next::StateRequest)
+        self.take_state_request().map(RendezvousEvent::StateRequest)
     }
 
     /// Stops waiting for the rendezvous. Returns its result if it has already finished.

@@ -102,7 +102,7 @@ pub(super) struct Mailbox {
     events: VecDeque<Event>,
     num_steps: usize,
     /// The step that is being received.
-    arriving: Option<u64>,
+    arriving_step: Option<u64>,
     is_open: bool,
 }
 
@@ -111,7 +111,7 @@ impl Default for Mailbox {
         Self {
             events: VecDeque::new(),
             num_steps: 0,
-            arriving: None,
+            arriving_step: None,
             is_open: true,
         }
     }
@@ -121,18 +121,18 @@ impl Mailbox {
     /// Whether a step is queued, or one before `first_step` is being received. Applying it first
     /// reduces what this process must fetch when it enters a world that starts at `first_step`.
     fn has_step_before(&self, first_step: u64) -> bool {
-        self.num_steps > 0 || self.arriving.is_some_and(|step| step < first_step)
+        self.num_steps > 0 || self.arriving_step.is_some_and(|step| step < first_step)
     }
 
-    fn put(&mut self, event: Event) {
+    fn push(&mut self, event: Event) {
         self.num_steps += usize::from(matches!(event, Event::Step { .. }));
         if matches!(event, Event::Step { .. } | Event::Lost(..)) {
-            self.arriving = None;
+            self.arriving_step = None;
         }
         self.events.push_back(event);
     }
 
-    fn take(&mut self) -> Option<Event> {
+    fn pop(&mut self) -> Option<Event> {
         let event = self.events.pop_front()?;
         self.num_steps -= usize::from(matches!(event, Event::Step { .. }));
         Some(event)
@@ -141,19 +141,19 @@ impl Mailbox {
 
 impl<L> Control<L> {
     /// Takes the next message for a standby process.
-    pub fn news(&mut self) -> Option<StandbyMessage> {
+    pub fn next_standby_message(&mut self) -> Option<StandbyMessage> {
         let mailbox = &self.mailbox;
-        let enters = self
+        let next_world = self
             .assignment
             .take_if(|assignment| !mailbox.has_step_before(assignment.first_step));
-        if let Some(assignment) = enters {
+        if let Some(assignment) = next_world {
             return Some(StandbyMessage::World(assignment));
         }
         if self.is_dismissed {
             return Some(StandbyMessage::Dismissed);
         }
         let follow = self.follow.take().map(StandbyMessage::Follow);
-        follow.or_else(|| self.mailbox.take().map(StandbyMessage::Event))
+        follow.or_else(|| self.mailbox.pop().map(StandbyMessage::Event))
     }
 
     /// Queues an event and returns whether the mailbox is still open. If the mailbox is full,
@@ -164,14 +164,14 @@ impl<L> Control<L> {
             return None;
         }
         if let Some(event) = event.take().filter(|_| self.mailbox.is_open) {
-            self.mailbox.put(event);
+            self.mailbox.push(event);
         }
         Some(self.mailbox.is_open)
     }
 
     /// Records that a step has started to arrive.
     pub fn step_begins(&mut self, step: u64) {
-        self.mailbox.arriving = Some(step);
+        self.mailbox.arriving_step = Some(step);
     }
 
     /// Closes the mailbox when the process stops following.

@@ -2,7 +2,7 @@
 
 use super::*;
 
-struct Scene {
+struct Fixture {
     follower: Follower,
     report: v1::Following,
 }
@@ -11,24 +11,24 @@ fn ids(numbers: &[u64]) -> BTreeSet<ProcessId> {
     numbers.iter().copied().map(ProcessId).collect()
 }
 
-fn steps(of: u64, from: u64) -> Output {
-    Output::Ask(ProcessId(of), Ask::Steps { from })
+fn steps_request(peer: u64, from: u64) -> Output {
+    Output::Request(ProcessId(peer), Ask::Steps { from })
 }
 
-impl Scene {
+impl Fixture {
     /// Creates process 9 with an order to follow these ranks.
     fn new(ranks: &[u64]) -> Self {
-        let mut scene = Self {
+        let mut fixture = Self {
             follower: Follower::new(ProcessId(9)),
             report: v1::Following::default(),
         };
-        let calls = scene.set_peers(ranks, &[]);
+        let calls = fixture.set_peers(ranks, &[]);
         let expected: Vec<_> = ranks
             .iter()
-            .map(|one| Output::Call(ProcessId(*one)))
+            .map(|peer| Output::Connect(ProcessId(*peer)))
             .collect();
         assert_eq!(calls, expected);
-        scene
+        fixture
     }
 
     /// Handles an input and returns all outputs except reports.
@@ -52,18 +52,18 @@ impl Scene {
         })
     }
 
-    fn reached(&mut self, process: u64) -> Vec<Output> {
+    fn connect(&mut self, process: u64) -> Vec<Output> {
         self.handle(Input::Reached(ProcessId(process)))
     }
 
-    fn lost(&mut self, process: u64) -> Vec<Output> {
+    fn disconnect(&mut self, process: u64) -> Vec<Output> {
         self.handle(Input::Lost {
             process: ProcessId(process),
             reason: "connection refused".to_owned(),
         })
     }
 
-    fn part(&mut self, from: u64, attempt: u64, step: u64) -> Vec<Output> {
+    fn deliver_part(&mut self, from: u64, attempt: u64, step: u64) -> Vec<Output> {
         let from = ProcessId(from);
         let mut outputs = self.handle(Input::Part {
             from,
@@ -79,35 +79,35 @@ impl Scene {
         outputs
     }
 
-    fn step(&mut self, from: u64, step: u64) -> Vec<Output> {
+    fn deliver_step(&mut self, from: u64, step: u64) -> Vec<Output> {
         let from = ProcessId(from);
         self.handle(Input::Step { from, step })
     }
 
-    fn level(&mut self, from: u64, step: u64) {
+    fn confirm_caught_up(&mut self, from: u64, step: u64) {
         let from = ProcessId(from);
         assert_eq!(self.handle(Input::Level { from, step }), []);
     }
 
-    fn refused(&mut self, from: u64, ask: Ask) -> Vec<Output> {
+    fn refuse(&mut self, from: u64, ask: Ask) -> Vec<Output> {
         let from = ProcessId(from);
         self.handle(Input::Refused { from, ask })
     }
 
     /// Creates a follower of ranks 1 and 2 that is at step 7, with rank 2 as its source.
     fn following() -> Self {
-        let mut scene = Self::new(&[1, 2]);
-        scene.reached(1);
-        scene.reached(2);
-        assert_eq!(scene.part(1, 1, 7), []);
+        let mut fixture = Self::new(&[1, 2]);
+        fixture.connect(1);
+        fixture.connect(2);
+        assert_eq!(fixture.deliver_part(1, 1, 7), []);
         let senders = vec![ProcessId(2), ProcessId(1)];
         assert_eq!(
-            scene.part(2, 1, 7),
-            [Output::TakeOver(senders, 1), steps(2, 7)]
+            fixture.deliver_part(2, 1, 7),
+            [Output::AdoptState(senders, 1), steps_request(2, 7)]
         );
-        scene.level(2, 7);
-        assert_eq!(scene.report.step, Some(7));
-        scene
+        fixture.confirm_caught_up(2, 7);
+        assert_eq!(fixture.report.step, Some(7));
+        fixture
     }
 }
 
@@ -120,102 +120,120 @@ fn ticket(attempt: u64, part: u8, parts: u8) -> Ticket {
     }
 }
 
-fn state(of: u64, attempt: u64, part: u8, parts: u8) -> Output {
-    Output::Ask(ProcessId(of), Ask::State(ticket(attempt, part, parts)))
+fn state_request(peer: u64, attempt: u64, part: u8, parts: u8) -> Output {
+    Output::Request(ProcessId(peer), Ask::State(ticket(attempt, part, parts)))
 }
 
 #[test]
 fn fetches_the_state_from_all_reachable_ranks_and_then_later_steps() {
-    let mut scene = Scene::new(&[1, 2, 3]);
-    assert_eq!(scene.reached(1), []);
-    assert_eq!(scene.lost(3), []);
-    assert_eq!(scene.reached(2), [state(2, 1, 0, 2), state(1, 1, 1, 2)]);
-    assert_eq!(scene.report.unreached.len(), 1);
-    assert_eq!(scene.part(1, 1, 7), []);
+    let mut fixture = Fixture::new(&[1, 2, 3]);
+    assert_eq!(fixture.connect(1), []);
+    assert_eq!(fixture.disconnect(3), []);
     assert_eq!(
-        (scene.report.bytes_taken, scene.report.bytes_total),
+        fixture.connect(2),
+        [state_request(2, 1, 0, 2), state_request(1, 1, 1, 2)]
+    );
+    assert_eq!(fixture.report.unreached.len(), 1);
+    assert_eq!(fixture.deliver_part(1, 1, 7), []);
+    assert_eq!(
+        (fixture.report.bytes_taken, fixture.report.bytes_total),
         (160, 160)
     );
     let senders = vec![ProcessId(2), ProcessId(1)];
     assert_eq!(
-        scene.part(2, 1, 7),
-        [Output::TakeOver(senders, 1), steps(2, 7)]
+        fixture.deliver_part(2, 1, 7),
+        [Output::AdoptState(senders, 1), steps_request(2, 7)]
     );
     // The process has not caught up until the rank confirms it.
-    assert_eq!(scene.step(2, 7), [Output::Apply]);
-    assert_eq!(scene.report.step, None);
-    scene.level(2, 8);
-    assert_eq!(scene.report.step, Some(8));
+    assert_eq!(fixture.deliver_step(2, 7), [Output::Apply]);
+    assert_eq!(fixture.report.step, None);
+    fixture.confirm_caught_up(2, 8);
+    assert_eq!(fixture.report.step, Some(8));
     // No step is applied twice, out of order, or from a rank other than the source.
-    assert_eq!(scene.step(2, 7), []);
-    assert_eq!(scene.step(2, 9), []);
-    assert_eq!(scene.step(1, 8), []);
-    assert_eq!(scene.step(2, 8), [Output::Apply]);
+    assert_eq!(fixture.deliver_step(2, 7), []);
+    assert_eq!(fixture.deliver_step(2, 9), []);
+    assert_eq!(fixture.deliver_step(1, 8), []);
+    assert_eq!(fixture.deliver_step(2, 8), [Output::Apply]);
 }
 
 #[test]
 fn switches_to_another_rank_when_the_source_is_lost() {
-    let mut scene = Scene::following();
-    assert_eq!(scene.step(2, 7), [Output::Apply]);
-    assert_eq!(scene.lost(2), [steps(1, 8)]);
-    assert_eq!(scene.report.step, Some(7), "it keeps following");
-    assert_eq!(scene.set_peers(&[1], &[]), [Output::HangUp(ProcessId(2))]);
-    assert_eq!(scene.step(1, 8), [Output::Apply]);
+    let mut fixture = Fixture::following();
+    assert_eq!(fixture.deliver_step(2, 7), [Output::Apply]);
+    assert_eq!(fixture.disconnect(2), [steps_request(1, 8)]);
+    assert_eq!(fixture.report.step, Some(7), "it keeps following");
+    assert_eq!(
+        fixture.set_peers(&[1], &[]),
+        [Output::Disconnect(ProcessId(2))]
+    );
+    assert_eq!(fixture.deliver_step(1, 8), [Output::Apply]);
 }
 
 #[test]
 fn fetches_the_state_again_when_no_rank_has_the_step() {
-    let mut scene = Scene::following();
-    assert_eq!(scene.refused(2, Ask::Steps { from: 7 }), [steps(1, 7)]);
+    let mut fixture = Fixture::following();
     assert_eq!(
-        scene.refused(1, Ask::Steps { from: 7 }),
-        [state(2, 2, 0, 2), state(1, 2, 1, 2)]
+        fixture.refuse(2, Ask::Steps { from: 7 }),
+        [steps_request(1, 7)]
     );
-    assert_eq!(scene.report.step, None);
+    assert_eq!(
+        fixture.refuse(1, Ask::Steps { from: 7 }),
+        [state_request(2, 2, 0, 2), state_request(1, 2, 1, 2)]
+    );
+    assert_eq!(fixture.report.step, None);
     // Late parts from the first attempt are ignored.
-    assert_eq!(scene.part(1, 1, 7), []);
-    assert_eq!(scene.refused(1, Ask::State(ticket(1, 1, 2))), []);
-    assert_eq!(scene.part(1, 2, 9), []);
+    assert_eq!(fixture.deliver_part(1, 1, 7), []);
+    assert_eq!(fixture.refuse(1, Ask::State(ticket(1, 1, 2))), []);
+    assert_eq!(fixture.deliver_part(1, 2, 9), []);
     let senders = vec![ProcessId(2), ProcessId(1)];
     assert_eq!(
-        scene.part(2, 2, 9),
-        [Output::TakeOver(senders, 2), steps(2, 9)]
+        fixture.deliver_part(2, 2, 9),
+        [Output::AdoptState(senders, 2), steps_request(2, 9)]
     );
 }
 
 #[test]
 fn lost_or_refusing_sender_starts_a_new_attempt() {
-    let mut scene = Scene::new(&[1, 2]);
-    scene.reached(1);
-    scene.reached(2);
-    assert_eq!(scene.lost(1), [state(2, 2, 0, 1)]);
+    let mut fixture = Fixture::new(&[1, 2]);
+    fixture.connect(1);
+    fixture.connect(2);
+    assert_eq!(fixture.disconnect(1), [state_request(2, 2, 0, 1)]);
     assert_eq!(
-        scene.refused(2, Ask::State(ticket(2, 0, 1))),
-        [state(2, 3, 0, 1)]
+        fixture.refuse(2, Ask::State(ticket(2, 0, 1))),
+        [state_request(2, 3, 0, 1)]
     );
     // No request goes to a rank that has left the world.
     assert_eq!(
-        scene.set_peers(&[3], &[2]),
-        [Output::HangUp(ProcessId(1)), Output::Call(ProcessId(3))]
+        fixture.set_peers(&[3], &[2]),
+        [
+            Output::Disconnect(ProcessId(1)),
+            Output::Connect(ProcessId(3))
+        ]
     );
-    assert_eq!(scene.reached(3), [state(3, 4, 0, 1)]);
+    assert_eq!(fixture.connect(3), [state_request(3, 4, 0, 1)]);
     // Parts from different steps do not form a state.
-    let mut scene = Scene::new(&[1, 2]);
-    scene.reached(1);
-    scene.reached(2);
-    assert_eq!(scene.part(1, 1, 7), []);
-    assert_eq!(scene.part(2, 1, 8), [state(2, 2, 0, 2), state(1, 2, 1, 2)]);
+    let mut fixture = Fixture::new(&[1, 2]);
+    fixture.connect(1);
+    fixture.connect(2);
+    assert_eq!(fixture.deliver_part(1, 1, 7), []);
+    assert_eq!(
+        fixture.deliver_part(2, 1, 8),
+        [state_request(2, 2, 0, 2), state_request(1, 2, 1, 2)]
+    );
 }
 
 #[test]
 fn other_standbys_are_connected_but_not_fetched_from() {
-    let mut scene = Scene::new(&[1]);
-    assert_eq!(scene.set_peers(&[1], &[5]), [Output::Call(ProcessId(5))]);
-    assert_eq!(scene.reached(5), []);
-    assert_eq!(scene.reached(1), [state(1, 1, 0, 1)]);
-    assert_eq!(scene.report.reached, [1, 5]);
-    assert_eq!(scene.lost(5), []);
-    assert_eq!(scene.report.reached, [1]);
+    let mut fixture = Fixture::new(&[1]);
+    assert_eq!(
+        fixture.set_peers(&[1], &[5]),
+        [Output::Connect(ProcessId(5))]
+    );
+    assert_eq!(fixture.connect(5), []);
+    assert_eq!(fixture.connect(1), [state_request(1, 1, 0, 1)]);
+    assert_eq!(fixture.report.reached, [1, 5]);
+    assert_eq!(fixture.disconnect(5), []);
+    assert_eq!(fixture.report.reached, [1]);
     // When a standby becomes a rank, the existing connection is reused.
-    assert_eq!(scene.set_peers(&[1, 5], &[]), []);
+    assert_eq!(fixture.set_peers(&[1, 5], &[]), []);
 }

@@ -33,34 +33,34 @@ impl RankMachine {
             }
             Phase::Waiting { .. } => {
                 self.plan.generation = generation;
-                self.shut(cause);
+                self.close_now(cause);
             }
-            Phase::Open => self.shut(cause),
+            Phase::Open => self.close_now(cause),
         }
     }
 
     /// Ends the work without another step. All ranks of the world must do the same.
     pub(crate) fn stop(&mut self) {
-        self.stopping = true;
+        self.is_stopping = true;
     }
 
-    pub(super) fn shut(&mut self, cause: Cause) {
+    pub(super) fn close_now(&mut self, cause: Cause) {
         self.phase = Phase::Closed;
         // The work did not finish in this world, so completion must not be reported.
         self.done = None;
-        self.has_ended = false;
+        self.is_finished = false;
         self.closed = Some(v1::Closed {
             lost: cause.lost,
             suspects: cause.suspects,
             reason: cause.reason,
-            holdings: Some(self.holdings.message()),
+            holdings: Some(self.holdings.to_proto()),
             paused: cause.paused,
             program_exit_code: cause.program_exit_code.into(),
         });
     }
 
     /// Leaves a phase that defers closing, and closes the world if a close was deferred.
-    pub(super) fn settle(&mut self) {
+    pub(super) fn resolve_deferred_close(&mut self) {
         let close = match std::mem::replace(&mut self.phase, Phase::Open) {
             Phase::Applying { close } => close,
             Phase::Following { generation, close } => {
@@ -76,7 +76,7 @@ impl RankMachine {
             }
         };
         if let Some(cause) = close {
-            self.shut(cause);
+            self.close_now(cause);
         }
     }
 }

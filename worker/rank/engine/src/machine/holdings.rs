@@ -1,5 +1,5 @@
-//! A rank's holdings: its results for the current step, which need not be recomputed if a peer
-//! fails.
+//! A rank's holdings: the training state and the partial results that it has for the current step.
+//! They are reported to the coordinator after a failure, so that they need not be recomputed.
 
 use muster_cluster::tree::{self, Run};
 use muster_proto::{convert, v1};
@@ -9,25 +9,25 @@ use muster_proto::{convert, v1};
 pub(super) struct Holdings {
     /// The number of applied steps, or `None` while there is no state.
     pub(super) step: Option<u64>,
-    /// The shards that this rank has computed or is computing.
+    /// The shards (micro-batches) of the step that this rank has computed or is computing.
     shards: Vec<Run>,
-    /// Whether the rank has the previous step's reduced vector.
-    reduced: bool,
+    /// Whether the rank has the previous step's all-reduced gradient vector.
+    has_reduced_vector: bool,
     /// Whether the evaluation after the last applied step is done.
-    pub(super) evaluated: bool,
-    /// The segments that this rank holds, if the optimizer state is sharded.
-    pub(super) kept: Vec<Run>,
+    pub(super) is_evaluated: bool,
+    /// The segments (slices) of the optimizer state that this rank holds, if that state is sharded.
+    pub(super) segments: Vec<Run>,
     /// Whether the rank is missing parameters that the last step changed.
-    pub(super) partial: bool,
+    pub(super) lacks_parameters: bool,
 }
 
 impl Holdings {
     /// Resets the holdings when the state is replaced by one at `step`.
-    pub(super) fn restart(&mut self, step: u64) {
+    pub(super) fn reset(&mut self, step: u64) {
         *self = Self {
             step: Some(step),
-            // This flag was set from the world's plan.
-            evaluated: self.evaluated,
+            // The coordinator's plan has already set this flag for the new state.
+            is_evaluated: self.is_evaluated,
             ..Self::default()
         };
     }
@@ -36,33 +36,34 @@ impl Holdings {
         &self.shards
     }
 
-    pub(super) fn add(&mut self, shard: u32) {
+    pub(super) fn add_shard(&mut self, shard: u32) {
         self.shards.push(Run::new(shard, shard + 1));
         self.shards = tree::union(&self.shards);
     }
 
-    pub(super) fn clear(&mut self) {
+    pub(super) fn clear_shards(&mut self) {
         self.shards.clear();
     }
 
     /// Advances past an applied step: drops its contributions and keeps its reduced vector.
-    /// `partial` means that only the parameters of this rank's segments were updated.
-    pub(super) fn advance(&mut self, partial: bool) {
+    /// `lacks_parameters` means that only the parameters of this rank's segments were updated.
+    pub(super) fn advance(&mut self, lacks_parameters: bool) {
         self.step = self.step.map(|step| step + 1);
-        self.partial = partial;
+        self.lacks_parameters = lacks_parameters;
         self.shards.clear();
-        self.reduced = true;
-        self.evaluated = false;
+        self.has_reduced_vector = true;
+        self.is_evaluated = false;
     }
 
-    pub(super) fn message(&self) -> v1::Holdings {
+    /// Converts the holdings to the message that is reported to the coordinator.
+    pub(super) fn to_proto(&self) -> v1::Holdings {
         v1::Holdings {
             step: self.step,
             shards: convert::shards(&self.shards),
-            reduced: self.reduced,
-            evaluated: self.evaluated,
-            kept: convert::shards(&self.kept),
-            partial: self.partial,
+            reduced: self.has_reduced_vector,
+            evaluated: self.is_evaluated,
+            kept: convert::shards(&self.segments),
+            partial: self.lacks_parameters,
         }
     }
 }

@@ -1,13 +1,13 @@
 //! The rules by which ranks that are asked to exit leave their world without losing a step. All
-//! ranks reach the same decision from the same step notes.
+//! ranks reach the same decision from the same step notes (metadata exchanged in each step).
 
 use super::{Phase, RankMachine};
 
 /// The outcome for a world after a step in which some ranks announce that they are leaving.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Leaving {
+pub enum LeaveOutcome {
     /// No rank is leaving.
-    NoRank,
+    NoneLeaving,
     /// The remaining ranks hold the complete state, and there are enough of them to continue.
     Continues,
     /// All ranks write a checkpoint and run no more steps. The leaving ranks exit once it is
@@ -17,25 +17,25 @@ pub enum Leaving {
 
 /// The progress of a process in saving its state alone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Saving {
+pub(super) enum SaveState {
     /// The process has not started saving.
-    No,
-    /// The process is writing the files or waiting for the commit. `again` is set if an earlier
+    Idle,
+    /// The process is writing the files or waiting for the commit. `is_retry` is set if an earlier
     /// attempt failed.
-    Yes { again: bool },
+    InProgress { is_retry: bool },
     /// The files could not be written.
     Failed,
 }
 
-impl Leaving {
+impl LeaveOutcome {
     /// Decides the outcome when `num_leaving` of `size` ranks leave and the job needs at least
-    /// `min`. `is_shared` means that no rank holds the complete state.
+    /// `min_ranks`. `is_sharded` means that no rank holds the complete state.
     #[must_use]
-    pub fn of(size: u32, num_leaving: u32, min: u32, is_shared: bool) -> Self {
+    pub fn decide(size: u32, num_leaving: u32, min_ranks: u32, is_sharded: bool) -> Self {
         let num_staying = size.saturating_sub(num_leaving);
         match num_leaving {
-            0 => Self::NoRank,
-            _ if is_shared || num_staying < min.max(1) => Self::Suspended,
+            0 => Self::NoneLeaving,
+            _ if is_sharded || num_staying < min_ranks.max(1) => Self::Suspended,
             _ => Self::Continues,
         }
     }
@@ -43,21 +43,23 @@ impl Leaving {
 
 impl RankMachine {
     /// Records the outcome derived from the notes of the step about to be applied.
-    pub fn leave(&mut self, leaving: Leaving) {
-        self.leaving = leaving;
+    pub fn set_leave_outcome(&mut self, leave_outcome: LeaveOutcome) {
+        self.leave_outcome = leave_outcome;
     }
 
     /// Whether a rank of this world was ordered to stop, so that all stop after the current step.
     #[must_use]
     pub fn is_stopping(&self) -> bool {
-        self.stopping
+        self.is_stopping
     }
 
     /// Whether only this world's work ends while the job continues. If so, completion is not
     /// reported at [`Next::End`](super::Next::End).
     #[must_use]
     pub fn is_suspended(&self) -> bool {
-        self.leaving == Leaving::Suspended && !self.stopping && self.step() < self.rules.total_steps
+        self.leave_outcome == LeaveOutcome::Suspended
+            && !self.is_stopping
+            && self.step() < self.rules.total_steps
     }
 
     /// Whether this process can exit without losing anything, because its state is not needed or is
@@ -65,45 +67,48 @@ impl RankMachine {
     /// dismissed soon.
     #[must_use]
     pub fn may_leave(&self) -> bool {
-        let follows = self.plan.size == 0;
+        let is_standby = self.plan.size == 0;
         let step = self.holdings.step.filter(|step| *step > 0);
-        let counts = step.is_none_or(|step| self.snapshots.counts(step));
-        !self.has_ended && (follows || counts)
+        let is_committed = step.is_none_or(|step| self.snapshots.is_committed(step));
+        !self.is_finished && (is_standby || is_committed)
     }
 
     /// Whether a leaving process must save its state alone: it holds the complete state, no
     /// committed checkpoint does, and it is in no world that could write one.
     #[must_use]
-    pub fn has_to_save(&self) -> bool {
-        let has_all = !self.rules.is_shared && !self.holdings.partial;
-        self.phase == Phase::Closed && has_all && !self.is_saving() && !self.may_leave()
+    pub fn must_save(&self) -> bool {
+        let has_full_state = !self.rules.is_sharded && !self.holdings.lacks_parameters;
+        self.phase == Phase::Closed && has_full_state && !self.is_saving() && !self.may_leave()
     }
 
     /// Records that the process has started writing all files of its state. It also sends the
     /// records up to that step, even if another rank has already sent them.
-    pub fn save(&mut self) {
-        let again = self.has_failed_to_save();
-        self.saving = Saving::Yes { again };
-        self.records.send_all_again();
+    pub fn begin_save(&mut self) {
+        let is_retry = self.has_failed_to_save();
+        self.save_state = SaveState::InProgress { is_retry };
+        self.records.mark_all_unsent();
     }
 
     /// Records that the files could not be written, so the process must try again.
-    pub fn not_saved(&mut self) {
+    pub fn on_save_failed(&mut self) {
         if self.is_saving() {
-            self.saving = Saving::Failed;
+            self.save_state = SaveState::Failed;
         }
     }
 
     /// Whether the process is saving its state alone.
     #[must_use]
     pub fn is_saving(&self) -> bool {
-        matches!(self.saving, Saving::Yes { .. })
+        matches!(self.save_state, SaveState::InProgress { .. })
     }
 
     /// Whether the process has failed to save its state since it was last in a world.
     #[must_use]
     pub fn has_failed_to_save(&self) -> bool {
-        matches!(self.saving, Saving::Failed | Saving::Yes { again: true })
+        matches!(
+            self.save_state,
+            SaveState::Failed | SaveState::InProgress { is_retry: true }
+        )
     }
 }
 
@@ -113,11 +118,12 @@ mod tests {
 
     #[test]
     fn world_is_suspended_if_too_few_ranks_remain_or_the_state_is_sharded() {
-        let of = |num_leaving, min| Leaving::of(3, num_leaving, min, false);
-        assert_eq!(of(0, 3), Leaving::NoRank);
-        assert_eq!(of(1, 1), Leaving::Continues);
-        assert_eq!(of(1, 3), Leaving::Suspended);
-        assert_eq!(of(3, 0), Leaving::Suspended);
-        assert_eq!(Leaving::of(3, 1, 1, true), Leaving::Suspended);
+        let decide =
+            |num_leaving, min_ranks| LeaveOutcome::decide(3, num_leaving, min_ranks, false);
+        assert_eq!(decide(0, 3), LeaveOutcome::NoneLeaving);
+        assert_eq!(decide(1, 1), LeaveOutcome::Continues);
+        assert_eq!(decide(1, 3), LeaveOutcome::Suspended);
+        assert_eq!(decide(3, 0), LeaveOutcome::Suspended);
+        assert_eq!(LeaveOutcome::decide(3, 1, 1, true), LeaveOutcome::Suspended);
     }
 }

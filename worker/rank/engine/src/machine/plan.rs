@@ -16,7 +16,7 @@ pub struct Rules {
     /// The number of files in a checkpoint.
     pub num_files: u32,
     /// Whether the optimizer state is sharded, so that each rank keeps only some segments.
-    pub is_shared: bool,
+    pub is_sharded: bool,
     /// Whether each rank also keeps only the parameters of those segments.
     pub is_partitioned: bool,
 }
@@ -41,8 +41,8 @@ pub struct RankPlan {
 
 impl Rules {
     /// Whether a rank is missing the parameters updated by other ranks after it applies a step.
-    pub(super) fn is_partial(&self) -> bool {
-        self.is_shared && !self.is_partitioned
+    pub(super) fn needs_gather(&self) -> bool {
+        self.is_sharded && !self.is_partitioned
     }
 }
 

@@ -7,24 +7,24 @@ use super::RankMachine;
 
 impl RankMachine {
     /// Records that one of this rank's checkpoint files is durable.
-    pub fn part_written(&mut self, part: v1::CheckpointPart) {
+    pub fn on_part_written(&mut self, part: v1::CheckpointPart) {
         self.parts.push_back(part);
     }
 
     /// Records that the rank has finished. `done` is reported once the final checkpoint is
     /// committed.
-    pub fn ended(&mut self, done: v1::Done) {
+    pub fn on_done(&mut self, done: v1::Done) {
         if self.is_open() {
             self.done = Some(done);
-            self.has_ended = true;
+            self.is_finished = true;
         }
     }
 
     /// Records that the job has failed. This rank first sends all step records itself, because a
     /// failure report from any rank ends the job and later records are rejected.
-    pub fn failed(&mut self, failed: v1::Failed) {
+    pub fn on_failed(&mut self, failed: v1::Failed) {
         self.failed = Some(failed);
-        self.records.send_all_again();
+        self.records.mark_all_unsent();
     }
 
     /// Takes the reports that are ready to send. A checkpoint file is reported only once the
@@ -33,15 +33,16 @@ impl RankMachine {
     /// checkpoint is committed.
     pub fn take_reports(&mut self) -> Vec<Report> {
         let mut reports: Vec<Report> = self.closed.take().map(Report::Closed).into_iter().collect();
-        let sends = self.is_saving() || self.plan.rank == 0;
-        let recorded = self.records.first().filter(|_| sends);
-        let is_recorded = |step: u64| recorded.is_none_or(|(unacked, _)| step < unacked);
+        let is_sender = self.is_saving() || self.plan.rank == 0;
+        let first_unacked = self.records.first().filter(|_| is_sender);
+        let is_recorded = |step: u64| first_unacked.is_none_or(|(unacked, _)| step < unacked);
         while let Some(part) = self.parts.pop_front_if(|part| is_recorded(part.step)) {
             reports.push(Report::CheckpointPart(part));
         }
         let snapshots = &self.snapshots;
-        let is_over = |done: &mut v1::Done| snapshots.counts(done.step) && is_recorded(done.step);
-        reports.extend(self.done.take_if(is_over).map(Report::Done));
+        let is_ready =
+            |done: &mut v1::Done| snapshots.is_committed(done.step) && is_recorded(done.step);
+        reports.extend(self.done.take_if(is_ready).map(Report::Done));
         let failed = self.failed.take_if(|_| self.records.first().is_none());
         reports.extend(failed.map(Report::Failed));
         reports

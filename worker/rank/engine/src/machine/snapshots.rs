@@ -21,14 +21,14 @@ pub(super) struct Snapshots {
 
 impl Snapshots {
     /// Records that the rank restored the checkpoint of `step`, or has initial values if it is 0.
-    pub(super) fn restored(&mut self, step: u64) {
+    pub(super) fn on_restored(&mut self, step: u64) {
         self.last = (step > 0).then_some(step);
         self.committed = self.last;
     }
 
     /// Schedules a checkpoint after the next step, because the restored one belongs to another
     /// cluster's log.
-    pub(super) fn taken_over(&mut self) {
+    pub(super) fn mark_overdue(&mut self) {
         self.is_overdue = true;
     }
 
@@ -46,7 +46,7 @@ impl Snapshots {
     }
 
     /// Whether a checkpoint is due at this step. The last step always needs one.
-    pub(super) fn wants(&self, step: u64, is_last: bool, rules: &Rules) -> bool {
+    pub(super) fn is_due(&self, step: u64, is_last: bool, rules: &Rules) -> bool {
         let is_due = step > 0 && step.is_multiple_of(rules.checkpoint_every.max(1));
         (is_last || self.is_overdue || is_due) && self.last != Some(step)
     }
@@ -57,18 +57,18 @@ impl Snapshots {
         self.waiting.len() > rules.checkpoint_keep as usize
     }
 
-    pub(super) fn taken(&mut self, step: Option<u64>) {
-        self.left_out(step);
+    pub(super) fn on_taken(&mut self, step: Option<u64>) {
+        self.mark_handled(step);
         self.waiting.extend(step);
     }
 
-    pub(super) fn left_out(&mut self, step: Option<u64>) {
+    pub(super) fn mark_handled(&mut self, step: Option<u64>) {
         self.last = step;
         self.is_overdue = false;
     }
 
     /// Notes that all ranks know that the records up to `step` are durable.
-    pub(super) fn recorded(&mut self, step: u64) {
+    pub(super) fn on_records_durable(&mut self, step: u64) {
         while self
             .waiting
             .pop_front_if(|waiting| *waiting <= step)
@@ -77,12 +77,12 @@ impl Snapshots {
     }
 
     /// Records that the checkpoint of `step` is committed, which covers all earlier ones.
-    pub(super) fn committed(&mut self, step: u64) {
+    pub(super) fn on_committed(&mut self, step: u64) {
         self.committed = self.committed.max(Some(step));
     }
 
     /// Whether the checkpoint of a step, or a newer one, is committed.
-    pub(super) fn counts(&self, step: u64) -> bool {
+    pub(super) fn is_committed(&self, step: u64) -> bool {
         self.committed >= Some(step)
     }
 }

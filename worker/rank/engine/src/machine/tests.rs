@@ -2,7 +2,7 @@
 //! a closed world.
 
 mod reports;
-mod taking;
+mod state_transfer;
 
 use super::*;
 use v1::rank_report::Report;
@@ -14,7 +14,7 @@ const RULES: Rules = Rules {
     checkpoint_keep: 1,
     evaluate_every: Some(3),
     num_files: 2,
-    is_shared: false,
+    is_sharded: false,
     is_partitioned: false,
 };
 
@@ -28,13 +28,13 @@ const PLAN: RankPlan = RankPlan {
 };
 
 /// A periodic checkpoint and the final one.
-const ONE: Next = Next::Checkpoint { is_last: false };
-const LAST: Next = Next::Checkpoint { is_last: true };
+const PERIODIC: Next = Next::Checkpoint { is_last: false };
+const FINAL: Next = Next::Checkpoint { is_last: true };
 
 /// Creates a rank in its first world with a state at `step`.
-fn rank_at(step: u64) -> RankMachine {
+fn machine_at_step(step: u64) -> RankMachine {
     let mut machine = RankMachine::new(1);
-    machine.prepared(RULES, Some(step));
+    machine.on_prepared(RULES, Some(step));
     assert!(machine.enter(RankPlan {
         first_step: step,
         committed: step,
@@ -44,9 +44,9 @@ fn rank_at(step: u64) -> RankMachine {
 }
 
 /// Applies the rank's current step.
-fn step(machine: &mut RankMachine, stop: bool) {
+fn apply_step(machine: &mut RankMachine, stop: bool) {
     assert!(machine.begin_apply());
-    machine.applied(stop, None);
+    machine.finish_apply(stop, None);
 }
 
 /// Runs a rank to completion and returns each action with its step.
@@ -58,11 +58,11 @@ fn timeline(mut machine: RankMachine, stop_at: Option<u64>) -> Vec<(u64, Next)> 
         match next {
             Next::Step => {
                 let stop = stop_at == Some(machine.step() + 1);
-                step(&mut machine, stop);
+                apply_step(&mut machine, stop);
             }
-            Next::Evaluate => machine.evaluated(BTreeMap::new()),
-            Next::Checkpoint { .. } => machine.snapped(),
-            Next::LeaveOut => machine.left_out(),
+            Next::Evaluate => machine.on_evaluated(BTreeMap::new()),
+            Next::Checkpoint { .. } => machine.on_snapshot_taken(),
+            Next::SkipCheckpoint => machine.on_checkpoint_skipped(),
             Next::End { .. } => return timeline,
         }
     }
@@ -82,7 +82,7 @@ fn done(step: u64) -> v1::Done {
     }
 }
 
-fn record((step, is_evaluation): Place) -> v1::StepRecord {
+fn record((step, is_evaluation): RecordPosition) -> v1::StepRecord {
     let record = if is_evaluation {
         Record::Evaluated(v1::Evaluated {
             step,
@@ -108,7 +108,7 @@ fn cause(reason: &str) -> Cause {
 }
 
 /// Expects a single `Closed` report and returns its holdings.
-fn closed(machine: &mut RankMachine) -> v1::Holdings {
+fn closed_holdings(machine: &mut RankMachine) -> v1::Holdings {
     let reports = machine.take_reports();
     let [Report::Closed(closed)] = &reports[..] else {
         panic!("{reports:?}")
@@ -131,7 +131,7 @@ fn holdings(step: u64, shards: &[(u32, u32)], reduced: bool) -> v1::Holdings {
 }
 
 /// Returns the plan of a recovered world that continues at `first_step`.
-fn healed(generation: u64, first_step: u64, committed: u64) -> RankPlan {
+fn recovery_plan(generation: u64, first_step: u64, committed: u64) -> RankPlan {
     RankPlan {
         generation,
         first_step,
@@ -147,25 +147,25 @@ fn checkpoints_and_evaluations_run_on_schedule_and_once_at_the_end() {
     let expected = [
         (0, Step),
         (1, Step),
-        (2, ONE),
+        (2, PERIODIC),
         (2, Step),
         (3, Evaluate),
         (3, Step),
-        (4, ONE),
+        (4, PERIODIC),
         (4, Step),
         (5, Evaluate),
-        (5, LAST),
+        (5, FINAL),
         (5, End { stopped: false }),
     ];
-    assert_eq!(timeline(rank_at(0), None), expected);
+    assert_eq!(timeline(machine_at_step(0), None), expected);
 }
 
 #[test]
 fn stopped_rank_ends_after_a_checkpoint() {
-    let timeline = timeline(rank_at(0), Some(3));
+    let timeline = timeline(machine_at_step(0), Some(3));
     let expected = [
         (3, Next::Evaluate),
-        (3, LAST),
+        (3, FINAL),
         (3, Next::End { stopped: true }),
     ];
     assert!(timeline.ends_with(&expected), "{timeline:?}");
@@ -174,7 +174,7 @@ fn stopped_rank_ends_after_a_checkpoint() {
 #[test]
 fn stop_at_the_last_step_counts_as_completion() {
     assert_eq!(
-        timeline(rank_at(0), Some(5)).last(),
+        timeline(machine_at_step(0), Some(5)).last(),
         Some(&(5, Next::End { stopped: false }))
     );
 }
@@ -184,13 +184,13 @@ fn resumed_rank_does_not_rewrite_the_restored_checkpoint() {
     let expected = [
         (4, Next::Step),
         (5, Next::Evaluate),
-        (5, LAST),
+        (5, FINAL),
         (5, Next::End { stopped: false }),
     ];
-    assert_eq!(timeline(rank_at(4), None), expected);
+    assert_eq!(timeline(machine_at_step(4), None), expected);
     // The world that wrote the final checkpoint was lost before it could report completion.
     assert_eq!(
-        timeline(rank_at(5), None),
+        timeline(machine_at_step(5), None),
         [(5, Next::Evaluate), (5, Next::End { stopped: false })]
     );
 }
@@ -198,8 +198,8 @@ fn resumed_rank_does_not_rewrite_the_restored_checkpoint() {
 #[test]
 fn foreign_checkpoint_is_replaced_after_the_first_step() {
     let mut machine = RankMachine::new(1);
-    machine.prepared(RULES, Some(2));
-    machine.has_foreign_checkpoint();
+    machine.on_prepared(RULES, Some(2));
+    machine.mark_foreign_checkpoint();
     assert!(machine.enter(RankPlan {
         first_step: 2,
         committed: 2,
@@ -228,27 +228,33 @@ fn files_and_chunks_are_assigned_without_gaps() {
 
 #[test]
 fn closed_world_applies_nothing_and_reports_its_holdings() {
-    let mut machine = rank_at(0);
-    step(&mut machine, false);
+    let mut machine = machine_at_step(0);
+    apply_step(&mut machine, false);
     assert!(machine.begin_shard(2) && machine.begin_shard(0));
     machine.close(1, cause("lost rank 1"));
-    assert_eq!(closed(&mut machine), holdings(1, &[(0, 1), (2, 3)], true));
+    assert_eq!(
+        closed_holdings(&mut machine),
+        holdings(1, &[(0, 1), (2, 3)], true)
+    );
     assert!(
         !machine.begin_apply() && !machine.begin_shard(1),
         "results that complete after the close are not used"
     );
     machine.close(1, cause("again"));
     assert_eq!(machine.take_reports(), [], "a world is closed once");
-    assert!(!machine.enter(healed(1, 1, 0)), "that world is closed");
-    assert!(machine.enter(healed(2, 1, 0)));
-    assert_eq!(machine.holds(), [Run::new(0, 1), Run::new(2, 3)]);
-    step(&mut machine, false);
-    assert_eq!((machine.step(), machine.holds()), (2, &[][..]));
+    assert!(
+        !machine.enter(recovery_plan(1, 1, 0)),
+        "that world is closed"
+    );
+    assert!(machine.enter(recovery_plan(2, 1, 0)));
+    assert_eq!(machine.held_shards(), [Run::new(0, 1), Run::new(2, 3)]);
+    apply_step(&mut machine, false);
+    assert_eq!((machine.step(), machine.held_shards()), (2, &[][..]));
 }
 
 #[test]
 fn close_during_an_update_is_reported_after_the_step() {
-    let mut machine = rank_at(0);
+    let mut machine = machine_at_step(0);
     assert!(machine.begin_shard(0) && machine.begin_apply());
     machine.close(1, cause("rank 1 is gone"));
     assert_eq!(
@@ -256,8 +262,8 @@ fn close_during_an_update_is_reported_after_the_step() {
         [],
         "the close is deferred during the update"
     );
-    machine.applied(false, None);
-    assert_eq!(closed(&mut machine), holdings(1, &[], true));
+    machine.finish_apply(false, None);
+    assert_eq!(closed_holdings(&mut machine), holdings(1, &[], true));
     assert!(!machine.begin_apply());
 }
 
@@ -266,18 +272,18 @@ fn close_before_entering_a_world_is_reported() {
     // The close arrives while the process is still preparing.
     let mut machine = RankMachine::new(1);
     machine.close(1, cause("rank 1 is gone"));
-    assert_eq!(closed(&mut machine), v1::Holdings::default());
-    machine.prepared(RULES, Some(0));
+    assert_eq!(closed_holdings(&mut machine), v1::Holdings::default());
+    machine.on_prepared(RULES, Some(0));
     assert!(!machine.enter(PLAN));
     // The close arrives while it computes the last shard of the previous world.
-    machine.assigned(2);
+    machine.on_assigned(2);
     machine.close(1, cause("a late order"));
     assert_eq!(machine.take_reports(), []);
     machine.close(2, cause("rank 2 is gone"));
-    assert_eq!(closed(&mut machine), holdings(0, &[], false));
-    assert!(!machine.enter(healed(2, 0, 0)));
-    machine.assigned(3);
-    assert!(machine.enter(healed(3, 0, 0)));
+    assert_eq!(closed_holdings(&mut machine), holdings(0, &[], false));
+    assert!(!machine.enter(recovery_plan(2, 0, 0)));
+    machine.on_assigned(3);
+    assert!(machine.enter(recovery_plan(3, 0, 0)));
 }
 
 /// Simulates a coordinator outage, which a rank notices only through missing acknowledgements.
@@ -289,60 +295,64 @@ fn backlog_skips_all_checkpoints_except_the_final_one() {
         evaluate_every: None,
         ..RULES
     };
-    machine.prepared(rules, Some(0));
+    machine.on_prepared(rules, Some(0));
     assert!(machine.enter(PLAN));
-    let mut ends_at = |num_steps: u64, acked: Option<u64>| {
-        let mut taken = Vec::new();
+    let mut run_steps = |num_steps: u64, acked: Option<u64>| {
+        let mut checkpoints = Vec::new();
         if let Some(step) = acked {
             // An acknowledgement that only this rank knows has no effect.
             machine.acked((9, false));
-            machine.all_acked((step, false));
+            machine.on_acked_by_all((step, false));
         }
         for _ in 0..num_steps {
-            step(&mut machine, false);
+            apply_step(&mut machine, false);
             loop {
                 match machine.next() {
                     next @ Next::Checkpoint { .. } => {
-                        taken.push((machine.step(), next));
-                        machine.snapped();
+                        checkpoints.push((machine.step(), next));
+                        machine.on_snapshot_taken();
                     }
-                    Next::LeaveOut => machine.left_out(),
-                    Next::Evaluate => machine.evaluated(BTreeMap::new()),
+                    Next::SkipCheckpoint => machine.on_checkpoint_skipped(),
+                    Next::Evaluate => machine.on_evaluated(BTreeMap::new()),
                     Next::Step | Next::End { .. } => break,
                 }
             }
         }
-        taken
+        checkpoints
     };
-    assert_eq!(ends_at(7, None), [(2, ONE), (4, ONE)], "step 6 is skipped");
-    assert_eq!(ends_at(1, Some(1)), [], "both are still waiting");
-    assert_eq!(ends_at(2, Some(2)), [(10, ONE)], "one may be added");
     assert_eq!(
-        ends_at(2, None),
-        [(12, LAST)],
+        run_steps(7, None),
+        [(2, PERIODIC), (4, PERIODIC)],
+        "step 6 is skipped"
+    );
+    assert_eq!(run_steps(1, Some(1)), [], "both are still waiting");
+    assert_eq!(run_steps(2, Some(2)), [(10, PERIODIC)], "one may be added");
+    assert_eq!(
+        run_steps(2, None),
+        [(12, FINAL)],
         "the final checkpoint is never skipped"
     );
 }
 
 #[test]
 fn new_world_clears_the_checkpoint_backlog() {
-    let mut machine = rank_at(0);
+    let mut machine = machine_at_step(0);
     for _ in 0..2 {
-        machine.snapped();
-        step(&mut machine, false);
-        step(&mut machine, false);
+        machine.on_snapshot_taken();
+        apply_step(&mut machine, false);
+        apply_step(&mut machine, false);
     }
-    assert_eq!(machine.next(), Next::LeaveOut);
+    assert_eq!(machine.next(), Next::SkipCheckpoint);
     machine.close(1, cause("rank 1 is gone"));
-    assert!(machine.enter(healed(2, 4, 0)));
-    assert_eq!(machine.next(), ONE);
+    assert!(machine.enter(recovery_plan(2, 4, 0)));
+    assert_eq!(machine.next(), PERIODIC);
 }
 
 #[test]
 fn paused_ranks_close_after_the_step() {
-    let mut machine = rank_at(0);
+    let mut machine = machine_at_step(0);
     assert!(machine.begin_apply());
-    machine.applied(false, Some("w2 is ready to join".to_owned()));
+    machine.finish_apply(false, Some("w2 is ready to join".to_owned()));
     let reports = machine.take_reports();
     let [Report::Closed(closed)] = &reports[..] else {
         panic!("{reports:?}")
@@ -352,36 +362,40 @@ fn paused_ranks_close_after_the_step() {
 
 #[test]
 fn stop_is_not_carried_over_to_a_recovered_world() {
-    let mut machine = rank_at(0);
-    step(&mut machine, true);
-    assert_eq!(machine.next(), LAST);
+    let mut machine = machine_at_step(0);
+    apply_step(&mut machine, true);
+    assert_eq!(machine.next(), FINAL);
     machine.close(1, cause("rank 1 is gone"));
-    assert!(machine.enter(healed(2, 1, 0)));
+    assert!(machine.enter(recovery_plan(2, 1, 0)));
     // A joining rank does not know about the stop, and all ranks must act alike.
     assert_eq!(machine.next(), Next::Step);
 }
 
 #[test]
 fn uncommitted_checkpoint_is_written_again() {
-    let mut machine = rank_at(0);
-    step(&mut machine, false);
-    step(&mut machine, false);
-    machine.snapped();
-    step(&mut machine, false);
+    let mut machine = machine_at_step(0);
+    apply_step(&mut machine, false);
+    apply_step(&mut machine, false);
+    machine.on_snapshot_taken();
+    apply_step(&mut machine, false);
     machine.close(1, cause("rank 1 is gone"));
-    assert!(machine.enter(healed(2, 3, 0)));
+    assert!(machine.enter(recovery_plan(2, 3, 0)));
     assert_eq!(
         machine.next(),
         Next::Evaluate,
         "some ranks may not have evaluated"
     );
-    machine.evaluated(BTreeMap::new());
-    assert_eq!(machine.next(), ONE, "the checkpoint of step 2 was lost");
-    machine.snapped();
+    machine.on_evaluated(BTreeMap::new());
+    assert_eq!(
+        machine.next(),
+        PERIODIC,
+        "the checkpoint of step 2 was lost"
+    );
+    machine.on_snapshot_taken();
     assert_eq!(machine.next(), Next::Step);
     machine.close(2, cause("rank 1 is gone"));
-    assert!(machine.enter(healed(3, 3, 2)));
-    machine.evaluated(BTreeMap::new());
+    assert!(machine.enter(recovery_plan(3, 3, 2)));
+    machine.on_evaluated(BTreeMap::new());
     assert_eq!(
         machine.next(),
         Next::Step,
@@ -391,23 +405,23 @@ fn uncommitted_checkpoint_is_written_again() {
 
 #[test]
 fn records_outlive_the_rank_that_sends_them() {
-    let mut machine = rank_at(0);
-    let second = RankPlan {
+    let mut machine = machine_at_step(0);
+    let second_plan = RankPlan {
         rank: 1,
         generation: 2,
-        ..healed(2, 0, 0)
+        ..recovery_plan(2, 0, 0)
     };
     machine.close(1, cause("moved"));
-    assert!(machine.enter(second));
-    for place in [(1, false), (2, false), (3, false), (3, true)] {
-        machine.record(record(place));
+    assert!(machine.enter(second_plan));
+    for position in [(1, false), (2, false), (3, false), (3, true)] {
+        machine.record(record(position));
     }
     assert_eq!(machine.take_records(), [], "rank 0 sends them");
     machine.acked((1, false));
     machine.close(2, cause("rank 0 is gone"));
-    assert!(machine.enter(healed(3, 3, 0)));
-    let rest = [(2, false), (3, false), (3, true)].map(record);
-    assert_eq!(machine.take_records(), rest);
+    assert!(machine.enter(recovery_plan(3, 3, 0)));
+    let remaining = [(2, false), (3, false), (3, true)].map(record);
+    assert_eq!(machine.take_records(), remaining);
     assert_eq!(machine.take_records(), [], "each record is sent once");
     machine.record(record((3, true)));
     assert_eq!(machine.take_records(), [], "an evaluation is sent once");
@@ -424,54 +438,54 @@ fn records_outlive_the_rank_that_sends_them() {
 
 #[test]
 fn leaving_ranks_may_exit_once_the_suspended_worlds_checkpoint_is_committed() {
-    let mut machine = rank_at(0);
+    let mut machine = machine_at_step(0);
     assert!(
         machine.may_leave(),
         "other ranks also have the initial values"
     );
-    machine.leave(Leaving::Suspended);
-    step(&mut machine, false);
-    assert_eq!(machine.next(), LAST);
-    machine.snapped();
+    machine.set_leave_outcome(LeaveOutcome::Suspended);
+    apply_step(&mut machine, false);
+    assert_eq!(machine.next(), FINAL);
+    machine.on_snapshot_taken();
     assert_eq!(machine.next(), Next::End { stopped: true });
     assert!(machine.is_suspended() && !machine.may_leave());
-    machine.committed(1);
+    machine.on_committed(1);
     assert!(machine.may_leave());
 
     // A stop request ends the job even if ranks are leaving.
-    let mut machine = rank_at(0);
-    machine.leave(Leaving::Suspended);
-    step(&mut machine, true);
+    let mut machine = machine_at_step(0);
+    machine.set_leave_outcome(LeaveOutcome::Suspended);
+    apply_step(&mut machine, true);
     assert!(!machine.is_suspended());
 }
 
 #[test]
 fn leaving_rank_retries_a_failed_save() {
-    let mut machine = rank_at(0);
-    step(&mut machine, false);
-    assert!(!machine.has_to_save(), "its world can write a checkpoint");
+    let mut machine = machine_at_step(0);
+    apply_step(&mut machine, false);
+    assert!(!machine.must_save(), "its world can write a checkpoint");
     machine.close(1, cause("rank 1 is gone"));
-    assert!(machine.has_to_save());
-    machine.save();
-    assert!(machine.is_saving() && !machine.has_to_save() && !machine.has_failed_to_save());
-    machine.not_saved();
-    assert!(machine.has_to_save() && !machine.is_saving());
-    machine.save();
+    assert!(machine.must_save());
+    machine.begin_save();
+    assert!(machine.is_saving() && !machine.must_save() && !machine.has_failed_to_save());
+    machine.on_save_failed();
+    assert!(machine.must_save() && !machine.is_saving());
+    machine.begin_save();
     assert!(machine.is_saving() && machine.has_failed_to_save());
-    machine.committed(1);
+    machine.on_committed(1);
     assert!(machine.may_leave());
 
     // A failure before the rank entered a world does not affect its next attempt.
-    assert!(machine.enter(healed(2, 1, 1)));
-    machine.not_saved();
+    assert!(machine.enter(recovery_plan(2, 1, 1)));
+    machine.on_save_failed();
     assert!(!machine.has_failed_to_save());
 }
 
 #[test]
 fn finished_rank_may_leave_once_a_new_world_starts() {
-    let mut machine = rank_at(5);
-    machine.ended(done(5));
+    let mut machine = machine_at_step(5);
+    machine.on_done(done(5));
     assert!(!machine.may_leave(), "it will be dismissed soon");
-    machine.assigned(2);
+    machine.on_assigned(2);
     assert!(machine.may_leave());
 }

@@ -17,9 +17,9 @@ use crate::applied_step::AppliedStep;
 #[derive(Debug)]
 pub enum Task<P: Process> {
     /// Runs the rendezvous of a new world.
-    Meet(Rendezvous<P>),
+    Rendezvous(Rendezvous<P>),
     /// Writes the files of a checkpoint.
-    Write(Writing),
+    Write(CheckpointWrite),
 }
 
 impl<P: Process> Task<P> {
@@ -27,7 +27,7 @@ impl<P: Process> Task<P> {
     #[must_use]
     pub fn name(&self) -> &'static str {
         match self {
-            Task::Meet(_) => "rendezvous",
+            Task::Rendezvous(_) => "rendezvous",
             Task::Write(_) => "checkpoint",
         }
     }
@@ -69,20 +69,20 @@ pub(crate) enum TransferRequest {
 /// The data that this rank sends to another rank.
 pub(crate) enum OutgoingTransfer {
     Reduced(Arc<AppliedStep>),
-    /// The receiver chooses. If it requests the state, this rank sends part `place` of `count`.
+    /// The receiver chooses. If it requests the state, this rank sends part `index` of `count`.
     OnRequest {
-        place: usize,
+        index: usize,
         count: usize,
     },
 }
 
 /// A snapshot and the checkpoint files to write from it.
 #[derive(Debug)]
-pub struct Writing {
+pub struct CheckpointWrite {
     pub(crate) snapshot: Snapshot,
     pub(crate) files: Vec<Content>,
     pub(crate) purpose: Purpose,
-    pub(crate) to: Arc<Destination>,
+    pub(crate) destination: Arc<Destination>,
 }
 
 /// The location and metadata shared by all checkpoints of a rank.
@@ -97,9 +97,9 @@ pub(crate) struct Destination {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Purpose {
     /// A periodic checkpoint for recovery. It is skipped on failure.
-    Fallback,
+    Periodic,
     /// The final checkpoint of a run. The job cannot finish without it.
-    Last,
+    Final,
     /// Written by a leaving process that may hold the only copy of the state. It is retried.
-    Alone,
+    BeforeExit,
 }

@@ -37,8 +37,8 @@ impl<P: Process> Exchange<'_, P> {
             self.process.at(Place::Give).await;
             match transfer {
                 OutgoingTransfer::Reduced(last) => self.send_reduced(links, *to, last).await?,
-                OutgoingTransfer::OnRequest { place, count } => {
-                    self.serve_request(links, *to, *place, *count).await?;
+                OutgoingTransfer::OnRequest { index, count } => {
+                    self.serve_request(links, *to, *index, *count).await?;
                 }
             }
         }
@@ -54,13 +54,13 @@ impl<P: Process> Exchange<'_, P> {
         }
     }
 
-    fn closed(&self, error: &Error) -> RankError {
+    fn close_on_error(&self, error: &Error) -> RankError {
         let close =
             |control: &mut crate::Control<P::Links>| control.closed_by(self.generation, error);
         self.process.update(close)
     }
 
-    fn broken(&self, reason: String) -> RankError {
+    fn close_with_reason(&self, reason: String) -> RankError {
         let cause = Cause {
             reason,
             ..Cause::default()
@@ -77,12 +77,12 @@ impl<P: Process> Exchange<'_, P> {
         bytes: Vec<u8>,
     ) -> Result<(), RankError> {
         let sent = links.send(to, bytes).await;
-        sent.map_err(|error| self.closed(&error))
+        sent.map_err(|error| self.close_on_error(&error))
     }
 
     async fn recv(&self, links: &mut P::Links, from: RankId) -> Result<Vec<u8>, RankError> {
         let bytes = links.recv(from).await;
-        bytes.map_err(|error| self.closed(&error))
+        bytes.map_err(|error| self.close_on_error(&error))
     }
 
     async fn send_vector(
@@ -92,7 +92,7 @@ impl<P: Process> Exchange<'_, P> {
         values: &[f32],
     ) -> Result<(), RankError> {
         let sent = links.send_vector(to, values).await;
-        sent.map_err(|error| self.closed(&error))
+        sent.map_err(|error| self.close_on_error(&error))
     }
 
     async fn recv_vector(
@@ -102,7 +102,7 @@ impl<P: Process> Exchange<'_, P> {
         len: usize,
     ) -> Result<Vec<f32>, RankError> {
         let values = links.recv_vector(from, len).await;
-        values.map_err(|error| self.closed(&error))
+        values.map_err(|error| self.close_on_error(&error))
     }
 
     async fn send_reduced(
@@ -111,7 +111,8 @@ impl<P: Process> Exchange<'_, P> {
         to: RankId,
         last: &AppliedStep,
     ) -> Result<(), RankError> {
-        self.send(links, to, StepHeader::of(last).encode()).await?;
+        self.send(links, to, StepHeader::from_step(last).encode())
+            .await?;
         let vector = last.vector.view().host().map_err(|error| failed(&error))?;
         self.send_vector(links, to, &vector).await
     }
@@ -124,20 +125,22 @@ impl<P: Process> Exchange<'_, P> {
         let head = self.recv(links, from).await?;
         let vector = self.recv_vector(links, from, self.num_elements).await?;
         let step = StepHeader::decode(&head).map(|header| header.with_vector(vector));
-        step.ok_or_else(|| self.broken(format!("rank {from} sent an invalid step header")))
+        step.ok_or_else(|| {
+            self.close_with_reason(format!("rank {from} sent an invalid step header"))
+        })
     }
 
     async fn serve_request(
         &self,
         links: &mut P::Links,
         to: RankId,
-        place: usize,
+        index: usize,
         count: usize,
     ) -> Result<(), RankError> {
         let records = || encode_records(self.records);
         loop {
-            match TransferRequest::of(&self.recv(links, to).await?) {
-                Some(TransferRequest::Nothing) if place == 0 => {
+            match TransferRequest::decode(&self.recv(links, to).await?) {
+                Some(TransferRequest::Nothing) if index == 0 => {
                     return self.send(links, to, records()).await;
                 }
                 Some(TransferRequest::Nothing) => return Ok(()),
@@ -150,7 +153,7 @@ impl<P: Process> Exchange<'_, P> {
                     }
                 },
                 Some(TransferRequest::State) => {
-                    let (head, values) = self.part_of_state(place, count).await?;
+                    let (head, values) = self.fetch_state_part(index, count).await?;
                     let header = PartHeader {
                         attempt: 0,
                         head,
@@ -163,23 +166,26 @@ impl<P: Process> Exchange<'_, P> {
                     return self.send_vector(links, to, &values).await;
                 }
                 None => {
-                    return Err(self.broken(format!("rank {to} sent an invalid transfer request")));
+                    return Err(self
+                        .close_with_reason(format!("rank {to} sent an invalid transfer request")));
                 }
             }
         }
     }
 
     /// Requests a part of the state from the main task, which owns it.
-    async fn part_of_state(
+    async fn fetch_state_part(
         &self,
-        place: usize,
+        index: usize,
         count: usize,
     ) -> Result<(Head, Vec<f32>), RankError> {
-        let range = part_range(self.num_state_values, place, count);
+        let range = part_range(self.num_state_values, index, count);
         self.process
-            .update(|control| control.want(self.generation, range));
-        let given = self.process.wait(|control| control.given(self.generation));
-        given.await.ok_or(RankError::Closed)
+            .update(|control| control.request_state_part(self.generation, range));
+        let part = self
+            .process
+            .wait(|control| control.poll_state_part(self.generation));
+        part.await.ok_or(RankError::Closed)
     }
 
     async fn request_missing(
@@ -189,7 +195,9 @@ impl<P: Process> Exchange<'_, P> {
         mut request: TransferRequest,
     ) -> Result<Received, RankError> {
         let Some(first) = from.first() else {
-            return Err(self.broken("no rank is assigned to send the missing data".to_owned()));
+            return Err(
+                self.close_with_reason("no rank is assigned to send the missing data".to_owned())
+            );
         };
         if request == TransferRequest::Reduced {
             self.send(links, *first, vec![request as u8]).await?;
@@ -221,7 +229,7 @@ impl<P: Process> Exchange<'_, P> {
     ) -> Result<Vec<v1::StepRecord>, RankError> {
         let bytes = self.recv(links, from).await?;
         decode_records(&bytes)
-            .ok_or_else(|| self.broken(format!("rank {from} sent invalid records")))
+            .ok_or_else(|| self.close_with_reason(format!("rank {from} sent invalid records")))
     }
 
     async fn receive_state(
@@ -229,12 +237,12 @@ impl<P: Process> Exchange<'_, P> {
         links: &mut P::Links,
         from: &[RankId],
     ) -> Result<Received, RankError> {
-        let mut whole = None;
+        let mut state_head = None;
         let mut records = Vec::new();
         let mut parts = Vec::new();
-        for (place, sender) in from.iter().enumerate() {
+        for (index, sender) in from.iter().enumerate() {
             let message = self.recv(links, *sender).await?;
-            let range = part_range(self.num_state_values, place, from.len());
+            let range = part_range(self.num_state_values, index, from.len());
             let values = self.recv_vector(links, *sender, range.len()).await?;
             // The prefix matches only if the values arrived intact.
             let header = message
@@ -242,22 +250,23 @@ impl<P: Process> Exchange<'_, P> {
                 .and_then(PartHeader::decode);
             let sent = header.filter(|header| {
                 // All senders must be at the same step, with the same sample trace.
-                whole.is_none_or(|whole| whole == header.head)
+                state_head.is_none_or(|state_head| state_head == header.head)
             });
             let header = sent.ok_or_else(|| {
-                self.broken(format!(
+                self.close_with_reason(format!(
                     "the state sent by rank {sender} is corrupt or inconsistent"
                 ))
             })?;
-            whole = Some(header.head);
+            state_head = Some(header.head);
             // The senders' records differ only by those acknowledged in the meantime.
             if header.records.len() > records.len() {
                 records = header.records;
             }
             parts.push(values);
         }
-        let head =
-            whole.ok_or_else(|| self.broken("no rank is assigned to send the state".to_owned()))?;
+        let head = state_head.ok_or_else(|| {
+            self.close_with_reason("no rank is assigned to send the state".to_owned())
+        })?;
         Ok(Received::State {
             head,
             parts,
@@ -267,7 +276,7 @@ impl<P: Process> Exchange<'_, P> {
 }
 
 impl TransferRequest {
-    fn of(bytes: &[u8]) -> Option<Self> {
+    fn decode(bytes: &[u8]) -> Option<Self> {
         match bytes {
             [0] => Some(TransferRequest::Nothing),
             [1] => Some(TransferRequest::Reduced),

@@ -38,82 +38,92 @@ fn set(segments: impl IntoIterator<Item = u32>) -> BTreeSet<u32> {
     segments.into_iter().collect()
 }
 
-fn left(runs: &[(u32, u32)]) -> Action {
+fn remaining_notice(runs: &[(u32, u32)]) -> Action {
     let runs = runs.iter().map(|(start, end)| Run::new(*start, *end));
     Action::Notify(Notice::Left(runs.collect()))
 }
 
-fn kept(runs: &[(u32, u32)]) -> Action {
+fn held_notice(runs: &[(u32, u32)]) -> Action {
     let runs = runs.iter().map(|(start, end)| Run::new(*start, *end));
     Action::Notify(Notice::Kept(runs.collect()))
 }
 
 /// Returns the actions after a step when no segment is released.
-fn gathering() -> [Action; 2] {
+fn gather_actions() -> [Action; 2] {
     let senders = vec![(0..16).collect(), (16..32).collect(), Vec::new()];
     [Action::Gather { senders }, Action::Notify(Notice::Gathered)]
 }
 
 #[test]
 fn copied_segments_are_released_only_after_the_first_step() {
-    let here = set((0..16).filter(|segment| *segment != 3).chain([20, 25]));
+    let local = set((0..16).filter(|segment| *segment != 3).chain([20, 25]));
     let rank = plan(0);
     let all_but = set((0..16).chain([20]));
     let begin = [
-        left(&[(0, 3), (4, 16), (20, 21)]),
+        remaining_notice(&[(0, 3), (4, 16), (20, 21)]),
         Action::Free { all_but },
         Action::Take {
             segment: 3,
             from: RankId(2),
         },
-        kept(&[(0, 16), (20, 21)]),
+        held_notice(&[(0, 16), (20, 21)]),
         Action::Give {
             segment: 20,
             to: RankId(1),
         },
     ];
-    assert_eq!(rank.begin(&here), begin);
-    let here = set((0..16).chain([20]));
-    let [gather, notify] = gathering();
+    assert_eq!(rank.begin(&local), begin);
+    let local = set((0..16).chain([20]));
+    let [gather, notify] = gather_actions();
     let all_but = set(0..16);
-    let after_step = [gather, notify, left(&[(0, 16)]), Action::Free { all_but }];
-    assert_eq!(rank.after_step(&here), after_step);
+    let after_step = [
+        gather,
+        notify,
+        remaining_notice(&[(0, 16)]),
+        Action::Free { all_but },
+    ];
+    assert_eq!(rank.after_step(&local), after_step);
     assert_eq!(
         rank.after_step(&set(0..16)),
-        gathering(),
+        gather_actions(),
         "segments are released once"
     );
 }
 
 #[test]
 fn departing_holder_keeps_sent_segments_until_the_first_step() {
-    let give = Action::Give {
+    let send = Action::Give {
         segment: 3,
         to: RankId(0),
     };
-    assert_eq!(plan(2).begin(&set([3])), [give]);
-    let [gather, notify] = gathering();
+    assert_eq!(plan(2).begin(&set([3])), [send]);
+    let [gather, notify] = gather_actions();
     let all_but = BTreeSet::new();
-    let after_step = [gather, notify, left(&[]), Action::Free { all_but }];
+    let after_step = [
+        gather,
+        notify,
+        remaining_notice(&[]),
+        Action::Free { all_but },
+    ];
     assert_eq!(plan(2).after_step(&set([3])), after_step);
 }
 
 #[test]
 fn missing_parameters_are_gathered_after_the_copies() {
     let rank = SegmentPlan::of(&assignment(1, true)).unwrap().unwrap();
-    let [gather, notify] = gathering();
+    let [gather, notify] = gather_actions();
     let begin = [
         Action::Take {
             segment: 20,
             from: RankId(0),
         },
-        kept(&[(16, 32)]),
+        held_notice(&[(16, 32)]),
         gather,
         notify,
     ];
-    let here = set((16..32).filter(|segment| *segment != 20));
-    assert_eq!(rank.begin(&here), begin);
-    assert_eq!(rank.after_step(&set(16..32)), gathering());
+    let local = set((16..32).filter(|segment| *segment != 20));
+    assert_eq!(rank.begin(&local), begin);
+    assert_eq!(rank.after_step(&set(16..32)), gather_actions());
 }
 
 #[test]
@@ -123,10 +133,10 @@ fn segments_without_a_valid_holder_are_rejected() {
     holders.state_segments[7].shadow = Some(3);
     let mut moves = assignment(0, false);
     moves.finish.as_mut().unwrap().moves[0].segment = NUM_SEGMENTS;
-    let mut few = assignment(0, false);
-    few.state_segments.pop();
-    for bad in [holders, moves, few] {
-        assert_eq!(SegmentPlan::of(&bad), Err(BadSegments));
+    let mut too_few = assignment(0, false);
+    too_few.state_segments.pop();
+    for invalid in [holders, moves, too_few] {
+        assert_eq!(SegmentPlan::of(&invalid), Err(BadSegments));
     }
 }
 
@@ -138,11 +148,11 @@ fn no_segment_is_released_in_a_closed_world() {
         checkpoint_keep: 1,
         evaluate_every: None,
         num_files: 2,
-        is_shared: true,
+        is_sharded: true,
         is_partitioned: false,
     };
     let mut machine = RankMachine::new(1);
-    machine.prepared(rules, Some(0));
+    machine.on_prepared(rules, Some(0));
     assert!(Notice::Kept(vec![Run::new(0, 32)]).update(&mut machine));
     assert!(machine.enter(RankPlan {
         generation: 1,

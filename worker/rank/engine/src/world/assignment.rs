@@ -3,7 +3,7 @@
 use muster_cluster::tree::{self, Run};
 use muster_proto::{convert, v1};
 
-use super::arranging::Arranged;
+use super::arrangement::AgreedArrangement;
 use crate::error::{RankError, failed};
 use crate::machine::RankPlan;
 use crate::process::Process;
@@ -14,27 +14,27 @@ use crate::work::Work;
 pub(super) struct WorldPlan {
     pub(super) plan: RankPlan,
     /// The shards that each rank contributes to the first step and to all later steps.
-    pub(super) first: Vec<Vec<Run>>,
-    pub(super) then: Vec<Vec<Run>>,
+    pub(super) first_step_shards: Vec<Vec<Run>>,
+    pub(super) steady_shards: Vec<Vec<Run>>,
     /// The placement of optimizer state segments, or `None` if every rank keeps all of them.
     pub(super) segments: Option<SegmentPlan>,
     /// The arrangement of a partitioned model, once the ranks have agreed on it.
-    pub(super) arranged: Option<Arranged>,
+    pub(super) agreed: Option<AgreedArrangement>,
 }
 
 impl WorldPlan {
     /// Returns the shards that each rank contributes to `step`.
     pub(super) fn shards_by_rank(&self, step: u64) -> &[Vec<Run>] {
         if step == self.plan.first_step {
-            &self.first
+            &self.first_step_shards
         } else {
-            &self.then
+            &self.steady_shards
         }
     }
 }
 
 impl<P: Process> Work<P> {
-    pub(super) fn world(&self, assignment: &v1::Assignment) -> Result<WorldPlan, RankError> {
+    pub(super) fn plan_world(&self, assignment: &v1::Assignment) -> Result<WorldPlan, RankError> {
         let num_shards = self.spec.num_shards;
         let runs = convert::runs_of(&assignment.layout).map_err(|error| failed(&error))?;
         let size = u32::try_from(runs.len()).unwrap_or(u32::MAX);
@@ -44,9 +44,9 @@ impl<P: Process> Work<P> {
                  ranks"
             )));
         }
-        let then: Vec<Vec<Run>> = runs.into_iter().map(|run| vec![run]).collect();
-        let first = match &assignment.finish {
-            None => then.clone(),
+        let steady_shards: Vec<Vec<Run>> = runs.into_iter().map(|run| vec![run]).collect();
+        let first_step_shards = match &assignment.finish {
+            None => steady_shards.clone(),
             Some(finish) => finish
                 .parts
                 .iter()
@@ -66,9 +66,9 @@ impl<P: Process> Work<P> {
                     .map(|finish| finish.evaluated && !self.trainer.keeps_evaluations()),
                 committed: assignment.committed_step,
             },
-            first,
-            then,
-            arranged: None,
+            first_step_shards,
+            steady_shards,
+            agreed: None,
             segments: match self.rules.is_partitioned {
                 true => segments.map(SegmentPlan::into_partitioned),
                 false => segments,

@@ -20,18 +20,18 @@ impl<P: Process> Work<P> {
     pub(super) fn audited_shard(&self) -> Option<u32> {
         let train = &self.train;
         let step = self.trainer.step().0;
-        audit::shard(train.seed, step, train.audit_every, self.spec.num_shards)
+        audit::audited_shard(train.seed, step, train.audit_every, self.spec.num_shards)
     }
 
     /// Returns the audit of the next step, if any.
-    pub(super) fn audit(&self, world: &WorldPlan) -> Option<Audit> {
+    pub(super) fn plan_audit(&self, world: &WorldPlan) -> Option<Audit> {
         let step = self.trainer.step().0;
         let shard = self.audited_shard()?;
         Audit::new(self.train.seed, step, shard, world.shards_by_rank(step))
     }
 
     /// Computes a shard's contribution and returns only its hash.
-    pub(super) fn hash_again(&mut self, shard: u32) -> Result<Hash, RankError> {
+    pub(super) fn recompute_hash(&mut self, shard: u32) -> Result<Hash, RankError> {
         self.process.update(|control| control.check())?;
         let (values, note) = self.compute(ShardId(shard), None)?;
         let hash = audit::hash(&values, &note).map_err(|error| failed(&error))?;
@@ -42,37 +42,40 @@ impl<P: Process> Work<P> {
     }
 
     /// Compares the two hashes of an audit. If they differ, the step is not applied in this world.
-    pub(super) async fn settle(
+    pub(super) async fn check_audit(
         &mut self,
         audit: Audit,
         hashes: [Option<Hash>; 2],
         links: &mut P::Links,
         world: &WorldPlan,
     ) -> Result<(), RankError> {
-        let [Some(brought), Some(audited)] = hashes else {
+        let [Some(contributed), Some(audited)] = hashes else {
             return Err(RankError::Failed(format!(
                 "a rank sent no hash for the audit of shard {}",
                 audit.shard
             )));
         };
-        if brought == audited {
+        if contributed == audited {
             return Ok(());
         }
         let (step, shard) = (self.trainer.step(), audit.shard);
         tracing::warn!(%step, shard, "two ranks computed different contributions");
-        let mine = self.hash_again(shard)?;
-        let again = links.all_gather(mine.to_vec()).await;
-        let again = again.map_err(|error| self.closed_by(world, &error))?;
+        let local_hash = self.recompute_hash(shard)?;
+        let recomputed = links.all_gather(local_hash.to_vec()).await;
+        let recomputed = recomputed.map_err(|error| self.closed_by(world, &error))?;
         let vote = |rank, hash| Vote { rank, hash };
-        let mut votes = vec![vote(audit.brings, brought), vote(audit.audits, audited)];
-        for (rank, bytes) in (0u32..).zip(&again) {
+        let mut votes = vec![
+            vote(audit.contributor, contributed),
+            vote(audit.auditor, audited),
+        ];
+        for (rank, bytes) in (0u32..).zip(&recomputed) {
             let hash = Hash::try_from(&bytes[..]).map_err(|error| failed(&error))?;
             votes.push(vote(rank, hash));
         }
-        let suspects = match audit::judge(&votes) {
-            Verdict::Wrong(ranks) => ranks,
+        let suspects = match audit::tally_votes(&votes) {
+            Verdict::Faulty(ranks) => ranks,
             Verdict::Undecided => {
-                let mut ranks = vec![audit.brings, audit.audits];
+                let mut ranks = vec![audit.contributor, audit.auditor];
                 ranks.dedup();
                 let names: Vec<String> = ranks.iter().map(|rank| format!("rank {rank}")).collect();
                 let message = format!(

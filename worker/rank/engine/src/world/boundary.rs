@@ -25,17 +25,17 @@ impl<P: Process> Work<P> {
         is_last: bool,
     ) -> Result<(), RankError> {
         let purpose = match is_last {
-            true => Purpose::Last,
-            false => Purpose::Fallback,
+            true => Purpose::Final,
+            false => Purpose::Periodic,
         };
-        self.free_memory(world.arranged.as_ref()).await?;
-        let begun = self.process.now();
+        self.free_memory(world.agreed.as_ref()).await?;
+        let start = self.process.now();
         let files = self.files(world);
-        let arena_hash = match &world.arranged {
-            Some(arranged) => Some(self.partitioned_hash(links, &arranged.segments).await?),
+        let arena_hash = match &world.agreed {
+            Some(agreed) => Some(self.partitioned_hash(links, &agreed.segments).await?),
             None => None,
         };
-        self.begin(ActivityKind::Saves);
+        self.begin(ActivityKind::Checkpointing);
         if !files.is_empty() {
             let has_params = files.contains(&Content::Params);
             let snapshot = || match &world.segments {
@@ -47,30 +47,30 @@ impl<P: Process> Work<P> {
             };
             self.write(snapshot, files, purpose).await?;
         }
-        self.spent.snapshot += self.process.now() - begun;
-        self.machine(RankMachine::snapped);
+        self.time_spent.snapshot += self.process.now() - start;
+        self.machine(RankMachine::on_snapshot_taken);
         Ok(())
     }
 
     /// Returns the checkpoint files that this rank writes.
     fn files(&self, world: &WorldPlan) -> Vec<Content> {
         if let Some(plan) = &world.segments {
-            let (first, of_segment): (_, fn(u32) -> Content) = match plan.is_partitioned() {
+            let (common_file, segment_file): (_, fn(u32) -> Content) = match plan.is_partitioned() {
                 true => (Content::Head, Content::Partitioned),
                 false => (Content::Params, Content::Segment),
             };
-            let segments = plan.owned().into_iter().map(of_segment);
+            let segments = plan.owned().into_iter().map(segment_file);
             return plan
-                .is_first()
-                .then_some(first)
+                .is_rank_zero()
+                .then_some(common_file)
                 .into_iter()
                 .chain(segments)
                 .collect();
         }
-        let all = Content::all(false);
+        let all_files = Content::all(false);
         let files = world.plan.files(self.rules.num_files);
         files
-            .filter_map(|file| all.get(file as usize).copied())
+            .filter_map(|file| all_files.get(file as usize).copied())
             .collect()
     }
 
@@ -80,17 +80,17 @@ impl<P: Process> Work<P> {
         links: &mut P::Links,
         world: &WorldPlan,
     ) -> Result<(), RankError> {
-        self.free_memory(world.arranged.as_ref()).await?;
-        let begun = self.process.now();
-        self.begin(ActivityKind::Evaluates);
+        self.free_memory(world.agreed.as_ref()).await?;
+        let start = self.process.now();
+        self.begin(ActivityKind::Evaluating);
         let plan = world.plan;
         let num_chunks = self.trainer.num_eval_chunks();
-        let mut mine = Vec::new();
-        if let Some(arranged) = &world.arranged {
-            let measured = self.evaluate_partitioned(links, arranged).await?;
-            measured
+        let mut local_bytes = Vec::new();
+        if let Some(agreed) = &world.agreed {
+            let chunk_metrics = self.evaluate_partitioned(links, agreed).await?;
+            chunk_metrics
                 .iter()
-                .for_each(|metrics| metrics.encode(&mut mine));
+                .for_each(|metrics| metrics.encode(&mut local_bytes));
         } else {
             for chunk in plan.chunks(plan.rank, num_chunks) {
                 self.process.update(|control| control.check())?;
@@ -99,17 +99,17 @@ impl<P: Process> Work<P> {
                     .trainer
                     .evaluate_chunk(chunk)
                     .map_err(|error| rank_error(&error))?;
-                metrics.encode(&mut mine);
+                metrics.encode(&mut local_bytes);
             }
         }
-        self.begin(ActivityKind::Sums);
-        let all = links.all_gather(mine).await;
-        let all = all.map_err(|error| self.closed_by(world, &error))?;
+        self.begin(ActivityKind::Reducing);
+        let gathered = links.all_gather(local_bytes).await;
+        let gathered = gathered.map_err(|error| self.closed_by(world, &error))?;
         let mut chunks = BTreeMap::new();
-        for (rank, bytes) in (0u32..).zip(&all) {
+        for (rank, bytes) in (0u32..).zip(&gathered) {
             let mut bytes = &bytes[..];
-            let reported = match &world.arranged {
-                Some(arranged) => arranged.measured_chunks(RankId(rank), num_chunks),
+            let reported = match &world.agreed {
+                Some(agreed) => agreed.chunks_with_metrics(RankId(rank), num_chunks),
                 None => plan.chunks(rank, num_chunks).collect(),
             };
             for chunk in reported {
@@ -130,27 +130,27 @@ impl<P: Process> Work<P> {
         let key = self.process.update(|control| control.key().clone());
         let record = self.record(evaluated, key);
         self.evaluation = Some(record.clone());
-        let ends_early = self.trainer.standing().early_end.is_some();
+        let stops_early = self.trainer.standing().early_end.is_some();
         self.machine(|machine| {
             machine.record(record);
-            machine.evaluated(means);
-            if ends_early {
-                machine.ends_early();
+            machine.on_evaluated(means);
+            if stops_early {
+                machine.stop_early();
             }
         });
-        self.spent.evaluating += self.process.now() - begun;
+        self.time_spent.evaluating += self.process.now() - start;
         Ok(())
     }
 
     /// Queues the completion report, which is sent once the final checkpoint is committed.
-    pub(super) async fn end(
+    pub(super) async fn finish_job(
         &self,
         links: &mut P::Links,
         world: &WorldPlan,
         stopped: bool,
     ) -> Result<(), RankError> {
         let optimizer_hash = match &world.segments {
-            Some(plan) => self.shared_hash(links, plan).await?,
+            Some(plan) => self.sharded_optimizer_hash(links, plan).await?,
             None => {
                 let hash = self.trainer.optimizer_hash();
                 hash.map_err(|error| failed(&error))?.ok_or_else(|| {
@@ -158,8 +158,8 @@ impl<P: Process> Work<P> {
                 })?
             }
         };
-        let arena_hash = match &world.arranged {
-            Some(arranged) => self.partitioned_hash(links, &arranged.segments).await?,
+        let arena_hash = match &world.agreed {
+            Some(agreed) => self.partitioned_hash(links, &agreed.segments).await?,
             None => self.trainer.arena_hash().map_err(|error| failed(&error))?,
         };
         let standing = self.trainer.standing();
@@ -184,7 +184,7 @@ impl<P: Process> Work<P> {
         };
         self.machine(|machine| {
             done.metrics.extend(machine.metrics().clone());
-            machine.ended(done);
+            machine.on_done(done);
         });
         Ok(())
     }

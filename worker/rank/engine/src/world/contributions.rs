@@ -1,4 +1,4 @@
-//! Computes the contributions of a rank's shards to a step.
+//! Computes the contributions (gradients and metrics) of a rank's shards (micro-batches) to a step.
 
 use std::ops::Range;
 
@@ -16,12 +16,12 @@ use crate::work::Work;
 
 impl<P: Process> Work<P> {
     /// Computes the missing contributions of these shards to the next step. Between shards, it
-    /// serves state requests from a rendezvous in progress. After the rendezvous, `ahead` lets the
-    /// all-reduce start during the last shard.
+    /// serves state requests from a rendezvous in progress. After the rendezvous, `overlap` lets
+    /// the all-reduce start during the last shard.
     pub(super) async fn contribute(
         &mut self,
         assigned: &[Run],
-        mut ahead: Option<(&mut P::Links, &WorldPlan)>,
+        mut overlap: Option<(&mut P::Links, &WorldPlan)>,
     ) -> Result<(), RankError> {
         if self.trainer.step().0 >= self.rules.total_steps {
             return Ok(());
@@ -29,33 +29,36 @@ impl<P: Process> Work<P> {
         let held = self.held.shards();
         if !tree::difference(&held, assigned).is_empty() {
             // Some held shards were reassigned to other ranks, and a sum cannot be split again.
-            self.forget();
+            self.discard_contributions();
             self.machine(RankMachine::drop_contributions);
         }
-        let begun = self.process.now();
+        let start = self.process.now();
         let missing = tree::difference(assigned, &self.held.shards());
         // For an audited shard, exactly the hashed values must be summed.
-        let last = missing
+        let last_shard = missing
             .last()
             .map(|run| run.end - 1)
-            .filter(|last| self.audited_shard() != Some(*last));
+            .filter(|last_shard| self.audited_shard() != Some(*last_shard));
         for shard in missing.into_iter().flat_map(Run::shards) {
             let (step, now) = (self.trainer.step().0, self.process.now());
-            let (may_begin, wanted) = self.process.update(|control| {
-                control.begin(ActivityKind::Computes(shard), step, now);
-                (control.machine().begin_shard(shard), control.wanted())
+            let (may_begin, requested_range) = self.process.update(|control| {
+                control.begin(ActivityKind::Computing(shard), step, now);
+                (
+                    control.machine().begin_shard(shard),
+                    control.take_state_request(),
+                )
             });
             if !may_begin {
                 return Err(RankError::Closed);
             }
-            if let Some(range) = wanted {
+            if let Some(range) = requested_range {
                 self.provide_state(range)?;
             }
             self.process.at(Place::Compute(shard)).await;
-            let links = ahead
-                .take_if(|_| last == Some(shard))
+            let links = overlap
+                .take_if(|_| last_shard == Some(shard))
                 .map(|(links, world)| {
-                    links.begin_ahead(self.step_sum(world, Vec::new()), ShardId(shard));
+                    links.begin_overlap(self.step_sum(world, Vec::new()), ShardId(shard));
                     links
                 });
             let (values, note) = self.compute(ShardId(shard), links)?;
@@ -68,9 +71,9 @@ impl<P: Process> Work<P> {
                 .push(ShardId(shard), values)
                 .map_err(|error| failed(&error))?;
             self.notes.push(note);
-            self.spent.num_contributed += 1.0;
+            self.time_spent.num_contributed += 1.0;
         }
-        self.spent.contributing += self.process.now() - begun;
+        self.time_spent.contributing += self.process.now() - start;
         Ok(())
     }
 
@@ -78,12 +81,12 @@ impl<P: Process> Work<P> {
     pub(super) fn compute(
         &mut self,
         shard: ShardId,
-        mut ahead: Option<&mut P::Links>,
+        mut overlap: Option<&mut P::Links>,
     ) -> Result<(Vector, ShardNote), RankError> {
         let mut values = self.held.buffer();
-        let mut on_gradient = |at, part: &[f32]| {
-            if let Some(links) = &mut ahead {
-                links.supply_ahead(&self.held, at, part);
+        let mut on_gradient = |offset, part: &[f32]| {
+            if let Some(links) = &mut overlap {
+                links.supply_overlap(&self.held, offset, part);
             }
         };
         let note = self
@@ -99,7 +102,7 @@ impl<P: Process> Work<P> {
     }
 
     /// Discards the contributions to the next step.
-    pub(super) fn forget(&mut self) {
+    pub(super) fn discard_contributions(&mut self) {
         self.held.clear();
         self.notes.clear();
         self.audited = None;
@@ -109,7 +112,8 @@ impl<P: Process> Work<P> {
     pub(super) fn provide_state(&self, range: Range<usize>) -> Result<(), RankError> {
         let values = self.trainer.values(range).map_err(|error| failed(&error))?;
         let head = self.trainer.head();
-        self.process.update(|control| control.give(head, values));
+        self.process
+            .update(|control| control.provide_state_part(head, values));
         Ok(())
     }
 }

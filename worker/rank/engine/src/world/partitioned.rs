@@ -1,6 +1,7 @@
 //! Steps and evaluations of a partitioned model, up to the point where each rank has the sums of
-//! its segments. A rank computes its field, a range of sections and shards, with sharded parameters
-//! (`sharded`) or as a pipeline stage (`staged`).
+//! its segments (slices of the optimizer state). A rank computes its field, a range of sections
+//! (groups of layers) and shards (micro-batches), with sharded parameters (`sharded`) or as a
+//! pipeline stage (`staged`).
 
 mod delivery;
 mod sharded;
@@ -15,7 +16,7 @@ use muster_trainer::passage::{InEvaluation, Passage};
 use muster_trainer::sums::IncomingSums;
 use muster_trainer::{Error, LearnerError, Metrics, ShardNote};
 
-use super::arranging::Arranged;
+use super::arrangement::AgreedArrangement;
 use crate::control::ActivityKind;
 use crate::error::{RankError, rank_error};
 use crate::process::{Place, Process, wait_for};
@@ -25,13 +26,13 @@ use crate::work::Work;
 struct FieldRunner<'a, P: Process> {
     work: &'a Work<P>,
     links: &'a mut P::Links,
-    arranged: &'a Arranged,
+    agreed: &'a AgreedArrangement,
     chain: &'a dyn Chain,
-    own: RankId,
+    local_rank: RankId,
     field: &'a Field,
     /// The compute time without waits, which would make a straggler look like the ranks waiting for
     /// it.
-    computing: Duration,
+    compute_time: Duration,
     notes: Vec<ShardNote>,
 }
 
@@ -40,40 +41,42 @@ impl<P: Process> Work<P> {
     pub(super) async fn sum_partitioned(
         &mut self,
         links: &mut P::Links,
-        arranged: &Arranged,
+        agreed: &AgreedArrangement,
     ) -> Result<(), RankError> {
-        let begun = self.process.now();
-        let shards = arranged.arrangement.field(arranged.segments.rank()).shards;
+        let start = self.process.now();
+        let shards = agreed.arrangement.field(agreed.segments.rank()).shards;
         let samples: Result<Vec<_>, _> = shards
             .shards()
             .map(|shard| self.trainer.samples(ShardId(shard)))
             .collect();
         let samples = samples.map_err(|error| rank_error(&error))?;
-        let reading = self.process.now() - begun;
+        let read_time = self.process.now() - start;
 
-        let mut at = FieldRunner::new(self, links, arranged)?;
+        let mut runner = FieldRunner::new(self, links, agreed)?;
         let passages = samples
             .iter()
-            .map(|samples| Passage::new(at.chain, samples))
+            .map(|samples| Passage::new(runner.chain, samples))
             .collect();
-        let sums = match arranged.arrangement.way {
-            Way::Borrowed => at.sum_sharded(passages).await?,
+        let sums = match agreed.arrangement.way {
+            Way::Borrowed => runner.sum_sharded(passages).await?,
             Way::Resident { lead } => {
-                let held = at.run_stage(passages, lead).await?;
-                self.release_if_tight(Some(arranged));
-                at.deliver(&held).await?
+                let held = runner.run_stage(passages, lead).await?;
+                self.release_if_tight(Some(agreed));
+                runner.deliver(&held).await?
             }
         };
         let FieldRunner {
-            computing, notes, ..
-        } = at;
+            compute_time,
+            notes,
+            ..
+        } = runner;
         let sums = sums.finish().ok_or_else(|| {
             RankError::Failed("the ranks' sums for the step are incomplete".to_owned())
         })?;
         self.sums = Some(sums);
         self.notes = notes;
-        self.spent.num_contributed += f64::from(shards.num_shards()) * arranged.share;
-        self.spent.contributing += reading + computing;
+        self.time_spent.num_contributed += f64::from(shards.num_shards()) * agreed.share;
+        self.time_spent.contributing += read_time + compute_time;
         Ok(())
     }
 
@@ -82,13 +85,13 @@ impl<P: Process> Work<P> {
     pub(super) async fn evaluate_partitioned(
         &self,
         links: &mut P::Links,
-        arranged: &Arranged,
+        agreed: &AgreedArrangement,
     ) -> Result<Vec<Metrics>, RankError> {
-        let mut at = FieldRunner::new(self, links, arranged)?;
-        let chunks = arranged.chunks(at.own, self.trainer.num_eval_chunks());
-        match arranged.arrangement.way {
-            Way::Borrowed => at.evaluate_sharded(&chunks).await,
-            Way::Resident { .. } => at.evaluate_staged(&chunks).await,
+        let mut runner = FieldRunner::new(self, links, agreed)?;
+        let chunks = agreed.chunks(runner.local_rank, self.trainer.num_eval_chunks());
+        match agreed.arrangement.way {
+            Way::Borrowed => runner.evaluate_sharded(&chunks).await,
+            Way::Resident { .. } => runner.evaluate_staged(&chunks).await,
         }
     }
 
@@ -96,38 +99,38 @@ impl<P: Process> Work<P> {
     /// compute while it exists.
     pub(super) async fn free_memory(
         &mut self,
-        arranged: Option<&Arranged>,
+        agreed: Option<&AgreedArrangement>,
     ) -> Result<(), RankError> {
-        if arranged.is_some_and(|arranged| arranged.waits_for_checkpoints) {
-            let begun = self.process.now();
-            self.begin(ActivityKind::Saves);
-            wait_for(&self.process, |control| control.writes_nothing()).await?;
-            self.spent.snapshot += self.process.now() - begun;
+        if agreed.is_some_and(|agreed| agreed.waits_for_checkpoints) {
+            let start = self.process.now();
+            self.begin(ActivityKind::Checkpointing);
+            wait_for(&self.process, |control| control.poll_write_finished()).await?;
+            self.time_spent.snapshot += self.process.now() - start;
         }
-        self.release_if_tight(arranged);
+        self.release_if_tight(agreed);
         Ok(())
     }
 
     /// Releases freed memory between two phases of work, if memory is short.
-    pub(super) fn release_if_tight(&self, arranged: Option<&Arranged>) {
-        if arranged.is_some_and(|arranged| arranged.is_tight) {
+    pub(super) fn release_if_tight(&self, agreed: Option<&AgreedArrangement>) {
+        if agreed.is_some_and(|agreed| agreed.is_memory_tight) {
             self.process.release_memory();
         }
     }
 }
 
-impl Arranged {
+impl AgreedArrangement {
     /// Returns the evaluation chunks that pass through a rank's pipeline.
     fn chunks(&self, rank: RankId, num_chunks: u32) -> Vec<u32> {
         let pipelines = self.arrangement.pipelines.iter().cycle();
-        let own = (0..num_chunks)
+        let chunks = (0..num_chunks)
             .zip(pipelines)
             .filter(|(_, ranks)| ranks.contains(&rank));
-        own.map(|(chunk, _)| chunk).collect()
+        chunks.map(|(chunk, _)| chunk).collect()
     }
 
     /// Returns the evaluation chunks whose metrics a rank holds.
-    pub(super) fn measured_chunks(&self, rank: RankId, num_chunks: u32) -> Vec<u32> {
+    pub(super) fn chunks_with_metrics(&self, rank: RankId, num_chunks: u32) -> Vec<u32> {
         match self.arrangement.stage_of(rank) {
             (ranks, stage) if stage + 1 == ranks.len() => self.chunks(rank, num_chunks),
             _ => Vec::new(),
@@ -139,22 +142,22 @@ impl<'a, P: Process> FieldRunner<'a, P> {
     fn new(
         work: &'a Work<P>,
         links: &'a mut P::Links,
-        arranged: &'a Arranged,
+        agreed: &'a AgreedArrangement,
     ) -> Result<Self, RankError> {
-        let own = arranged.segments.rank();
+        let local_rank = agreed.segments.rank();
         Ok(Self {
             work,
             links,
-            arranged,
+            agreed,
             chain: work.trainer.chain().map_err(|error| rank_error(&error))?,
-            own,
-            field: arranged.arrangement.field(own),
-            computing: Duration::ZERO,
+            local_rank,
+            field: agreed.arrangement.field(local_rank),
+            compute_time: Duration::ZERO,
             notes: Vec::new(),
         })
     }
 
-    fn no_sums(&self) -> IncomingSums {
+    fn empty_sums(&self) -> IncomingSums {
         IncomingSums::new(
             self.chain.layout(),
             self.work.trainer.kept(),
@@ -169,11 +172,11 @@ impl<'a, P: Process> FieldRunner<'a, P> {
         compute: impl FnOnce() -> Result<T, LearnerError>,
     ) -> Result<T, RankError> {
         let (process, step) = (&self.work.process, self.work.trainer.step());
-        self.work.begin(ActivityKind::Computes(shard.0));
+        self.work.begin(ActivityKind::Computing(shard.0));
         process.update(|control| control.check())?;
-        let begun = process.now();
+        let start = process.now();
         let result = compute();
-        self.computing += process.now() - begun;
+        self.compute_time += process.now() - start;
         result.map_err(|source| {
             rank_error(&Error::Learner {
                 step,
@@ -200,7 +203,7 @@ impl<'a, P: Process> FieldRunner<'a, P> {
         evaluate: impl FnOnce() -> Result<T, LearnerError>,
     ) -> Result<T, RankError> {
         let step = self.work.trainer.step();
-        self.work.begin(ActivityKind::Evaluates);
+        self.work.begin(ActivityKind::Evaluating);
         self.work.process.update(|control| control.check())?;
         evaluate().map_err(|source| {
             rank_error(&Error::Evaluation {

@@ -17,8 +17,8 @@ use crate::work::Work;
 
 /// A link is probed with increasing sizes, until a probe exceeds the time limit or reaches the size
 /// of the model.
-const PROBED_ELEMENTS: [usize; 4] = [1 << 15, 1 << 17, 1 << 19, 1 << 21];
-const LONG_ENOUGH_S: f64 = 0.03;
+const PROBE_SIZES: [usize; 4] = [1 << 15, 1 << 17, 1 << 19, 1 << 21];
+const PROBE_TIME_LIMIT_S: f64 = 0.03;
 
 impl<P: Process> Work<P> {
     /// Returns the timings of the model's sections. All ranks use the same kind of device, so one
@@ -30,23 +30,23 @@ impl<P: Process> Work<P> {
         offers: &[Offer],
         model: &Model,
     ) -> Result<Timings, RankError> {
-        let knowing = plan
+        let with_timings = plan
             .ranks()
             .zip(offers)
             .find(|(_, offer)| offer.has_timings);
-        let profiler = knowing.map_or(RankId(0), |(rank, _)| rank);
-        let mine = match &self.measurements.timings {
+        let profiler = with_timings.map_or(RankId(0), |(rank, _)| rank);
+        let local_words = match &self.measurements.timings {
             _ if profiler != plan.rank() => Vec::new(),
             Some(timings) => offer::encode_timings(timings),
             None => {
-                self.begin(ActivityKind::Computes(0));
-                let trial = self.trainer.profile_sections(&|| self.process.now());
-                self.begin(ActivityKind::Meets);
-                offer::encode_timings(&trial.map_err(|error| rank_error(&error))?.timings)
+                self.begin(ActivityKind::Computing(0));
+                let profile = self.trainer.profile_sections(&|| self.process.now());
+                self.begin(ActivityKind::Connecting);
+                offer::encode_timings(&profile.map_err(|error| rank_error(&error))?.timings)
             }
         };
-        let all = self.all_gather_words(links, &mine).await?;
-        let timings = offer::decode_timings(&all[profiler.0 as usize], model.sections.len());
+        let gathered = self.all_gather_words(links, &local_words).await?;
+        let timings = offer::decode_timings(&gathered[profiler.0 as usize], model.sections.len());
         let timings = timings
             .ok_or_else(|| self.protocol_error(profiler, "it sent invalid section timings"))?;
         Ok(self.measurements.timings.insert(timings).clone())
@@ -62,11 +62,11 @@ impl<P: Process> Work<P> {
             latency_s,
             ..Link::FREE
         };
-        for len in PROBED_ELEMENTS.map(|len| len.min(self.trainer.num_elements())) {
+        for len in PROBE_SIZES.map(|len| len.min(self.trainer.num_elements())) {
             let time_s = self.probe_ring(links, world, len).await?;
             link.bytes_per_s =
                 (len * size_of::<f32>()) as f64 / (time_s - latency_s).max(time_s / 2.0);
-            if time_s > LONG_ENOUGH_S || len == self.trainer.num_elements() {
+            if time_s > PROBE_TIME_LIMIT_S || len == self.trainer.num_elements() {
                 break;
             }
         }
@@ -88,11 +88,12 @@ impl<P: Process> Work<P> {
             let mut transfers = Transfers::default();
             transfers.send(RankId((rank + 1) % size), &sent);
             transfers.receive(RankId((rank + size - 1) % size), &mut received);
-            let begun = self.process.now();
+            let start = self.process.now();
             self.transfer(links, transfers).await?;
-            let own_ns = u64::try_from((self.process.now() - begun).as_nanos()).unwrap_or(u64::MAX);
-            let all = self.all_gather_words(links, &[own_ns]).await?;
-            best_ns = best_ns.min(all.into_iter().flatten().fold(1, u64::max));
+            let local_ns =
+                u64::try_from((self.process.now() - start).as_nanos()).unwrap_or(u64::MAX);
+            let gathered = self.all_gather_words(links, &[local_ns]).await?;
+            best_ns = best_ns.min(gathered.into_iter().flatten().fold(1, u64::max));
         }
         Ok(Duration::from_nanos(best_ns).as_secs_f64())
     }

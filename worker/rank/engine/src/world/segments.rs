@@ -57,7 +57,7 @@ impl<P: Process> Work<P> {
     }
 
     /// Handles a failed exchange in the current world and returns the resulting error.
-    pub(super) fn closed(&self, error: &Error) -> RankError {
+    pub(super) fn close_on_error(&self, error: &Error) -> RankError {
         self.process.update(|control| {
             let generation = control.machine().generation();
             control.closed_by(generation, error)
@@ -86,7 +86,7 @@ impl<P: Process> Work<P> {
         let parameters = parameters.map_err(|error| failed(&error))?;
         for vector in [&values[..], &parameters] {
             let sent = links.send_vector(to, vector).await;
-            sent.map_err(|error| self.closed(&error))?;
+            sent.map_err(|error| self.close_on_error(&error))?;
         }
         Ok(())
     }
@@ -102,9 +102,9 @@ impl<P: Process> Work<P> {
         let num_values = self.trainer.num_segment_values(segment);
         let num_parameters = self.trainer.num_parameters(segment);
         let values = links.recv_vector(from, num_values).await;
-        let values = values.map_err(|error| self.closed(&error))?;
+        let values = values.map_err(|error| self.close_on_error(&error))?;
         let parameters = links.recv_vector(from, num_parameters).await;
-        let parameters = parameters.map_err(|error| self.closed(&error))?;
+        let parameters = parameters.map_err(|error| self.close_on_error(&error))?;
         self.trainer
             .take_segment(segment, values)
             .map_err(|error| failed(&error))?;
@@ -122,25 +122,25 @@ impl<P: Process> Work<P> {
         self.process.at(Place::Gather).await;
         let num_elements = |segment| self.trainer.num_parameters(segment);
         let rounds = rounds(senders, ROUND_ELEMENTS, num_elements);
-        let own = self.machine(|machine| machine.plan().rank) as usize;
+        let local_rank = self.machine(|machine| machine.plan().rank) as usize;
         for round in rounds {
-            let mut mine: Vec<u8> = Vec::new();
-            for segment in &round[own] {
+            let mut local_bytes: Vec<u8> = Vec::new();
+            for segment in &round[local_rank] {
                 let parameters = self
                     .trainer
                     .parameters(*segment)
                     .map_err(|error| failed(&error))?;
-                mine.extend_from_slice(bytemuck::cast_slice(&parameters));
+                local_bytes.extend_from_slice(bytemuck::cast_slice(&parameters));
             }
-            let all = links
-                .all_gather(mine)
+            let gathered = links
+                .all_gather(local_bytes)
                 .await
-                .map_err(|error| self.closed(&error))?;
+                .map_err(|error| self.close_on_error(&error))?;
             for (rank, (segments, bytes)) in round
                 .iter()
-                .zip(&all)
+                .zip(&gathered)
                 .enumerate()
-                .filter(|(rank, _)| *rank != own)
+                .filter(|(rank, _)| *rank != local_rank)
             {
                 let lens: Vec<usize> = segments
                     .iter()
@@ -165,26 +165,26 @@ impl<P: Process> Work<P> {
 
     /// Computes the hash of the sharded optimizer state from the digests of each rank's own
     /// segments.
-    pub(super) async fn shared_hash(
+    pub(super) async fn sharded_optimizer_hash(
         &self,
         links: &mut P::Links,
         plan: &SegmentPlan,
     ) -> Result<String, RankError> {
-        let mut mine = Vec::new();
+        let mut local_bytes = Vec::new();
         for segment in plan.owned() {
             let digest = self.trainer.segment_digest(segment);
             let digest = digest.map_err(|error| failed(&error))?;
             let digest = digest.ok_or_else(|| missing_digest(segment))?;
-            mine.extend(segment.to_le_bytes());
-            mine.extend(digest);
+            local_bytes.extend(segment.to_le_bytes());
+            local_bytes.extend(digest);
         }
-        let all = links.all_gather(mine).await;
-        let all = all.map_err(|error| self.closed(&error))?;
+        let gathered = links.all_gather(local_bytes).await;
+        let gathered = gathered.map_err(|error| self.close_on_error(&error))?;
         let mut received = BTreeMap::new();
-        for bytes in &all {
+        for bytes in &gathered {
             let (digests, _) = bytes.as_chunks::<36>();
-            for one in digests {
-                let (segment, digest) = one
+            for entry in digests {
+                let (segment, digest) = entry
                     .split_first_chunk()
                     .expect("a 36-byte chunk has a 4-byte prefix");
                 received.insert(u32::from_le_bytes(*segment), digest);

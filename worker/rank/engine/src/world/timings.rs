@@ -6,72 +6,74 @@ use muster_proto::v1;
 use muster_trainer::StepReport;
 use v1::step_record::Record;
 
-use crate::note::Pace;
+use crate::note::RankTimings;
 use crate::process::Process;
-use crate::work::{Spent, Work};
+use crate::work::{TimeSpent, Work};
 
 /// The times at which a step's contributions were computed and reduced, for the step record.
-pub(crate) struct Times {
+pub(crate) struct StepTimes {
     pub(super) contributed: Duration,
     pub(super) reduced: Duration,
     /// The timings of each rank, indexed by rank.
-    pub(super) paces: Vec<Pace>,
+    pub(super) rank_timings: Vec<RankTimings>,
 }
 
-impl Times {
+impl StepTimes {
     /// Returns empty timings, for a step that other ranks computed.
     pub(crate) fn empty(now: Duration) -> Self {
         Self {
             contributed: now,
             reduced: now,
-            paces: Vec::new(),
+            rank_timings: Vec::new(),
         }
     }
 
     /// Whether this rank measured the step.
-    pub(super) fn is_own(&self) -> bool {
-        !self.paces.is_empty()
+    pub(super) fn is_measured_locally(&self) -> bool {
+        !self.rank_timings.is_empty()
     }
 }
 
 impl<P: Process> Work<P> {
     /// Returns this rank's timings for its step note.
-    pub(super) fn pace(&mut self) -> Pace {
-        let spent = &self.spent;
-        let awaited = spent.awaited.unwrap_or_default();
-        Pace {
-            shard: match spent.num_contributed > 0.0 {
-                true => (f64::from(micros(spent.contributing)) / spent.num_contributed) as u32,
+    pub(super) fn rank_timings(&mut self) -> RankTimings {
+        let time_spent = &self.time_spent;
+        let straggler = time_spent.straggler.unwrap_or_default();
+        RankTimings {
+            shard: match time_spent.num_contributed > 0.0 {
+                true => {
+                    (f64::from(micros(time_spent.contributing)) / time_spent.num_contributed) as u32
+                }
                 false => 0,
             },
             data: micros(self.trainer.take_reading_time()),
-            checkpoint: micros(spent.snapshot),
-            update: micros(spent.update),
-            awaited: awaited.0.0,
-            awaited_for: micros(awaited.1),
+            checkpoint: micros(time_spent.snapshot),
+            update: micros(time_spent.update),
+            straggler: straggler.0.0,
+            straggler_wait: micros(straggler.1),
         }
     }
 
     /// Builds the record of the step that was just applied, under the given key.
-    pub(crate) fn record_of(
+    pub(crate) fn build_step_record(
         &mut self,
         report: StepReport,
-        times: &Times,
+        times: &StepTimes,
         key: v1::RankKey,
     ) -> v1::StepRecord {
         let end = self.process.now();
         let wall = end - std::mem::replace(&mut self.since, end);
-        let next = Spent {
+        let next = TimeSpent {
             update: end - times.reduced,
-            awaited: self.spent.awaited,
-            ..Spent::default()
+            straggler: self.time_spent.straggler,
+            ..TimeSpent::default()
         };
-        let spent = std::mem::replace(&mut self.spent, next);
+        let time_spent = std::mem::replace(&mut self.time_spent, next);
         let batch = f64::from(self.train.global_batch_size);
         let mut metrics = report.means;
-        let paces = || times.paces.iter();
-        let data_us: f64 = paces().map(|pace| f64::from(pace.data)).sum();
-        let checkpoint_us = paces().map(|pace| pace.checkpoint).max();
+        let rank_timings = || times.rank_timings.iter();
+        let data_us: f64 = rank_timings().map(|timings| f64::from(timings.data)).sum();
+        let checkpoint_us = rank_timings().map(|timings| timings.checkpoint).max();
         let applied = Record::Applied(v1::StepApplied {
             step: report.step.0,
             loss: metrics.remove("loss").unwrap_or_default(),
@@ -80,17 +82,17 @@ impl<P: Process> Work<P> {
             learning_rate: report.learning_rate,
             grad_norm: report.grad_norm,
             wall_ms: millis(wall),
-            contribute_ms: millis(spent.contributing),
+            contribute_ms: millis(time_spent.contributing),
             reduce_ms: millis(times.reduced - times.contributed),
             update_ms: millis(end - times.reduced),
             total_steps: self.rules.total_steps,
-            data_ms: data_us / f64::from(size(times.paces.len()).max(1)) / 1000.0,
+            data_ms: data_us / f64::from(saturating_u32(times.rank_timings.len()).max(1)) / 1000.0,
             checkpoint_ms: f64::from(checkpoint_us.unwrap_or_default()) / 1000.0,
-            evaluate_ms: millis(spent.evaluating),
-            paces: paces().map(Into::into).collect(),
+            evaluate_ms: millis(time_spent.evaluating),
+            paces: rank_timings().map(Into::into).collect(),
             skipped: report
                 .skipped
-                .map(|fault| fault.to_string())
+                .map(|reason| reason.to_string())
                 .unwrap_or_default(),
         });
         self.record(applied, key)
@@ -109,7 +111,7 @@ fn millis(time: Duration) -> f64 {
     time.as_secs_f64() * 1000.0
 }
 
-fn size(count: usize) -> u32 {
+fn saturating_u32(count: usize) -> u32 {
     u32::try_from(count).unwrap_or(u32::MAX)
 }
 

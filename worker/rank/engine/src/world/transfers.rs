@@ -45,28 +45,28 @@ impl<'a> Transfers<'a> {
 
 /// Builds the next message from the queued values.
 fn pack(parts: &mut VecDeque<&[u8]>) -> Vec<u8> {
-    let (mut taken, mut room) = (Vec::new(), MESSAGE_BYTES);
-    while room > 0
+    let (mut chunks, mut remaining) = (Vec::new(), MESSAGE_BYTES);
+    while remaining > 0
         && let Some(part) = parts.pop_front()
     {
-        let (now, later) = part.split_at(part.len().min(room));
-        if !later.is_empty() {
-            parts.push_front(later);
+        let (head, tail) = part.split_at(part.len().min(remaining));
+        if !tail.is_empty() {
+            parts.push_front(tail);
         }
-        room -= now.len();
-        taken.push(now);
+        remaining -= head.len();
+        chunks.push(head);
     }
-    taken.concat()
+    chunks.concat()
 }
 
 /// Copies a message into the queued buffers. Returns `None` if it does not fit.
-fn unpack(mut message: &[u8], places: &mut VecDeque<&mut [u8]>) -> Option<()> {
+fn unpack(mut message: &[u8], buffers: &mut VecDeque<&mut [u8]>) -> Option<()> {
     while !message.is_empty() {
-        let place = places.pop_front()?;
-        let (now, later) = place.split_at_mut(place.len().min(message.len()));
-        now.copy_from_slice(message.split_off(..now.len())?);
-        if !later.is_empty() {
-            places.push_front(later);
+        let buffer = buffers.pop_front()?;
+        let (head, tail) = buffer.split_at_mut(buffer.len().min(message.len()));
+        head.copy_from_slice(message.split_off(..head.len())?);
+        if !tail.is_empty() {
+            buffers.push_front(tail);
         }
     }
     Some(())
@@ -86,19 +86,19 @@ impl<P: Process> Work<P> {
         while !(outgoing.is_empty() && incoming.is_empty()) {
             for (to, parts) in &mut outgoing {
                 let sent = links.send(*to, pack(parts)).await;
-                sent.map_err(|error| self.closed(&error))?;
+                sent.map_err(|error| self.close_on_error(&error))?;
             }
-            for (from, places) in &mut incoming {
+            for (from, buffers) in &mut incoming {
                 let message = links
                     .recv(*from)
                     .await
-                    .map_err(|error| self.closed(&error))?;
-                unpack(&message, places).ok_or_else(|| {
+                    .map_err(|error| self.close_on_error(&error))?;
+                unpack(&message, buffers).ok_or_else(|| {
                     self.protocol_error(*from, "it sent more values than expected")
                 })?;
             }
             outgoing.retain(|_, parts| !parts.is_empty());
-            incoming.retain(|_, places| !places.is_empty());
+            incoming.retain(|_, buffers| !buffers.is_empty());
         }
         Ok(())
     }
@@ -107,18 +107,18 @@ impl<P: Process> Work<P> {
     pub(super) async fn all_gather_words(
         &self,
         links: &mut P::Links,
-        mine: &[u64],
+        local: &[u64],
     ) -> Result<Vec<Vec<u64>>, RankError> {
-        let all = links.all_gather(bytemuck::cast_slice(mine).to_vec()).await;
-        let all = all.map_err(|error| self.closed(&error))?;
-        Ok(all
+        let gathered = links.all_gather(bytemuck::cast_slice(local).to_vec()).await;
+        let gathered = gathered.map_err(|error| self.close_on_error(&error))?;
+        Ok(gathered
             .iter()
             .map(|bytes| bytemuck::pod_collect_to_vec(bytes))
             .collect())
     }
 
     pub(super) fn protocol_error(&self, rank: RankId, what: &str) -> RankError {
-        self.closed(&Error::Protocol {
+        self.close_on_error(&Error::Protocol {
             rank,
             what: what.to_owned(),
         })
@@ -131,47 +131,52 @@ impl<P: Process> Work<P> {
         links: &mut P::Links,
         plan: &SegmentPlan,
         chain: &dyn Chain,
-        wants: impl Fn(RankId) -> Range<usize>,
+        sections_for: impl Fn(RankId) -> Range<usize>,
     ) -> Result<Parameters, RankError> {
         self.process.at(Place::Gather).await;
-        self.begin(ActivityKind::Passes);
-        let (own, entries) = (plan.rank(), chain.layout().entries());
-        let cut = Cut::new(chain.layout().len());
-        let mut kept = BTreeMap::new();
+        self.begin(ActivityKind::Transferring);
+        let (local_rank, entries) = (plan.rank(), chain.layout().entries());
+        let segment_layout = Cut::new(chain.layout().len());
+        let mut local_parameters = BTreeMap::new();
         for segment in plan.kept() {
-            kept.insert(
+            local_parameters.insert(
                 segment,
                 self.trainer
                     .parameters(segment)
                     .map_err(|error| failed(&error))?,
             );
         }
-        let here = |segment: u32, part: Range<usize>| {
-            &kept[&segment][part.start - cut.range(segment).start..][..part.len()]
+        let local_slice = |segment: u32, part: Range<usize>| {
+            &local_parameters[&segment][part.start - segment_layout.range(segment).start..]
+                [..part.len()]
         };
-        let lender = |segment: u32, to| plan.holders()[segment as usize].source_for(to);
+        let source_rank = |segment: u32, to| plan.holders()[segment as usize].source_for(to);
 
         let mut transfers = Transfers::default();
-        for to in plan.ranks().filter(|rank| *rank != own) {
-            let wanted = passage::entries(chain, wants(to)).into_iter();
-            for (segment, part) in wanted.flat_map(|entry| cut.parts(entries[entry].range())) {
-                if lender(segment, to) == own {
-                    transfers.send(to, here(segment, part));
+        for to in plan.ranks().filter(|rank| *rank != local_rank) {
+            let needed = passage::entries(chain, sections_for(to)).into_iter();
+            for (segment, part) in
+                needed.flat_map(|entry| segment_layout.parts(entries[entry].range()))
+            {
+                if source_rank(segment, to) == local_rank {
+                    transfers.send(to, local_slice(segment, part));
                 }
             }
         }
-        let wanted = passage::entries(chain, wants(own)).into_iter();
-        let mut values: Vec<_> = wanted
+        let needed = passage::entries(chain, sections_for(local_rank)).into_iter();
+        let mut values: Vec<_> = needed
             .map(|entry| (entry, vec![0.0; entries[entry].len()]))
             .collect();
         for (entry, values) in &mut values {
             let mut rest = &mut values[..];
-            for (segment, part) in cut.parts(entries[*entry].range()) {
-                let place;
-                (place, rest) = rest.split_at_mut(part.len());
-                match lender(segment, own) {
-                    from if from == own => place.copy_from_slice(here(segment, part)),
-                    from => transfers.receive(from, place),
+            for (segment, part) in segment_layout.parts(entries[*entry].range()) {
+                let buffer;
+                (buffer, rest) = rest.split_at_mut(part.len());
+                match source_rank(segment, local_rank) {
+                    from if from == local_rank => {
+                        buffer.copy_from_slice(local_slice(segment, part));
+                    }
+                    from => transfers.receive(from, buffer),
                 }
             }
         }
@@ -185,20 +190,20 @@ impl<P: Process> Work<P> {
         links: &mut P::Links,
         plan: &SegmentPlan,
     ) -> Result<String, RankError> {
-        let (num_elements, mut mine) = (self.trainer.num_elements(), Vec::new());
+        let (num_elements, mut local) = (self.trainer.num_elements(), Vec::new());
         for segment in plan.owned() {
             let parameters = self
                 .trainer
                 .parameters(segment)
                 .map_err(|error| failed(&error))?;
-            mine.extend(arena_hash::of_segment(num_elements, segment, &parameters));
+            local.extend(arena_hash::of_segment(num_elements, segment, &parameters));
         }
-        self.begin(ActivityKind::Sums);
-        let all = links
-            .all_gather(mine)
+        self.begin(ActivityKind::Reducing);
+        let gathered = links
+            .all_gather(local)
             .await
-            .map_err(|error| self.closed(&error))?;
-        let mut received: Vec<_> = all
+            .map_err(|error| self.close_on_error(&error))?;
+        let mut received: Vec<_> = gathered
             .iter()
             .map(|bytes| bytes.as_chunks().0.iter().copied())
             .collect();

@@ -12,11 +12,11 @@ use muster_rank_engine::audit::Hash;
 use muster_trainer::device::store;
 
 /// The maximum time to wait for another rank's tuning before this rank tunes for itself.
-const LONGEST: Duration = Duration::from_mins(30);
+const LOCK_TIMEOUT: Duration = Duration::from_mins(30);
 
 /// The time after which an unused directory is removed, so that caches of old builds and devices do
 /// not accumulate.
-const UNUSED: Duration = Duration::from_hours(60 * 24);
+const MAX_UNUSED_AGE: Duration = Duration::from_hours(60 * 24);
 
 /// A cache directory that this process has locked.
 #[derive(Debug)]
@@ -31,20 +31,20 @@ impl Folder {
     /// Waits for the lock, and opens a private copy of the cache.
     pub(super) fn open(path: PathBuf) -> io::Result<Self> {
         fs::create_dir_all(&path)?;
-        let lock = locked(&path.join("lock"))?;
-        sweep(&path);
-        let own = path.join(own_name()?);
+        let lock = lock_file(&path.join("lock"))?;
+        remove_stale_files(&path);
+        let working_copy = path.join(unique_name()?);
         // Held until this process exits. Another process that can acquire it knows that the files
         // are stale.
-        let liveness = File::create(own.with_extension("lock"))?;
+        let liveness = File::create(working_copy.with_extension("lock"))?;
         liveness.lock()?;
         std::mem::forget(liveness);
-        let own = own.with_extension("db");
-        let mut jobs = known_jobs(&path).unwrap_or_default();
-        if !jobs.is_empty() && fs::copy(path.join("known.db"), &own).is_err() {
+        let working_copy = working_copy.with_extension("db");
+        let mut jobs = cached_jobs(&path).unwrap_or_default();
+        if !jobs.is_empty() && fs::copy(path.join("known.db"), &working_copy).is_err() {
             jobs.clear();
         }
-        store::open(&own);
+        store::open(&working_copy);
         if store::is_empty() {
             // The file holds no kernels, regardless of what `known.jobs` lists.
             jobs.clear();
@@ -62,12 +62,12 @@ impl Folder {
     }
 
     /// Returns the hash of a job's contribution if its kernels are cached.
-    pub(super) fn hash_of(&self, job: &str) -> Option<Hash> {
+    pub(super) fn job_hash(&self, job: &str) -> Option<Hash> {
         self.jobs.get(job).copied()
     }
 
     /// Saves this process's copy as the shared cache, which then includes the kernels of `job`.
-    pub(super) fn keep(&mut self, job: &str, hash: Hash) -> io::Result<()> {
+    pub(super) fn save(&mut self, job: &str, hash: Hash) -> io::Result<()> {
         if store::is_empty() {
             return Err(io::Error::other("tuning produced no kernels"));
         }
@@ -89,13 +89,13 @@ impl Folder {
 
 /// Opens a temporary cache that no other process uses.
 pub(super) fn open_temporary() {
-    let name = own_name().unwrap_or_else(|_| format!("run-{}", std::process::id()));
+    let name = unique_name().unwrap_or_else(|_| format!("run-{}", std::process::id()));
     let file = std::env::temp_dir().join(format!("muster-kernels-{name}.db"));
     store::open(&file);
 }
 
 /// Locks a file until the returned handle is dropped.
-fn locked(path: &Path) -> io::Result<File> {
+fn lock_file(path: &Path) -> io::Result<File> {
     let lock = File::options()
         .create(true)
         .truncate(false)
@@ -112,15 +112,15 @@ fn locked(path: &Path) -> io::Result<File> {
             // If the waiter has timed out, the lock is released immediately.
             let _ = sender.send(lock.lock().map(|()| lock));
         })?;
-    receiver.recv_timeout(LONGEST).unwrap_or_else(|_| {
-        let minutes = LONGEST.as_secs() / 60;
-        let what = format!("another rank did not finish tuning within {minutes} minutes");
-        Err(io::Error::new(io::ErrorKind::TimedOut, what))
+    receiver.recv_timeout(LOCK_TIMEOUT).unwrap_or_else(|_| {
+        let minutes = LOCK_TIMEOUT.as_secs() / 60;
+        let message = format!("another rank did not finish tuning within {minutes} minutes");
+        Err(io::Error::new(io::ErrorKind::TimedOut, message))
     })
 }
 
 /// Returns a name that is unique to this process.
-fn own_name() -> io::Result<String> {
+fn unique_name() -> io::Result<String> {
     let mut random = [0; 8];
     File::open("/dev/urandom")?.read_exact(&mut random)?;
     let random = u64::from_le_bytes(random);
@@ -129,11 +129,11 @@ fn own_name() -> io::Result<String> {
 
 /// Removes the files of processes that have exited, and returns whether all have. Files that cannot
 /// be removed are harmless: they belong to another user or an unreachable machine.
-fn sweep(folder: &Path) -> bool {
+fn remove_stale_files(folder: &Path) -> bool {
     let Ok(entries) = fs::read_dir(folder) else {
         return false;
     };
-    let mut have_all_ended = true;
+    let mut have_all_exited = true;
     let names = entries.filter_map(|entry| entry.ok()?.file_name().into_string().ok());
     let names: Vec<String> = names.filter(|name| name.starts_with("run-")).collect();
     for name in &names {
@@ -141,16 +141,16 @@ fn sweep(folder: &Path) -> bool {
             continue;
         };
         let liveness = folder.join(name);
-        let has_ended = File::open(&liveness).is_ok_and(|liveness| liveness.try_lock().is_ok());
-        if has_ended {
+        let has_exited = File::open(&liveness).is_ok_and(|liveness| liveness.try_lock().is_ok());
+        if has_exited {
             let files = names.iter().filter(|name| name.starts_with(stem));
             for file in files.filter(|file| *file != name).chain([name]) {
                 let _ = fs::remove_file(folder.join(file));
             }
         }
-        have_all_ended &= has_ended;
+        have_all_exited &= has_exited;
     }
-    have_all_ended
+    have_all_exited
 }
 
 /// Removes sibling directories that have not been opened for a long time and that no running
@@ -177,17 +177,19 @@ pub(super) fn remove_unused(current: &Path, now: SystemTime) {
 /// creates files, which updates its modification time.
 fn is_unused(path: &Path, now: SystemTime) -> io::Result<bool> {
     let opened = fs::metadata(path)?.modified()?;
-    let is_old = now.duration_since(opened).is_ok_and(|age| age > UNUSED);
+    let is_old = now
+        .duration_since(opened)
+        .is_ok_and(|age| age > MAX_UNUSED_AGE);
     if !is_old || !path.join("known.jobs").is_file() {
         return Ok(false);
     }
     let lock = File::open(path.join("lock"))?;
-    Ok(lock.try_lock().is_ok() && sweep(path))
+    Ok(lock.try_lock().is_ok() && remove_stale_files(path))
 }
 
 /// Returns the jobs whose kernels are in `known.db`, or `None` if `known.jobs` does not match that
 /// file.
-fn known_jobs(folder: &Path) -> Option<BTreeMap<String, Hash>> {
+fn cached_jobs(folder: &Path) -> Option<BTreeMap<String, Hash>> {
     let text = fs::read_to_string(folder.join("known.jobs")).ok()?;
     let mut lines = text.lines();
     if lines.next()? != digest(&folder.join("known.db")).ok()? {

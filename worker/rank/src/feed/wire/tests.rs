@@ -51,8 +51,8 @@ fn frames() -> Vec<Frame> {
         evaluation: Some(record.clone()),
     };
     vec![
-        Frame::Ask(Ask::State(ticket)),
-        Frame::Ask(Ask::Steps { from: 70 }),
+        Frame::Request(Ask::State(ticket)),
+        Frame::Request(Ask::Steps { from: 70 }),
         Frame::Refused(Ask::State(ticket)),
         Frame::Refused(Ask::Steps { from: 70 }),
         Frame::Part(PartHeader {
@@ -74,7 +74,7 @@ fn frames() -> Vec<Frame> {
 }
 
 /// Encodes a handshake and one frame of every kind.
-fn written() -> Vec<u8> {
+fn encode_fixture() -> Vec<u8> {
     let mut bytes = HELLO.encode(TOKEN).to_vec();
     for frame in frames() {
         frame.write(&mut bytes).unwrap();
@@ -87,17 +87,17 @@ fn written() -> Vec<u8> {
 fn recorded_version_2_feed_round_trips() {
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/testdata/feed-v2.bin");
     if std::env::var_os("UPDATE_EXPECT").is_some() {
-        std::fs::write(path, written()).expect("write the fixture");
+        std::fs::write(path, encode_fixture()).expect("write the fixture");
     }
     let recorded = std::fs::read(path).expect("read the fixture");
-    assert_eq!(recorded, written());
+    assert_eq!(recorded, encode_fixture());
     let mut rest = &recorded[..];
     assert_eq!(Handshake::read(&mut rest, TOKEN).unwrap(), HELLO);
     for frame in frames() {
         assert_eq!(Frame::read(&mut rest, ProcessId(9)).unwrap(), frame);
     }
     let mut progress = Vec::new();
-    let values = read_values(&mut rest, 3, |at| progress.push(at)).unwrap();
+    let values = read_values(&mut rest, 3, |offset| progress.push(offset)).unwrap();
     assert_eq!((values, progress), (vec![1.0, -2.5, 0.0], vec![3]));
     assert!(rest.is_empty());
 }
@@ -109,19 +109,19 @@ fn unknown_peers_and_corrupt_bytes_are_rejected() {
     assert!(read(&bytes, Token([0; 16])).is_err());
     assert!(read(b"GET / HTTP/1.1\r\n", TOKEN).is_err());
     assert!(read(&bytes[..79], TOKEN).is_err());
-    for at in 0..HANDSHAKE_BYTES {
+    for offset in 0..HANDSHAKE_BYTES {
         let mut bytes = bytes;
-        bytes[at] ^= 1;
-        assert!(read(&bytes, TOKEN).is_err(), "byte {at}");
+        bytes[offset] ^= 1;
+        assert!(read(&bytes, TOKEN).is_err(), "byte {offset}");
     }
     for frame in frames() {
         let mut bytes = Vec::new();
         frame.write(&mut bytes).unwrap();
-        for at in (0..bytes.len()).filter(|at| !(1..4).contains(at)) {
+        for offset in (0..bytes.len()).filter(|offset| !(1..4).contains(offset)) {
             let mut bytes = bytes.clone();
-            bytes[at] ^= 0x40;
+            bytes[offset] ^= 0x40;
             let read = Frame::read(&mut &bytes[..], ProcessId(9));
-            assert!(read.is_err(), "byte {at} of {frame:?}");
+            assert!(read.is_err(), "byte {offset} of {frame:?}");
         }
     }
     let mut bytes = Vec::new();
@@ -141,7 +141,7 @@ fn a_ticket_with_an_impossible_part_is_refused() {
             parts,
         });
         let mut bytes = Vec::new();
-        Frame::Ask(ask).write(&mut bytes).unwrap();
+        Frame::Request(ask).write(&mut bytes).unwrap();
         assert!(Frame::read(&mut &bytes[..], ProcessId(9)).is_err());
     }
 }

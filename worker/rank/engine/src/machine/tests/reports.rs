@@ -4,11 +4,11 @@ use super::*;
 
 #[test]
 fn checkpoint_file_is_reported_once_its_records_are_durable() {
-    let mut machine = rank_at(0);
-    for place in [(1, false), (2, false), (2, true)] {
-        machine.record(record(place));
+    let mut machine = machine_at_step(0);
+    for position in [(1, false), (2, false), (2, true)] {
+        machine.record(record(position));
     }
-    machine.part_written(part(2));
+    machine.on_part_written(part(2));
     machine.record(record((3, false)));
     assert_eq!(machine.take_reports(), []);
     machine.acked((2, false));
@@ -21,15 +21,15 @@ fn checkpoint_file_is_reported_once_its_records_are_durable() {
 
 #[test]
 fn completion_is_reported_once_the_final_checkpoint_is_committed() {
-    let mut machine = rank_at(0);
-    machine.ended(done(5));
-    machine.committed(4);
+    let mut machine = machine_at_step(0);
+    machine.on_done(done(5));
+    machine.on_committed(4);
     assert_eq!(machine.take_reports(), []);
-    machine.committed(5);
+    machine.on_committed(5);
     assert_eq!(machine.take_reports(), [Report::Done(done(5))]);
     // A rank that resumed at the last step already has a committed checkpoint.
-    let mut machine = rank_at(5);
-    machine.ended(done(5));
+    let mut machine = machine_at_step(5);
+    machine.on_done(done(5));
     machine.record(record((5, true)));
     assert_eq!(machine.take_reports(), [], "its evaluation is not durable");
     machine.acked((5, true));
@@ -43,15 +43,15 @@ fn failing_rank_sends_all_records_before_reporting_the_failure() {
         ..v1::Failed::default()
     };
     let mut machine = RankMachine::new(1);
-    machine.prepared(RULES, Some(0));
+    machine.on_prepared(RULES, Some(0));
     assert!(machine.enter(RankPlan { rank: 1, ..PLAN }));
-    let places = [(1, false), (2, false)];
-    for place in places {
-        machine.record(record(place));
+    let positions = [(1, false), (2, false)];
+    for position in positions {
+        machine.record(record(position));
     }
-    machine.failed(failed());
+    machine.on_failed(failed());
     assert_eq!(machine.take_reports(), []);
-    assert_eq!(machine.take_records(), places.map(record));
+    assert_eq!(machine.take_records(), positions.map(record));
     machine.acked((1, false));
     assert_eq!(machine.take_reports(), []);
     machine.acked((2, false));
@@ -59,6 +59,6 @@ fn failing_rank_sends_all_records_before_reporting_the_failure() {
 
     // A rank that has run no step reports the failure immediately.
     let mut machine = RankMachine::new(1);
-    machine.failed(failed());
+    machine.on_failed(failed());
     assert_eq!(machine.take_reports(), [Report::Failed(failed())]);
 }

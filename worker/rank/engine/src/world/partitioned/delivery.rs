@@ -1,5 +1,5 @@
-//! Delivers the sums of pipeline stages to the ranks that keep their segments, along
-//! [`crate::routes`].
+//! Delivers the sums of pipeline stages to the ranks that keep their segments (slices of the
+//! optimizer state), along [`crate::routes`].
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -17,11 +17,11 @@ use crate::routes::Piece;
 use crate::world::transfers::Transfers;
 
 /// A stage's sums, by entry and subtree.
-struct Own(BTreeMap<(usize, Run), Arc<Vec<f32>>>);
+struct LocalSums(BTreeMap<(usize, Run), Arc<Vec<f32>>>);
 
-impl Own {
-    fn of(&self, piece: &Piece, run: Run) -> &[f32] {
-        &self.0[&(piece.entry, run)][piece.inside.clone()]
+impl LocalSums {
+    fn get(&self, piece: &Piece, run: Run) -> &[f32] {
+        &self.0[&(piece.entry, run)][piece.range_in_entry.clone()]
     }
 }
 
@@ -34,21 +34,21 @@ impl<P: Process> FieldRunner<'_, P> {
                 .into_iter()
                 .map(|sum| ((*entry, sum.run), sum.values))
         });
-        let (own, mut sums) = (Own(subtrees.collect()), self.no_sums());
-        let (routes, all) = (
-            &self.arranged.routes,
-            Run::new(0, self.work.spec.num_shards),
-        );
-        self.work.begin(ActivityKind::Sums);
+        let (local, mut sums) = (LocalSums(subtrees.collect()), self.empty_sums());
+        let (routes, all_shards) = (&self.agreed.routes, Run::new(0, self.work.spec.num_shards));
+        self.work.begin(ActivityKind::Reducing);
         for round in &routes.rounds {
-            let totals = self.add_up(round, &own).await?;
+            let totals = self.reduce_round(round, &local).await?;
             self.work.process.at(Place::Sum).await;
-            let mut taken = Vec::new();
-            for piece in round.iter().filter(|piece| piece.adder != self.own) {
-                if routes.has_total(piece, self.own) {
-                    sums.keep(piece.start, own.of(piece, all));
-                } else if routes.receivers(piece).any(|rank| rank == self.own) {
-                    taken.push((piece, vec![0.0; piece.inside.len()]));
+            let mut incoming = Vec::new();
+            for piece in round
+                .iter()
+                .filter(|piece| piece.reducer != self.local_rank)
+            {
+                if routes.has_total(piece, self.local_rank) {
+                    sums.keep(piece.start, local.get(piece, all_shards));
+                } else if routes.receivers(piece).any(|rank| rank == self.local_rank) {
+                    incoming.push((piece, vec![0.0; piece.range_in_entry.len()]));
                 }
             }
             let mut transfers = Transfers::default();
@@ -59,11 +59,11 @@ impl<P: Process> FieldRunner<'_, P> {
                     .receivers(piece)
                     .for_each(|to| transfers.send(to, total));
             }
-            for (piece, total) in &mut taken {
-                transfers.receive(piece.adder, total);
+            for (piece, total) in &mut incoming {
+                transfers.receive(piece.reducer, total);
             }
             self.work.transfer(self.links, transfers).await?;
-            for (piece, total) in &taken {
+            for (piece, total) in &incoming {
                 sums.keep(piece.start, total);
             }
         }
@@ -77,25 +77,30 @@ impl<P: Process> FieldRunner<'_, P> {
         Ok(sums)
     }
 
-    /// Sends a round's sums to their adders. Returns the totals of the pieces that this rank adds.
-    async fn add_up<'a>(
+    /// Sends a round's sums to their reducers. Returns the totals of the pieces that this rank
+    /// adds.
+    async fn reduce_round<'a>(
         &mut self,
         round: &'a [Piece],
-        own: &'a Own,
+        local: &'a LocalSums,
     ) -> Result<Totals<'a>, RankError> {
         let (mut transfers, mut leaves) = (Transfers::default(), Vec::new());
         for piece in round {
-            for &(run, rank) in self.arranged.routes.leaves(piece) {
-                match (rank == self.own, piece.adder == self.own) {
+            for &(run, rank) in self.agreed.routes.leaves(piece) {
+                match (rank == self.local_rank, piece.reducer == self.local_rank) {
                     (true, true) => {
-                        leaves.push(((piece.start, run), rank, Cow::Borrowed(own.of(piece, run))));
+                        leaves.push((
+                            (piece.start, run),
+                            rank,
+                            Cow::Borrowed(local.get(piece, run)),
+                        ));
                     }
                     (false, true) => leaves.push((
                         (piece.start, run),
                         rank,
-                        vec![0.0; piece.inside.len()].into(),
+                        vec![0.0; piece.range_in_entry.len()].into(),
                     )),
-                    (true, false) => transfers.send(piece.adder, own.of(piece, run)),
+                    (true, false) => transfers.send(piece.reducer, local.get(piece, run)),
                     (false, false) => {}
                 }
             }
@@ -110,13 +115,13 @@ impl<P: Process> FieldRunner<'_, P> {
             .into_iter()
             .map(|(key, _, values)| (key, values))
             .collect();
-        let all = Run::new(0, self.work.spec.num_shards);
+        let all_shards = Run::new(0, self.work.spec.num_shards);
         let totals = round
             .iter()
-            .filter(|piece| piece.adder == self.own)
+            .filter(|piece| piece.reducer == self.local_rank)
             .map(|piece| {
                 let total = tree::fold(
-                    all,
+                    all_shards,
                     &mut |run| leaves.remove(&(piece.start, run)),
                     &mut sums::add,
                 );

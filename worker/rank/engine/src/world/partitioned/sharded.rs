@@ -40,7 +40,7 @@ impl<P: Process> FieldRunner<'_, P> {
                 })?;
             }
         }
-        let (mut sums, tied) = (self.no_sums(), passage::tied_entries(chain));
+        let (mut sums, tied) = (self.empty_sums(), passage::tied_entries(chain));
         for section in (0..=last).rev() {
             let parameters = self.gather_section(section).await?;
             let mut entries = passage::entries(chain, section..section + 1);
@@ -88,9 +88,9 @@ impl<P: Process> FieldRunner<'_, P> {
         sums: &mut IncomingSums,
     ) -> Result<(), RankError> {
         let (work, num_shards) = (self.work, self.work.spec.num_shards);
-        work.begin(ActivityKind::Sums);
+        work.begin(ActivityKind::Reducing);
         work.process.at(Place::Sum).await;
-        let fields = self.arranged.arrangement.fields.iter();
+        let fields = self.agreed.arrangement.fields.iter();
         let sum = StepSum {
             step: work.trainer.step(),
             num_shards,
@@ -106,17 +106,17 @@ impl<P: Process> FieldRunner<'_, P> {
             .links
             .reduce(sum)
             .await
-            .map_err(|error| work.closed(&error))?;
+            .map_err(|error| work.close_on_error(&error))?;
         let reduced = reduced.view().host().map_err(|error| failed(&error))?;
         let mut rest = &reduced[..];
         for entry in entries
             .iter()
             .map(|entry| &self.chain.layout().entries()[*entry])
         {
-            let own;
-            (own, rest) = rest.split_at(entry.len());
-            sums.keep(entry.offset, own);
-            sums.count(entry.offset, own);
+            let values;
+            (values, rest) = rest.split_at(entry.len());
+            sums.keep(entry.offset, values);
+            sums.count(entry.offset, values);
         }
         Ok(())
     }
@@ -127,29 +127,29 @@ impl<P: Process> FieldRunner<'_, P> {
         &mut self,
         chunks: &[u32],
     ) -> Result<Vec<Metrics>, RankError> {
-        let most = (self.work.trainer.num_eval_chunks() as usize)
-            .div_ceil(self.arranged.arrangement.fields.len());
-        let (mut waves, mut measured) = (chunks.chunks(CHUNKS_AT_ONCE), Vec::new());
-        for _ in 0..most.div_ceil(CHUNKS_AT_ONCE) {
-            let mut wave = Vec::new();
-            for &chunk in waves.next().unwrap_or_default() {
-                wave.push((chunk, self.read_chunk(chunk).await?));
+        let max_chunks = (self.work.trainer.num_eval_chunks() as usize)
+            .div_ceil(self.agreed.arrangement.fields.len());
+        let (mut batches, mut all_metrics) = (chunks.chunks(CHUNKS_AT_ONCE), Vec::new());
+        for _ in 0..max_chunks.div_ceil(CHUNKS_AT_ONCE) {
+            let mut batch = Vec::new();
+            for &chunk in batches.next().unwrap_or_default() {
+                batch.push((chunk, self.read_chunk(chunk).await?));
             }
             for section in self.field.sections.clone() {
                 let parameters = self.gather_after_barrier(section).await?;
-                for (chunk, samples) in &mut wave {
-                    measured.extend(self.evaluate(*chunk, || {
+                for (chunk, samples) in &mut batch {
+                    all_metrics.extend(self.evaluate(*chunk, || {
                         samples.forward(self.chain, section..section + 1, &parameters)
                     })?);
                 }
             }
         }
-        Ok(measured)
+        Ok(all_metrics)
     }
 
     async fn gather_section(&mut self, section: usize) -> Result<Parameters, RankError> {
         self.work
-            .gather_parameters(self.links, &self.arranged.segments, self.chain, |_| {
+            .gather_parameters(self.links, &self.agreed.segments, self.chain, |_| {
                 section..section + 1
             })
             .await
@@ -158,7 +158,7 @@ impl<P: Process> FieldRunner<'_, P> {
     /// Gathers a section after a barrier. Without it, a fast holder could fill the memory of a slow
     /// rank.
     async fn gather_after_barrier(&mut self, section: usize) -> Result<Parameters, RankError> {
-        self.work.begin(ActivityKind::Passes);
+        self.work.begin(ActivityKind::Transferring);
         self.work.all_gather_words(self.links, &[]).await?;
         self.gather_section(section).await
     }

@@ -30,15 +30,17 @@ impl<P: Process> FieldRunner<'_, P> {
         lead: u32,
     ) -> Result<StageSums, RankError> {
         let (process, chain) = (&self.work.process, self.chain);
-        let (ranks, stage) = self.arranged.arrangement.stage_of(self.own);
+        let (ranks, stage) = self.agreed.arrangement.stage_of(self.local_rank);
         let (first, last) = (ranks[0], ranks[ranks.len() - 1]);
         let mut tied = passage::tied_entries(chain);
-        tied.retain(|_| first != last && [first, last].contains(&self.own));
-        let mut passages: BTreeMap<ShardId, _> =
-            passages.into_iter().map(|one| (one.shard(), one)).collect();
-        let mut sums = self.no_stage_sums();
+        tied.retain(|_| first != last && [first, last].contains(&self.local_rank));
+        let mut passages: BTreeMap<ShardId, _> = passages
+            .into_iter()
+            .map(|passage| (passage.shard(), passage))
+            .collect();
+        let mut sums = self.empty_stage_sums();
         let parameters = self.gather_stage().await?;
-        let begun = process.now();
+        let start = process.now();
         for op in partition::order(
             stage,
             ranks.len(),
@@ -52,7 +54,7 @@ impl<P: Process> FieldRunner<'_, P> {
                 .expect("invariant: the schedule contains only the field's shards");
             match op {
                 Op::Forward(_) => self.forward(passage, &parameters).await?,
-                Op::Backward(_) if self.own == last => {
+                Op::Backward(_) if self.local_rank == last => {
                     self.forward(passage, &parameters).await?;
                     self.add(passage, &mut sums, |entry| !tied.contains(entry))?;
                 }
@@ -74,7 +76,7 @@ impl<P: Process> FieldRunner<'_, P> {
             }
         }
         let [busy_us, span_us] =
-            [self.computing, process.now() - begun].map(|time| time.as_micros());
+            [self.compute_time, process.now() - start].map(|time| time.as_micros());
         tracing::debug!(
             step = self.work.trainer.step().0,
             stage,
@@ -92,8 +94,8 @@ impl<P: Process> FieldRunner<'_, P> {
         passage: &mut Passage<'_>,
         parameters: &Parameters,
     ) -> Result<(), RankError> {
-        let ([before, next], sections) = (self.neighbours(), self.field.sections.clone());
-        self.receive_rows(before, &mut passage.rows).await?;
+        let ([previous, next], sections) = (self.neighbours(), self.field.sections.clone());
+        self.receive_rows(previous, &mut passage.rows).await?;
         self.work
             .process
             .at(Place::Compute(passage.shard().0))
@@ -102,7 +104,7 @@ impl<P: Process> FieldRunner<'_, P> {
             passage.forward(sections, parameters)?;
             passage.rows.take_output()
         })?;
-        self.send_rows(next.or(before), &rows).await
+        self.send_rows(next.or(previous), &rows).await
     }
 
     async fn backward(
@@ -110,7 +112,7 @@ impl<P: Process> FieldRunner<'_, P> {
         passage: &mut Passage<'_>,
         parameters: &Parameters,
     ) -> Result<(), RankError> {
-        let [before, next] = self.neighbours();
+        let [previous, next] = self.neighbours();
         self.receive_rows(next, &mut passage.rows).await?;
         self.work
             .process
@@ -120,10 +122,10 @@ impl<P: Process> FieldRunner<'_, P> {
             passage.backward(parameters);
             passage.rows.take_output()
         })?;
-        self.send_rows(before, &rows).await
+        self.send_rows(previous, &rows).await
     }
 
-    fn no_stage_sums(&self) -> StageSums {
+    fn empty_stage_sums(&self) -> StageSums {
         // The model allocates the gradient vectors, so none are taken from the pool.
         let (num_shards, pool) = (self.work.spec.num_shards, Pool::without_spares());
         let sums = |entry: usize| {
@@ -162,16 +164,16 @@ impl<P: Process> FieldRunner<'_, P> {
         &mut self,
         chunks: &[u32],
     ) -> Result<Vec<Metrics>, RankError> {
-        let ([before, next], mut measured) = (self.neighbours(), Vec::new());
+        let ([previous, next], mut all_metrics) = (self.neighbours(), Vec::new());
         let parameters = self.gather_stage().await?;
         for &chunk in chunks {
-            if let Some((before, _)) = before {
-                self.send(before, vec![1]).await?;
+            if let Some((previous, _)) = previous {
+                self.send(previous, vec![1]).await?;
             }
             let mut samples = self.read_chunk(chunk).await?;
-            self.receive_rows(before, &mut samples.rows).await?;
+            self.receive_rows(previous, &mut samples.rows).await?;
             let rows = self.evaluate(chunk, || {
-                measured.extend(samples.forward(
+                all_metrics.extend(samples.forward(
                     self.chain,
                     self.field.sections.clone(),
                     &parameters,
@@ -183,24 +185,24 @@ impl<P: Process> FieldRunner<'_, P> {
             }
             self.send_rows(next, &rows).await?;
         }
-        Ok(measured)
+        Ok(all_metrics)
     }
 
     async fn gather_stage(&mut self) -> Result<Parameters, RankError> {
-        let wants = |rank| self.arranged.arrangement.field(rank).sections.clone();
+        let sections_for = |rank| self.agreed.arrangement.field(rank).sections.clone();
         self.work
-            .gather_parameters(self.links, &self.arranged.segments, self.chain, wants)
+            .gather_parameters(self.links, &self.agreed.segments, self.chain, sections_for)
             .await
     }
 
     /// Returns the previous and the next stage.
     fn neighbours(&self) -> [Neighbour; 2] {
-        let (ranks, stage) = self.arranged.arrangement.stage_of(self.own);
-        let before = stage
+        let (ranks, stage) = self.agreed.arrangement.stage_of(self.local_rank);
+        let previous = stage
             .checked_sub(1)
             .map(|stage| (ranks[stage], self.field.sections.start));
         [
-            before,
+            previous,
             ranks
                 .get(stage + 1)
                 .map(|rank| (*rank, self.field.sections.end)),
@@ -208,42 +210,42 @@ impl<P: Process> FieldRunner<'_, P> {
     }
 
     async fn receive_rows(&mut self, from: Neighbour, rows: &mut Rows) -> Result<(), RankError> {
-        let Some((from, cut)) = from else {
+        let Some((from, boundary)) = from else {
             return Ok(());
         };
-        self.work.begin(ActivityKind::Passes);
+        self.work.begin(ActivityKind::Transferring);
         let values = self
             .links
-            .recv_vector(from, rows.len_at(self.chain, cut))
+            .recv_vector(from, rows.len_at(self.chain, boundary))
             .await;
         rows.receive(
             self.chain,
-            values.map_err(|error| self.work.closed(&error))?,
+            values.map_err(|error| self.work.close_on_error(&error))?,
         );
         Ok(())
     }
 
     async fn send_rows(&mut self, to: Neighbour, rows: &[f32]) -> Result<(), RankError> {
         let Some((to, _)) = to else { return Ok(()) };
-        self.work.begin(ActivityKind::Passes);
+        self.work.begin(ActivityKind::Transferring);
         self.links
             .send_vector(to, rows)
             .await
-            .map_err(|error| self.work.closed(&error))
+            .map_err(|error| self.work.close_on_error(&error))
     }
 
     async fn receive(&mut self, from: RankId) -> Result<Vec<u8>, RankError> {
-        self.work.begin(ActivityKind::Passes);
+        self.work.begin(ActivityKind::Transferring);
         self.links
             .recv(from)
             .await
-            .map_err(|error| self.work.closed(&error))
+            .map_err(|error| self.work.close_on_error(&error))
     }
 
     async fn send(&mut self, to: RankId, message: Vec<u8>) -> Result<(), RankError> {
         self.links
             .send(to, message)
             .await
-            .map_err(|error| self.work.closed(&error))
+            .map_err(|error| self.work.close_on_error(&error))
     }
 }

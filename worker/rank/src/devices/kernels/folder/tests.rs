@@ -8,24 +8,24 @@ use super::*;
 fn job_list_is_valid_only_for_the_matching_database() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path();
-    assert_eq!(known_jobs(path), None, "the directory is empty");
+    assert_eq!(cached_jobs(path), None, "the directory is empty");
     fs::write(path.join("known.db"), "kernels").unwrap();
     let digest = digest(&path.join("known.db")).unwrap();
     let hash = blake3::hash(b"a contribution");
     let text = format!("{digest}\n{hash} a job none\n");
     fs::write(path.join("known.jobs"), &text).unwrap();
-    let known = known_jobs(path).unwrap();
+    let jobs = cached_jobs(path).unwrap();
     assert_eq!(
-        known,
+        jobs,
         BTreeMap::from([("a job none".to_owned(), hash.into())])
     );
-    for bad in [format!("{text}x"), text.replace(' ', ""), String::new()] {
-        fs::write(path.join("known.jobs"), bad).unwrap();
-        assert_eq!(known_jobs(path), None);
+    for invalid in [format!("{text}x"), text.replace(' ', ""), String::new()] {
+        fs::write(path.join("known.jobs"), invalid).unwrap();
+        assert_eq!(cached_jobs(path), None);
     }
     fs::write(path.join("known.jobs"), &text).unwrap();
     fs::write(path.join("known.db"), "other kernels").unwrap();
-    assert_eq!(known_jobs(path), None, "the database has changed");
+    assert_eq!(cached_jobs(path), None, "the database has changed");
 }
 
 #[test]
@@ -44,24 +44,24 @@ fn only_files_of_exited_processes_are_removed() {
     }
     let liveness = File::open(path.join("run-2-b.lock")).unwrap();
     liveness.lock().unwrap();
-    assert!(!sweep(path), "one process is still running");
-    let mut left: Vec<String> = fs::read_dir(path)
+    assert!(!remove_stale_files(path), "one process is still running");
+    let mut remaining: Vec<String> = fs::read_dir(path)
         .unwrap()
         .map(|entry| entry.unwrap().file_name().into_string().unwrap())
         .collect();
-    left.sort();
-    assert_eq!(left, ["known.db", "run-2-b.db", "run-2-b.lock"]);
+    remaining.sort();
+    assert_eq!(remaining, ["known.db", "run-2-b.db", "run-2-b.lock"]);
     drop(liveness);
-    assert!(sweep(path));
+    assert!(remove_stale_files(path));
 }
 
 #[test]
 fn lock_waits_for_its_holder() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("lock");
-    let first = locked(&path).unwrap();
+    let first = lock_file(&path).unwrap();
     thread::scope(|scope| {
-        let second = scope.spawn(|| locked(&path).map(drop));
+        let second = scope.spawn(|| lock_file(&path).map(drop));
         drop(first);
         second.join().unwrap().unwrap();
     });
@@ -70,7 +70,7 @@ fn lock_waits_for_its_holder() {
 #[test]
 fn unused_directories_are_removed() {
     let root = tempfile::tempdir().unwrap();
-    let old = SystemTime::now() - UNUSED - Duration::from_secs(1);
+    let old = SystemTime::now() - MAX_UNUSED_AGE - Duration::from_secs(1);
     let now = SystemTime::now();
     let folder = |name: &str, opened: SystemTime, files: &[&str]| {
         let path = root.path().join(name);
@@ -81,21 +81,21 @@ fn unused_directories_are_removed() {
         File::open(&path).unwrap().set_modified(opened).unwrap();
         path
     };
-    let kept = ["lock", "known.db", "known.jobs"];
-    folder("unused", old, &kept);
-    folder("used", now, &kept);
+    let cache_files = ["lock", "known.db", "known.jobs"];
+    folder("unused", old, &cache_files);
+    folder("used", now, &cache_files);
     folder("foreign", old, &["lock"]);
-    let locked = folder("locked", old, &kept).join("lock");
+    let locked = folder("locked", old, &cache_files).join("lock");
     let running = folder("long job", old, &["lock", "known.jobs", "run-1-a.lock"]);
-    let own = folder("own", old, &kept);
+    let working_copy = folder("own", old, &cache_files);
     let files = [locked, running.join("run-1-a.lock")].map(|file| File::open(file).unwrap());
     for file in &files {
         file.lock().unwrap();
     }
-    remove_unused(&own, now);
+    remove_unused(&working_copy, now);
     let entries = fs::read_dir(root.path()).unwrap();
     let names = entries.map(|entry| entry.unwrap().file_name().into_string().unwrap());
-    let left: BTreeSet<String> = names.collect();
+    let remaining: BTreeSet<String> = names.collect();
     let expected = ["locked", "long job", "foreign", "own", "used"];
-    assert_eq!(left, expected.map(str::to_owned).into());
+    assert_eq!(remaining, expected.map(str::to_owned).into());
 }

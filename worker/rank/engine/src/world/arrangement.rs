@@ -23,11 +23,11 @@ use crate::work::Work;
 
 /// A rank that uses more than this fraction of its memory returns freed memory to the system
 /// immediately, at the cost of allocating it again.
-const TIGHT: f64 = 0.6;
+const TIGHT_MEMORY_FRACTION: f64 = 0.6;
 
 /// The agreed arrangement, from the point of view of one rank.
 #[derive(Debug)]
-pub(super) struct Arranged {
+pub(super) struct AgreedArrangement {
     pub(super) segments: SegmentPlan,
     pub(super) arrangement: Arrangement,
     pub(super) routes: Routes,
@@ -36,9 +36,9 @@ pub(super) struct Arranged {
     pub(super) waits_for_checkpoints: bool,
     /// Whether memory is too short for the allocator to retain freed buffers between the phases of
     /// a step.
-    pub(super) is_tight: bool,
+    pub(super) is_memory_tight: bool,
     /// Whether some ranks hold segments that they release after the first step, which frees memory.
-    pub(super) is_for_one_step: bool,
+    pub(super) is_temporary: bool,
 }
 
 impl<P: Process> Work<P> {
@@ -48,49 +48,50 @@ impl<P: Process> Work<P> {
         &mut self,
         links: &mut P::Links,
         world: &WorldPlan,
-    ) -> Result<Option<Arranged>, RankError> {
+    ) -> Result<Option<AgreedArrangement>, RankError> {
         let Some(segments) = world.segments.clone().filter(SegmentPlan::is_partitioned) else {
             return Ok(None);
         };
-        self.begin(ActivityKind::Meets);
+        self.begin(ActivityKind::Connecting);
         let mut offers = self.offers(links).await?;
         let model = self.trainer.sizes().map_err(|error| rank_error(&error))?;
         let mut setting = Setting {
-            ranks: offer::ranks(&offers, &world.then.concat()),
+            ranks: offer::ranks(&offers, &world.steady_shards.concat()),
             holders: segments.holders().to_vec(),
             link: Link::FREE,
         };
-        let fewest = self.fewest_ranks(&model, &setting, &offers);
+        let min_ranks = self.fewest_ranks(&model, &setting, &offers);
         // A recovered world has steps to lose, so it tries to run with the available memory.
         if world.plan.healed.is_none()
-            && let Some(why) = partition::shortage(&model, &setting, &self.spec.workers)
+            && let Some(reason) = partition::shortage(&model, &setting, &self.spec.workers)
         {
-            return Err(self.out_of_memory(world, fewest, why));
+            return Err(self.out_of_memory(world, min_ranks, reason));
         }
         let timings = self.timings(links, &segments, &offers, &model).await?;
         if world.plan.size > 1 {
-            let known: Option<Vec<Link>> = offers.iter().map(|offer| offer.link).collect();
-            setting.link = match known {
-                Some(known) => known[0],
+            let known_links: Option<Vec<Link>> = offers.iter().map(|offer| offer.link).collect();
+            setting.link = match known_links {
+                Some(known_links) => known_links[0],
                 None => self.probe_links(links, world).await?,
             };
             self.measurements.link = Some(setting.link);
         }
-        let fewest = fewest.map_or(world.plan.size, |fewest| fewest.min(world.plan.size));
+        let min_ranks =
+            min_ranks.map_or(world.plan.size, |min_ranks| min_ranks.min(world.plan.size));
         let partition = self.spec.workers.partition;
         let mut choice = partition::choose(&model, &timings, &setting, partition);
         if choice.best.fill > Need::SAFE && world.plan.healed.is_some() {
-            let mut settled = setting.clone();
-            for (number, rank) in segments.ranks().zip(&mut settled.ranks) {
-                rank.num_kept = settled
+            let mut final_setting = setting.clone();
+            for (rank_id, rank) in segments.ranks().zip(&mut final_setting.ranks) {
+                rank.num_kept = final_setting
                     .holders
                     .iter()
-                    .map(|one| u32::from(one.has(number)))
+                    .map(|item| u32::from(item.has(rank_id)))
                     .sum();
             }
-            let later = partition::choose(&model, &timings, &settled, partition);
-            if world.plan.size == fewest
-                || !self.rejects_joiners(&model, &later, &settled, &offers, world)?
+            let final_choice = partition::choose(&model, &timings, &final_setting, partition);
+            if world.plan.size == min_ranks
+                || !self.rejects_joiners(&model, &final_choice, &final_setting, &offers, world)?
             {
                 // The offers prove that all copies have arrived, and there is no memory to keep a
                 // third copy for one step.
@@ -98,41 +99,45 @@ impl<P: Process> Work<P> {
                     .await?;
                 for (rank, offer) in segments.ranks().zip(&mut offers) {
                     offer
-                        .kept
-                        .retain(|segment| settled.holders[*segment as usize].has(rank));
+                        .segments
+                        .retain(|segment| final_setting.holders[*segment as usize].has(rank));
                 }
-                (choice, setting) = (later, settled);
+                (choice, setting) = (final_choice, final_setting);
             }
         }
         if !choice.best.fits() && offers.iter().any(|offer| offer.is_stopped) {
             // A checkpoint may fit in memory even if a step does not.
             self.machine(RankMachine::stop);
         }
-        let reported = match world.plan.rank {
-            0 => message(&choice, &model, &timings, &setting, fewest),
-            _ => needing(fewest),
+        let proto = match world.plan.rank {
+            0 => arrangement_to_proto(&choice, &model, &timings, &setting, min_ranks),
+            _ => min_ranks_report(min_ranks),
         };
-        report(&self.process, world.plan.generation, reported);
+        report_arrangement(&self.process, world.plan.generation, proto);
 
-        let (best, own) = (choice.best, segments.rank());
+        let (best, local_rank) = (choice.best, segments.rank());
         let chain = self.trainer.chain().map_err(|error| rank_error(&error))?;
-        let kept: Vec<_> = offers.iter().map(|offer| &offer.kept).collect();
+        let held_segments: Vec<_> = offers.iter().map(|offer| &offer.segments).collect();
         let is_surplus = |rank, segment: &u32| !setting.holders[*segment as usize].has(rank);
-        Ok(Some(Arranged {
+        Ok(Some(AgreedArrangement {
             routes: Routes::new(
                 chain,
                 &best.arrangement,
                 model.num_shards,
                 &setting.holders,
-                &kept,
+                &held_segments,
             ),
-            share: timings.share(&best.arrangement.field(own).sections),
-            waits_for_checkpoints: best.needs[own.0 as usize].waits_for_checkpoints,
-            is_tight: best.needs[own.0 as usize].fill(setting.ranks[own.0 as usize].room) > TIGHT,
-            is_for_one_step: segments
+            share: timings.share(&best.arrangement.field(local_rank).sections),
+            waits_for_checkpoints: best.needs[local_rank.0 as usize].waits_for_checkpoints,
+            is_memory_tight: best.needs[local_rank.0 as usize]
+                .fill(setting.ranks[local_rank.0 as usize].room)
+                > TIGHT_MEMORY_FRACTION,
+            is_temporary: segments
                 .ranks()
-                .zip(&kept)
-                .any(|(rank, kept)| kept.iter().any(|one| is_surplus(rank, one))),
+                .zip(&held_segments)
+                .any(|(rank, held_segments)| {
+                    held_segments.iter().any(|item| is_surplus(rank, item))
+                }),
             arrangement: best.arrangement,
             segments,
         }))
@@ -141,15 +146,15 @@ impl<P: Process> Work<P> {
     async fn offers(&self, links: &mut P::Links) -> Result<Vec<Offer>, RankError> {
         // Segments received in a closed world were never reported, so they must not be offered.
         self.process.update(|control| control.check())?;
-        let mine = Offer {
+        let local_offer = Offer {
             resources: self.process.resources(),
-            kept: self.local_segments(),
+            segments: self.local_segments(),
             is_stopped: self.process.update(|control| control.is_stopped()),
             has_timings: self.measurements.timings.is_some(),
             link: self.measurements.link,
         };
-        let all = self.all_gather_words(links, &mine.encode()).await?;
-        let offers = (0u32..).map(RankId).zip(&all);
+        let gathered = self.all_gather_words(links, &local_offer.encode()).await?;
+        let offers = (0u32..).map(RankId).zip(&gathered);
         offers
             .map(|(rank, words)| {
                 Offer::decode(words)
@@ -161,21 +166,21 @@ impl<P: Process> Work<P> {
     /// Returns the minimum number of ranks with enough memory for the model. Uses the largest ranks
     /// first, and assumes that additional ones are like the smallest.
     fn fewest_ranks(&self, model: &Model, setting: &Setting, offers: &[Offer]) -> Option<u32> {
-        let mut rooms: Vec<MemoryLimit> = setting.ranks.iter().map(|rank| rank.room).collect();
-        rooms.sort_by_key(|room| Reverse((room.device_bytes, room.host_bytes)));
+        let mut limits: Vec<MemoryLimit> = setting.ranks.iter().map(|rank| rank.room).collect();
+        limits.sort_by_key(|limit| Reverse((limit.device_bytes, limit.host_bytes)));
         let is_one_pool = offers
             .iter()
             .all(|offer| offer.resources.host.pool == offers[0].resources.host.pool);
         model.fewest_ranks(&self.spec.workers, |size| {
-            let num_here = rooms.len().min(size as usize);
-            let mut room = rooms[num_here - 1];
+            let num_present = limits.len().min(size as usize);
+            let mut limit = limits[num_present - 1];
             if is_one_pool {
                 // A removed rank leaves its memory to the others; an added rank is assumed to bring
                 // its own.
-                room.host_bytes =
-                    room.host_bytes.saturating_mul(rooms.len() as u64) / num_here as u64;
+                limit.host_bytes =
+                    limit.host_bytes.saturating_mul(limits.len() as u64) / num_present as u64;
             }
-            room
+            limit
         })
     }
 
@@ -189,15 +194,15 @@ impl<P: Process> Work<P> {
         offers: &[Offer],
         world: &WorldPlan,
     ) -> Result<bool, RankError> {
-        let has_worked = offers.iter().any(|offer| offer.has_timings);
+        let has_existing_ranks = offers.iter().any(|offer| offer.has_timings);
         let is_too_small = |rank: usize| {
-            has_worked
+            has_existing_ranks
                 && !offers[rank].has_timings
                 && choice.best.needs[rank].fill(setting.ranks[rank].room) > 1.0
         };
         if is_too_small(world.plan.rank as usize) {
-            let why = partition::shortage(model, setting, &self.spec.workers);
-            return Err(RankError::Fault(why.unwrap_or_else(|| {
+            let reason = partition::shortage(model, setting, &self.spec.workers);
+            return Err(RankError::Fault(reason.unwrap_or_else(|| {
                 "this rank does not have enough memory for its part of the model".to_owned()
             })));
         }
@@ -206,17 +211,30 @@ impl<P: Process> Work<P> {
 
     /// Ends a new world that has too little memory. The job waits for more ranks if it is allowed
     /// to have them, and fails otherwise.
-    fn out_of_memory(&self, world: &WorldPlan, fewest: Option<u32>, reason: String) -> RankError {
-        let fewest = match fewest {
-            Some(fewest) if fewest < world.plan.size => {
-                let advice =
-                    format!("; or run {fewest} of these ranks, with --workers or workers.max");
-                return RankError::Failed(reason + &advice);
+    fn out_of_memory(
+        &self,
+        world: &WorldPlan,
+        min_ranks: Option<u32>,
+        reason: String,
+    ) -> RankError {
+        let min_ranks = match min_ranks {
+            Some(min_ranks) if min_ranks < world.plan.size => {
+                let hint =
+                    format!("; or run {min_ranks} of these ranks, with --workers or workers.max");
+                return RankError::Failed(reason + &hint);
             }
-            Some(fewest) if fewest > world.plan.size && fewest <= self.spec.workers.max => fewest,
+            Some(min_ranks)
+                if min_ranks > world.plan.size && min_ranks <= self.spec.workers.max =>
+            {
+                min_ranks
+            }
             _ => return RankError::Failed(reason),
         };
-        report(&self.process, world.plan.generation, needing(fewest));
+        report_arrangement(
+            &self.process,
+            world.plan.generation,
+            min_ranks_report(min_ranks),
+        );
         // Every rank reaches this decision independently, and none may be ordered to close before
         // it has.
         let cause = Cause {
@@ -230,7 +248,11 @@ impl<P: Process> Work<P> {
 }
 
 /// Reports an arrangement to the coordinator, unless a newer world has been assigned.
-pub(crate) fn report<P: Process>(process: &P, generation: u64, arrangement: v1::Arrangement) {
+pub(crate) fn report_arrangement<P: Process>(
+    process: &P,
+    generation: u64,
+    arrangement: v1::Arrangement,
+) {
     process.update(|control| {
         if control.key().generation == generation {
             control.report(Report::Arranged(arrangement));
@@ -239,14 +261,14 @@ pub(crate) fn report<P: Process>(process: &P, generation: u64, arrangement: v1::
 }
 
 /// Builds the minimal report that every rank sends, since any of them may be the only survivor.
-pub(crate) fn needing(fewest_ranks: u32) -> v1::Arrangement {
+pub(crate) fn min_ranks_report(fewest_ranks: u32) -> v1::Arrangement {
     v1::Arrangement {
         fewest_ranks,
         ..v1::Arrangement::default()
     }
 }
 
-fn message(
+fn arrangement_to_proto(
     choice: &Choice,
     model: &Model,
     timings: &Timings,
