@@ -78,8 +78,8 @@ impl Client {
     fn read_request<T>(&self, message: T) -> Request<T> {
         let mut request = Request::new(message);
         if self.allows_stale {
-            let yes = MetadataValue::from_static("1");
-            request.metadata_mut().insert(leader::STALE, yes);
+            let flag = MetadataValue::from_static("1");
+            request.metadata_mut().insert(leader::STALE, flag);
         }
         request
     }
@@ -91,27 +91,27 @@ impl Client {
             submit: Some(submit),
         };
         self.coordinators
-            .call(|mut inner| {
+            .call(|mut rpc| {
                 let request = request.clone();
-                async move { Ok(inner.submit_job(request).await?.into_inner()) }
+                async move { Ok(rpc.submit_job(request).await?.into_inner()) }
             })
             .await
     }
 
     /// Stops a job at the next step boundary, after saving a checkpoint.
-    pub async fn stop(&self, job: &str, why: v1::StopWhy) -> Result<v1::StopReply, Error> {
+    pub async fn stop(&self, job: &str, reason: v1::StopWhy) -> Result<v1::StopReply, Error> {
         let stop = v1::Stop {
             job: job.to_owned(),
-            why: why.into(),
+            why: reason.into(),
         };
         let request = v1::StopRequest {
             request_id: random_id()?,
             stop: Some(stop),
         };
         self.coordinators
-            .call(|mut inner| {
+            .call(|mut rpc| {
                 let request = request.clone();
-                async move { Ok(inner.stop_job(request).await?.into_inner()) }
+                async move { Ok(rpc.stop_job(request).await?.into_inner()) }
             })
             .await
     }
@@ -127,9 +127,9 @@ impl Client {
             scale: Some(scale),
         };
         self.coordinators
-            .call(|mut inner| {
+            .call(|mut rpc| {
                 let request = request.clone();
-                async move { Ok(inner.scale_job(request).await?.into_inner()) }
+                async move { Ok(rpc.scale_job(request).await?.into_inner()) }
             })
             .await
     }
@@ -145,9 +145,9 @@ impl Client {
             drain: Some(drain),
         };
         self.coordinators
-            .call(|mut inner| {
+            .call(|mut rpc| {
                 let request = request.clone();
-                async move { Ok(inner.drain_node(request).await?.into_inner()) }
+                async move { Ok(rpc.drain_node(request).await?.into_inner()) }
             })
             .await
     }
@@ -163,9 +163,9 @@ impl Client {
             abandon: Some(abandon),
         };
         self.coordinators
-            .call(|mut inner| {
+            .call(|mut rpc| {
                 let request = request.clone();
-                async move { Ok(inner.abandon_state(request).await?.into_inner()) }
+                async move { Ok(rpc.abandon_state(request).await?.into_inner()) }
             })
             .await
     }
@@ -177,9 +177,9 @@ impl Client {
             self.read_request(v1::ShowLedgerRequest { job })
         };
         self.coordinators
-            .call(|mut inner| {
+            .call(|mut rpc| {
                 let request = request();
-                async move { Ok(inner.show_ledger(request).await?.into_inner()) }
+                async move { Ok(rpc.show_ledger(request).await?.into_inner()) }
             })
             .await
     }
@@ -200,17 +200,17 @@ impl Client {
         self.jobs_with_details().await
     }
 
-    async fn list_jobs(&self, whole: bool) -> Result<Vec<v1::JobView>, Error> {
+    async fn list_jobs(&self, with_details: bool) -> Result<Vec<v1::JobView>, Error> {
         let mut jobs: Vec<v1::JobView> = Vec::new();
         loop {
             let request = v1::ListJobsRequest {
                 limit: JOBS_PER_PAGE,
                 behind: jobs.last().map(|job| job.job.clone()).unwrap_or_default(),
-                whole,
+                whole: with_details,
             };
-            let reply = self.coordinators.call(|mut inner| {
+            let reply = self.coordinators.call(|mut rpc| {
                 let request = self.read_request(request.clone());
-                async move { Ok(inner.list_jobs(request).await?.into_inner()) }
+                async move { Ok(rpc.list_jobs(request).await?.into_inner()) }
             });
             let reply = reply.await?;
             let has_jobs = !reply.jobs.is_empty();
@@ -229,9 +229,9 @@ impl Client {
             self.read_request(v1::ShowJobRequest { job })
         };
         self.coordinators
-            .call(|mut inner| {
+            .call(|mut rpc| {
                 let request = request();
-                async move { Ok(inner.show_job(request).await?.into_inner()) }
+                async move { Ok(rpc.show_job(request).await?.into_inner()) }
             })
             .await
     }
@@ -239,8 +239,8 @@ impl Client {
     /// Returns the group's status as seen by the first coordinator that responds.
     pub async fn group(&self) -> Result<v1::GroupReply, Error> {
         self.coordinators
-            .call_operators(|mut inner| async move {
-                Ok(inner.group(v1::GroupRequest {}).await?.into_inner())
+            .call_operators(|mut rpc| async move {
+                Ok(rpc.group(v1::GroupRequest {}).await?.into_inner())
             })
             .await
     }
@@ -255,9 +255,9 @@ impl Client {
         let request = v1::ChangeGroupRequest {
             change: Some(change),
         };
-        let reply = self.coordinators.call_operators(|mut inner| {
+        let reply = self.coordinators.call_operators(|mut rpc| {
             let request = request.clone();
-            async move { Ok(inner.change_group(request).await?.into_inner()) }
+            async move { Ok(rpc.change_group(request).await?.into_inner()) }
         });
         Ok(reply.await?.message)
     }
@@ -266,11 +266,8 @@ impl Client {
     /// returns a message that describes the result. This call has no request id: if a response is
     /// lost, the retry may be rejected or, with 0, transfer leadership again.
     pub async fn transfer(&self, to: u64) -> Result<String, Error> {
-        let reply = self.coordinators.call_operators(|mut inner| async move {
-            Ok(inner
-                .transfer(v1::TransferRequest { to })
-                .await?
-                .into_inner())
+        let reply = self.coordinators.call_operators(|mut rpc| async move {
+            Ok(rpc.transfer(v1::TransferRequest { to }).await?.into_inner())
         });
         Ok(reply.await?.message)
     }
@@ -278,19 +275,16 @@ impl Client {
     /// Sends a test event to every hook. Returns each hook's error message, which is empty on
     /// success.
     pub async fn test_hooks(&self) -> Result<BTreeMap<String, String>, Error> {
-        let reply = self.coordinators.call_operators(|mut inner| async move {
-            Ok(inner
-                .test_hooks(v1::TestHooksRequest {})
-                .await?
-                .into_inner())
+        let reply = self.coordinators.call_operators(|mut rpc| async move {
+            Ok(rpc.test_hooks(v1::TestHooksRequest {}).await?.into_inner())
         });
         Ok(reply.await?.failures)
     }
 
     /// Streams a snapshot of the group's entire state, in chunks.
     pub async fn backup(&self) -> Result<Streaming<v1::SnapshotPiece>, Error> {
-        let reply = self.coordinators.call_operators(|mut inner| async move {
-            Ok(inner.backup(v1::BackupRequest {}).await?.into_inner())
+        let reply = self.coordinators.call_operators(|mut rpc| async move {
+            Ok(rpc.backup(v1::BackupRequest {}).await?.into_inner())
         });
         reply.await
     }
@@ -298,9 +292,9 @@ impl Client {
     /// Returns all workers, and the current time on the responding coordinator.
     pub async fn nodes(&self) -> Result<v1::ListNodesReply, Error> {
         self.coordinators
-            .call(|mut inner| {
+            .call(|mut rpc| {
                 let request = self.read_request(v1::ListNodesRequest {});
-                async move { Ok(inner.list_nodes(request).await?.into_inner()) }
+                async move { Ok(rpc.list_nodes(request).await?.into_inner()) }
             })
             .await
     }
@@ -315,13 +309,13 @@ impl Client {
     /// Waits until the latest submission of a job finishes.
     pub async fn wait_for_end(&self, job: &str) -> Result<JobEnd, Error> {
         let mut last = None;
-        let mut known = self.events(job, 0, false);
-        let mut next = 0;
-        while let Some(record) = known.next().await? {
-            next = record.seq + 1;
+        let mut past_events = self.events(job, 0, false);
+        let mut next_seq = 0;
+        while let Some(record) = past_events.next().await? {
+            next_seq = record.seq + 1;
             last = Some(record);
         }
-        let mut live = self.events(job, next, true);
+        let mut live = self.events(job, next_seq, true);
         loop {
             if let Some(record) = &last
                 && let Some(event) = json::event(record)
@@ -342,10 +336,10 @@ impl Client {
     /// each rank's last line is `stack: end`.
     pub async fn dump_stacks(&self, job: &str) -> Result<v1::TellStacksReply, Error> {
         self.coordinators
-            .call(|mut inner| {
+            .call(|mut rpc| {
                 let job = job.to_owned();
                 let request = v1::TellStacksRequest { job };
-                async move { Ok(inner.tell_stacks(request).await?.into_inner()) }
+                async move { Ok(rpc.tell_stacks(request).await?.into_inner()) }
             })
             .await
     }
@@ -360,9 +354,9 @@ impl Client {
     /// for incremental updates.
     pub async fn curves(&self, request: v1::CurvesRequest) -> Result<v1::CurvesReply, Error> {
         self.coordinators
-            .call(|mut inner| {
+            .call(|mut rpc| {
                 let request = self.read_request(request.clone());
-                async move { Ok(inner.curves(request).await?.into_inner()) }
+                async move { Ok(rpc.curves(request).await?.into_inner()) }
             })
             .await
     }

@@ -14,7 +14,7 @@ use tonic::{Code, Status};
 use crate::error::Error;
 
 /// The delay between attempts.
-pub(crate) const RETRY_WAIT: Duration = Duration::from_millis(100);
+pub(crate) const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 const MAX_MESSAGE_BYTES: usize = 64 << 20;
 
@@ -25,7 +25,7 @@ pub(crate) struct Coordinators {
     connection: Arc<Mutex<Connection>>,
     timeout: Duration,
     /// A hint appended to the error message if no coordinator responds.
-    advice: String,
+    hint: String,
 }
 
 /// The route to the leader, and a connection to one coordinator.
@@ -40,7 +40,11 @@ impl Connection {
     /// Returns a channel to the route's current address.
     fn channel(&mut self) -> Result<Channel, Status> {
         let address = self.route.current();
-        if let Some((_, channel)) = self.open.as_ref().filter(|(to, _)| to == address) {
+        if let Some((_, channel)) = self
+            .open
+            .as_ref()
+            .filter(|(open_address, _)| open_address == address)
+        {
             return Ok(channel.clone());
         }
         let endpoint = self.route.endpoint().map_err(Status::unavailable)?;
@@ -57,15 +61,15 @@ fn clients(channel: Channel) -> ClientsClient<Channel> {
 
 impl Coordinators {
     pub(crate) fn new(
-        given: Vec<String>,
+        addresses: Vec<String>,
         timeout: Duration,
-        advice: String,
+        hint: String,
     ) -> Result<Self, Error> {
-        let route = Route::new(given).map_err(Error::BadAddress)?;
+        let route = Route::new(addresses).map_err(Error::BadAddress)?;
         Ok(Self {
             connection: Arc::new(Mutex::new(Connection { route, open: None })),
             timeout,
-            advice,
+            hint,
         })
     }
 
@@ -78,8 +82,8 @@ impl Coordinators {
     /// Whether the coordinator that last responded runs on this machine.
     pub(crate) async fn is_on_this_machine(&self) -> bool {
         let address = self.connection().route.current().to_owned();
-        let found = tokio::net::lookup_host(address).await;
-        found.is_ok_and(|mut found| found.all(|address| is_local(address.ip())))
+        let resolved = tokio::net::lookup_host(address).await;
+        resolved.is_ok_and(|mut resolved| resolved.all(|address| is_local(address.ip())))
     }
 
     /// Calls the `Clients` service, retrying until it responds or the timeout expires.
@@ -109,20 +113,20 @@ impl Coordinators {
         let mut longest_attempt = leader::ATTEMPT_TIMEOUT;
         let mut reasons = Vec::new();
         loop {
-            let left = self.timeout.saturating_sub(start.elapsed());
+            let remaining = self.timeout.saturating_sub(start.elapsed());
             let attempt_timeout = if connection.route.has_others() {
-                left.min(longest_attempt)
+                remaining.min(longest_attempt)
             } else {
-                left
+                remaining
             };
             let address = connection.route.current().to_owned();
-            let answer = async { call(connection.channel()?).await };
+            let response = async { call(connection.channel()?).await };
             let mut was_cut_short = false;
-            let status = match tokio::time::timeout(attempt_timeout, answer).await {
-                Ok(Ok(answer)) => {
+            let status = match tokio::time::timeout(attempt_timeout, response).await {
+                Ok(Ok(response)) => {
                     connection.route.answered();
                     *self.connection() = connection;
-                    return Ok(answer);
+                    return Ok(response);
                 }
                 Ok(Err(status)) => status,
                 Err(_) => {
@@ -135,38 +139,38 @@ impl Coordinators {
             if !is_retryable(&status) {
                 return Err(Error::Refused {
                     code: status.code(),
-                    reason: refusal(&address, &status),
+                    reason: rejection_message(&address, &status),
                 });
             }
             // An earlier failure is more informative than an attempt that the deadline cut short.
             let has_reason = reasons.iter().any(|(other, _)| *other == address);
             if !(was_cut_short && has_reason) {
                 reasons.retain(|(other, _)| *other != address);
-                reasons.push((address, reason_of(&status)));
+                reasons.push((address, root_cause(&status)));
             }
-            let wait = match connection.route.record_error(&status) {
+            let delay = match connection.route.record_error(&status) {
                 Next::AtOnce => Duration::ZERO,
-                Next::AfterAWait => RETRY_WAIT,
+                Next::AfterAWait => RETRY_DELAY,
             };
-            if start.elapsed() + wait >= self.timeout {
+            if start.elapsed() + delay >= self.timeout {
                 return Err(Error::NoAnswer {
                     timeout: self.timeout,
                     attempts: reasons,
-                    advice: self.advice.clone(),
+                    advice: self.hint.clone(),
                 });
             }
-            tokio::time::sleep(wait).await;
+            tokio::time::sleep(delay).await;
         }
     }
 
     /// Returns the error message for a rejection by the coordinator that last responded.
-    pub(crate) fn refusal(&self, status: &Status) -> String {
-        refusal(self.connection().route.current(), status)
+    pub(crate) fn rejection_message(&self, status: &Status) -> String {
+        rejection_message(self.connection().route.current(), status)
     }
 
     /// Records that a stream from the current coordinator broke with this status, so that the route
     /// can choose where the next call goes.
-    pub(crate) fn stream_broke(&self, status: &Status) {
+    pub(crate) fn record_stream_error(&self, status: &Status) {
         // The caller always waits, so the suggested delay is ignored.
         let _ = self.connection().route.record_error(status);
     }
@@ -186,7 +190,7 @@ pub(crate) fn is_retryable(status: &Status) -> bool {
 
 /// Returns the message for a non-retryable error. For errors caused by a version mismatch, the
 /// message depends only on the status code.
-fn refusal(address: &str, status: &Status) -> String {
+fn rejection_message(address: &str, status: &Status) -> String {
     match status.code() {
         Code::Unimplemented => format!(
             "the coordinator at {address} is an older build that does not support this \
@@ -204,7 +208,7 @@ fn refusal(address: &str, status: &Status) -> String {
 
 /// Returns the message of a status. For connection failures, only the innermost cause has the
 /// reason.
-fn reason_of(status: &Status) -> String {
+fn root_cause(status: &Status) -> String {
     let causes = std::iter::successors(std::error::Error::source(status), |error| error.source());
     causes
         .last()

@@ -9,7 +9,7 @@ use crate::client::Client;
 use crate::error::Error;
 
 /// The kind of checkpoint marks. Only the last of consecutive checkpoint marks is kept.
-const CHECKPOINT: &str = "checkpoint";
+const CHECKPOINT_KIND: &str = "checkpoint";
 
 /// The maximum number of marks to keep. The oldest are dropped first.
 const MAX_MARKS: usize = 500;
@@ -28,7 +28,8 @@ pub enum Of {
 pub struct Curves {
     curves: BTreeMap<String, Vec<(u64, f32)>>,
     marks: Vec<Mark>,
-    known: Option<CurvesKnown>,
+    /// Identifies the data already received, so that a request fetches only what is new.
+    cursor: Option<CurvesKnown>,
 }
 
 /// The changes from one update.
@@ -53,44 +54,45 @@ impl Curves {
     ///
     /// # Errors
     /// Returns an error if no coordinator responds or the request is rejected.
-    pub async fn update(&mut self, client: &Client, of: &Of) -> Result<News, Error> {
-        let (job, worker) = match of {
+    pub async fn update(&mut self, client: &Client, source: &Of) -> Result<News, Error> {
+        let (job, worker) = match source {
             Of::Job(job) => (job.clone(), String::new()),
             Of::Worker(worker) => (String::new(), worker.clone()),
         };
         let reply = client.curves(CurvesRequest {
             job,
             worker,
-            known: self.known.clone(),
+            known: self.cursor.clone(),
             ..CurvesRequest::default()
         });
         let reply = reply.await?;
-        let mut news = News::default();
+        let mut changes = News::default();
         for curve in reply.curves {
             let points = self.curves.entry(curve.name.clone()).or_default();
-            let stay = match (reply.adds, curve.at.first()) {
-                (true, Some(first)) => points.partition_point(|(at, _)| at < first),
+            let num_unchanged = match (reply.adds, curve.at.first()) {
+                (true, Some(first)) => points.partition_point(|(position, _)| position < first),
                 // The response came from another coordinator that is lagging.
                 (true, None) => points.len(),
                 (false, _) => 0,
             };
-            points.truncate(stay);
+            points.truncate(num_unchanged);
             points.extend(curve.at.into_iter().zip(curve.mean));
-            news.curves.push((curve.name, stay));
+            changes.curves.push((curve.name, num_unchanged));
         }
-        news.marks = reply.marks;
-        for mark in &news.marks {
+        changes.marks = reply.marks;
+        for mark in &changes.marks {
             // Keep only the last of consecutive checkpoints.
             let last = self.marks.last();
-            if mark.kind == CHECKPOINT && last.is_some_and(|last| last.kind == CHECKPOINT) {
+            if mark.kind == CHECKPOINT_KIND && last.is_some_and(|last| last.kind == CHECKPOINT_KIND)
+            {
                 self.marks.pop();
             }
             self.marks.push(mark.clone());
         }
         let surplus = self.marks.len().saturating_sub(MAX_MARKS);
         self.marks.drain(..surplus);
-        self.known = reply.known;
-        Ok(news)
+        self.cursor = reply.known;
+        Ok(changes)
     }
 
     /// Returns a curve's positions and values, or an empty slice if there is no such curve.
@@ -113,13 +115,16 @@ impl Curves {
     /// Converts an update to JSON: for each curve, the number of unchanged points and the points
     /// after them, plus the new marks.
     #[must_use]
-    pub fn news(&self, news: &News) -> Value {
-        let curve = |(name, stay): &(String, usize)| {
-            let points = &self.points(name)[*stay..];
-            (name.clone(), json!({ "from": stay, "points": points }))
+    pub fn news(&self, changes: &News) -> Value {
+        let curve = |(name, num_unchanged): &(String, usize)| {
+            let points = &self.points(name)[*num_unchanged..];
+            (
+                name.clone(),
+                json!({ "from": num_unchanged, "points": points }),
+            )
         };
-        let curves: serde_json::Map<String, Value> = news.curves.iter().map(curve).collect();
-        let marks = news.marks.iter();
+        let curves: serde_json::Map<String, Value> = changes.curves.iter().map(curve).collect();
+        let marks = changes.marks.iter();
         let marks = marks.map(|mark| {
             json!({ "time": mark.time, "kind": mark.kind, "step": mark.step, "text": mark.text })
         });

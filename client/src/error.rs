@@ -13,7 +13,7 @@ pub enum Error {
     BadAddress(String),
     /// No coordinator responded before the timeout. The call may still have taken effect if only
     /// the response was lost.
-    #[error("{}", no_answer(*.timeout, .attempts, .advice))]
+    #[error("{}", format_no_answer(*.timeout, .attempts, .advice))]
     NoAnswer {
         /// The timeout that expired.
         timeout: Duration,
@@ -38,23 +38,23 @@ pub enum Error {
     Random(#[source] io::Error),
 }
 
-fn no_answer(timeout: Duration, attempts: &[(String, String)], advice: &str) -> String {
+fn format_no_answer(timeout: Duration, attempts: &[(String, String)], hint: &str) -> String {
     let seconds = timeout.as_secs();
     let mut text = match attempts {
         [(address, reason)] => {
             format!("the coordinator at {address} did not respond within {seconds} s ({reason})")
         }
         attempts => {
-            let each = attempts.iter();
-            let each: Vec<String> = each
+            let failures = attempts.iter();
+            let failures: Vec<String> = failures
                 .map(|(address, reason)| format!("{address}: {reason}"))
                 .collect();
-            let each = each.join("; ");
-            format!("no coordinator responded within {seconds} s ({each})")
+            let failures = failures.join("; ");
+            format!("no coordinator responded within {seconds} s ({failures})")
         }
     };
-    if !advice.is_empty() {
-        text += &format!("; {advice}");
+    if !hint.is_empty() {
+        text += &format!("; {hint}");
     }
     text
 }

@@ -18,7 +18,7 @@ pub struct GroupStatus {
     /// The leader's response, if there was one.
     pub leader: Option<v1::GroupReply>,
     /// The response of the member that was called first.
-    first_answer: v1::GroupReply,
+    first_reply: v1::GroupReply,
 }
 
 impl GroupStatus {
@@ -28,45 +28,45 @@ impl GroupStatus {
     /// # Errors
     /// Returns an error if no coordinator responds.
     pub async fn ask(client: &Client) -> Result<Self, Error> {
-        let first_answer = client.group().await?;
-        let calls = first_answer.members.iter().map(|member| {
+        let first_reply = client.group().await?;
+        let calls = first_reply.members.iter().map(|member| {
             let address = member.address.clone();
             (member.clone(), tokio::spawn(ask_member(address)))
         });
         let calls: Vec<_> = calls.collect();
         let mut members = Vec::new();
-        for (member, answer) in calls {
-            let answer = answer.await.unwrap_or_default();
-            let answer = own_answer(member.id, &first_answer, answer);
-            members.push((member, answer));
+        for (member, reply) in calls {
+            let reply = reply.await.unwrap_or_default();
+            let reply = member_reply(member.id, &first_reply, reply);
+            members.push((member, reply));
         }
         // A partitioned member may still believe that it is the leader, so the highest term wins.
-        let answers = members.iter().filter_map(|(_, answer)| answer.as_ref());
-        let leads = answers.filter(|answer| answer.role == "leader");
-        let leader = leads.max_by_key(|answer| answer.term).cloned();
+        let replies = members.iter().filter_map(|(_, reply)| reply.as_ref());
+        let leaders = replies.filter(|reply| reply.role == "leader");
+        let leader = leaders.max_by_key(|reply| reply.term).cloned();
         Ok(Self {
             members,
             leader,
-            first_answer,
+            first_reply,
         })
     }
 
     /// Whether there is a leader and all members respond.
     #[must_use]
     pub fn is_healthy(&self) -> bool {
-        self.leader.is_some() && self.members.iter().all(|(_, answer)| answer.is_some())
+        self.leader.is_some() && self.members.iter().all(|(_, reply)| reply.is_some())
     }
 
     /// Returns the cluster id, in hex.
     #[must_use]
     pub fn cluster_id(&self) -> String {
-        hex::encode(&self.first_answer.cluster_id)
+        hex::encode(&self.first_reply.cluster_id)
     }
 
     /// Returns the leader's response if there is one, and otherwise the first response.
     #[must_use]
     pub fn best_answer(&self) -> &v1::GroupReply {
-        self.leader.as_ref().unwrap_or(&self.first_answer)
+        self.leader.as_ref().unwrap_or(&self.first_reply)
     }
 
     /// Returns the id of the reported leader, whether or not it responded.
@@ -84,10 +84,10 @@ impl GroupStatus {
 
     /// Returns the number of committed entries by which a member lags the leader.
     #[must_use]
-    pub fn lag(&self, id: u64, answer: Option<&v1::GroupReply>) -> Option<u64> {
+    pub fn lag(&self, id: u64, reply: Option<&v1::GroupReply>) -> Option<u64> {
         let matched = self.seen_by_leader(id).and_then(|member| member.matched);
-        let has = matched.or_else(|| answer.map(|answer| answer.committed))?;
-        Some(self.best_answer().committed.saturating_sub(has))
+        let replicated = matched.or_else(|| reply.map(|reply| reply.committed))?;
+        Some(self.best_answer().committed.saturating_sub(replicated))
     }
 }
 
@@ -100,18 +100,18 @@ pub async fn ask_member(address: String) -> Option<v1::GroupReply> {
     Client::new(vec![address], options).ok()?.group().await.ok()
 }
 
-/// Returns a member's own status. `answer` came from the member's registered address, and
-/// `first_answer` from the member that was called first. That member's response is used regardless
+/// Returns a member's own status. `reply` came from the member's registered address, and
+/// `first_reply` from the member that was called first. That member's response is used regardless
 /// of its registered address, which may be 0.0.0.0 and would then reach the caller's own machine.
-fn own_answer(
+fn member_reply(
     id: u64,
-    first_answer: &v1::GroupReply,
-    answer: Option<v1::GroupReply>,
+    first_reply: &v1::GroupReply,
+    reply: Option<v1::GroupReply>,
 ) -> Option<v1::GroupReply> {
-    if id == first_answer.id {
-        return Some(first_answer.clone());
+    if id == first_reply.id {
+        return Some(first_reply.clone());
     }
-    answer.filter(|answer| answer.id == id && answer.cluster_id == first_answer.cluster_id)
+    reply.filter(|reply| reply.id == id && reply.cluster_id == first_reply.cluster_id)
 }
 
 #[cfg(test)]
@@ -120,21 +120,21 @@ mod tests {
 
     #[test]
     fn member_status_comes_only_from_that_member() {
-        let reply = |cluster: u8, id| v1::GroupReply {
+        let make_reply = |cluster: u8, id| v1::GroupReply {
             cluster_id: vec![cluster],
             id,
             ..v1::GroupReply::default()
         };
-        let asked = reply(1, 1);
+        let first = make_reply(1, 1);
         // The first member listens on 0.0.0.0, where the caller reaches either nothing or a
         // coordinator on its own machine.
-        for answer in [None, Some(reply(2, 1))] {
-            assert_eq!(own_answer(1, &asked, answer), Some(asked.clone()));
+        for reply in [None, Some(make_reply(2, 1))] {
+            assert_eq!(member_reply(1, &first, reply), Some(first.clone()));
         }
-        let second = Some(reply(1, 2));
-        assert_eq!(own_answer(2, &asked, second.clone()), second);
-        for other in [reply(2, 2), reply(1, 1)] {
-            assert_eq!(own_answer(2, &asked, Some(other)), None);
+        let second = Some(make_reply(1, 2));
+        assert_eq!(member_reply(2, &first, second.clone()), second);
+        for foreign in [make_reply(2, 2), make_reply(1, 1)] {
+            assert_eq!(member_reply(2, &first, Some(foreign)), None);
         }
     }
 }

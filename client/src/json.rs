@@ -125,7 +125,7 @@ pub fn job(job: &v1::JobView) -> Value {
     let outcome = job.outcome.as_ref();
     let peaks = outcome.map(|outcome| outcome.peak_memory_bytes.clone());
     let distrusted =
-        |one: &v1::DistrustedView| json!({ "worker": one.worker, "reason": one.reason });
+        |view: &v1::DistrustedView| json!({ "worker": view.worker, "reason": view.reason });
     json!({
         "job": job.job,
         "owner": job.owner,
@@ -182,13 +182,13 @@ fn world(world: &v1::WorldRecord, span: Span) -> Value {
             "process": rank.process, "shards": [rank.shards_start, rank.shards_end],
         })
     };
-    let beyond = (span.last > span.counts_to).then_some([span.counts_to, span.last]);
+    let discarded = (span.last > span.counts_to).then_some([span.counts_to, span.last]);
     json!({
         "history": world.history,
         "generation": world.generation,
         "steps": [span.first, span.counts_to],
-        "void": beyond.filter(|_| span.is_void),
-        "applied_again": beyond.filter(|_| !span.is_void),
+        "void": discarded.filter(|_| span.is_void),
+        "applied_again": discarded.filter(|_| !span.is_void),
         "ranks": world.ranks.iter().map(rank).collect::<Vec<_>>(),
         "reason": world.reason,
         "stamp_ms": world.stamp_ms,
@@ -199,44 +199,44 @@ fn world(world: &v1::WorldRecord, span: Span) -> Value {
 /// Converts the status of a coordinator group to JSON.
 #[must_use]
 pub fn group(status: &GroupStatus) -> Value {
-    let best = status.best_answer();
+    let reply = status.best_answer();
     let members = status.members.iter();
-    let members = members.map(|(view, answer)| member(status, view, answer.as_ref()));
+    let members = members.map(|(view, reply)| member(status, view, reply.as_ref()));
     json!({
         "cluster": status.cluster_id(),
         "leader": status.leader_id(),
-        "term": best.term,
-        "committed": best.committed,
+        "term": reply.term,
+        "committed": reply.committed,
         "members": members.collect::<Vec<_>>(),
     })
 }
 
-fn member(status: &GroupStatus, member: &v1::MemberView, answer: Option<&v1::GroupReply>) -> Value {
+fn member(status: &GroupStatus, member: &v1::MemberView, reply: Option<&v1::GroupReply>) -> Value {
     let mut json = json!({
         "id": member.id,
         "address": member.address,
         "kind": member.kind,
-        "answers": answer.is_some(),
-        "lag": status.lag(member.id, answer),
+        "answers": reply.is_some(),
+        "lag": status.lag(member.id, reply),
     });
-    if let Some(answer) = answer {
-        json["role"] = answer.role.clone().into();
-        json["term"] = answer.term.into();
-        json["committed"] = answer.committed.into();
-        json["applied"] = answer.applied.into();
-        json["first_index"] = answer.first_index.into();
-        json["last_index"] = answer.last_index.into();
-        json["snapshot_index"] = answer.snapshot_index.into();
-        json["snapshot_age_ms"] = answer.snapshot_age_ms.into();
-        json["snapshot_bytes"] = answer.snapshot_bytes.into();
-        json["disk_used_bytes"] = answer.disk_used_bytes.into();
-        json["disk_free_bytes"] = answer.disk_free_bytes.into();
-        json["num_syncs"] = answer.num_syncs.into();
-        json["sync_us"] = answer.sync_us.into();
-        json["elected_ms"] = answer.elected_ms.into();
-        json["elected_why"] = answer.elected_why.clone().into();
-        json["pid"] = answer.pid.into();
-        json["version"] = answer.version.clone().into();
+    if let Some(reply) = reply {
+        json["role"] = reply.role.clone().into();
+        json["term"] = reply.term.into();
+        json["committed"] = reply.committed.into();
+        json["applied"] = reply.applied.into();
+        json["first_index"] = reply.first_index.into();
+        json["last_index"] = reply.last_index.into();
+        json["snapshot_index"] = reply.snapshot_index.into();
+        json["snapshot_age_ms"] = reply.snapshot_age_ms.into();
+        json["snapshot_bytes"] = reply.snapshot_bytes.into();
+        json["disk_used_bytes"] = reply.disk_used_bytes.into();
+        json["disk_free_bytes"] = reply.disk_free_bytes.into();
+        json["num_syncs"] = reply.num_syncs.into();
+        json["sync_us"] = reply.sync_us.into();
+        json["elected_ms"] = reply.elected_ms.into();
+        json["elected_why"] = reply.elected_why.clone().into();
+        json["pid"] = reply.pid.into();
+        json["version"] = reply.version.clone().into();
     }
     json
 }

@@ -61,9 +61,12 @@ pub fn spans(ledger: &v1::LedgerReply) -> Vec<Span> {
 
 /// Whether a history starts from a checkpoint that another replicated log committed.
 fn is_foreign(ledger: &v1::LedgerReply, step: u64, history: u64) -> bool {
-    let at_step = ledger.committed.iter().filter(|known| known.step == step);
-    let before = at_step.filter(|known| known.history < history);
-    before.map(|known| known.history).max() == Some(0)
+    let at_step = ledger
+        .committed
+        .iter()
+        .filter(|checkpoint| checkpoint.step == step);
+    let earlier = at_step.filter(|checkpoint| checkpoint.history < history);
+    earlier.map(|checkpoint| checkpoint.history).max() == Some(0)
 }
 
 /// Returns the step of the latest checkpoint.
@@ -75,85 +78,90 @@ fn last_checkpoint(ledger: &v1::LedgerReply) -> u64 {
 /// empty if the ledger is consistent.
 #[must_use]
 pub fn faults(ledger: &v1::LedgerReply) -> Vec<String> {
-    let mut faults = Vec::new();
-    faults.extend(ledger.worlds.iter().filter_map(shard_error));
-    faults.extend(hash_errors(&ledger.worlds));
+    let mut errors = Vec::new();
+    errors.extend(ledger.worlds.iter().filter_map(shard_error));
+    errors.extend(hash_errors(&ledger.worlds));
     let hashes: BTreeMap<(u64, u64), &str> = ledger
         .committed
         .iter()
-        .map(|known| ((known.history, known.step), known.manifest_hash.as_str()))
+        .map(|checkpoint| {
+            (
+                (checkpoint.history, checkpoint.step),
+                checkpoint.manifest_hash.as_str(),
+            )
+        })
         .collect();
-    let mut last: Option<&v1::WorldRecord> = None;
+    let mut previous: Option<&v1::WorldRecord> = None;
     let mut start = 0;
     for world in &ledger.worlds {
         let generation = world.generation;
-        let expected = last.map_or(1, |last| last.generation + 1);
+        let expected = previous.map_or(1, |previous| previous.generation + 1);
         if generation != expected {
-            faults.push(format!(
+            errors.push(format!(
                 "found generation {generation}, expected generation {expected}"
             ));
         }
-        if last.is_some_and(|last| last.history > world.history) {
-            faults.push(format!(
+        if previous.is_some_and(|previous| previous.history > world.history) {
+            errors.push(format!(
                 "generation {generation} goes back to history {}",
                 world.history
             ));
         }
-        let is_new = last.is_none_or(|last| last.history != world.history);
-        if is_new {
+        let is_new_history = previous.is_none_or(|previous| previous.history != world.history);
+        if is_new_history {
             start = world.first_step;
         }
         let has_source = hashes
             .keys()
             .any(|(history, step)| *step == start && *history < world.history);
-        if is_new && start > 0 && !has_source {
-            faults.push(format!(
+        if is_new_history && start > 0 && !has_source {
+            errors.push(format!(
                 "history {} starts at step {start}, but no checkpoint of that step was \
                  committed earlier",
                 world.history
             ));
         }
         if world.first_step < start {
-            faults.push(format!(
+            errors.push(format!(
                 "generation {generation} starts at step {}, before the start of its history \
                  at step {start}",
                 world.first_step
             ));
         }
-        last = Some(world);
+        previous = Some(world);
     }
     for manifest in &ledger.manifests {
-        faults.extend(manifest_error(manifest, ledger, &hashes));
+        errors.extend(manifest_error(manifest, ledger, &hashes));
     }
     let pairs = ledger.manifests.windows(2);
-    let disordered = pairs.filter(|pair| pair[0].step >= pair[1].step);
-    faults.extend(disordered.map(|pair| {
+    let out_of_order = pairs.filter(|pair| pair[0].step >= pair[1].step);
+    errors.extend(out_of_order.map(|pair| {
         format!(
             "the manifest of step {} is listed after that of step {}",
             pair[1].step, pair[0].step
         )
     }));
-    faults
+    errors
 }
 
 /// Checks each world against the hash in the event that was written when it started.
 fn hash_errors(worlds: &[v1::WorldRecord]) -> Vec<String> {
-    let mut before = String::new();
-    let mut faults = Vec::new();
+    let mut last_hash = String::new();
+    let mut errors = Vec::new();
     for world in worlds {
-        let previous_hash = std::mem::replace(&mut before, world.told_hash.clone());
+        let previous_hash = std::mem::replace(&mut last_hash, world.told_hash.clone());
         let generation = world.generation;
         let entry = match LedgerEntry::try_from(world.clone()) {
             Ok(entry) => entry,
             Err(error) => {
-                faults.push(format!("generation {generation}: {error}"));
+                errors.push(format!("generation {generation}: {error}"));
                 continue;
             }
         };
         if entry.hash.is_empty() {
-            faults.push(format!("generation {generation}: no event records it"));
+            errors.push(format!("generation {generation}: no event records it"));
         } else if entry.hash != entry.chained_hash(&previous_hash) {
-            faults.push(format!(
+            errors.push(format!(
                 "generation {generation} or an earlier one does not match the event written \
                  when it started: the ledger has hash {}, but the event has {}",
                 entry.chained_hash(&previous_hash),
@@ -161,7 +169,7 @@ fn hash_errors(worlds: &[v1::WorldRecord]) -> Vec<String> {
             ));
         }
     }
-    faults
+    errors
 }
 
 /// Checks that a world's ranks cover every shard exactly once.
@@ -186,15 +194,15 @@ fn manifest_error(
     hashes: &BTreeMap<(u64, u64), &str>,
 ) -> Option<String> {
     let (history, step) = (manifest.history, manifest.step);
-    let written = Manifest::from(manifest.clone()).hash();
+    let actual_hash = Manifest::from(manifest.clone()).hash();
     let Some(committed) = hashes.get(&(history, step)) else {
         return Some(format!(
             "step {step}: the manifest belongs to history {history}, but no event records it"
         ));
     };
-    if *committed != written {
+    if *committed != actual_hash {
         return Some(format!(
-            "step {step}: the manifest has hash {written}, but was committed with {committed}"
+            "step {step}: the manifest has hash {actual_hash}, but was committed with {committed}"
         ));
     }
     if (history, manifest.generation) == (0, 0) {
@@ -270,11 +278,11 @@ mod tests {
                 manifest_hash: Manifest::from(manifest.clone()).hash(),
             })
             .collect();
-        let mut before = String::new();
+        let mut last_hash = String::new();
         for world in &mut worlds {
             let entry = LedgerEntry::try_from(world.clone()).unwrap();
-            world.told_hash = entry.chained_hash(&before);
-            before.clone_from(&world.told_hash);
+            world.told_hash = entry.chained_hash(&last_hash);
+            last_hash.clone_from(&world.told_hash);
         }
         v1::LedgerReply {
             history: worlds.last().map_or(1, |world| world.history),
@@ -441,8 +449,8 @@ mod tests {
         for (tamper, expected) in cases {
             let mut ledger = valid();
             tamper(&mut ledger);
-            let found = faults(&ledger).join("\n");
-            assert!(found.contains(expected), "{expected:?} in {found:?}");
+            let errors = faults(&ledger).join("\n");
+            assert!(errors.contains(expected), "{expected:?} in {errors:?}");
         }
     }
 }

@@ -13,13 +13,13 @@ use serde::{Deserialize, Serialize};
 use crate::user::state_folder;
 
 /// The subdirectory of the state directory that holds the files.
-const FOLDER: &str = "running";
+const RUNNING_DIR: &str = "running";
 
 /// The name prefix of a file that is still being written.
-const UNFINISHED: &str = ".";
+const TEMP_PREFIX: &str = ".";
 
 /// The prefix of `what` for a single-job run. The job's name follows it.
-const TRAIN: &str = "train ";
+const TRAIN_PREFIX: &str = "train ";
 
 /// A cluster on this machine.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -34,12 +34,12 @@ pub struct LocalCluster {
 
 impl LocalCluster {
     /// Whether the cluster keeps running after a job finishes.
-    fn is_lasting(&self) -> bool {
-        !self.what.starts_with(TRAIN)
+    fn is_persistent(&self) -> bool {
+        !self.what.starts_with(TRAIN_PREFIX)
     }
 
-    fn runs(&self, job: &str) -> bool {
-        self.what.strip_prefix(TRAIN) == Some(job)
+    fn is_running_job(&self, job: &str) -> bool {
+        self.what.strip_prefix(TRAIN_PREFIX) == Some(job)
     }
 }
 
@@ -67,7 +67,7 @@ pub enum Purpose<'a> {
 #[derive(Debug)]
 pub struct Announcement {
     path: PathBuf,
-    _locked: File,
+    _lock: File,
 }
 
 impl Drop for Announcement {
@@ -82,7 +82,7 @@ impl Drop for Announcement {
 /// address.
 #[must_use]
 pub fn announce(what: &str, coordinators: &[String]) -> Option<Announcement> {
-    let folder = state_folder().ok()??.join(FOLDER);
+    let folder = state_folder().ok()??.join(RUNNING_DIR);
     let announcement = write(&folder, what, coordinators);
     announcement
         .inspect_err(|error| {
@@ -102,28 +102,25 @@ fn write(folder: &Path, what: &str, coordinators: &[String]) -> io::Result<Annou
         since_ms: since.unwrap_or_default().as_millis(),
     };
     fs::create_dir_all(folder)?;
-    let name = format!("{}{}.json", prefix(), std::process::id());
-    let unfinished = folder.join(format!("{UNFINISHED}{name}"));
+    let name = format!("{}{}.json", host_prefix(), std::process::id());
+    let temp_path = folder.join(format!("{TEMP_PREFIX}{name}"));
     let path = folder.join(name);
-    let mut file = File::create(&unfinished)?;
+    let mut file = File::create(&temp_path)?;
     file.lock()?;
     file.write_all(&serde_json::to_vec(&cluster)?)?;
     // Rename last, so that no command sees the file unlocked.
-    fs::rename(&unfinished, &path)?;
-    Ok(Announcement {
-        path,
-        _locked: file,
-    })
+    fs::rename(&temp_path, &path)?;
+    Ok(Announcement { path, _lock: file })
 }
 
 /// Returns the file name prefix for this machine. Machines may share a home directory.
-fn prefix() -> String {
+fn host_prefix() -> String {
     let machine = rustix::system::uname();
-    prefix_of(&machine.nodename().to_string_lossy())
+    prefix_for_host(&machine.nodename().to_string_lossy())
 }
 
 /// Appends `@`, which no host name contains, so that one machine's prefix never starts another's.
-fn prefix_of(machine: &str) -> String {
+fn prefix_for_host(machine: &str) -> String {
     format!("{machine}@")
 }
 
@@ -131,31 +128,33 @@ fn prefix_of(machine: &str) -> String {
 #[must_use]
 pub fn find(purpose: Purpose<'_>) -> Vec<LocalCluster> {
     match state_folder() {
-        Ok(Some(state)) => find_in(&state.join(FOLDER), purpose),
+        Ok(Some(state)) => find_in(&state.join(RUNNING_DIR), purpose),
         _ => Vec::new(),
     }
 }
 
 fn find_in(folder: &Path, purpose: Purpose<'_>) -> Vec<LocalCluster> {
     let entries = fs::read_dir(folder).into_iter().flatten().flatten();
-    let own = entries.filter(|entry| {
+    let local_entries = entries.filter(|entry| {
         let name = entry.file_name();
-        name.to_string_lossy().starts_with(&prefix())
+        name.to_string_lossy().starts_with(&host_prefix())
     });
-    let mut found: Vec<LocalCluster> = own.filter_map(|entry| read(&entry.path())).collect();
+    let mut clusters: Vec<LocalCluster> = local_entries
+        .filter_map(|entry| read(&entry.path()))
+        .collect();
     if let Purpose::Lasting = purpose {
-        found.retain(LocalCluster::is_lasting);
+        clusters.retain(LocalCluster::is_persistent);
     }
-    found.sort_by_key(|cluster| {
-        let place = match purpose {
-            Purpose::Job(job) if cluster.runs(job) => 0,
+    clusters.sort_by_key(|cluster| {
+        let priority = match purpose {
+            Purpose::Job(job) if cluster.is_running_job(job) => 0,
             // A single-job run has no other jobs.
-            Purpose::Job(_) if !cluster.is_lasting() => 2,
+            Purpose::Job(_) if !cluster.is_persistent() => 2,
             _ => 1,
         };
-        (place, std::cmp::Reverse(cluster.since_ms))
+        (priority, std::cmp::Reverse(cluster.since_ms))
     });
-    found
+    clusters
 }
 
 /// Reads a cluster's file, if the process that wrote it is still running.
@@ -176,17 +175,17 @@ fn read(path: &Path) -> Option<LocalCluster> {
 mod tests {
     use super::*;
 
-    fn found(folder: &Path, purpose: Purpose<'_>) -> Vec<String> {
-        let found = find_in(folder, purpose).into_iter();
-        found.map(|cluster| cluster.what).collect()
+    fn find_commands(folder: &Path, purpose: Purpose<'_>) -> Vec<String> {
+        let matches = find_in(folder, purpose).into_iter();
+        matches.map(|cluster| cluster.what).collect()
     }
 
     #[test]
     fn cluster_is_found_while_its_process_runs() {
         let folder = tempfile::tempdir().unwrap();
-        let at = ["127.0.0.1:4600".to_owned()];
-        assert!(found(folder.path(), Purpose::Any).is_empty());
-        let announcement = write(folder.path(), "up", &at).unwrap();
+        let addresses = ["127.0.0.1:4600".to_owned()];
+        assert!(find_commands(folder.path(), Purpose::Any).is_empty());
+        let announcement = write(folder.path(), "up", &addresses).unwrap();
         let [cluster] = &find_in(folder.path(), Purpose::Any)[..] else {
             panic!("expected exactly one cluster");
         };
@@ -195,41 +194,47 @@ mod tests {
         let path = announcement.path.clone();
         let text = fs::read(&path).unwrap();
         drop(announcement);
-        assert!(found(folder.path(), Purpose::Any).is_empty());
+        assert!(find_commands(folder.path(), Purpose::Any).is_empty());
         fs::write(&path, text).unwrap();
-        assert!(found(folder.path(), Purpose::Any).is_empty());
+        assert!(find_commands(folder.path(), Purpose::Any).is_empty());
         assert!(!path.exists());
     }
 
     #[test]
     fn hosts_with_a_common_name_prefix_have_separate_files() {
-        let other = prefix_of("node.cluster");
-        assert!(!other.starts_with(&prefix_of("node")));
+        let other = prefix_for_host("node.cluster");
+        assert!(!other.starts_with(&prefix_for_host("node")));
     }
 
     #[test]
     fn single_job_run_is_preferred_only_for_its_own_job() {
         let folder = tempfile::tempdir().unwrap();
-        let keep = |what: &str, since_ms: u128| {
+        let announce_at = |what: &str, since_ms: u128| {
             let cluster = LocalCluster {
                 what: what.to_owned(),
                 coordinators: Vec::new(),
                 since_ms,
             };
-            let path = folder.path().join(format!("{}{since_ms}.json", prefix()));
+            let path = folder
+                .path()
+                .join(format!("{}{since_ms}.json", host_prefix()));
             let mut file = File::create(path).unwrap();
             file.lock().unwrap();
             file.write_all(&serde_json::to_vec(&cluster).unwrap())
                 .unwrap();
             file
         };
-        let _running = [keep("train a", 1), keep("up", 2), keep("train b", 3)];
+        let _running = [
+            announce_at("train a", 1),
+            announce_at("up", 2),
+            announce_at("train b", 3),
+        ];
         assert_eq!(
-            found(folder.path(), Purpose::Any),
+            find_commands(folder.path(), Purpose::Any),
             ["train b", "up", "train a"]
         );
-        let about_a = found(folder.path(), Purpose::Job("a"));
-        assert_eq!(about_a, ["train a", "up", "train b"]);
-        assert_eq!(found(folder.path(), Purpose::Lasting), ["up"]);
+        let for_job_a = find_commands(folder.path(), Purpose::Job("a"));
+        assert_eq!(for_job_a, ["train a", "up", "train b"]);
+        assert_eq!(find_commands(folder.path(), Purpose::Lasting), ["up"]);
     }
 }

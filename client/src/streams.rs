@@ -8,7 +8,7 @@ use muster_proto::v1::clients_client::ClientsClient;
 use tonic::transport::Channel;
 use tonic::{Status, Streaming};
 
-use crate::coordinators::{Coordinators, RETRY_WAIT, is_retryable};
+use crate::coordinators::{Coordinators, RETRY_DELAY, is_retryable};
 use crate::error::Error;
 
 /// A request for a stream of records, starting at a sequence number.
@@ -18,14 +18,14 @@ trait StreamRequest: Clone {
     /// Opens the stream.
     fn open(
         self,
-        inner: ClientsClient<Channel>,
+        rpc: ClientsClient<Channel>,
     ) -> impl Future<Output = Result<Streaming<Self::Record>, Status>>;
 
     /// Advances the request past this record.
     fn continue_after(&mut self, record: &Self::Record);
 
     /// Whether the stream waits for future records.
-    fn follows(&self) -> bool;
+    fn is_following(&self) -> bool;
 }
 
 impl StreamRequest for v1::EventsRequest {
@@ -33,16 +33,16 @@ impl StreamRequest for v1::EventsRequest {
 
     async fn open(
         self,
-        mut inner: ClientsClient<Channel>,
+        mut rpc: ClientsClient<Channel>,
     ) -> Result<Streaming<v1::EventRecord>, Status> {
-        Ok(inner.events(self).await?.into_inner())
+        Ok(rpc.events(self).await?.into_inner())
     }
 
     fn continue_after(&mut self, record: &v1::EventRecord) {
         self.from = record.seq + 1;
     }
 
-    fn follows(&self) -> bool {
+    fn is_following(&self) -> bool {
         self.follow
     }
 }
@@ -52,16 +52,16 @@ impl StreamRequest for v1::LogsRequest {
 
     async fn open(
         self,
-        mut inner: ClientsClient<Channel>,
+        mut rpc: ClientsClient<Channel>,
     ) -> Result<Streaming<v1::LogRecord>, Status> {
-        Ok(inner.logs(self).await?.into_inner())
+        Ok(rpc.logs(self).await?.into_inner())
     }
 
     fn continue_after(&mut self, line: &v1::LogRecord) {
         self.from = self.from.max(line.seq + 1);
     }
 
-    fn follows(&self) -> bool {
+    fn is_following(&self) -> bool {
         self.follow
     }
 }
@@ -128,7 +128,7 @@ impl<R: StreamRequest> Records<R> {
             let mut stream = match self.stream.take() {
                 Some(stream) => stream,
                 None => {
-                    let open = |inner| self.request.clone().open(inner);
+                    let open = |rpc| self.request.clone().open(rpc);
                     self.coordinators.call(open).await?
                 }
             };
@@ -138,16 +138,18 @@ impl<R: StreamRequest> Records<R> {
                     self.stream = Some(stream);
                     return Ok(Some(record));
                 }
-                Ok(None) if !self.request.follows() => return Ok(None),
+                Ok(None) if !self.request.is_following() => return Ok(None),
                 Ok(None) => {}
-                Err(status) if is_retryable(&status) => self.coordinators.stream_broke(&status),
+                Err(status) if is_retryable(&status) => {
+                    self.coordinators.record_stream_error(&status);
+                }
                 Err(status) => {
-                    let reason = self.coordinators.refusal(&status);
+                    let reason = self.coordinators.rejection_message(&status);
                     return Err(Error::StreamRefused(reason));
                 }
             }
             // The coordinator went away mid-stream. Reconnect, but not in a tight loop.
-            tokio::time::sleep(RETRY_WAIT).await;
+            tokio::time::sleep(RETRY_DELAY).await;
         }
     }
 }

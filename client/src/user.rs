@@ -6,19 +6,19 @@ use std::{env, fs, io};
 /// Returns the user's name from `/etc/passwd`, falling back to `USER` and then to an empty string.
 #[must_use]
 pub fn user_name() -> String {
-    let id = rustix::process::geteuid().as_raw();
-    let users = fs::read("/etc/passwd").unwrap_or_default();
-    let by_id = name_of(id, &String::from_utf8_lossy(&users));
-    let name = by_id.or_else(|| env::var("USER").ok());
+    let uid = rustix::process::geteuid().as_raw();
+    let passwd = fs::read("/etc/passwd").unwrap_or_default();
+    let from_passwd = find_user_name(uid, &String::from_utf8_lossy(&passwd));
+    let name = from_passwd.or_else(|| env::var("USER").ok());
     name.unwrap_or_default()
 }
 
 /// Returns the name of the user with this id. Lines have the form `NAME:PASSWORD:ID:...`; see
 /// passwd(5).
-fn name_of(id: u32, users: &str) -> Option<String> {
-    let id = id.to_string();
-    let mut lines = users.lines();
-    let line = lines.find(|line| line.split(':').nth(2) == Some(id.as_str()))?;
+fn find_user_name(uid: u32, passwd: &str) -> Option<String> {
+    let uid = uid.to_string();
+    let mut lines = passwd.lines();
+    let line = lines.find(|line| line.split(':').nth(2) == Some(uid.as_str()))?;
     let name = line.split(':').next()?;
     (!name.is_empty()).then(|| name.to_owned())
 }
@@ -48,11 +48,11 @@ mod tests {
 
     #[test]
     fn user_is_looked_up_by_uid_only() {
-        let users = "root:x:0:0:root:/root:/bin/sh\nno line\n:x:7:7::/:\nada:x:1000:0:0:/home/ada:/bin/sh\n";
-        assert_eq!(name_of(1000, users).as_deref(), Some("ada"));
-        assert_eq!(name_of(0, users).as_deref(), Some("root"));
+        let passwd = "root:x:0:0:root:/root:/bin/sh\nno line\n:x:7:7::/:\nada:x:1000:0:0:/home/ada:/bin/sh\n";
+        assert_eq!(find_user_name(1000, passwd).as_deref(), Some("ada"));
+        assert_eq!(find_user_name(0, passwd).as_deref(), Some("root"));
         for unknown in [7, 100] {
-            assert_eq!(name_of(unknown, users), None);
+            assert_eq!(find_user_name(unknown, passwd), None);
         }
     }
 }

@@ -24,15 +24,15 @@ const FAILOVER_PING_TIMEOUT: Duration = Duration::from_secs(3);
 /// Returns an error if the address is invalid. The message describes the problem and gives an
 /// example.
 pub fn endpoint(address: &str) -> Result<Endpoint, String> {
-    let bad =
+    let invalid =
         |reason: String| format!("{address}: {reason}; expected host:port, such as 10.0.0.1:4600");
     let (_, port) = address
         .rsplit_once(':')
-        .ok_or_else(|| bad("missing port".to_owned()))?;
+        .ok_or_else(|| invalid("missing port".to_owned()))?;
     port.parse::<u16>()
-        .map_err(|_| bad(format!("invalid port {port:?}")))?;
+        .map_err(|_| invalid(format!("invalid port {port:?}")))?;
     let endpoint = Endpoint::from_shared(format!("http://{address}"))
-        .map_err(|error| bad(error.to_string()))?;
+        .map_err(|error| invalid(error.to_string()))?;
     Ok(endpoint
         .connect_timeout(CONNECT_TIMEOUT)
         .tcp_nodelay(true)

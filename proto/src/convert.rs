@@ -3,7 +3,7 @@
 
 mod error;
 mod layout;
-mod older;
+mod legacy;
 mod peers;
 mod spec;
 mod state;
@@ -50,7 +50,7 @@ impl LogEntry {
     pub fn encode(self) -> Vec<u8> {
         use v1::log_entry::Entry as Wire;
         let entry = match self {
-            LogEntry::Command(stamped) => Wire::Command(stamped_command(&stamped)),
+            LogEntry::Command(stamped) => Wire::Command(command_to_proto(&stamped)),
             LogEntry::Records(records) => Wire::Records(records),
             LogEntry::Seen(member) => Wire::Seen(v1::MemberSeen {
                 member: Some(member),
@@ -68,14 +68,14 @@ impl LogEntry {
         let message = v1::LogEntry::decode(bytes)
             .map_err(|error| BadMessage::Undecodable(error.to_string()))?;
         Ok(match message.entry.ok_or(BadMessage::Missing("entry"))? {
-            Wire::Command(command) => LogEntry::Command(stamped(command)?),
+            Wire::Command(command) => LogEntry::Command(command_from_proto(command)?),
             Wire::Records(records) => LogEntry::Records(records),
             Wire::Seen(seen) => LogEntry::Seen(seen.member.ok_or(BadMessage::Missing("member"))?),
         })
     }
 }
 
-fn stamped_command(stamped: &Stamped) -> v1::StampedCommand {
+fn command_to_proto(stamped: &Stamped) -> v1::StampedCommand {
     use v1::stamped_command::Command as Wire;
     let mut job_spec = None;
     let command = match &stamped.command {
@@ -179,7 +179,7 @@ fn stamped_command(stamped: &Stamped) -> v1::StampedCommand {
     }
 }
 
-fn stamped(message: v1::StampedCommand) -> Result<Stamped, BadMessage> {
+fn command_from_proto(message: v1::StampedCommand) -> Result<Stamped, BadMessage> {
     use v1::stamped_command::Command as Wire;
     let request = request_id(&message.request_id)?;
     let command = match message.command.ok_or(BadMessage::Missing("command"))? {

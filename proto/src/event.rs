@@ -67,7 +67,7 @@ pub enum What {
         /// The reason for choosing this partition.
         reason: String,
         /// The estimated step time.
-        #[serde(deserialize_with = "number::one")]
+        #[serde(deserialize_with = "number::nullable")]
         step_ms: f64,
         /// The estimated peak memory of each rank, indexed by rank.
         need_bytes: Vec<u64>,
@@ -77,45 +77,45 @@ pub enum What {
         /// The number of steps applied so far.
         step: u64,
         /// The mean loss over the global batch, before the update.
-        #[serde(deserialize_with = "number::one")]
+        #[serde(deserialize_with = "number::nullable")]
         loss: f64,
         /// The other metrics of the batch.
-        #[serde(deserialize_with = "number::many")]
+        #[serde(deserialize_with = "number::nullable_map")]
         metrics: BTreeMap<String, f64>,
         /// The throughput of all ranks together.
-        #[serde(deserialize_with = "number::one")]
+        #[serde(deserialize_with = "number::nullable")]
         samples_per_s: f64,
         /// The learning rate of this step.
-        #[serde(deserialize_with = "number::one")]
+        #[serde(deserialize_with = "number::nullable")]
         learning_rate: f64,
         /// The gradient norm before clipping.
-        #[serde(deserialize_with = "number::one")]
+        #[serde(deserialize_with = "number::nullable")]
         grad_norm: f64,
         /// The generation of the world that applied the step.
         generation: u64,
         /// The total number of steps in the job.
         total_steps: u64,
         /// Milliseconds since the previous step, measured on rank 0.
-        #[serde(deserialize_with = "number::one")]
+        #[serde(deserialize_with = "number::nullable")]
         wall_ms: f64,
         /// The part of `wall_ms` spent computing gradients.
-        #[serde(deserialize_with = "number::one")]
+        #[serde(deserialize_with = "number::nullable")]
         contribute_ms: f64,
         /// The part of `wall_ms` spent in the all-reduce.
-        #[serde(deserialize_with = "number::one")]
+        #[serde(deserialize_with = "number::nullable")]
         reduce_ms: f64,
         /// The part of `wall_ms` spent in the optimizer update.
-        #[serde(deserialize_with = "number::one")]
+        #[serde(deserialize_with = "number::nullable")]
         update_ms: f64,
         /// The part of `contribute_ms` spent loading samples, averaged over the ranks.
-        #[serde(deserialize_with = "number::one", default)]
+        #[serde(deserialize_with = "number::nullable", default)]
         data_ms: f64,
         /// Milliseconds spent before the step waiting to take a checkpoint snapshot, on the rank
         /// that waited longest.
-        #[serde(deserialize_with = "number::one", default)]
+        #[serde(deserialize_with = "number::nullable", default)]
         checkpoint_ms: f64,
         /// Milliseconds spent on evaluation before the step.
-        #[serde(deserialize_with = "number::one", default)]
+        #[serde(deserialize_with = "number::nullable", default)]
         evaluate_ms: f64,
         /// The reason that the update was skipped, in one sentence, if it was.
         #[serde(skip_serializing_if = "Option::is_none", default)]
@@ -126,7 +126,7 @@ pub enum What {
         /// The number of steps applied before the evaluation.
         step: u64,
         /// The metrics, averaged over the validation set.
-        #[serde(deserialize_with = "number::many")]
+        #[serde(deserialize_with = "number::nullable_map")]
         metrics: BTreeMap<String, f64>,
     },
     /// A checkpoint was committed.
@@ -195,19 +195,19 @@ pub enum What {
         /// The running hash of the samples that were read, in hex.
         trace: String,
         /// The metrics of the last evaluation.
-        #[serde(deserialize_with = "number::many")]
+        #[serde(deserialize_with = "number::nullable_map")]
         metrics: BTreeMap<String, f64>,
         /// The peak resident memory of each rank in the final world, indexed by rank; 0 if unknown.
         #[serde(default)]
         peak_memory_bytes: Vec<u64>,
         /// The fraction of `rank_time` that was useful.
-        #[serde(deserialize_with = "number::one")]
+        #[serde(deserialize_with = "number::nullable")]
         goodput: f64,
         /// The breakdown of the ranks' time since the submission.
         #[serde(default)]
         rank_time: RankTime,
         /// Seconds since the submission.
-        #[serde(deserialize_with = "number::one")]
+        #[serde(deserialize_with = "number::nullable")]
         wall_s: f64,
         /// The reason, in one sentence. May be empty.
         reason: String,
@@ -313,14 +313,14 @@ mod number {
 
     use serde::{Deserialize, Deserializer};
 
-    pub(super) fn one<'de, D: Deserializer<'de>>(from: D) -> Result<f64, D::Error> {
-        Ok(Option::deserialize(from)?.unwrap_or(f64::NAN))
+    pub(super) fn nullable<'de, D: Deserializer<'de>>(deserializer: D) -> Result<f64, D::Error> {
+        Ok(Option::deserialize(deserializer)?.unwrap_or(f64::NAN))
     }
 
-    pub(super) fn many<'de, D: Deserializer<'de>>(
-        from: D,
+    pub(super) fn nullable_map<'de, D: Deserializer<'de>>(
+        deserializer: D,
     ) -> Result<BTreeMap<String, f64>, D::Error> {
-        let numbers: BTreeMap<String, Option<f64>> = BTreeMap::deserialize(from)?;
+        let numbers: BTreeMap<String, Option<f64>> = BTreeMap::deserialize(deserializer)?;
         Ok(numbers
             .into_iter()
             .map(|(name, number)| (name, number.unwrap_or(f64::NAN)))
@@ -349,9 +349,9 @@ mod tests {
             text,
             r#"{"time":1.5,"job":"job","history":1,"event":"evaluated","step":3,"metrics":{"loss":null}}"#
         );
-        let back: Event = serde_json::from_str(&text).unwrap();
-        let What::Evaluated { metrics, .. } = back.what else {
-            panic!("{back:?}")
+        let decoded: Event = serde_json::from_str(&text).unwrap();
+        let What::Evaluated { metrics, .. } = decoded.what else {
+            panic!("{decoded:?}")
         };
         assert!(metrics["loss"].is_nan());
     }

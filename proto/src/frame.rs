@@ -33,8 +33,8 @@ pub fn encode(message: &impl Message) -> Vec<u8> {
 /// protocol.
 pub fn check_len(prefix: [u8; 4]) -> io::Result<usize> {
     let len = u32::from_le_bytes(prefix);
-    let is_possible = usize::try_from(len).is_ok_and(|len| len <= MAX_BYTES);
-    if !is_possible {
+    let is_valid = usize::try_from(len).is_ok_and(|len| len <= MAX_BYTES);
+    if !is_valid {
         let text = format!(
             "frame length {len} exceeds the limit of {MAX_BYTES} bytes: the peer is not \
              using the Muster protocol"
@@ -89,9 +89,9 @@ mod tests {
 
     #[test]
     fn malformed_frames_are_rejected() {
-        let absurd = u32::MAX.to_le_bytes();
+        let oversized = u32::MAX.to_le_bytes();
         assert!(
-            read::<v1::RankStarted>(&mut &absurd[..])
+            read::<v1::RankStarted>(&mut &oversized[..])
                 .unwrap_err()
                 .to_string()
                 .contains("not using the Muster protocol")

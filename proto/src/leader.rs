@@ -11,7 +11,7 @@ use crate::address;
 
 /// The metadata key for the leader's address in a rejection. Its value is empty if the leader is
 /// unknown.
-const LEADER: &str = "muster-leader";
+const LEADER_KEY: &str = "muster-leader";
 
 /// The request metadata key that allows a stale read.
 pub const STALE: &str = "muster-stale";
@@ -30,7 +30,7 @@ pub fn not_leading(leader: Option<&str>) -> Status {
     };
     let mut status = Status::new(Code::Unavailable, text);
     if let Ok(leader) = leader.unwrap_or_default().parse() {
-        status.metadata_mut().insert(LEADER, leader);
+        status.metadata_mut().insert(LEADER_KEY, leader);
     }
     status
 }
@@ -38,13 +38,13 @@ pub fn not_leading(leader: Option<&str>) -> Status {
 /// Whether a status is a rejection by a coordinator that is not the leader.
 #[must_use]
 pub fn is_not_leading(status: &Status) -> bool {
-    status.metadata().contains_key(LEADER)
+    status.metadata().contains_key(LEADER_KEY)
 }
 
 /// Returns the leader's address from a follower's rejection, if it has one.
 #[must_use]
 pub fn named_by(status: &Status) -> Option<String> {
-    let leader = status.metadata().get(LEADER)?.to_str().ok()?;
+    let leader = status.metadata().get(LEADER_KEY)?.to_str().ok()?;
     (!leader.is_empty()).then(|| leader.to_owned())
 }
 
@@ -67,14 +67,14 @@ pub enum Next {
 /// they are tried again.
 #[derive(Clone, Debug)]
 pub struct Route {
-    given: Vec<String>,
+    configured: Vec<String>,
     /// The index of the configured address to call if there is no redirect.
-    at: usize,
+    index: usize,
     /// The leader's address from the latest redirect.
-    hint: Option<String>,
+    redirect: Option<String>,
     /// The addresses that rejected a call since the last delay. They are not retried immediately,
     /// or two coordinators that redirect to each other would cause a busy loop.
-    refused: Vec<String>,
+    rejected_by: Vec<String>,
 }
 
 impl Route {
@@ -82,31 +82,33 @@ impl Route {
     ///
     /// # Errors
     /// Returns an error message if the list is empty or an address is invalid.
-    pub fn new(given: Vec<String>) -> Result<Self, String> {
-        if given.is_empty() {
+    pub fn new(configured: Vec<String>) -> Result<Self, String> {
+        if configured.is_empty() {
             return Err("no coordinator address was specified".to_owned());
         }
-        for address in &given {
+        for address in &configured {
             address::endpoint(address)?;
         }
         Ok(Self {
-            given,
-            at: 0,
-            hint: None,
-            refused: Vec::new(),
+            configured,
+            index: 0,
+            redirect: None,
+            rejected_by: Vec::new(),
         })
     }
 
     /// Returns the address to call next.
     #[must_use]
     pub fn current(&self) -> &str {
-        self.hint.as_ref().unwrap_or(&self.given[self.at])
+        self.redirect
+            .as_ref()
+            .unwrap_or(&self.configured[self.index])
     }
 
     /// Whether another coordinator is available if the current one does not respond.
     #[must_use]
     pub fn has_others(&self) -> bool {
-        self.given.len() > 1 || self.hint.is_some()
+        self.configured.len() > 1 || self.redirect.is_some()
     }
 
     /// Returns the endpoint for the current address.
@@ -124,39 +126,39 @@ impl Route {
     /// Records that the call to the current coordinator failed with this status.
     pub fn record_error(&mut self, status: &Status) -> Next {
         if is_not_leading(status) {
-            self.refused(named_by(status).as_deref())
+            self.record_rejection(named_by(status).as_deref())
         } else {
-            self.failed()
+            self.record_failure()
         }
     }
 
     /// Records that the current coordinator is not the leader, with its redirect if there is one.
-    pub fn refused(&mut self, leader: Option<&str>) -> Next {
-        self.refused.push(self.current().to_owned());
-        let unasked = leader.filter(|leader| !self.refused.iter().any(|asked| asked == leader));
-        let Some(leader) = unasked else {
-            return self.failed();
+    pub fn record_rejection(&mut self, leader: Option<&str>) -> Next {
+        self.rejected_by.push(self.current().to_owned());
+        let untried = leader.filter(|leader| !self.rejected_by.iter().any(|tried| tried == leader));
+        let Some(leader) = untried else {
+            return self.record_failure();
         };
-        self.hint = Some(leader.to_owned());
+        self.redirect = Some(leader.to_owned());
         Next::AtOnce
     }
 
     /// Records that the current coordinator is unreachable or unresponsive.
-    pub fn failed(&mut self) -> Next {
-        let next = |at: usize| (at + 1) % self.given.len();
-        let mut at = next(self.at);
+    pub fn record_failure(&mut self) -> Next {
+        let next = |index: usize| (index + 1) % self.configured.len();
+        let mut index = next(self.index);
         // Skip this address: a redirect has just tried it.
-        if self.given[at] == self.current() {
-            at = next(at);
+        if self.configured[index] == self.current() {
+            index = next(index);
         }
-        (self.at, self.hint) = (at, None);
-        self.refused.clear();
+        (self.index, self.redirect) = (index, None);
+        self.rejected_by.clear();
         Next::AfterAWait
     }
 
     /// Records that the current coordinator is the leader, and forgets earlier rejections.
     pub fn answered(&mut self) {
-        self.refused.clear();
+        self.rejected_by.clear();
     }
 }
 
@@ -164,83 +166,83 @@ impl Route {
 mod tests {
     use super::*;
 
-    fn route(given: &[&str]) -> Route {
-        Route::new(given.iter().map(ToString::to_string).collect()).unwrap()
+    fn route(configured: &[&str]) -> Route {
+        Route::new(configured.iter().map(ToString::to_string).collect()).unwrap()
     }
 
     #[test]
     fn failing_coordinators_are_tried_in_turn() {
         let mut route = route(&["a:1", "b:1", "c:1"]);
-        let mut asked = Vec::new();
+        let mut tried = Vec::new();
         for _ in 0..4 {
-            asked.push(route.current().to_owned());
-            assert_eq!(route.failed(), Next::AfterAWait);
+            tried.push(route.current().to_owned());
+            assert_eq!(route.record_failure(), Next::AfterAWait);
         }
-        assert_eq!(asked, ["a:1", "b:1", "c:1", "a:1"]);
-        assert_eq!(route.refused(None), Next::AfterAWait);
+        assert_eq!(tried, ["a:1", "b:1", "c:1", "a:1"]);
+        assert_eq!(route.record_rejection(None), Next::AfterAWait);
         assert_eq!(route.current(), "c:1");
     }
 
     #[test]
     fn redirect_is_followed_immediately_and_kept() {
         let mut route = route(&["a:1", "b:1", "c:1"]);
-        assert_eq!(route.refused(Some("c:1")), Next::AtOnce);
+        assert_eq!(route.record_rejection(Some("c:1")), Next::AtOnce);
         assert_eq!(route.current(), "c:1");
         route.answered();
         assert_eq!(route.current(), "c:1");
-        assert_eq!(route.failed(), Next::AfterAWait);
+        assert_eq!(route.record_failure(), Next::AfterAWait);
         assert_eq!(route.current(), "b:1");
     }
 
     #[test]
     fn redirect_to_unlisted_address_keeps_configured_ones() {
         let mut route = route(&["a:1", "b:1"]);
-        assert_eq!(route.refused(Some("x:1")), Next::AtOnce);
+        assert_eq!(route.record_rejection(Some("x:1")), Next::AtOnce);
         assert_eq!(route.current(), "x:1");
-        assert_eq!(route.failed(), Next::AfterAWait);
+        assert_eq!(route.record_failure(), Next::AfterAWait);
         assert_eq!(route.current(), "b:1");
-        assert_eq!(route.refused(Some("x:1")), Next::AtOnce);
-        assert_eq!(route.refused(Some("y:1")), Next::AtOnce);
+        assert_eq!(route.record_rejection(Some("x:1")), Next::AtOnce);
+        assert_eq!(route.record_rejection(Some("y:1")), Next::AtOnce);
         assert_eq!(route.current(), "y:1");
-        assert_eq!(route.refused(None), Next::AfterAWait);
+        assert_eq!(route.record_rejection(None), Next::AfterAWait);
         assert_eq!(route.current(), "a:1");
     }
 
     #[test]
     fn redirect_to_dead_leader_does_not_starve_other_addresses() {
         let mut route = route(&["a:1", "b:1", "c:1"]);
-        let mut asked = Vec::new();
+        let mut tried = Vec::new();
         for _ in 0..4 {
-            asked.push(route.current().to_owned());
-            assert_eq!(route.refused(Some("b:1")), Next::AtOnce);
-            assert_eq!(route.failed(), Next::AfterAWait);
+            tried.push(route.current().to_owned());
+            assert_eq!(route.record_rejection(Some("b:1")), Next::AtOnce);
+            assert_eq!(route.record_failure(), Next::AfterAWait);
         }
-        assert_eq!(asked, ["a:1", "c:1", "a:1", "c:1"]);
+        assert_eq!(tried, ["a:1", "c:1", "a:1", "c:1"]);
     }
 
     #[test]
     fn redirect_loop_moves_on_to_third_coordinator() {
         let mut route = route(&["a:1", "b:1", "c:1"]);
-        assert_eq!(route.refused(Some("b:1")), Next::AtOnce);
-        assert_eq!(route.refused(Some("a:1")), Next::AfterAWait);
+        assert_eq!(route.record_rejection(Some("b:1")), Next::AtOnce);
+        assert_eq!(route.record_rejection(Some("a:1")), Next::AfterAWait);
         assert_eq!(route.current(), "c:1");
     }
 
     #[test]
     fn self_redirect_is_retried_after_a_delay() {
         let mut route = route(&["a:1"]);
-        assert_eq!(route.refused(Some("a:1")), Next::AfterAWait);
+        assert_eq!(route.record_rejection(Some("a:1")), Next::AfterAWait);
         assert_eq!(route.current(), "a:1");
     }
 
     #[test]
     fn redirect_to_earlier_address_is_followed_after_a_delay_has_passed() {
         let mut route = route(&["a:1", "b:1"]);
-        assert_eq!(route.refused(None), Next::AfterAWait);
+        assert_eq!(route.record_rejection(None), Next::AfterAWait);
         assert_eq!(route.current(), "b:1");
-        assert_eq!(route.refused(Some("a:1")), Next::AtOnce);
+        assert_eq!(route.record_rejection(Some("a:1")), Next::AtOnce);
         route.answered();
-        assert_eq!(route.refused(Some("b:1")), Next::AtOnce);
+        assert_eq!(route.record_rejection(Some("b:1")), Next::AtOnce);
     }
 
     #[test]
@@ -260,7 +262,7 @@ mod tests {
         assert!(route(&["a:1", "b:1"]).has_others());
         let mut route = route(&["a:1"]);
         assert!(!route.has_others());
-        let _ = route.refused(Some("no address"));
+        let _ = route.record_rejection(Some("no address"));
         assert!(route.has_others() && route.endpoint().is_err());
     }
 
@@ -273,12 +275,12 @@ mod tests {
 
     #[test]
     fn rejection_carries_the_leader_address() {
-        let known = not_leading(Some("10.0.0.2:4600"));
-        assert!(is_not_leading(&known) && known.code() == Code::Unavailable);
-        assert_eq!(named_by(&known).as_deref(), Some("10.0.0.2:4600"));
-        let unknown = not_leading(None);
-        assert!(is_not_leading(&unknown));
-        assert_eq!(named_by(&unknown), None);
+        let with_leader = not_leading(Some("10.0.0.2:4600"));
+        assert!(is_not_leading(&with_leader) && with_leader.code() == Code::Unavailable);
+        assert_eq!(named_by(&with_leader).as_deref(), Some("10.0.0.2:4600"));
+        let without_leader = not_leading(None);
+        assert!(is_not_leading(&without_leader));
+        assert_eq!(named_by(&without_leader), None);
         assert!(!is_not_leading(&Status::unavailable("shutting down")));
     }
 }

@@ -13,7 +13,7 @@ use opentelemetry_otlp::{
 use tokio::runtime::Handle;
 
 /// The timeout for a request to the collector.
-const TIMEOUT: Duration = Duration::from_secs(10);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The default port for OTLP over gRPC.
 const GRPC_PORT: &str = ":4317";
@@ -42,17 +42,19 @@ fn from_variables(variable: impl Fn(&str) -> Option<String>) -> Result<Option<Co
     let signals = ["TRACES", "LOGS", "METRICS"];
     let endpoint = |signal: &str| variable(&format!("OTEL_EXPORTER_OTLP_{signal}ENDPOINT"));
     let endpoints = signals.map(|signal| endpoint(&format!("{signal}_")).or_else(|| endpoint("")));
-    let is_off =
+    let is_disabled =
         variable("OTEL_SDK_DISABLED").is_some_and(|value| value.eq_ignore_ascii_case("true"));
     let enabled = [0, 1, 2].map(|signal: usize| {
         let exporter = variable(&format!("OTEL_{}_EXPORTER", signals[signal]));
-        !is_off && endpoints[signal].is_some() && exporter.is_none_or(|exporter| exporter == "otlp")
+        !is_disabled
+            && endpoints[signal].is_some()
+            && exporter.is_none_or(|exporter| exporter == "otlp")
     });
     if enabled == [false; 3] {
         return Ok(None);
     }
-    let mut known = endpoints.iter().flatten();
-    if let Some(endpoint) = known
+    let mut configured = endpoints.iter().flatten();
+    if let Some(endpoint) = configured
         .clone()
         .find(|endpoint| !endpoint.starts_with("http://"))
     {
@@ -64,7 +66,7 @@ fn from_variables(variable: impl Fn(&str) -> Option<String>) -> Result<Option<Co
     let uses_grpc = match variable("OTEL_EXPORTER_OTLP_PROTOCOL").as_deref() {
         Some("grpc") => true,
         Some("http/protobuf") => false,
-        None => known.any(|endpoint| endpoint.trim_end_matches('/').ends_with(GRPC_PORT)),
+        None => configured.any(|endpoint| endpoint.trim_end_matches('/').ends_with(GRPC_PORT)),
         Some(other) => {
             return Err(format!(
                 "OpenTelemetry export is disabled: OTEL_EXPORTER_OTLP_PROTOCOL is {other}; \
@@ -78,15 +80,15 @@ fn from_variables(variable: impl Fn(&str) -> Option<String>) -> Result<Option<Co
 impl Collector {
     /// Builds the exporters, whose connections run on `runtime`.
     pub(crate) fn exporters(&self, runtime: &Handle) -> Result<Exporters, String> {
-        let built = if self.uses_grpc {
-            self.over_grpc()
+        let exporters = if self.uses_grpc {
+            self.grpc_exporters()
         } else {
-            self.over_http(runtime)
+            self.http_exporters(runtime)
         };
-        built.map_err(|error| format!("OpenTelemetry export is disabled: {error}"))
+        exporters.map_err(|error| format!("OpenTelemetry export is disabled: {error}"))
     }
 
-    fn over_grpc(&self) -> Result<Exporters, ExporterBuildError> {
+    fn grpc_exporters(&self) -> Result<Exporters, ExporterBuildError> {
         let [spans, logs, metrics] = self.enabled;
         Ok(Exporters {
             spans: spans
@@ -101,9 +103,9 @@ impl Collector {
         })
     }
 
-    fn over_http(&self, runtime: &Handle) -> Result<Exporters, ExporterBuildError> {
-        let client = || Http {
-            client: HyperClient::with_default_connector(TIMEOUT, None),
+    fn http_exporters(&self, runtime: &Handle) -> Result<Exporters, ExporterBuildError> {
+        let client = || RuntimeHttpClient {
+            client: HyperClient::with_default_connector(REQUEST_TIMEOUT, None),
             runtime: runtime.clone(),
         };
         let [spans, logs, metrics] = self.enabled;
@@ -133,13 +135,13 @@ impl Collector {
 /// An HTTP client that forwards requests to the runtime, because exporters block on separate
 /// threads that have none.
 #[derive(Debug)]
-struct Http {
+struct RuntimeHttpClient {
     client: HyperClient,
     runtime: Handle,
 }
 
 #[tonic::async_trait]
-impl HttpClient for Http {
+impl HttpClient for RuntimeHttpClient {
     async fn send_bytes(&self, request: Request<Bytes>) -> Result<Response<Bytes>, HttpError> {
         let client = self.client.clone();
         self.runtime
@@ -154,7 +156,7 @@ mod tests {
 
     fn parse(variables: &[(&str, &str)]) -> Result<Option<Collector>, String> {
         from_variables(|name| {
-            let found = variables.iter().find(|(known, _)| *known == name);
+            let found = variables.iter().find(|(key, _)| *key == name);
             found.map(|(_, value)| (*value).to_owned())
         })
     }
@@ -162,32 +164,32 @@ mod tests {
     #[test]
     fn environment_selects_signals_and_protocol() {
         let endpoint = ("OTEL_EXPORTER_OTLP_ENDPOINT", "http://127.0.0.1:4317");
-        let all = Collector {
+        let expected = Collector {
             uses_grpc: true,
             enabled: [true; 3],
         };
         assert_eq!(parse(&[]), Ok(None));
-        assert_eq!(parse(&[endpoint]), Ok(Some(all)));
+        assert_eq!(parse(&[endpoint]), Ok(Some(expected)));
         assert_eq!(parse(&[endpoint, ("OTEL_SDK_DISABLED", "true")]), Ok(None));
         let http = [
             endpoint,
             ("OTEL_EXPORTER_OTLP_PROTOCOL", "http/protobuf"),
             ("OTEL_LOGS_EXPORTER", "none"),
         ];
-        let some = Collector {
+        let expected = Collector {
             uses_grpc: false,
             enabled: [true, false, true],
         };
-        assert_eq!(parse(&http), Ok(Some(some)));
+        assert_eq!(parse(&http), Ok(Some(expected)));
         let traces = [(
             "OTEL_EXPORTER_OTLP_TRACES_ENDPOINT",
             "http://127.0.0.1:4318/v1/traces",
         )];
-        let some = Collector {
+        let expected = Collector {
             uses_grpc: false,
             enabled: [true, false, false],
         };
-        assert_eq!(parse(&traces), Ok(Some(some)));
+        assert_eq!(parse(&traces), Ok(Some(expected)));
         for (name, value) in [
             ("OTEL_EXPORTER_OTLP_PROTOCOL", "http/json"),
             (

@@ -31,11 +31,11 @@ pub use span::{Attribute, Part, Span, Trace};
 /// The time limit for flushing telemetry at exit.
 const FLUSH_TIMEOUT: Duration = Duration::from_millis(500);
 
-static PROCESS: OnceLock<Process> = OnceLock::new();
+static PIPELINES: OnceLock<Pipelines> = OnceLock::new();
 
 /// The export pipelines of this process.
 #[derive(Debug)]
-struct Process {
+struct Pipelines {
     spans: Option<BatchSpanProcessor>,
     logs: Option<SdkLoggerProvider>,
     metrics: Option<Metrics>,
@@ -79,7 +79,7 @@ pub fn start(service: &'static str) -> Result<Option<ExportGuard>, String> {
         .build();
     let exporters = {
         // The exporters' connections must belong to this runtime.
-        let _inside = runtime.enter();
+        let _runtime_guard = runtime.enter();
         collector.exporters(runtime.handle())?
     };
     let spans = exporters.spans.map(|exporter| {
@@ -100,20 +100,22 @@ pub fn start(service: &'static str) -> Result<Option<ExportGuard>, String> {
             histograms: Mutex::default(),
         }
     });
-    let process = Process {
+    let pipelines = Pipelines {
         spans,
         logs,
         metrics,
         _runtime: runtime,
     };
-    Ok(PROCESS.set(process).is_ok().then_some(ExportGuard(())))
+    Ok(PIPELINES.set(pipelines).is_ok().then_some(ExportGuard(())))
 }
 
 impl Drop for ExportGuard {
     fn drop(&mut self) {
-        let Some(process) = PROCESS.get() else { return };
+        let Some(pipelines) = PIPELINES.get() else {
+            return;
+        };
         let (sender, done) = channel();
-        let (spans, logs, metrics) = (&process.spans, &process.logs, &process.metrics);
+        let (spans, logs, metrics) = (&pipelines.spans, &pipelines.logs, &pipelines.metrics);
         let flushes: [Option<Box<dyn FnOnce() + Send>>; 3] = [
             spans
                 .as_ref()
@@ -133,9 +135,9 @@ impl Drop for ExportGuard {
         });
         let num_threads = threads.count();
         // The SDK may block for longer. Data that is not delivered by the deadline is dropped.
-        let end = Instant::now() + FLUSH_TIMEOUT;
+        let deadline = Instant::now() + FLUSH_TIMEOUT;
         for _ in 0..num_threads {
-            let _ = done.recv_timeout(end.saturating_duration_since(Instant::now()));
+            let _ = done.recv_timeout(deadline.saturating_duration_since(Instant::now()));
         }
     }
 }
@@ -143,24 +145,29 @@ impl Drop for ExportGuard {
 /// Whether spans are exported. If not, callers can skip building them.
 #[must_use]
 pub fn is_on() -> bool {
-    PROCESS.get().is_some_and(|process| process.spans.is_some())
+    PIPELINES
+        .get()
+        .is_some_and(|pipelines| pipelines.spans.is_some())
 }
 
 /// Returns the layer that exports this process's logs, or `None` if log export is off.
 #[must_use]
 pub fn logs() -> Option<Box<dyn Layer<Registry> + Send + Sync>> {
-    let provider = PROCESS.get()?.logs.as_ref()?;
+    let provider = PIPELINES.get()?.logs.as_ref()?;
     let layer = OpenTelemetryTracingBridge::new(provider);
     // Exclude logs from other crates, including the exporters themselves.
-    let own = filter_fn(|metadata| {
+    let filter = filter_fn(|metadata| {
         metadata.target().starts_with("muster") && *metadata.level() <= tracing::Level::INFO
     });
-    Some(Box::new(layer.with_filter(own)))
+    Some(Box::new(layer.with_filter(filter)))
 }
 
 /// Records a value of a job metric. `unit` is a UCUM unit, such as `s` or `By`.
 pub fn measure(name: &'static str, unit: &'static str, job: &str, value: f64) {
-    let Some(metrics) = PROCESS.get().and_then(|process| process.metrics.as_ref()) else {
+    let Some(metrics) = PIPELINES
+        .get()
+        .and_then(|pipelines| pipelines.metrics.as_ref())
+    else {
         return;
     };
     let mut histograms = metrics

@@ -9,7 +9,7 @@ use opentelemetry::trace::{
 use opentelemetry::{InstrumentationScope, KeyValue, Value};
 use opentelemetry_sdk::trace::{SpanData, SpanEvents, SpanLinks, SpanProcessor as _};
 
-use crate::PROCESS;
+use crate::PIPELINES;
 
 /// The trace of one job submission.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -47,7 +47,7 @@ impl From<Attribute> for Value {
         match attribute {
             Attribute::Text(text) => text.into(),
             Attribute::Number(number) => number.into(),
-            Attribute::Integer(whole) => i64::try_from(whole).unwrap_or(i64::MAX).into(),
+            Attribute::Integer(integer) => i64::try_from(integer).unwrap_or(i64::MAX).into(),
         }
     }
 }
@@ -79,8 +79,8 @@ impl Trace {
         id.try_into().ok().map(Self)
     }
 
-    fn id_of(&self, part: Part) -> SpanId {
-        let (kind, one, other) = match part {
+    fn span_id_for(&self, part: Part) -> SpanId {
+        let (kind, first, second) = match part {
             Part::Job => (0, 0, 0),
             Part::World(generation) => (1, generation, 0),
             Part::Process(process) => (2, process, 0),
@@ -90,8 +90,8 @@ impl Trace {
         let mut hasher = blake3::Hasher::new();
         hasher.update(&self.0).update(&[kind]);
         hasher
-            .update(&one.to_le_bytes())
-            .update(&other.to_le_bytes());
+            .update(&first.to_le_bytes())
+            .update(&second.to_le_bytes());
         let mut id = [0; 8];
         hasher.finalize_xof().fill(&mut id);
         SpanId::from_bytes(id)
@@ -99,23 +99,26 @@ impl Trace {
 
     /// Queues a span for export, if export is on. Does not block.
     pub fn export(&self, span: Span<'_>) {
-        let Some(spans) = PROCESS.get().and_then(|process| process.spans.as_ref()) else {
+        let Some(spans) = PIPELINES
+            .get()
+            .and_then(|pipelines| pipelines.spans.as_ref())
+        else {
             return;
         };
-        spans.on_end(self.data(span));
+        spans.on_end(self.span_data(span));
     }
 
-    fn data(&self, span: Span<'_>) -> SpanData {
+    fn span_data(&self, span: Span<'_>) -> SpanData {
         let context = SpanContext::new(
             TraceId::from_bytes(self.0),
-            self.id_of(span.part),
+            self.span_id_for(span.part),
             TraceFlags::SAMPLED,
             false,
             TraceState::default(),
         );
         let parent = match span.part {
             Part::Job => SpanId::INVALID,
-            _ => self.id_of(span.within),
+            _ => self.span_id_for(span.within),
         };
         let attributes = span.attributes.into_iter();
         SpanData {
@@ -134,7 +137,7 @@ impl Trace {
             links: SpanLinks::default(),
             status: span
                 .failed
-                .map_or(Status::Unset, |why| Status::error(why.to_owned())),
+                .map_or(Status::Unset, |message| Status::error(message.to_owned())),
             instrumentation_scope: InstrumentationScope::builder("muster").build(),
         }
     }
@@ -162,14 +165,14 @@ mod tests {
             failed: None,
         };
         let (coordinator, rank) = (Trace([7; 16]), Trace::of(&[7; 16]).unwrap());
-        let world = coordinator.data(span(Part::World(3), Part::Job));
-        let step = rank.data(span(Part::Step(1, 9), Part::World(3)));
+        let world = coordinator.span_data(span(Part::World(3), Part::Job));
+        let step = rank.span_data(span(Part::Step(1, 9), Part::World(3)));
         assert_eq!(step.parent_span_id, world.span_context.span_id());
         assert_eq!(step.span_context.trace_id(), world.span_context.trace_id());
-        let job = coordinator.data(span(Part::Job, Part::Job));
+        let job = coordinator.span_data(span(Part::Job, Part::Job));
         assert_eq!(job.parent_span_id, SpanId::INVALID);
         assert_eq!(world.parent_span_id, job.span_context.span_id());
-        let other = Trace([8; 16]).data(span(Part::World(3), Part::Job));
+        let other = Trace([8; 16]).span_data(span(Part::World(3), Part::Job));
         assert_ne!(other.span_context.span_id(), world.span_context.span_id());
         assert_eq!(Trace::of(&[]), None);
     }

@@ -19,9 +19,9 @@ use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
 
 use crate::memory::OomDetector;
-use crate::probe::{Libraries, own_name};
+use crate::probe::{Libraries, invoked_name};
 use crate::process_handle::{ProcessHandle, ProcessIdentity};
-use crate::roster::{Exit, Roster, TOKEN};
+use crate::roster::{Exit, Roster, TOKEN_ENV_VAR};
 use crate::shutdown::SHUTDOWN_SIGNAL;
 use crate::tail::{Tail, open_log};
 use crate::task_event::{EventSender, LogSender, TaskEvent};
@@ -60,7 +60,8 @@ pub(crate) struct LaunchOptions {
     pub(crate) libraries: Libraries,
 }
 
-/// Supervises one process: starts or adopts it, reads its log and reports its exit to the hub.
+/// Supervises one process: starts or adopts it, reads its log and reports its exit to the hub
+/// (the worker's main task).
 pub(crate) struct Supervisor {
     /// The current world and rank of the process.
     pub(crate) key: watch::Receiver<v1::RankKey>,
@@ -95,7 +96,7 @@ impl RankProcess {
         }
     }
 
-    fn leave(&self) {
+    fn request_shutdown(&self) {
         match self {
             RankProcess::Child(child) => {
                 let pid = child.id().and_then(|pid| Pid::from_raw(pid.cast_signed()));
@@ -107,11 +108,11 @@ impl RankProcess {
     }
 
     /// Waits for the process to exit. Returns `None` if its status is unknown.
-    async fn ended(&mut self) -> Option<io::Result<ExitStatus>> {
+    async fn wait(&mut self) -> Option<io::Result<ExitStatus>> {
         match self {
             RankProcess::Child(child) => Some(child.wait().await),
             RankProcess::Adopted(handle) => {
-                handle.ended().await;
+                handle.wait().await;
                 None
             }
         }
@@ -145,7 +146,7 @@ pub(crate) async fn run(
 }
 
 /// Awaits `run`, then sends a span for the process to the OpenTelemetry collector.
-pub(crate) async fn traced(
+pub(crate) async fn with_span(
     run: impl Future<Output = Exit>,
     key: v1::RankKey,
     trace: Option<Trace>,
@@ -168,21 +169,24 @@ pub(crate) async fn traced(
 }
 
 /// Supervises an earlier daemon's process until it exits. Without a handle, the process has already
-/// exited; `exited` holds its exit status if the earlier daemon recorded it.
+/// exited; `recorded_exit` holds its exit status if the earlier daemon recorded it.
 pub(crate) async fn adopt(
     supervisor: Supervisor,
     launch: LaunchOptions,
     handle: Option<ProcessHandle>,
-    exited: Option<Exit>,
+    recorded_exit: Option<Exit>,
 ) {
     let key = supervisor.key.borrow().clone();
     let log = open_log(&launch.logs.join(&key.job), key.process);
     let tail = log.map(|log| Tail::resume(log, launch.roster.offset_file(&place(&key))));
-    let exit = match (exited, handle, tail) {
+    let exit = match (recorded_exit, handle, tail) {
         (Some(exit), _, _) => exit,
         (None, None, tail) => Exit {
             reason: EXITED_WHILE_DOWN.to_owned(),
-            log_tail: tail.map_or_else(|_| String::new(), |mut tail| supervisor.finish(&mut tail)),
+            log_tail: tail.map_or_else(
+                |_| String::new(),
+                |mut tail| supervisor.flush_log(&mut tail),
+            ),
             ..Exit::default()
         },
         (None, Some(handle), Ok(tail)) => {
@@ -190,7 +194,7 @@ pub(crate) async fn adopt(
             supervisor.supervise(process, tail).await
         }
         (None, Some(handle), Err(error)) => {
-            handle.end().await;
+            handle.kill_and_wait().await;
             Exit {
                 reason: format!("it was killed because its log cannot be read: {error}"),
                 ..Exit::default()
@@ -210,12 +214,12 @@ fn spawn(
     let job = convert::job_name(&key.job).map_err(io::Error::other)?;
     // Record the process before starting it, so that the next daemon knows about every process.
     launch.roster.add(key, token)?;
-    let place = place(key);
+    let process_key = place(key);
     let log = open_log(&launch.logs.join(job.to_string()), key.process)?;
     let mut command = Command::new(&launch.program);
     command
         // Users search for these processes by the name of the program that they ran.
-        .arg0(own_name())
+        .arg0(invoked_name())
         .arg("rank")
         .env("MUSTER_RANK_DOOR", &launch.rank_listener)
         .env(
@@ -223,7 +227,7 @@ fn spawn(
             launch.orphan_timeout.as_millis().to_string(),
         )
         .env("MUSTER_RANK_HOST", launch.host.to_string())
-        .env(TOKEN, token)
+        .env(TOKEN_ENV_VAR, token)
         .env("MUSTER_RANK_JOB", &key.job)
         .env("MUSTER_RANK_HISTORY", key.history.to_string())
         .env("MUSTER_RANK_GENERATION", key.generation.to_string())
@@ -242,10 +246,10 @@ fn spawn(
         .process_group(0)
         .kill_on_drop(false);
     if let Some(index) = cuda {
-        let number = launch.gpus.get(index as usize).ok_or_else(|| {
-            let number = launch.gpus.len();
+        let uuid = launch.gpus.get(index as usize).ok_or_else(|| {
+            let num_gpus = launch.gpus.len();
             io::Error::other(format!(
-                "it was assigned GPU {index}, but this worker sees {number} (indices start \
+                "it was assigned GPU {index}, but this worker sees {num_gpus} (indices start \
                  at 0)"
             ))
         })?;
@@ -253,7 +257,7 @@ fn spawn(
         // index 0 in every rank, and kernel data cached by device index applies to every GPU on
         // this machine.
         command
-            .env("CUDA_VISIBLE_DEVICES", number)
+            .env("CUDA_VISIBLE_DEVICES", uuid)
             .env("MUSTER_RANK_CUDA", "0");
     }
     if launch.shares_gpus {
@@ -266,10 +270,10 @@ fn spawn(
     if launch.inherits_stdin {
         command.env("MUSTER_TREE", "1");
     }
-    let tail = Tail::begin(log, launch.roster.offset_file(&place))?;
+    let tail = Tail::from_end(log, launch.roster.offset_file(&process_key))?;
     let child = command.spawn()?;
-    if let Some(process) = child.id().and_then(ProcessIdentity::of) {
-        launch.roster.started(&place, process);
+    if let Some(process) = child.id().and_then(ProcessIdentity::from_pid) {
+        launch.roster.record_start(&process_key, process);
     }
     Ok((child, tail))
 }
@@ -277,43 +281,44 @@ fn spawn(
 impl Supervisor {
     /// Waits for a process to exit, and forwards its output in the meantime.
     async fn supervise(&self, mut process: RankProcess, mut tail: Tail) -> Exit {
-        let mut polls = tokio::time::interval(POLL_INTERVAL);
-        polls.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut detector = OomDetector::begin();
-        let (mut is_killed, mut is_leaving) = (false, false);
-        let waited = loop {
+        let mut poll_timer = tokio::time::interval(POLL_INTERVAL);
+        poll_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut detector = OomDetector::new();
+        let (mut is_kill_sent, mut is_leaving) = (false, false);
+        let wait_result = loop {
             tokio::select! {
                 biased;
-                () = self.kill.cancelled(), if !is_killed => {
-                    is_killed = true;
+                () = self.kill.cancelled(), if !is_kill_sent => {
+                    is_kill_sent = true;
                     process.kill();
                 }
                 () = self.leave.cancelled(), if !is_leaving => {
                     is_leaving = true;
-                    process.leave();
+                    process.request_shutdown();
                 }
-                waited = process.ended() => break waited,
-                _ = polls.tick() => {
+                wait_result = process.wait() => break wait_result,
+                _ = poll_timer.tick() => {
                     process.pid().into_iter().for_each(|pid| detector.sample(pid));
                     self.send_new_lines(&mut tail);
                 }
             }
         };
-        let log_tail = self.finish(&mut tail);
-        let (reason, status, may_be_killed) = match waited {
+        let log_tail = self.flush_log(&mut tail);
+        let (reason, status, may_be_sigkill) = match wait_result {
             Some(Ok(status)) => (
-                describe(status),
+                describe_status(status),
                 Some(status),
                 status.signal() == Some(Signal::KILL.as_raw()),
             ),
             Some(Err(error)) => (error.to_string(), None, false),
             None => (EXIT_CODE_UNKNOWN.to_owned(), None, true),
         };
-        let by_another = !is_killed && may_be_killed;
-        let oom_kill = by_another.then(|| detector.oom_kill()).flatten();
-        let (reason, repeats) = oom_kill.map_or((reason, String::new()), |oom_kill| {
-            (oom_kill.reason, oom_kill.repeats)
-        });
+        let is_killed_externally = !is_kill_sent && may_be_sigkill;
+        let oom_kill = is_killed_externally.then(|| detector.oom_kill()).flatten();
+        let (reason, permanent_failure_reason) = oom_kill
+            .map_or((reason, String::new()), |oom_kill| {
+                (oom_kill.reason, oom_kill.permanent_failure_reason)
+            });
         Exit {
             reason,
             signal: status
@@ -323,18 +328,18 @@ impl Supervisor {
                 .and_then(|status| status.code())
                 .map(i32::unsigned_abs),
             log_tail,
-            repeats,
+            permanent_failure_reason,
         }
     }
 
     /// Sends the new lines of a log. While no coordinator accepts them, they stay in the file.
     fn send_new_lines(&self, tail: &mut Tail) {
         let log_sender = self.log_sender.borrow();
-        let sent = match &*log_sender {
+        let result = match &*log_sender {
             Some(sender) => tail.read(false).map(|lines| self.send(sender, lines)),
-            None => tail.bound(),
+            None => tail.truncate_if_full(),
         };
-        if let Err(error) = sent {
+        if let Err(error) = result {
             let key = self.key.borrow();
             tracing::debug!(
                 "cannot read the log of rank {} of job {}: {error}",
@@ -345,7 +350,7 @@ impl Supervisor {
     }
 
     /// Sends the rest of a log and returns its last lines.
-    fn finish(&self, tail: &mut Tail) -> String {
+    fn flush_log(&self, tail: &mut Tail) -> String {
         while let Ok(lines) = tail.read(true)
             && !lines.is_empty()
         {
@@ -366,7 +371,7 @@ impl Supervisor {
             key: Some(key),
             reason: exit.reason,
             log_tail: exit.log_tail,
-            repeats: exit.repeats,
+            repeats: exit.permanent_failure_reason,
             signal: exit.signal.unwrap_or(0),
             exit_code: exit.exit_code.unwrap_or(0),
         }));
@@ -389,7 +394,7 @@ pub(crate) fn send_lines(sender: &LogSender, key: &v1::RankKey, lines: Vec<Strin
     }
 }
 
-fn describe(status: ExitStatus) -> String {
+fn describe_status(status: ExitStatus) -> String {
     match (status.signal(), status.code()) {
         (Some(signal), _) => format!("signal {signal}"),
         (None, Some(code)) => format!("exit code {code}"),

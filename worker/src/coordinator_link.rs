@@ -18,9 +18,9 @@ use tonic::{Code, Response, Status, Streaming};
 use crate::host::{self, HostOptions};
 use crate::task_event::{EventSender, LogSender, TaskEvent};
 
-/// The initial delay between connection attempts; it doubles up to [`MAX_WAIT`].
-const MIN_WAIT: Duration = Duration::from_millis(100);
-const MAX_WAIT: Duration = Duration::from_secs(2);
+/// The initial delay between connection attempts; it doubles up to [`MAX_BACKOFF`].
+const MIN_BACKOFF: Duration = Duration::from_millis(100);
+const MAX_BACKOFF: Duration = Duration::from_secs(2);
 
 /// The interval between warnings that no coordinator is responding.
 const WARN_INTERVAL: Duration = Duration::from_secs(5);
@@ -29,25 +29,25 @@ const WARN_INTERVAL: Duration = Duration::from_secs(5);
 const ACCEPT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The maximum number of log lines queued for a slow connection; further lines are dropped.
-const MAX_WAITING_LINES: usize = 4096;
+const MAX_QUEUED_LINES: usize = 4096;
 
 const MAX_MESSAGE_BYTES: usize = 16 << 20;
 
-/// Stays connected to the leader until `ended` is cancelled.
-pub(crate) async fn keep_connected(
+/// Stays connected to the leader until `cancel` is cancelled.
+pub(crate) async fn maintain_connection(
     mut route: Route,
     host: HostOptions,
     events: EventSender,
-    ended: CancellationToken,
+    cancel: CancellationToken,
 ) {
-    let mut wait = MIN_WAIT;
-    let mut silent_since = Instant::now();
+    let mut backoff = MIN_BACKOFF;
+    let mut disconnected_since = Instant::now();
     let mut last_warning = None::<Instant>;
     loop {
         let address = route.current().to_owned();
         let start = Instant::now();
         let outcome = tokio::select! {
-            () = ended.cancelled() => return,
+            () = cancel.cancelled() => return,
             outcome = connect(&route, &host, &events) => outcome,
         };
         let status = match outcome {
@@ -55,10 +55,10 @@ pub(crate) async fn keep_connected(
             Ok(status) => {
                 // A coordinator that closes every stream immediately is not the leader or rejects
                 // this worker.
-                if start.elapsed() > MIN_WAIT {
+                if start.elapsed() > MIN_BACKOFF {
                     let now = Instant::now();
                     // Warn again only if no coordinator responds for a while.
-                    (wait, silent_since, last_warning) = (MIN_WAIT, now, Some(now));
+                    (backoff, disconnected_since, last_warning) = (MIN_BACKOFF, now, Some(now));
                     route.answered();
                     tracing::warn!("the stream to {address} closed: {}", status.message());
                 }
@@ -78,9 +78,9 @@ pub(crate) async fn keep_connected(
             );
             continue;
         }
-        if last_warning.is_none_or(|at| at.elapsed() > WARN_INTERVAL) {
+        if last_warning.is_none_or(|time| time.elapsed() > WARN_INTERVAL) {
             last_warning = Some(Instant::now());
-            let seconds = silent_since.elapsed().as_secs();
+            let seconds = disconnected_since.elapsed().as_secs();
             tracing::warn!(
                 "no coordinator has accepted this worker for {seconds} s; {address}: {}; \
                  retrying",
@@ -88,10 +88,10 @@ pub(crate) async fn keep_connected(
             );
         }
         tokio::select! {
-            () = ended.cancelled() => return,
-            () = tokio::time::sleep(wait) => {}
+            () = cancel.cancelled() => return,
+            () = tokio::time::sleep(backoff) => {}
         }
-        wait = (wait * 2).min(MAX_WAIT);
+        backoff = (backoff * 2).min(MAX_BACKOFF);
     }
 }
 
@@ -155,16 +155,16 @@ async fn run_streams(
     let messages = UnboundedReceiverStream::new(control).map(|message| v1::FromWorker {
         message: Some(message),
     });
-    let orders = accepted(clients.control.control(messages), timeout).await?;
+    let orders = wait_for_accept(clients.control.control(messages), timeout).await?;
     let records = UnboundedReceiverStream::new(records).map(|record| v1::BulkItem {
         item: Some(v1::bulk_item::Item::Record(record)),
     });
-    let (lines, lines_from_ranks) = mpsc::channel(MAX_WAITING_LINES);
+    let (lines, lines_from_ranks) = mpsc::channel(MAX_QUEUED_LINES);
     let lines_from_ranks = ReceiverStream::new(lines_from_ranks).map(|line| v1::BulkItem {
         item: Some(v1::bulk_item::Item::Log(line)),
     });
     let items = records.merge(lines_from_ranks);
-    let acks = accepted(clients.bulk.bulk(items), timeout).await?;
+    let acks = wait_for_accept(clients.bulk.bulk(items), timeout).await?;
     // Wait until the stream is accepted: lines sent to a coordinator that rejects it would be lost.
     let accepts_logs = TaskEvent::AcceptsLogs(LogSender(lines));
     events.send(accepts_logs).map_err(|_| shutting_down())?;
@@ -176,12 +176,12 @@ async fn run_streams(
 
 /// Waits for the coordinator to accept a stream. The timeout keeps a coordinator that connects but
 /// never responds from blocking attempts to reach another one.
-async fn accepted<T>(
-    answer: impl Future<Output = Result<Response<T>, Status>>,
+async fn wait_for_accept<T>(
+    response: impl Future<Output = Result<Response<T>, Status>>,
     timeout: Duration,
 ) -> Result<T, Status> {
-    match tokio::time::timeout(timeout, answer).await {
-        Ok(answer) => answer.map(Response::into_inner),
+    match tokio::time::timeout(timeout, response).await {
+        Ok(response) => response.map(Response::into_inner),
         Err(_) => Err(Status::unavailable(format!(
             "it accepted the connection but did not respond for {} s",
             timeout.as_secs()
@@ -200,7 +200,7 @@ async fn read_orders(mut orders: Streaming<v1::ToWorker>, events: &EventSender) 
                 }
             }
             Ok(Some(_)) => {}
-            other => return end_status(other),
+            other => return close_status(other),
         }
     }
 }
@@ -213,12 +213,12 @@ async fn read_acks(mut acks: Streaming<v1::RecordAck>, events: &EventSender) -> 
                     return shutting_down();
                 }
             }
-            other => return end_status(other),
+            other => return close_status(other),
         }
     }
 }
 
-fn end_status<T>(outcome: Result<T, Status>) -> Status {
+fn close_status<T>(outcome: Result<T, Status>) -> Status {
     match outcome {
         Ok(_) => Status::unavailable("closed by the coordinator"),
         Err(status) => status,

@@ -25,12 +25,12 @@ mod visible;
 pub use inventory::Inventory;
 pub use libraries::{Libdevice, Library, libdevice, libraries};
 pub use offer::{Choice, offered};
-pub use source::{Absent, Driver, Gpu, Seen, Source};
+pub use source::{Driver, Gpu, GpuList, Source, SourceError};
 pub use visible::Environment;
 
 pub(crate) use claim::Claims;
 pub(crate) use nvml::GpuMeter;
-pub(crate) use offer::{registered, uuids_by_index};
+pub(crate) use offer::{gpus_to_proto, uuids_by_index};
 
 #[cfg(test)]
 mod tests;

@@ -9,7 +9,7 @@ use tokio::net::{TcpListener, UdpSocket, lookup_host};
 use tokio::time::timeout;
 
 /// The delay between attempts, for example while a booting machine has no network yet.
-const RETRY_WAIT: Duration = Duration::from_millis(500);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// The interval between warnings that no address was found.
 const WARN_INTERVAL: Duration = Duration::from_secs(5);
@@ -19,60 +19,65 @@ const WARN_INTERVAL: Duration = Duration::from_secs(5);
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The time to wait for a configured address to be assigned to this machine.
-const APPEARANCE_TIMEOUT: Duration = Duration::from_secs(30);
+const ADDRESS_WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The options that determine a worker's address.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct HostOptions {
     /// The host name or address that the user configured, if any.
-    pub(crate) given: Option<String>,
+    pub(crate) configured: Option<String>,
     /// The interface whose address is used if no host is configured.
     pub(crate) interface: Option<String>,
     /// The coordinators' addresses, each `host:port`.
     pub(crate) join: Vec<String>,
 }
 
-/// Finds the address. `known` is the previous daemon's address, which is used as a fallback so that
+/// Finds the address. `previous` is the last daemon's address, which is used as a fallback so that
 /// its ranks do not have to wait while the network is down.
 ///
 /// # Errors
 /// Returns an error message, with a suggested fix, if other machines cannot reach the configured
 /// host.
-pub(crate) async fn find(options: &HostOptions, known: Option<IpAddr>) -> Result<IpAddr, String> {
-    let begun = Instant::now();
+pub(crate) async fn find(
+    options: &HostOptions,
+    previous: Option<IpAddr>,
+) -> Result<IpAddr, String> {
+    let start = Instant::now();
     let mut last_warning = None::<Instant>;
     loop {
-        let found = match known {
-            Some(known) => {
-                let found = timeout(LOOKUP_TIMEOUT, look_up(options)).await;
-                found.unwrap_or(Ok(known))
+        let result = match previous {
+            Some(previous) => {
+                let result = timeout(LOOKUP_TIMEOUT, look_up(options)).await;
+                result.unwrap_or(Ok(previous))
             }
             None => look_up(options).await,
         };
-        let reason = match (found, known) {
+        let reason = match (result, previous) {
             (Ok(address), _) => return Ok(address),
             (Err(LookupError::Permanent(reason)), _) => return Err(reason),
-            (Err(_), Some(known)) => return Ok(known),
-            (Err(LookupError::NotLocal(reason)), None) if begun.elapsed() > APPEARANCE_TIMEOUT => {
+            (Err(_), Some(previous)) => return Ok(previous),
+            (Err(LookupError::NotLocal(reason)), None)
+                if start.elapsed() > ADDRESS_WAIT_TIMEOUT =>
+            {
                 return Err(reason);
             }
             (Err(LookupError::Temporary(reason) | LookupError::NotLocal(reason)), None) => reason,
         };
-        if last_warning.is_none_or(|at| at.elapsed() > WARN_INTERVAL) {
+        if last_warning.is_none_or(|time| time.elapsed() > WARN_INTERVAL) {
             last_warning = Some(Instant::now());
             tracing::warn!(
                 "cannot determine this machine's address yet: {reason}; retrying (use \
                  --host to set it)"
             );
         }
-        tokio::time::sleep(RETRY_WAIT).await;
+        tokio::time::sleep(RETRY_DELAY).await;
     }
 }
 
 /// Looks up the current address once. Returns `None` on failure.
 pub(crate) async fn current(options: &HostOptions) -> Option<IpAddr> {
-    let found = timeout(LOOKUP_TIMEOUT, look_up(options)).await;
-    found.ok()?.ok()
+    let result = timeout(LOOKUP_TIMEOUT, look_up(options)).await;
+    result.ok()?.ok()
 }
 
 /// Whether the address belongs to this machine, so that ranks can listen on it.
@@ -90,9 +95,9 @@ fn is_not_local(error: &io::Error) -> bool {
 /// Looks up the address once and checks that ranks can listen on it.
 async fn look_up(options: &HostOptions) -> Result<IpAddr, LookupError> {
     let source = source_address(&options.join).await;
-    let address = match (&options.given, &options.interface) {
+    let address = match (&options.configured, &options.interface) {
         (Some(host), _) => resolve(host, source.ok()).await?,
-        (None, Some(name)) => of_interface(name, source.ok())?,
+        (None, Some(name)) => interface_address(name, source.ok())?,
         (None, None) => source.map_err(LookupError::Temporary)?,
     };
     match TcpListener::bind((address, 0)).await {
@@ -124,10 +129,10 @@ async fn resolve(host: &str, source: Option<IpAddr>) -> Result<IpAddr, LookupErr
     if let Ok(address) = host.parse() {
         return Ok(address);
     }
-    let found = lookup_host((host, 0)).await;
-    let found = found.map_err(|error| LookupError::Temporary(format!("{host}: {error}")))?;
-    let all = found.map(|address| address.ip());
-    match (best_of(all, source), source) {
+    let result = lookup_host((host, 0)).await;
+    let result = result.map_err(|error| LookupError::Temporary(format!("{host}: {error}")))?;
+    let candidates = result.map(|address| address.ip());
+    match (best_address(candidates, source), source) {
         (None, _) => Err(LookupError::Temporary(format!("{host} has no address"))),
         (Some(address), Some(source)) if !is_routable(address) && is_routable(source) => {
             Err(LookupError::Permanent(format!(
@@ -140,12 +145,13 @@ async fn resolve(host: &str, source: Option<IpAddr>) -> Result<IpAddr, LookupErr
 }
 
 /// Returns the best address of the named interface.
-fn of_interface(name: &str, source: Option<IpAddr>) -> Result<IpAddr, LookupError> {
-    let all = if_addrs::get_if_addrs();
-    let all = all.map_err(|error| LookupError::Temporary(format!("{name}: {error}")))?;
-    let own = all.iter().filter(|interface| interface.name == name);
-    best_of(own.map(if_addrs::Interface::ip), source).ok_or_else(|| {
-        let others: Vec<_> = all
+fn interface_address(name: &str, source: Option<IpAddr>) -> Result<IpAddr, LookupError> {
+    let candidates = if_addrs::get_if_addrs();
+    let candidates =
+        candidates.map_err(|error| LookupError::Temporary(format!("{name}: {error}")))?;
+    let matching = candidates.iter().filter(|interface| interface.name == name);
+    best_address(matching.map(if_addrs::Interface::ip), source).ok_or_else(|| {
+        let others: Vec<_> = candidates
             .iter()
             .map(|other| format!("{} ({})", other.name, other.ip()))
             .collect();
@@ -158,11 +164,15 @@ fn of_interface(name: &str, source: Option<IpAddr>) -> Result<IpAddr, LookupErro
 
 /// Returns the address that other machines are most likely to reach. Systems that resolve their own
 /// name locally often list unreachable addresses first.
-fn best_of(all: impl Iterator<Item = IpAddr>, source: Option<IpAddr>) -> Option<IpAddr> {
-    all.min_by_key(|address| {
-        let is_other_family = source.is_some_and(|own| own.is_ipv4() != address.is_ipv4());
-        let is_known = is_routable(*address) || address.is_loopback();
-        (!is_routable(*address), !is_known, is_other_family)
+fn best_address(
+    candidates: impl Iterator<Item = IpAddr>,
+    source: Option<IpAddr>,
+) -> Option<IpAddr> {
+    candidates.min_by_key(|address| {
+        let is_other_family =
+            source.is_some_and(|source_ip| source_ip.is_ipv4() != address.is_ipv4());
+        let is_usable = is_routable(*address) || address.is_loopback();
+        (!is_routable(*address), !is_usable, is_other_family)
     })
 }
 
@@ -182,8 +192,8 @@ async fn source_address(join: &[String]) -> Result<IpAddr, String> {
     let mut reason = "no coordinator is configured".to_owned();
     for address in join {
         match source_address_to(address).await {
-            Ok(own) if own.is_loopback() => loopback = Some(own),
-            Ok(own) => return Ok(own),
+            Ok(local) if local.is_loopback() => loopback = Some(local),
+            Ok(local) => return Ok(local),
             Err(error) => reason = format!("{address}: {error}"),
         }
     }
@@ -193,24 +203,24 @@ async fn source_address(join: &[String]) -> Result<IpAddr, String> {
 /// Returns the local address that the kernel picks for a UDP socket connected to `host:port`.
 /// Nothing is sent, so the coordinator does not need to be running.
 async fn source_address_to(address: &str) -> io::Result<IpAddr> {
-    let mut last = io::Error::from(io::ErrorKind::AddrNotAvailable);
-    for to in lookup_host(address).await? {
-        let from = match to {
+    let mut last_error = io::Error::from(io::ErrorKind::AddrNotAvailable);
+    for remote in lookup_host(address).await? {
+        let bind_address = match remote {
             SocketAddr::V4(_) => IpAddr::V4(Ipv4Addr::UNSPECIFIED),
             SocketAddr::V6(_) => IpAddr::V6(Ipv6Addr::UNSPECIFIED),
         };
         // The machine may have no IPv4 or no IPv6 address at all.
         let connected = async {
-            let socket = UdpSocket::bind((from, 0)).await?;
-            socket.connect(to).await?;
+            let socket = UdpSocket::bind((bind_address, 0)).await?;
+            socket.connect(remote).await?;
             socket.local_addr()
         };
         match connected.await {
-            Ok(own) => return Ok(own.ip()),
-            Err(error) => last = error,
+            Ok(local) => return Ok(local.ip()),
+            Err(error) => last_error = error,
         }
     }
-    Err(last)
+    Err(last_error)
 }
 
 #[cfg(test)]
@@ -219,9 +229,9 @@ mod tests {
 
     const LOOPBACK: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 
-    fn options(given: Option<&str>, join: &str) -> HostOptions {
+    fn options(configured: Option<&str>, join: &str) -> HostOptions {
         HostOptions {
-            given: given.map(str::to_owned),
+            configured: configured.map(str::to_owned),
             interface: None,
             join: vec![join.to_owned()],
         }
@@ -229,26 +239,29 @@ mod tests {
 
     #[tokio::test]
     async fn host_defaults_to_the_source_address_and_can_be_overridden() {
-        let find = async |given| find(&options(given, "127.0.0.1:4600"), None).await;
+        let find = async |configured| find(&options(configured, "127.0.0.1:4600"), None).await;
         assert_eq!(find(None).await, Ok(LOOPBACK));
-        let given = find(Some("127.0.0.2")).await;
-        assert_eq!(given, Ok(IpAddr::from([127, 0, 0, 2])));
-        let given = find(Some("localhost")).await.unwrap();
-        assert!(given.is_loopback(), "{given}");
+        let configured = find(Some("127.0.0.2")).await;
+        assert_eq!(configured, Ok(IpAddr::from([127, 0, 0, 2])));
+        let configured = find(Some("localhost")).await.unwrap();
+        assert!(configured.is_loopback(), "{configured}");
     }
 
     #[tokio::test]
     async fn interface_address_is_used_unless_a_host_is_given() {
-        let at = async |host, name: &str| {
+        let look_up_with = async |host, name: &str| {
             look_up(&HostOptions {
                 interface: Some(name.to_owned()),
                 ..options(host, "127.0.0.1:4600")
             })
             .await
         };
-        assert_eq!(at(None, "lo").await, Ok(LOOPBACK));
-        assert_eq!(at(Some("127.0.0.2"), "lo").await, Ok([127, 0, 0, 2].into()));
-        let Err(LookupError::NotLocal(reason)) = at(None, "no-such").await else {
+        assert_eq!(look_up_with(None, "lo").await, Ok(LOOPBACK));
+        assert_eq!(
+            look_up_with(Some("127.0.0.2"), "lo").await,
+            Ok([127, 0, 0, 2].into())
+        );
+        let Err(LookupError::NotLocal(reason)) = look_up_with(None, "no-such").await else {
             panic!("expected a NotLocal error");
         };
         assert!(reason.contains("lo (127.0.0.1)"), "{reason}");
@@ -263,8 +276,8 @@ mod tests {
         };
         assert!(reason.contains("cannot listen on 192.0.2.1"), "{reason}");
         assert_eq!(current(&foreign).await, None);
-        let known = IpAddr::from([10, 0, 0, 2]);
-        assert_eq!(find(&foreign, Some(known)).await, Ok(known));
+        let previous = IpAddr::from([10, 0, 0, 2]);
+        assert_eq!(find(&foreign, Some(previous)).await, Ok(previous));
     }
 
     #[tokio::test]
@@ -278,24 +291,24 @@ mod tests {
 
     #[test]
     fn routable_address_is_preferred() {
-        let best = |all: &[&str], source: &str| {
-            let all = all.iter().map(|one| one.parse().unwrap());
-            best_of(all, source.parse().ok()).map(|best| best.to_string())
+        let best = |candidates: &[&str], source: &str| {
+            let candidates = candidates.iter().map(|address| address.parse().unwrap());
+            best_address(candidates, source.parse().ok()).map(|best| best.to_string())
         };
-        let taken = |address: &str| Some(address.to_owned());
-        let by_itself = ["fe80::1", "10.0.0.1"];
-        assert_eq!(best(&by_itself, "10.0.0.1"), taken("10.0.0.1"));
-        let both = ["2001:db8::1", "10.0.0.1"];
-        assert_eq!(best(&both, "10.0.0.1"), taken("10.0.0.1"));
-        assert_eq!(best(&both, "2001:db8::1"), taken("2001:db8::1"));
-        assert_eq!(best(&["fe80::1", "127.0.1.1"], ""), taken("127.0.1.1"));
+        let some = |address: &str| Some(address.to_owned());
+        let with_link_local = ["fe80::1", "10.0.0.1"];
+        assert_eq!(best(&with_link_local, "10.0.0.1"), some("10.0.0.1"));
+        let dual_stack = ["2001:db8::1", "10.0.0.1"];
+        assert_eq!(best(&dual_stack, "10.0.0.1"), some("10.0.0.1"));
+        assert_eq!(best(&dual_stack, "2001:db8::1"), some("2001:db8::1"));
+        assert_eq!(best(&["fe80::1", "127.0.1.1"], ""), some("127.0.1.1"));
         assert_eq!(best(&[], ""), None);
     }
 
     #[tokio::test]
     async fn daemon_keeps_the_previous_address_while_the_network_is_down() {
-        let known = IpAddr::from([10, 0, 0, 2]);
-        let found = find(&options(None, "no port"), Some(known)).await;
-        assert_eq!(found, Ok(known));
+        let previous = IpAddr::from([10, 0, 0, 2]);
+        let result = find(&options(None, "no port"), Some(previous)).await;
+        assert_eq!(result, Ok(previous));
     }
 }

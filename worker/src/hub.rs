@@ -1,6 +1,6 @@
 //! The hub: the task that owns the agent (the worker's state machine). It passes events from the
 //! other tasks to the agent and executes the agent's outputs. It also maintains the unacknowledged
-//! records and the process roster.
+//! records and the roster (the on-disk process records).
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -26,19 +26,19 @@ use crate::shutdown::{GracefulShutdown, Shutdown};
 use crate::stacks;
 use crate::task_event::{EventSender, LogSender, TaskEvent};
 
-mod end;
 mod registration;
+mod shutdown;
 mod start;
 
 use registration::Registration;
 use start::ProbeBackoff;
 
 /// The heartbeat interval, until the coordinator requests a different one.
-const HEARTBEAT: Duration = Duration::from_millis(250);
+const DEFAULT_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The time to wait for adopted processes to reconnect before registering with the
 /// coordinator.
-const RETURN_TIMEOUT: Duration = Duration::from_secs(2);
+const RECONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The hub's state for one process.
 struct Process {
@@ -82,12 +82,12 @@ pub(crate) struct Hub {
     control: Option<mpsc::UnboundedSender<ToCoordinator>>,
     records: Option<mpsc::UnboundedSender<v1::StepRecord>>,
     log_sender: watch::Sender<Option<LogSender>>,
-    heartbeat: Duration,
+    heartbeat_interval: Duration,
     /// Cancelled once the process list may be sent to the coordinator. Any earlier, the coordinator
     /// would assume that a process that has not reconnected yet has exited.
-    is_complete: CancellationToken,
+    ready_to_register: CancellationToken,
     /// The number of connections and messages that the rank listener has rejected.
-    num_refusals: u64,
+    num_rejections: u64,
     registration: Registration,
     /// The machine's new address after it lost the old one. Takes effect once the running ranks
     /// have exited.
@@ -97,9 +97,9 @@ pub(crate) struct Hub {
     /// The delay before retrying a failed probe.
     probe_backoff: ProbeBackoff,
     /// The reason the coordinator rejected this worker. The worker exits once this is set.
-    refused: Option<String>,
+    rejection_reason: Option<String>,
     /// Set once the worker is asked to shut down.
-    leaving: Option<GracefulShutdown>,
+    graceful_shutdown: Option<GracefulShutdown>,
     machine: Meter,
     /// The trace that each job's local ranks belong to.
     traces: BTreeMap<String, Trace>,
@@ -122,29 +122,29 @@ impl Hub {
             control: None,
             records: None,
             log_sender: watch::Sender::new(None),
-            heartbeat: HEARTBEAT,
-            is_complete: CancellationToken::new(),
-            num_refusals: 0,
+            heartbeat_interval: DEFAULT_HEARTBEAT_INTERVAL,
+            ready_to_register: CancellationToken::new(),
+            num_rejections: 0,
             next_host: None,
             is_probing: false,
             probe_backoff: ProbeBackoff::default(),
-            refused: None,
-            leaving: None,
+            rejection_reason: None,
+            graceful_shutdown: None,
             machine,
             traces: BTreeMap::new(),
         }
     }
 
     /// Returns a token that is cancelled once the process list may be sent to the coordinator.
-    pub(crate) fn is_complete(&self) -> CancellationToken {
-        self.is_complete.clone()
+    pub(crate) fn ready_to_register(&self) -> CancellationToken {
+        self.ready_to_register.clone()
     }
 
     /// Adopts an earlier daemon's process. A missing handle means that it has exited.
     pub(crate) fn adopt(&mut self, entry: Entry, handle: Option<ProcessHandle>) {
         let Entry { key, token, .. } = entry;
         let pid = handle.as_ref().map(ProcessHandle::pid);
-        self.input(Input::Adopted {
+        self.handle_input(Input::Adopted {
             key: key.clone(),
             pid: pid.unwrap_or_default(),
         });
@@ -156,7 +156,7 @@ impl Hub {
             self.supervisor(&process),
             self.launch.clone(),
             handle,
-            entry.exited,
+            entry.exit,
         );
         self.processes.insert(place(&key), process);
         tokio::spawn(adopted);
@@ -179,44 +179,44 @@ impl Hub {
         mut events: mpsc::UnboundedReceiver<TaskEvent>,
         shutdown: Shutdown,
     ) -> Result<(), Error> {
-        let mut beats = tokio::time::interval(self.heartbeat);
-        beats.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut return_timeout = std::pin::pin!(tokio::time::sleep(RETURN_TIMEOUT));
+        let mut heartbeat_timer = tokio::time::interval(self.heartbeat_interval);
+        heartbeat_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut reconnect_timeout = std::pin::pin!(tokio::time::sleep(RECONNECT_TIMEOUT));
         loop {
             if !self
                 .processes
                 .values()
                 .any(|process| process.is_awaiting_reconnect)
             {
-                self.is_complete.cancel();
+                self.ready_to_register.cancel();
             }
-            if self.has_left() {
+            if self.is_shutdown_complete() {
                 break;
             }
             tokio::select! {
                 () = shutdown.at_once.cancelled() => break,
-                () = shutdown.asked.cancelled(), if self.leaving.is_none() => self.leave(),
-                () = &mut return_timeout, if !self.is_complete.is_cancelled() => {
+                () = shutdown.asked.cancelled(), if self.graceful_shutdown.is_none() => self.begin_shutdown(),
+                () = &mut reconnect_timeout, if !self.ready_to_register.is_cancelled() => {
                     tracing::warn!("some ranks of the previous daemon have not reconnected yet");
-                    self.is_complete.cancel();
+                    self.ready_to_register.cancel();
                 }
-                _ = beats.tick() => {
+                _ = heartbeat_timer.tick() => {
                     self.send_heartbeat();
                     self.check_libraries();
                     self.move_to_next_host();
                 }
                 Some(event) = events.recv() => self.handle(event),
             }
-            if beats.period() != self.heartbeat {
-                beats = tokio::time::interval(self.heartbeat);
-                beats.set_missed_tick_behavior(MissedTickBehavior::Delay);
+            if heartbeat_timer.period() != self.heartbeat_interval {
+                heartbeat_timer = tokio::time::interval(self.heartbeat_interval);
+                heartbeat_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
             }
-            if self.refused.is_some() {
+            if self.rejection_reason.is_some() {
                 break;
             }
         }
-        self.give_up_unstarted();
-        self.input(Input::Shutdown);
+        self.report_unstarted_exits();
+        self.handle_input(Input::Shutdown);
         while !self.processes.is_empty() {
             let Some(event) = events.recv().await else {
                 break;
@@ -226,7 +226,7 @@ impl Hub {
             }
         }
         self.close_streams(&mut events).await;
-        self.refused
+        self.rejection_reason
             .map_or(Ok(()), |reason| Err(Error::Refused(reason)))
     }
 
@@ -245,13 +245,13 @@ impl Hub {
                 }
                 self.control = Some(control);
                 self.records = Some(records);
-                self.input(Input::Connected);
-                self.announce_leaving();
+                self.handle_input(Input::Connected);
+                self.announce_shutdown();
             }
             TaskEvent::HostAddress(host) => {
                 // A machine may have several addresses, and its name may resolve to any of them.
-                let stays = host == self.launch.host || host::is_local(self.launch.host);
-                self.next_host = (!stays).then_some(host);
+                let is_unchanged = host == self.launch.host || host::is_local(self.launch.host);
+                self.next_host = (!is_unchanged).then_some(host);
                 self.move_to_next_host();
             }
             TaskEvent::AcceptsLogs(log_sender) => {
@@ -261,16 +261,16 @@ impl Hub {
                 self.control = None;
                 self.records = None;
                 self.log_sender.send_replace(None);
-                self.input(Input::Disconnected);
+                self.handle_input(Input::Disconnected);
             }
-            TaskEvent::Probed(probed) => self.probed(*probed),
+            TaskEvent::ProbeFinished(probe_result) => self.on_probe_finished(*probe_result),
             TaskEvent::PermissionDenied(reason) => {
                 if self.processes.is_empty() {
-                    self.refused = Some(reason);
+                    self.rejection_reason = Some(reason);
                 }
             }
             TaskEvent::FromCoordinator(FromCoordinator::Refused(refused))
-                if self.processes.is_empty() && self.registration.begin_above(&refused) =>
+                if self.processes.is_empty() && self.registration.bump_incarnation(&refused) =>
             {
                 // The stream closes next, and the worker opens a new one.
             }
@@ -279,7 +279,7 @@ impl Hub {
             }
             TaskEvent::FromCoordinator(message) => {
                 if let FromCoordinator::Welcome(welcome) = &message {
-                    self.heartbeat = Duration::from_millis(welcome.heartbeat_ms.max(1));
+                    self.heartbeat_interval = Duration::from_millis(welcome.heartbeat_ms.max(1));
                 }
                 if let FromCoordinator::Assignment(assignment) = &message
                     && muster_telemetry::is_on()
@@ -287,9 +287,9 @@ impl Hub {
                 {
                     self.traces.insert(assignment.job.clone(), trace);
                 }
-                self.input(Input::FromCoordinator(message));
+                self.handle_input(Input::FromCoordinator(message));
             }
-            TaskEvent::Ack(ack) => self.acknowledged(&ack),
+            TaskEvent::Ack(ack) => self.on_ack(&ack),
             TaskEvent::RankHello {
                 key,
                 token,
@@ -298,17 +298,17 @@ impl Hub {
                 sender,
                 admitted,
             } => {
-                let is_known = self.admit(&key, &token, is_bulk, sender);
-                let _ = admitted.send(is_known);
-                if is_known && !is_bulk {
-                    self.input(if is_new {
+                let is_admitted = self.authenticate(&key, &token, is_bulk, sender);
+                let _ = admitted.send(is_admitted);
+                if is_admitted && !is_bulk {
+                    self.handle_input(if is_new {
                         Input::RankConnected(key)
                     } else {
                         Input::RankReturned(key)
                     });
                 }
             }
-            TaskEvent::FromRank(report) => self.input(Input::FromRank(report)),
+            TaskEvent::FromRank(report) => self.handle_input(Input::FromRank(report)),
             TaskEvent::Record(record) => {
                 if self.unacked.keep(&record)
                     && let Some(records) = &self.records
@@ -316,27 +316,27 @@ impl Hub {
                     let _ = records.send(record);
                 }
             }
-            TaskEvent::Refusal => {
-                self.num_refusals += 1;
+            TaskEvent::ConnectionRejected => {
+                self.num_rejections += 1;
                 tracing::debug!(
                     "the rank listener has rejected {} connections or messages",
-                    self.num_refusals
+                    self.num_rejections
                 );
             }
             TaskEvent::Started { key, pid } => {
                 if let Some(process) = self.processes.get_mut(&place(&key)) {
                     process.pid = Some(pid);
                 }
-                self.input(Input::Started { key, pid });
+                self.handle_input(Input::Started { key, pid });
             }
             TaskEvent::Exited(exited) => {
-                let place = exited.key.as_ref().map(place);
-                if let Some(process) = place.and_then(|place| self.processes.remove(&place)) {
+                let exited_key = exited.key.as_ref().map(place);
+                if let Some(process) = exited_key.and_then(|key| self.processes.remove(&key)) {
                     let key = process.key.borrow();
                     let v1::RankKey { job, process, .. } = &*key;
                     tracing::info!(
                         "process {process} of job {job}, {}, exited: {}",
-                        part(&key),
+                        describe_role(&key),
                         exited.reason
                     );
                     let exit = Exit {
@@ -344,18 +344,18 @@ impl Hub {
                         exit_code: Some(exited.exit_code).filter(|code| *code > 0),
                         reason: exited.reason.clone(),
                         log_tail: exited.log_tail.clone(),
-                        repeats: exited.repeats.clone(),
+                        permanent_failure_reason: exited.repeats.clone(),
                     };
                     self.launch
                         .roster
-                        .ended(&(key.job.clone(), key.process), exit);
+                        .record_exit(&(key.job.clone(), key.process), exit);
                 }
-                self.input(Input::Exited(exited));
+                self.handle_input(Input::Exited(exited));
             }
         }
     }
 
-    fn input(&mut self, input: Input) {
+    fn handle_input(&mut self, input: Input) {
         let mut outputs = Vec::new();
         let num_refused = self.agent.num_refused();
         self.agent.handle(input, &mut outputs);
@@ -367,12 +367,12 @@ impl Hub {
             );
         }
         for output in outputs {
-            self.carry_out(output);
+            self.execute(output);
         }
-        self.launch.roster.keep(|place| self.agent.knows(place));
+        self.launch.roster.retain(|key| self.agent.is_tracking(key));
     }
 
-    fn carry_out(&mut self, output: Output) {
+    fn execute(&mut self, output: Output) {
         match output {
             Output::Start(key, cuda) => self.start_rank(key, cuda),
             Output::Kill(key) => {
@@ -387,7 +387,7 @@ impl Hub {
                 {
                     // Persist the key before sending: if the next daemon did not know the new
                     // history, this process's exit would go unnoticed.
-                    self.launch.roster.assigned(&key);
+                    self.launch.roster.record_assignment(&key);
                     process.key.send_replace(key);
                     // If the rank has exited, a separate event reports that.
                     let _ = control.send(message);
@@ -404,7 +404,7 @@ impl Hub {
                     let _ = control.send(message);
                 }
             }
-            Output::Refused(reason) => self.refused = Some(reason),
+            Output::Refused(reason) => self.rejection_reason = Some(reason),
         }
     }
 
@@ -418,13 +418,13 @@ impl Hub {
             if let Some(pid) = pid.filter(|_| key.job == job) {
                 let sender = sender.clone();
                 tokio::spawn(
-                    async move { child::send_lines(&sender, &key, stacks::of(pid).await) },
+                    async move { child::send_lines(&sender, &key, stacks::dump(pid).await) },
                 );
             }
         }
     }
 
-    fn admit(
+    fn authenticate(
         &mut self,
         key: &v1::RankKey,
         token: &[u8],
@@ -442,9 +442,9 @@ impl Hub {
         } else {
             process.control = Some(sender);
             process.is_awaiting_reconnect = false;
-            process.key.send_if_modified(|known| {
-                let is_changed = known != key;
-                known.clone_from(key);
+            process.key.send_if_modified(|current| {
+                let is_changed = current != key;
+                current.clone_from(key);
                 is_changed
             });
         }
@@ -453,13 +453,13 @@ impl Hub {
 
     /// Forwards an acknowledgement to every process of the history, because any of them may become
     /// rank 0, which sends the records.
-    fn acknowledged(&mut self, ack: &v1::RecordAck) {
+    fn on_ack(&mut self, ack: &v1::RecordAck) {
         self.unacked.acknowledged(ack);
-        let in_history = |process: &&Process| {
+        let is_in_history = |process: &&Process| {
             let key = process.key.borrow();
             key.job == ack.job && key.history == ack.history
         };
-        for process in self.processes.values().filter(in_history) {
+        for process in self.processes.values().filter(is_in_history) {
             if let Some(bulk) = &process.bulk {
                 let _ = bulk.send(v1::to_rank::Message::Ack(ack.clone()));
             }
@@ -468,7 +468,7 @@ impl Hub {
 }
 
 /// Describes a process's role in its job, as a sentence fragment.
-fn part(key: &v1::RankKey) -> String {
+fn describe_role(key: &v1::RankKey) -> String {
     match key.generation {
         0 => "a standby".to_owned(),
         generation => format!("rank {} of world {generation}", key.rank),

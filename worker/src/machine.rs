@@ -14,7 +14,7 @@ use crate::devices::GpuMeter;
 use crate::memory::Memory;
 
 /// The interval between readings.
-const INTERVAL: Duration = Duration::from_secs(5);
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Attaches each reading to one heartbeat.
 pub(crate) struct Meter(watch::Receiver<MachineUse>);
@@ -29,23 +29,24 @@ impl Meter {
     ) -> io::Result<Self> {
         let receiver = sender.subscribe();
         let read = move || {
-            let gpus = GpuMeter::of(gpus);
-            let mut before = Counters::now();
+            let gpus = GpuMeter::new(gpus);
+            let mut previous = Counters::now();
             while !sender.is_closed() {
-                thread::sleep(INTERVAL);
+                thread::sleep(SAMPLE_INTERVAL);
                 let now = Counters::now();
-                let mut machine = now.since(&before);
+                let mut machine = now.usage_since(&previous);
                 let memory = Memory::of_this_process();
-                let all = memory.all_bytes.unwrap_or_default();
-                machine.memory_total_bytes = all;
-                machine.memory_bytes = all.saturating_sub(memory.available_bytes.unwrap_or(all));
+                let total = memory.all_bytes.unwrap_or_default();
+                machine.memory_total_bytes = total;
+                machine.memory_bytes =
+                    total.saturating_sub(memory.available_bytes.unwrap_or(total));
                 if let Ok(disk) = rustix::fs::statvfs(&disk) {
                     machine.disk_free_bytes = disk.f_bavail.saturating_mul(disk.f_frsize);
                     machine.disk_total_bytes = disk.f_blocks.saturating_mul(disk.f_frsize);
                 }
                 machine.gpus = gpus.read();
                 sender.send_replace(machine);
-                before = now;
+                previous = now;
             }
         };
         thread::Builder::new()
@@ -64,10 +65,10 @@ impl Meter {
 
 /// The kernel's cumulative counters since boot.
 struct Counters {
-    at: Instant,
+    time: Instant,
     /// Busy time summed over all CPUs, in clock ticks.
     busy: u64,
-    all: u64,
+    total: u64,
     received: u64,
     sent: u64,
 }
@@ -75,7 +76,7 @@ struct Counters {
 impl Counters {
     fn now() -> Self {
         let read = |path: &str| fs::read_to_string(Path::new("/proc").join(path));
-        let (busy, all) = cpu_times(&read("stat").unwrap_or_default());
+        let (busy, total) = cpu_times(&read("stat").unwrap_or_default());
         let dev = read("net/dev").unwrap_or_default();
         let is_hardware = |name: &str| {
             Path::new("/sys/class/net")
@@ -83,32 +84,32 @@ impl Counters {
                 .join("device")
                 .exists()
         };
-        let (received, sent) = networks(&dev, is_hardware);
+        let (received, sent) = network_bytes(&dev, is_hardware);
         Self {
-            at: Instant::now(),
+            time: Instant::now(),
             busy,
-            all,
+            total,
             received,
             sent,
         }
     }
 
-    fn since(&self, before: &Self) -> MachineUse {
-        let part = |part: u64, whole: f64| {
-            if whole > 0.0 {
-                part as f64 / whole
+    fn usage_since(&self, previous: &Self) -> MachineUse {
+        let ratio = |numerator: u64, denominator: f64| {
+            if denominator > 0.0 {
+                numerator as f64 / denominator
             } else {
                 0.0
             }
         };
-        let seconds = (self.at - before.at).as_secs_f64();
+        let seconds = (self.time - previous.time).as_secs_f64();
         MachineUse {
-            processors: part(
-                self.busy.saturating_sub(before.busy),
-                self.all.saturating_sub(before.all) as f64,
+            processors: ratio(
+                self.busy.saturating_sub(previous.busy),
+                self.total.saturating_sub(previous.total) as f64,
             ),
-            received_bytes_per_s: part(self.received.saturating_sub(before.received), seconds),
-            sent_bytes_per_s: part(self.sent.saturating_sub(before.sent), seconds),
+            received_bytes_per_s: ratio(self.received.saturating_sub(previous.received), seconds),
+            sent_bytes_per_s: ratio(self.sent.saturating_sub(previous.sent), seconds),
             ..MachineUse::default()
         }
     }
@@ -123,21 +124,21 @@ fn cpu_times(stat: &str) -> (u64, u64) {
         .take(8)
         .map_while(|time| time.parse().ok())
         .collect();
-    let all: u64 = times.iter().sum();
+    let total: u64 = times.iter().sum();
     let idle: u64 = times.iter().skip(3).take(2).sum();
-    (all - idle, all)
+    (total - idle, total)
 }
 
 /// Returns the bytes received and sent, from `/proc/net/dev`. Virtual interfaces such as bridges
 /// are skipped, because the hardware interfaces already count their traffic. If there are no
 /// hardware interfaces, as in a container, all but loopback are counted.
-fn networks(dev: &str, is_hardware: impl Fn(&str) -> bool) -> (u64, u64) {
+fn network_bytes(dev: &str, is_hardware: impl Fn(&str) -> bool) -> (u64, u64) {
     let lines = dev.lines().filter_map(|line| line.split_once(':'));
-    let all: Vec<(&str, &str)> = lines
+    let interfaces: Vec<(&str, &str)> = lines
         .map(|(name, numbers)| (name.trim(), numbers))
         .collect();
-    let has_hardware = all.iter().any(|(name, _)| is_hardware(name));
-    let counts = all
+    let has_hardware = interfaces.iter().any(|(name, _)| is_hardware(name));
+    let counts = interfaces
         .iter()
         .filter(|(name, _)| is_hardware(name) || !has_hardware && *name != "lo");
     counts.fold((0, 0), |(received, sent), (_, numbers)| {
@@ -161,29 +162,29 @@ mod tests {
         let dev = "Inter-|   Receive | Transmit\n face |bytes packets|bytes\n    lo: 9 9 0 0 0 0 0 0 9 9 0 0 0 0 0 0\n  \
                    eth0:1000 3 0 0 0 0 0 0 200 2 0 0 0 0 0 0\n\
                    br0: 10 3 0 0 0 0 0 0 20 2 0 0 0 0 0 0\n";
-        assert_eq!(networks(dev, |name| name == "eth0"), (1000, 200));
-        assert_eq!(networks(dev, |_| false), (1010, 220));
+        assert_eq!(network_bytes(dev, |name| name == "eth0"), (1000, 200));
+        assert_eq!(network_bytes(dev, |_| false), (1010, 220));
 
-        let before = Counters {
-            at: Instant::now(),
+        let previous = Counters {
+            time: Instant::now(),
             busy: 160,
-            all: 1000,
+            total: 1000,
             received: 1000,
             sent: 200,
         };
         let now = Counters {
-            at: before.at + Duration::from_secs(2),
+            time: previous.time + Duration::from_secs(2),
             busy: 200,
-            all: 1160,
+            total: 1160,
             received: 5000,
             sent: 200,
         };
-        let machine = now.since(&before);
+        let machine = now.usage_since(&previous);
         assert_eq!(
             (machine.processors, machine.received_bytes_per_s),
             (0.25, 2000.0)
         );
-        assert_eq!(before.since(&before).processors, 0.0);
+        assert_eq!(previous.usage_since(&previous).processors, 0.0);
     }
 
     #[test]

@@ -10,7 +10,7 @@ mod tests;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use cgroups::{Cgroup, number};
+use cgroups::{Cgroup, parse_field};
 
 pub(crate) use oom::OomDetector;
 
@@ -38,27 +38,27 @@ impl Memory {
     /// Returns the memory available to this process and its children.
     #[must_use]
     pub fn of_this_process() -> Self {
-        Self::by(Path::new("/proc"))
+        Self::from_proc(Path::new("/proc"))
     }
 
     /// Returns the machine's memory, ignoring control group limits.
-    fn of_machine(proc: &Path) -> Self {
+    fn without_limits(proc: &Path) -> Self {
         let meminfo = fs::read(proc.join("meminfo")).unwrap_or_default();
-        let machine = |name: &str| number(&meminfo, name)?.checked_mul(1024);
+        let read_bytes = |name: &str| parse_field(&meminfo, name)?.checked_mul(1024);
         Self {
-            all_bytes: machine("MemTotal:"),
-            available_bytes: machine("MemAvailable:"),
+            all_bytes: read_bytes("MemTotal:"),
+            available_bytes: read_bytes("MemAvailable:"),
             limit: None,
         }
     }
 
-    fn by(proc: &Path) -> Self {
-        let mut memory = Self::of_machine(proc);
-        for group in Cgroup::of(proc).iter().flat_map(Cgroup::with_parents) {
+    fn from_proc(proc: &Path) -> Self {
+        let mut memory = Self::without_limits(proc);
+        for group in Cgroup::current(proc).iter().flat_map(Cgroup::with_parents) {
             let Some(bytes) = group.limit_bytes() else {
                 continue;
             };
-            if memory.all_bytes.is_none_or(|all| bytes < all) {
+            if memory.all_bytes.is_none_or(|total| bytes < total) {
                 memory.all_bytes = Some(bytes);
                 memory.limit = Some(Limit {
                     bytes,
@@ -66,8 +66,10 @@ impl Memory {
                 });
             }
             if let Some(used) = group.used_bytes() {
-                let left = bytes.saturating_sub(used);
-                let available = memory.available_bytes.map_or(left, |known| known.min(left));
+                let remaining = bytes.saturating_sub(used);
+                let available = memory
+                    .available_bytes
+                    .map_or(remaining, |available_bytes| available_bytes.min(remaining));
                 memory.available_bytes = Some(available);
             }
         }

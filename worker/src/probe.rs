@@ -1,5 +1,6 @@
-//! Queries the rank executable for its numerics class, and detects when a library that the class
-//! depends on is replaced, as happens with system upgrades during a daemon's months of uptime.
+//! Queries the rank executable for its numerics class (the machine properties that affect results).
+//! Also detects when a library that the class depends on is replaced, as happens with system
+//! upgrades during a daemon's months of uptime.
 
 use std::ffi::OsString;
 use std::fs;
@@ -13,7 +14,7 @@ use crate::error::Error;
 
 /// The result of a probe.
 #[derive(Clone, Debug)]
-pub(crate) struct Probed {
+pub(crate) struct ProbeResult {
     pub(crate) class: v1::NumericsClass,
     pub(crate) libraries: Libraries,
 }
@@ -21,17 +22,17 @@ pub(crate) struct Probed {
 /// The library files that affect numerical results, as they were at the time of the probe.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Libraries {
-    files: Vec<(PathBuf, Option<Stamp>)>,
+    files: Vec<(PathBuf, Option<FileVersion>)>,
 }
 
 /// Distinguishes a file from its replacement: device, inode and modification time.
-type Stamp = (u64, u64, i64);
+type FileVersion = (u64, u64, i64);
 
 impl Libraries {
-    pub(crate) fn of(paths: impl Iterator<Item = PathBuf>) -> Self {
+    pub(crate) fn from_paths(paths: impl Iterator<Item = PathBuf>) -> Self {
         let files = paths.map(|path| {
-            let stamp = stamp(&path);
-            (path, stamp)
+            let file_version = file_version(&path);
+            (path, file_version)
         });
         Self {
             files: files.collect(),
@@ -41,27 +42,27 @@ impl Libraries {
     /// Returns the first file that was replaced since the probe, if any.
     pub(crate) fn replaced(&self) -> Option<&Path> {
         let mut files = self.files.iter();
-        let replaced = files.find(|(path, known)| stamp(path) != *known);
+        let replaced = files.find(|(path, recorded)| file_version(path) != *recorded);
         replaced.map(|(path, _)| path.as_path())
     }
 }
 
-fn stamp(path: &Path) -> Option<Stamp> {
+fn file_version(path: &Path) -> Option<FileVersion> {
     let file = fs::metadata(path).ok()?;
     Some((file.dev(), file.ino(), file.mtime()))
 }
 
 /// Returns the name that this daemon was invoked with.
-pub(crate) fn own_name() -> OsString {
-    let called = std::env::args_os().next();
-    called.unwrap_or_else(|| "muster".into())
+pub(crate) fn invoked_name() -> OsString {
+    let invoked = std::env::args_os().next();
+    invoked.unwrap_or_else(|| "muster".into())
 }
 
 /// Runs `<program> rank --probe` and parses its one line of JSON.
-pub(crate) async fn probe(program: &Path) -> Result<Probed, Error> {
+pub(crate) async fn probe(program: &Path) -> Result<ProbeResult, Error> {
     let failed = |reason: String| Error::Probe {
         // The path that the executable uses to find itself would mean nothing to the user.
-        program: own_name().into(),
+        program: invoked_name().into(),
         reason,
     };
     let output = Command::new(program)
@@ -73,25 +74,25 @@ pub(crate) async fn probe(program: &Path) -> Result<Probed, Error> {
         let stderr = String::from_utf8_lossy(&output.stderr);
         return Err(failed(format!("{}: {}", output.status, stderr.trim())));
     }
-    let line: serde_json::Value = serde_json::from_slice(&output.stdout)
+    let report: serde_json::Value = serde_json::from_slice(&output.stdout)
         .map_err(|error| failed(format!("its output is not valid JSON: {error}")))?;
-    let part = |name: &str| {
-        let text = line.get(name).and_then(serde_json::Value::as_str);
+    let field = |name: &str| {
+        let text = report.get(name).and_then(serde_json::Value::as_str);
         text.map(str::to_owned)
             .ok_or_else(|| failed(format!("its output is missing {name:?}")))
     };
     let class = v1::NumericsClass {
-        build: part("build")?,
-        canary: part("canary")?,
-        libc: part("libc")?,
-        cpu: part("cpu")?,
+        build: field("build")?,
+        canary: field("canary")?,
+        libc: field("libc")?,
+        cpu: field("cpu")?,
         gpu: String::new(),
     };
-    let libraries = line["libraries"].as_array().into_iter().flatten();
+    let libraries = report["libraries"].as_array().into_iter().flatten();
     let libraries = libraries.filter_map(|path| path.as_str().map(PathBuf::from));
-    Ok(Probed {
+    Ok(ProbeResult {
         class,
-        libraries: Libraries::of(libraries),
+        libraries: Libraries::from_paths(libraries),
     })
 }
 
@@ -102,10 +103,10 @@ mod tests {
     #[tokio::test]
     async fn probe_error_uses_the_invoked_program_name() {
         let error = probe(Path::new("/proc/self/nothing")).await.unwrap_err();
-        let called = std::env::args().next().unwrap();
+        let invoked = std::env::args().next().unwrap();
         let error = error.to_string();
         assert!(
-            error.starts_with(&format!("{called} rank --probe: ")),
+            error.starts_with(&format!("{invoked} rank --probe: ")),
             "{error}"
         );
     }
@@ -116,7 +117,7 @@ mod tests {
         let [libc, libm] = ["libc.so.6", "libm.so.6"].map(|name| folder.path().join(name));
         fs::write(&libc, "old").unwrap();
         fs::write(&libm, "old").unwrap();
-        let libraries = Libraries::of([libc.clone(), libm.clone()].into_iter());
+        let libraries = Libraries::from_paths([libc.clone(), libm.clone()].into_iter());
         assert_eq!(libraries.replaced(), None);
         // Package managers replace files by renaming.
         let new = folder.path().join("new");

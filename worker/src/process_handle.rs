@@ -14,40 +14,40 @@ use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The maximum time to wait for a killed process to exit.
-const END_TIMEOUT: Duration = Duration::from_secs(5);
+const KILL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Uniquely identifies a process within one boot of the machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ProcessIdentity {
     pub(crate) pid: u32,
     /// The start time of the process, in clock ticks since boot.
-    pub(crate) started: u64,
+    pub(crate) start_time: u64,
 }
 
 impl ProcessIdentity {
     /// Returns the running process that currently has this pid, if any.
-    pub(crate) fn of(pid: u32) -> Option<Self> {
+    pub(crate) fn from_pid(pid: u32) -> Option<Self> {
         let stat = fs::read(format!("/proc/{pid}/stat")).ok()?;
-        let started = start_time(&stat)?;
-        Some(Self { pid, started })
+        let start_time = parse_start_time(&stat)?;
+        Some(Self { pid, start_time })
     }
 
     /// Finds the process that was started with this variable in its environment.
-    pub(crate) fn with_variable(name: &str, value: &str) -> Option<Self> {
+    pub(crate) fn find_by_env_var(name: &str, value: &str) -> Option<Self> {
         let entries = fs::read_dir("/proc").ok()?;
         entries.flatten().find_map(|entry| {
-            let process = Self::of(entry.file_name().to_str()?.parse().ok()?)?;
-            process.has_variable(name, value).then_some(process)
+            let process = Self::from_pid(entry.file_name().to_str()?.parse().ok()?)?;
+            process.has_env_var(name, value).then_some(process)
         })
     }
 
     /// Whether the process was started with this variable in its environment.
-    pub(crate) fn has_variable(self, name: &str, value: &str) -> bool {
-        let wanted = format!("{name}={value}").into_bytes();
+    pub(crate) fn has_env_var(self, name: &str, value: &str) -> bool {
+        let expected = format!("{name}={value}").into_bytes();
         // The environments of other users' processes cannot be read.
         let environment = fs::read(format!("/proc/{}/environ", self.pid)).unwrap_or_default();
         let mut variables = environment.split(|byte| *byte == 0);
-        variables.any(|variable| variable == wanted)
+        variables.any(|variable| variable == expected)
     }
 
     /// Opens a handle to the process. Returns `None` if it has exited.
@@ -65,7 +65,7 @@ impl ProcessIdentity {
         };
         // The pid may have been reused before the handle was opened, but the handle now pins the
         // process.
-        let is_same = Self::of(self.pid) == Some(self);
+        let is_same = Self::from_pid(self.pid) == Some(self);
         Ok(is_same.then_some(ProcessHandle {
             identity: self,
             handle,
@@ -96,10 +96,10 @@ impl ProcessHandle {
     }
 
     /// Whether the process has definitely exited. An unrelated read error does not count as proof.
-    fn has_ended(&self) -> bool {
-        let ProcessIdentity { pid, started } = self.identity;
+    fn has_exited(&self) -> bool {
+        let ProcessIdentity { pid, start_time } = self.identity;
         match fs::read(format!("/proc/{pid}/stat")) {
-            Ok(stat) => start_time(&stat) != Some(started),
+            Ok(stat) => parse_start_time(&stat) != Some(start_time),
             Err(error) => {
                 let is_gone = error.raw_os_error() == Some(Errno::SRCH.raw_os_error());
                 is_gone || error.kind() == io::ErrorKind::NotFound
@@ -108,16 +108,16 @@ impl ProcessHandle {
     }
 
     /// Waits until the process has exited.
-    pub(crate) async fn ended(&self) {
-        while !self.has_ended() {
+    pub(crate) async fn wait(&self) {
+        while !self.has_exited() {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
     /// Kills the process and waits for it to exit. Returns `false` on timeout.
-    pub(crate) async fn end(&self) -> bool {
+    pub(crate) async fn kill_and_wait(&self) -> bool {
         self.kill();
-        tokio::time::timeout(END_TIMEOUT, self.ended())
+        tokio::time::timeout(KILL_TIMEOUT, self.wait())
             .await
             .is_ok()
     }
@@ -126,15 +126,15 @@ impl ProcessHandle {
 /// Parses a process's start time from `/proc/PID/stat`. Returns `None` for a zombie. The second
 /// field is the process name in parentheses. It may contain any bytes, even a partial UTF-8
 /// character, because the kernel truncates it to 15 bytes; see proc(5).
-fn start_time(stat: &[u8]) -> Option<u64> {
+fn parse_start_time(stat: &[u8]) -> Option<u64> {
     let name_end = stat.iter().rposition(|byte| *byte == b')')?;
     let fields = std::str::from_utf8(&stat[name_end + 1..]).ok()?;
     let mut fields = fields.split_ascii_whitespace();
     let state = fields.next()?;
-    let has_ended = matches!(state, "Z" | "X" | "x");
+    let has_exited = matches!(state, "Z" | "X" | "x");
     // The state, which follows the name, is field 3, and the start time is field 22.
-    let started = fields.nth(18)?.parse().ok()?;
-    (!has_ended).then_some(started)
+    let start_time = fields.nth(18)?.parse().ok()?;
+    (!has_exited).then_some(start_time)
 }
 
 #[cfg(test)]
@@ -147,7 +147,7 @@ mod tests {
         let rest = "1 7 7 0 -1 4194304 110 0 0 0 0 0 0 0 20 0 1 0 4711 5 6";
         let time = |name: &[u8], state: &str| {
             let suffix = format!(") {state} {rest}");
-            start_time(&[b"7 (", name, suffix.as_bytes()].concat())
+            parse_start_time(&[b"7 (", name, suffix.as_bytes()].concat())
         };
         // The kernel keeps 15 bytes of a name, which splits the eighth character of this one.
         let cyrillic = &"обучение".as_bytes()[..15];
@@ -155,8 +155,8 @@ mod tests {
             assert_eq!(time(name, "S"), Some(4711), "{name:?}");
         }
         assert_eq!(time(b"sleep", "Z"), None, "a zombie");
-        assert_eq!(start_time(b"7 (sleep) S 1 2"), None);
-        assert_eq!(start_time(b""), None);
+        assert_eq!(parse_start_time(b"7 (sleep) S 1 2"), None);
+        assert_eq!(parse_start_time(b""), None);
     }
 
     #[tokio::test]
@@ -168,9 +168,9 @@ mod tests {
             .env("MUSTER_TEST_ALIVE", &value)
             .spawn()
             .unwrap();
-        let identity = ProcessIdentity::of(child.id()).unwrap();
+        let identity = ProcessIdentity::from_pid(child.id()).unwrap();
         let later = ProcessIdentity {
-            started: identity.started + 1,
+            start_time: identity.start_time + 1,
             ..identity
         };
         assert!(
@@ -179,14 +179,18 @@ mod tests {
         );
         let found = loop {
             // Between fork and exec, the child still has this process's environment.
-            if let Some(found) = ProcessIdentity::with_variable("MUSTER_TEST_ALIVE", &value) {
+            if let Some(found) = ProcessIdentity::find_by_env_var("MUSTER_TEST_ALIVE", &value) {
                 break found;
             }
         };
         assert_eq!(found, identity);
         let handle = identity.open().unwrap().unwrap();
-        assert!(handle.end().await);
-        assert_eq!(ProcessIdentity::of(child.id()), None, "it is a zombie");
+        assert!(handle.kill_and_wait().await);
+        assert_eq!(
+            ProcessIdentity::from_pid(child.id()),
+            None,
+            "it is a zombie"
+        );
         child.wait().unwrap();
         assert!(identity.open().unwrap().is_none());
     }

@@ -19,21 +19,21 @@ use crate::task_event::{EventSender, TaskEvent};
 const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The delay after a failed accept, which avoids a busy loop.
-const ACCEPT_RETRY_WAIT: Duration = Duration::from_millis(100);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// Accepts connections until `ended` is cancelled.
-pub(crate) async fn accept(listener: TcpListener, events: EventSender, ended: CancellationToken) {
+/// Accepts connections until `cancel` is cancelled.
+pub(crate) async fn accept(listener: TcpListener, events: EventSender, cancel: CancellationToken) {
     loop {
         let accepted = tokio::select! {
-            () = ended.cancelled() => return,
+            () = cancel.cancelled() => return,
             accepted = listener.accept() => accepted,
         };
         match accepted {
             Ok((stream, _)) => {
-                let (events, ended) = (events.clone(), ended.clone());
+                let (events, cancel) = (events.clone(), cancel.clone());
                 tokio::spawn(async move {
                     tokio::select! {
-                        () = ended.cancelled() => {}
+                        () = cancel.cancelled() => {}
                         () = serve(stream, events) => {}
                     }
                 });
@@ -41,37 +41,37 @@ pub(crate) async fn accept(listener: TcpListener, events: EventSender, ended: Ca
             Err(error) => {
                 // Usually too many open files, and there is no notification when one is closed.
                 tracing::warn!("cannot accept a connection from a rank: {error}");
-                tokio::time::sleep(ACCEPT_RETRY_WAIT).await;
+                tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
             }
         }
     }
 }
 
 async fn serve(stream: TcpStream, events: EventSender) {
-    let refused = |reason: String| {
+    let reject = |reason: String| {
         tracing::warn!("rejected a connection to the rank listener: {reason}");
-        let _ = events.send(TaskEvent::Refusal);
+        let _ = events.send(TaskEvent::ConnectionRejected);
     };
     let _ = stream.set_nodelay(true);
-    let (mut reading, writing) = stream.into_split();
-    let hello = match tokio::time::timeout(HELLO_TIMEOUT, read(&mut reading)).await {
+    let (mut reader, writer) = stream.into_split();
+    let hello = match tokio::time::timeout(HELLO_TIMEOUT, read(&mut reader)).await {
         Ok(Ok(Some(v1::FromRank {
             message: Some(v1::from_rank::Message::Hello(hello)),
         }))) => hello,
-        Ok(Ok(_)) => return refused("its first message was not a hello".to_owned()),
-        Ok(Err(error)) => return refused(error.to_string()),
+        Ok(Ok(_)) => return reject("its first message was not a hello".to_owned()),
+        Ok(Err(error)) => return reject(error.to_string()),
         Err(_) => {
-            return refused(format!(
+            return reject(format!(
                 "it sent no hello within {} s",
                 HELLO_TIMEOUT.as_secs()
             ));
         }
     };
     let (Some(key), is_bulk) = (hello.key.clone(), hello.bulk) else {
-        return refused("its hello does not identify a rank".to_owned());
+        return reject("its hello does not identify a rank".to_owned());
     };
     let (sender, messages) = mpsc::unbounded_channel();
-    let (admitted, answer) = oneshot::channel();
+    let (admitted, verdict) = oneshot::channel();
     let rank_hello = TaskEvent::RankHello {
         key: key.clone(),
         token: hello.token,
@@ -80,22 +80,22 @@ async fn serve(stream: TcpStream, events: EventSender) {
         sender,
         admitted,
     };
-    if events.send(rank_hello).is_err() || !answer.await.unwrap_or(false) {
-        return refused(format!(
+    if events.send(rank_hello).is_err() || !verdict.await.unwrap_or(false) {
+        return reject(format!(
             "no process {} of job {} with this token was started here",
             key.process, key.job
         ));
     }
-    tokio::spawn(write(writing, messages));
+    tokio::spawn(write(writer, messages));
     // The process changes worlds during a connection, so compare only the job and process number.
     let is_own_key =
-        |named: Option<&v1::RankKey>| named.is_some_and(|named| place(named) == place(&key));
+        |other: Option<&v1::RankKey>| other.is_some_and(|other| place(other) == place(&key));
     loop {
-        let message = match read(&mut reading).await {
+        let message = match read(&mut reader).await {
             Ok(Some(message)) => message.message,
             Ok(None) => return,
             Err(error) => {
-                return refused(format!(
+                return reject(format!(
                     "process {} of job {:?}: {error}",
                     key.process, key.job
                 ));
@@ -109,7 +109,7 @@ async fn serve(stream: TcpStream, events: EventSender) {
                 TaskEvent::Record(record)
             }
             _ => {
-                let _ = events.send(TaskEvent::Refusal);
+                let _ = events.send(TaskEvent::ConnectionRejected);
                 continue;
             }
         };
@@ -121,14 +121,14 @@ async fn serve(stream: TcpStream, events: EventSender) {
 
 /// Writes messages to the connection, and closes it once all senders are dropped.
 async fn write(
-    mut writing: OwnedWriteHalf,
+    mut writer: OwnedWriteHalf,
     mut messages: mpsc::UnboundedReceiver<v1::to_rank::Message>,
 ) {
     while let Some(message) = messages.recv().await {
         let bytes = frame::encode(&v1::ToRank {
             message: Some(message),
         });
-        if writing.write_all(&bytes).await.is_err() {
+        if writer.write_all(&bytes).await.is_err() {
             return;
         }
     }

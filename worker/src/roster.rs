@@ -1,6 +1,7 @@
-//! The roster: one file per rank process, written before the process starts and kept until the
-//! coordinator needs no more reports about it. This lets the next daemon find every process and
-//! every exit.
+//! On-disk records of a worker's rank processes (the roster), one JSON file per process. A record
+//! is written before its process starts, and deleted once the coordinator no longer needs reports
+//! about that process. A restarted daemon reads the records to adopt the processes that are still
+//! running and to report those that have exited.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -15,8 +16,14 @@ use serde_json::{Value, json};
 use crate::process_handle::{ProcessHandle, ProcessIdentity};
 use crate::state_folder::replace_file;
 
-/// The environment variable that holds a rank's token.
-pub(crate) const TOKEN: &str = "MUSTER_RANK_TOKEN";
+/// The environment variable that holds the secret with which a rank authenticates to its worker.
+pub(crate) const TOKEN_ENV_VAR: &str = "MUSTER_RANK_TOKEN";
+
+/// The extension of the file that holds a process's [`Entry`].
+const RECORD_EXTENSION: &str = "json";
+
+/// The extension of the file that holds the offset up to which a process's log has been forwarded.
+const LOG_OFFSET_EXTENSION: &str = "told";
 
 /// The persisted state of one process.
 #[derive(Clone, Debug, PartialEq)]
@@ -27,7 +34,7 @@ pub(crate) struct Entry {
     /// `None` if the daemon exited before it could record the identity.
     pub(crate) process: Option<ProcessIdentity>,
     /// The exit status, once the process has exited.
-    pub(crate) exited: Option<Exit>,
+    pub(crate) exit: Option<Exit>,
 }
 
 /// The exit status of a process.
@@ -41,7 +48,7 @@ pub(crate) struct Exit {
     pub(crate) log_tail: String,
     /// An explanation of why a replacement process would fail in the same way, with a suggested
     /// fix; empty if a replacement might succeed.
-    pub(crate) repeats: String,
+    pub(crate) permanent_failure_reason: String,
 }
 
 impl Entry {
@@ -50,22 +57,23 @@ impl Entry {
     /// # Errors
     /// Returns an error if the system call fails.
     pub(crate) fn open(&self) -> io::Result<Option<ProcessHandle>> {
-        if self.exited.is_some() {
+        if self.exit.is_some() {
             return Ok(None);
         }
         let process = self.process;
-        let process = process.or_else(|| ProcessIdentity::with_variable(TOKEN, &self.token));
+        let process =
+            process.or_else(|| ProcessIdentity::find_by_env_var(TOKEN_ENV_VAR, &self.token));
         let Some(process) = process else {
             return Ok(None);
         };
         // After a reboot, another process may have the same pid and start time.
         let handle = process.open()?;
-        Ok(handle.filter(|_| process.has_variable(TOKEN, &self.token)))
+        Ok(handle.filter(|_| process.has_env_var(TOKEN_ENV_VAR, &self.token)))
     }
 
     fn encode(&self) -> Vec<u8> {
-        let exited = self.exited.as_ref();
-        let line = json!({
+        let exit = self.exit.as_ref();
+        let record = json!({
             "job": self.key.job,
             "history": self.key.history,
             "generation": self.key.generation,
@@ -73,43 +81,43 @@ impl Entry {
             "process": self.key.process,
             "token": self.token,
             "pid": self.process.map(|process| process.pid),
-            "started": self.process.map(|process| process.started),
-            "exited": exited.map(|exit| &exit.reason),
-            "signal": exited.and_then(|exit| exit.signal),
-            "exit_code": exited.and_then(|exit| exit.exit_code),
-            "log_tail": exited.map(|exit| &exit.log_tail),
-            "repeats": exited.map(|exit| &exit.repeats),
+            "started": self.process.map(|process| process.start_time),
+            "exited": exit.map(|exit| &exit.reason),
+            "signal": exit.and_then(|exit| exit.signal),
+            "exit_code": exit.and_then(|exit| exit.exit_code),
+            "log_tail": exit.map(|exit| &exit.log_tail),
+            "repeats": exit.map(|exit| &exit.permanent_failure_reason),
         });
-        format!("{line}\n").into_bytes()
+        format!("{record}\n").into_bytes()
     }
 
     fn decode(bytes: &[u8]) -> Option<Self> {
-        let line: Value = serde_json::from_slice(bytes).ok()?;
-        let text = |name: &str| line[name].as_str().map(str::to_owned);
-        let small = |name: &str| {
-            line[name]
+        let record: Value = serde_json::from_slice(bytes).ok()?;
+        let get_string = |name: &str| record[name].as_str().map(str::to_owned);
+        let get_u32 = |name: &str| {
+            record[name]
                 .as_u64()
                 .and_then(|number| number.try_into().ok())
         };
-        let process = small("pid").zip(line["started"].as_u64());
-        let exited = text("exited").map(|reason| Exit {
+        let process = get_u32("pid").zip(record["started"].as_u64());
+        let exit = get_string("exited").map(|reason| Exit {
             reason,
-            signal: small("signal"),
-            exit_code: small("exit_code"),
-            log_tail: text("log_tail").unwrap_or_default(),
-            repeats: text("repeats").unwrap_or_default(),
+            signal: get_u32("signal"),
+            exit_code: get_u32("exit_code"),
+            log_tail: get_string("log_tail").unwrap_or_default(),
+            permanent_failure_reason: get_string("repeats").unwrap_or_default(),
         });
         Some(Self {
             key: v1::RankKey {
-                job: text("job")?,
-                history: line["history"].as_u64()?,
-                generation: line["generation"].as_u64()?,
-                rank: small("rank")?,
-                process: line["process"].as_u64()?,
+                job: get_string("job")?,
+                history: record["history"].as_u64()?,
+                generation: record["generation"].as_u64()?,
+                rank: get_u32("rank")?,
+                process: record["process"].as_u64()?,
             },
-            token: text("token")?,
-            process: process.map(|(pid, started)| ProcessIdentity { pid, started }),
-            exited,
+            token: get_string("token")?,
+            process: process.map(|(pid, start_time)| ProcessIdentity { pid, start_time }),
+            exit,
         })
     }
 }
@@ -131,12 +139,15 @@ impl Roster {
         let mut entries = BTreeMap::new();
         for file in fs::read_dir(folder)? {
             let path = file?.path();
-            if path.extension().is_none_or(|extension| extension != "json") {
+            if path
+                .extension()
+                .is_none_or(|extension| extension != RECORD_EXTENSION)
+            {
                 continue;
             }
             let entry = fs::read(&path).ok();
             let entry = entry.and_then(|bytes| Entry::decode(&bytes));
-            let entry = entry.filter(|entry| is_name(&entry.key.job));
+            let entry = entry.filter(|entry| is_valid_job_name(&entry.key.job));
             match entry {
                 Some(entry) => drop(entries.insert(place(&entry.key), entry)),
                 None => {
@@ -163,8 +174,8 @@ impl Roster {
     }
 
     /// Returns the file that stores the read offset of a process's log.
-    pub(crate) fn offset_file(&self, place: &Place) -> PathBuf {
-        self.path(place, "told")
+    pub(crate) fn offset_file(&self, process_key: &Place) -> PathBuf {
+        self.path(process_key, LOG_OFFSET_EXTENSION)
     }
 
     /// Returns all entries, sorted by job and process number.
@@ -184,17 +195,17 @@ impl Roster {
             key: key.clone(),
             token: token.to_owned(),
             process: None,
-            exited: None,
+            exit: None,
         };
-        let place = place(key);
-        replace_file(&self.path(&place, "json"), &entry.encode())?;
-        self.lock().insert(place, entry);
+        let process_key = place(key);
+        replace_file(&self.path(&process_key, RECORD_EXTENSION), &entry.encode())?;
+        self.lock().insert(process_key, entry);
         Ok(())
     }
 
-    fn update(&self, place: &Place, change: impl FnOnce(&mut Entry)) {
+    fn update(&self, process_key: &Place, change: impl FnOnce(&mut Entry)) {
         let mut entries = self.lock();
-        let Some(entry) = entries.get_mut(place) else {
+        let Some(entry) = entries.get_mut(process_key) else {
             return;
         };
         let old = entry.clone();
@@ -202,35 +213,36 @@ impl Roster {
         if *entry == old {
             return;
         }
-        if let Err(error) = replace_file(&self.path(place, "json"), &entry.encode()) {
-            let (job, process) = place;
+        if let Err(error) = replace_file(&self.path(process_key, RECORD_EXTENSION), &entry.encode())
+        {
+            let (job, process) = process_key;
             tracing::warn!("cannot update the file for process {process} of job {job}: {error}");
         }
     }
 
     /// Records that a process has started.
-    pub(crate) fn started(&self, place: &Place, process: ProcessIdentity) {
-        self.update(place, |entry| entry.process = Some(process));
+    pub(crate) fn record_start(&self, process_key: &Place, process: ProcessIdentity) {
+        self.update(process_key, |entry| entry.process = Some(process));
     }
 
     /// Records that a process was assigned this world and rank.
-    pub(crate) fn assigned(&self, key: &v1::RankKey) {
+    pub(crate) fn record_assignment(&self, key: &v1::RankKey) {
         self.update(&place(key), |entry| entry.key = key.clone());
     }
 
     /// Records that a process has exited.
-    pub(crate) fn ended(&self, place: &Place, exit: Exit) {
-        self.update(place, |entry| entry.exited = Some(exit));
+    pub(crate) fn record_exit(&self, process_key: &Place, exit: Exit) {
+        self.update(process_key, |entry| entry.exit = Some(exit));
     }
 
     /// Removes the files of every process for which `is_needed` returns `false`.
-    pub(crate) fn keep(&self, is_needed: impl Fn(&Place) -> bool) {
-        self.lock().retain(|place, _| {
-            let is_needed = is_needed(place);
+    pub(crate) fn retain(&self, is_needed: impl Fn(&Place) -> bool) {
+        self.lock().retain(|process_key, _| {
+            let is_needed = is_needed(process_key);
             if !is_needed {
-                for extension in ["json", "told"] {
+                for extension in [RECORD_EXTENSION, LOG_OFFSET_EXTENSION] {
                     // The file may never have been written.
-                    let _ = fs::remove_file(self.path(place, extension));
+                    let _ = fs::remove_file(self.path(process_key, extension));
                 }
             }
             is_needed
@@ -238,7 +250,7 @@ impl Roster {
     }
 }
 
-fn is_name(job: &str) -> bool {
+fn is_valid_job_name(job: &str) -> bool {
     convert::job_name(job).is_ok()
 }
 
@@ -266,45 +278,45 @@ mod tests {
         assert!(roster.add(&key("../job", 9), "").is_err());
         let identity = ProcessIdentity {
             pid: 77,
-            started: 4711,
+            start_time: 4711,
         };
-        roster.started(&place(&key("job", 7)), identity);
-        let assigned = v1::RankKey {
+        roster.record_start(&place(&key("job", 7)), identity);
+        let new_key = v1::RankKey {
             generation: 5,
             ..key("job", 7)
         };
-        roster.assigned(&assigned);
+        roster.record_assignment(&new_key);
         let exit = Exit {
             signal: Some(9),
             exit_code: None,
             reason: "signal 9".to_owned(),
             log_tail: "a\nb".to_owned(),
-            repeats: "raise the limit".to_owned(),
+            permanent_failure_reason: "raise the limit".to_owned(),
         };
-        roster.ended(&place(&key("job", 8)), exit.clone());
+        roster.record_exit(&place(&key("job", 8)), exit.clone());
         let file = folder.join("job-p7.json");
         let mode = fs::metadata(&file).unwrap().permissions().mode();
         assert_eq!(mode & 0o777, 0o600, "only the owner may read the token");
 
         fs::write(folder.join("torn.json"), "{\"job\":").unwrap();
         fs::write(folder.join("job-p9.new"), "").unwrap();
-        let next = Roster::load(&folder).unwrap();
-        let seven = Entry {
-            key: assigned,
+        let reloaded = Roster::load(&folder).unwrap();
+        let running_entry = Entry {
+            key: new_key,
             token: "secret".to_owned(),
             process: Some(identity),
-            exited: None,
+            exit: None,
         };
-        let eight = Entry {
+        let exited_entry = Entry {
             key: key("job", 8),
             token: "other".to_owned(),
             process: None,
-            exited: Some(exit),
+            exit: Some(exit),
         };
-        assert_eq!(next.entries(), [seven.clone(), eight]);
+        assert_eq!(reloaded.entries(), [running_entry.clone(), exited_entry]);
         assert!(!folder.join("torn.json").exists());
-        next.keep(|(_, process)| *process == 7);
-        assert_eq!(Roster::load(&folder).unwrap().entries(), [seven]);
+        reloaded.retain(|(_, process)| *process == 7);
+        assert_eq!(Roster::load(&folder).unwrap().entries(), [running_entry]);
         fs::remove_dir_all(&folder).unwrap();
     }
 }

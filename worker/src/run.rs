@@ -19,12 +19,12 @@ use crate::host::HostOptions;
 use crate::hub::Hub;
 use crate::machine::Meter;
 use crate::options::Options;
-use crate::probe::{Probed, probe};
+use crate::probe::{ProbeResult, probe};
 use crate::process_handle::ProcessHandle;
 use crate::roster::{Entry, Roster};
 use crate::shutdown::Shutdown;
 use crate::state_folder::{Incarnation, StateFolder};
-use crate::takeover::{Found, Takeover};
+use crate::takeover::{Takeover, TakeoverInputs};
 use crate::{coordinator_link, host, rank_listener};
 
 /// Runs a worker until `shutdown` or until the coordinator rejects it. All of its ranks have exited
@@ -49,7 +49,7 @@ pub async fn run(options: Options, shutdown: Shutdown) -> Result<(), Error> {
                 source: error,
             },
         })?;
-    let Probed { class, libraries } = probe(&options.program).await?;
+    let ProbeResult { class, libraries } = probe(&options.program).await?;
     let offer = claim_gpus(&options)?;
     let io_error = |what: &str| {
         let what = what.to_owned();
@@ -61,20 +61,20 @@ pub async fn run(options: Options, shutdown: Shutdown) -> Result<(), Error> {
     let address: SocketAddr = listener
         .local_addr()
         .map_err(io_error("cannot listen for ranks"))?;
-    let unusable = || io_error(&format!("cannot use {state}"));
-    let inherited = take_over(&folder, &class).await.map_err(unusable())?;
+    let state_error = || io_error(&format!("cannot use {state}"));
+    let inherited = take_over(&folder, &class).await.map_err(state_error())?;
     let incarnation = inherited.incarnation.as_ref();
-    let known = incarnation.and_then(|incarnation| incarnation.host);
+    let previous = incarnation.and_then(|incarnation| incarnation.host);
     let host_options = HostOptions {
-        given: options.host.clone(),
+        configured: options.host.clone(),
         interface: options.interface.clone(),
         join: options.join.clone(),
     };
     let host = tokio::select! {
         // With a known address, there may be running ranks that must leave first, and the lookup is
         // quick.
-        () = shutdown.asked.cancelled(), if known.is_none() => return Ok(()),
-        found = host::find(&host_options, known) => found.map_err(if options.host.is_none() && options.interface.is_some() { Error::Interface } else { Error::Host })?,
+        () = shutdown.asked.cancelled(), if previous.is_none() => return Ok(()),
+        result = host::find(&host_options, previous) => result.map_err(if options.host.is_none() && options.interface.is_some() { Error::Interface } else { Error::Host })?,
     };
     let incarnation = match inherited.incarnation {
         Some(incarnation) => incarnation,
@@ -84,7 +84,7 @@ pub async fn run(options: Options, shutdown: Shutdown) -> Result<(), Error> {
                 class: class.clone(),
                 host: Some(host),
             };
-            incarnation.write(folder.path()).map_err(unusable())?;
+            incarnation.write(folder.path()).map_err(state_error())?;
             incarnation
         }
     };
@@ -93,7 +93,7 @@ pub async fn run(options: Options, shutdown: Shutdown) -> Result<(), Error> {
         worker: options.name.clone(),
         incarnation: incarnation.number,
         num_devices: options.devices,
-        gpus: devices::registered(&offer.gpus, offer.driver.as_ref(), &class.build),
+        gpus: devices::gpus_to_proto(&offer.gpus, offer.driver.as_ref(), &class.build),
         class: Some(class),
         host: host.to_string(),
     };
@@ -124,26 +124,26 @@ pub async fn run(options: Options, shutdown: Shutdown) -> Result<(), Error> {
     let machine = Meter::start(machine, folder.path().to_owned(), gpus.collect())
         .map_err(io_error("cannot monitor this machine's utilization"))?;
     let (events, receiver) = mpsc::unbounded_channel();
-    let ended = CancellationToken::new();
-    let _ends_with_us = ended.clone().drop_guard();
+    let cancel = CancellationToken::new();
+    let _cancel_on_drop = cancel.clone().drop_guard();
     let mut hub = Hub::new(worker, launch, machine, events.clone());
     for (entry, handle) in inherited.adopted {
         hub.adopt(entry, handle);
     }
-    let is_complete = hub.is_complete();
+    let ready_to_register = hub.ready_to_register();
     tokio::spawn(rank_listener::accept(
         listener,
         events.clone(),
-        ended.clone(),
+        cancel.clone(),
     ));
     folder
         .publish_rank_listener(address)
         .map_err(io_error(&format!("cannot use {state}")))?;
     tokio::spawn(async move {
         tokio::select! {
-            () = ended.cancelled() => {}
-            () = is_complete.cancelled() => {
-                coordinator_link::keep_connected(route, host_options, events, ended.clone()).await;
+            () = cancel.cancelled() => {}
+            () = ready_to_register.cancelled() => {
+                coordinator_link::maintain_connection(route, host_options, events, cancel.clone()).await;
             }
         }
     });
@@ -184,7 +184,7 @@ fn claim_gpus(options: &Options) -> Result<GpuOffer, Error> {
                 tracing::info!("offering GPU {index}, {} ({})", gpu.name, gpu.uuid);
                 offer.gpus.push((index, gpu));
             }
-            // A worker configured with `all` offers the GPUs that are still unclaimed.
+            // A worker configured with `num_cores` offers the GPUs that are still unclaimed.
             Err(reason) if options.gpus == devices::Choice::All => {
                 tracing::warn!("not offering every GPU: {reason}");
             }
@@ -219,13 +219,13 @@ async fn take_over(folder: &StateFolder, class: &v1::NumericsClass) -> io::Resul
     let adopted: Vec<(Entry, Option<ProcessHandle>)> = entries.collect::<io::Result<_>>()?;
     let running = || adopted.iter().filter_map(|(_, handle)| handle.as_ref());
     let incarnation = folder.incarnation();
-    let found = Found {
+    let inputs = TakeoverInputs {
         incarnation: incarnation.as_ref(),
         num_running: running().count(),
         class: &class.clone().into(),
     };
-    let ranks = counted(found.num_running as u64, "rank");
-    let takeover = Takeover::decide(found);
+    let ranks = counted(inputs.num_running as u64, "rank");
+    let takeover = Takeover::decide(inputs);
     let since_epoch = SystemTime::now()
         .duration_since(SystemTime::UNIX_EPOCH)
         .unwrap_or_default();
@@ -243,17 +243,19 @@ async fn take_over(folder: &StateFolder, class: &v1::NumericsClass) -> io::Resul
             });
         }
         Takeover::NewIncarnation {
-            abandons: Some(reason),
+            abandon_reason: Some(reason),
         } => tracing::warn!("killing {ranks} left by the previous daemon: {reason}"),
-        Takeover::NewIncarnation { abandons: None } => {}
+        Takeover::NewIncarnation {
+            abandon_reason: None,
+        } => {}
     }
     for handle in running() {
-        if !handle.end().await {
-            let text = format!("process {} did not exit after it was killed", handle.pid());
-            return Err(io::Error::other(text));
+        if !handle.kill_and_wait().await {
+            let message = format!("process {} did not exit after it was killed", handle.pid());
+            return Err(io::Error::other(message));
         }
     }
-    roster.keep(|_| false);
+    roster.retain(|_| false);
     Ok(Inherited {
         roster,
         incarnation: None,
@@ -264,6 +266,6 @@ async fn take_over(folder: &StateFolder, class: &v1::NumericsClass) -> io::Resul
 
 /// Returns the number of cores that each of `devices` ranks may use.
 fn cores_per_rank(devices: u32) -> usize {
-    let all = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
-    (all / devices.max(1) as usize).max(1)
+    let num_cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
+    (num_cores / devices.max(1) as usize).max(1)
 }

@@ -14,10 +14,10 @@ pub const SHUTDOWN_SIGNAL: Signal = Signal::POWER;
 
 /// The time limit for writing a final checkpoint. A user who cannot wait can request shutdown
 /// a second time ([`Shutdown::at_once`]).
-const LEAVE_TIMEOUT: Duration = Duration::from_secs(600);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The timeout while the worker has no coordinator, since no checkpoint can be committed then.
-const LEAVE_TIMEOUT_ALONE: Duration = Duration::from_secs(5);
+const DISCONNECTED_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Tokens for requesting a worker's shutdown.
 #[derive(Clone, Debug, Default)]
@@ -31,7 +31,7 @@ pub struct Shutdown {
 /// The state of a worker that is waiting for its ranks to leave.
 #[derive(Debug)]
 pub(crate) struct GracefulShutdown {
-    since: Instant,
+    started_at: Instant,
     /// The last time the worker was connected to a coordinator.
     last_connected: Instant,
     /// Processes assigned to the worker during shutdown. They are not started, and their exit is
@@ -43,19 +43,19 @@ pub(crate) struct GracefulShutdown {
 impl GracefulShutdown {
     pub(crate) fn new(now: Instant) -> Self {
         Self {
-            since: now,
+            started_at: now,
             last_connected: now,
             unstarted: Vec::new(),
         }
     }
 
     /// Whether the worker has waited long enough.
-    pub(crate) fn is_over(&mut self, is_connected: bool, now: Instant) -> bool {
+    pub(crate) fn has_timed_out(&mut self, is_connected: bool, now: Instant) -> bool {
         if is_connected {
             self.last_connected = now;
         }
-        now.duration_since(self.since) > LEAVE_TIMEOUT
-            || now.duration_since(self.last_connected) > LEAVE_TIMEOUT_ALONE
+        now.duration_since(self.started_at) > SHUTDOWN_TIMEOUT
+            || now.duration_since(self.last_connected) > DISCONNECTED_SHUTDOWN_TIMEOUT
     }
 }
 
@@ -65,12 +65,12 @@ mod tests {
 
     #[test]
     fn shutdown_timeout_is_long_with_a_coordinator_and_short_without() {
-        let begun = Instant::now();
-        let after = |seconds| begun + Duration::from_secs(seconds);
-        let mut leaving = GracefulShutdown::new(begun);
-        assert!(!leaving.is_over(true, after(500)));
-        assert!(!leaving.is_over(false, after(504)));
-        assert!(leaving.is_over(false, after(506)));
-        assert!(leaving.is_over(true, after(601)));
+        let start = Instant::now();
+        let after = |seconds| start + Duration::from_secs(seconds);
+        let mut shutdown = GracefulShutdown::new(start);
+        assert!(!shutdown.has_timed_out(true, after(500)));
+        assert!(!shutdown.has_timed_out(false, after(504)));
+        assert!(shutdown.has_timed_out(false, after(506)));
+        assert!(shutdown.has_timed_out(true, after(601)));
     }
 }

@@ -10,16 +10,16 @@ use tokio::process::Command;
 use tokio::time::timeout;
 
 /// The time limit for py-spy, which pauses the process while it runs.
-const TIMEOUT: Duration = Duration::from_secs(5);
+const DUMP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The maximum number of processes inspected per rank.
 const MAX_PROCESSES: usize = 16;
 
 /// The command line of the keeper, which only supervises a rank's program and is omitted.
-const KEEPER: &str = "muster keep";
+const KEEPER_COMMAND: &str = "muster keep";
 
 /// Substrings of the kernel wait channels that indicate an idle thread.
-const IDLE: [&str; 8] = [
+const IDLE_WAIT_CHANNELS: [&str; 8] = [
     "futex",
     "epoll",
     "pipe_read",
@@ -31,11 +31,11 @@ const IDLE: [&str; 8] = [
 ];
 
 /// The prefix of every line, and the last line of a rank's dump.
-const HEAD: &str = "stack: ";
-const END: &str = "stack: end";
+const LINE_PREFIX: &str = "stack: ";
+const END_MARKER: &str = "stack: end";
 
 /// A snapshot of one process.
-struct Found {
+struct ProcessSnapshot {
     pid: u32,
     command: String,
     is_python: bool,
@@ -43,32 +43,36 @@ struct Found {
 }
 
 /// Returns the dump of a rank's process and its descendants.
-pub(crate) async fn of(pid: u32) -> Vec<String> {
+pub(crate) async fn dump(pid: u32) -> Vec<String> {
     // Reading `/proc` can block if the process is stuck in the kernel.
-    let scan =
-        tokio::task::spawn_blocking(move || family(pid).into_iter().map(found).collect::<Vec<_>>());
+    let scan = tokio::task::spawn_blocking(move || {
+        process_tree(pid)
+            .into_iter()
+            .map(snapshot)
+            .collect::<Vec<_>>()
+    });
     let mut lines = Vec::new();
-    match timeout(TIMEOUT, scan).await {
-        Ok(Ok(family)) => {
-            for process in family
+    match timeout(DUMP_TIMEOUT, scan).await {
+        Ok(Ok(process_tree)) => {
+            for process in process_tree
                 .into_iter()
-                .filter(|process| process.command != KEEPER)
+                .filter(|process| process.command != KEEPER_COMMAND)
             {
-                lines.extend(lines_of(process).await);
+                lines.extend(describe_process(process).await);
             }
         }
         _ => lines.push(format!(
             "process {pid}: no information available from the OS"
         )),
     }
-    let lines = lines.into_iter().map(|line| format!("{HEAD}{line}"));
-    lines.chain([END.to_owned()]).collect()
+    let lines = lines.into_iter().map(|line| format!("{LINE_PREFIX}{line}"));
+    lines.chain([END_MARKER.to_owned()]).collect()
 }
 
-fn found(pid: u32) -> Found {
+fn snapshot(pid: u32) -> ProcessSnapshot {
     let command = fs::read_to_string(format!("/proc/{pid}/cmdline")).unwrap_or_default();
     let exe = fs::read_link(format!("/proc/{pid}/exe"));
-    Found {
+    ProcessSnapshot {
         pid,
         command: command.replace('\0', " ").trim().to_owned(),
         is_python: exe.is_ok_and(|exe| exe.to_string_lossy().contains("python")),
@@ -76,25 +80,25 @@ fn found(pid: u32) -> Found {
     }
 }
 
-async fn lines_of(process: Found) -> Vec<String> {
+async fn describe_process(process: ProcessSnapshot) -> Vec<String> {
     let mut lines = vec![format!("process {}: {}", process.pid, process.command)];
     if process.is_python {
-        match frames(process.pid, &process.command).await {
+        match python_frames(process.pid, &process.command).await {
             Ok(frames) => return [lines, frames].concat(),
-            Err(why) => lines.push(format!("  no Python frames: {why}")),
+            Err(reason) => lines.push(format!("  no Python frames: {reason}")),
         }
     }
     [lines, process.threads].concat()
 }
 
 /// Returns a process and its descendants.
-fn family(pid: u32) -> Vec<u32> {
-    let mut family = vec![pid];
+fn process_tree(pid: u32) -> Vec<u32> {
+    let mut process_tree = vec![pid];
     let mut next = 0;
-    while let Some(pid) = family
+    while let Some(pid) = process_tree
         .get(next)
         .copied()
-        .filter(|_| family.len() < MAX_PROCESSES)
+        .filter(|_| process_tree.len() < MAX_PROCESSES)
     {
         next += 1;
         let tasks = fs::read_dir(format!("/proc/{pid}/task"))
@@ -103,20 +107,20 @@ fn family(pid: u32) -> Vec<u32> {
             .flatten();
         for task in tasks {
             let children = fs::read_to_string(task.path().join("children")).unwrap_or_default();
-            family.extend(
+            process_tree.extend(
                 children
                     .split_whitespace()
                     .filter_map(|child| child.parse::<u32>().ok()),
             );
         }
     }
-    family.truncate(MAX_PROCESSES);
-    family
+    process_tree.truncate(MAX_PROCESSES);
+    process_tree
 }
 
 /// Returns a Python process's frames, using the py-spy next to its interpreter or else the one on
 /// this worker's `PATH`.
-async fn frames(pid: u32, command: &str) -> Result<Vec<String>, String> {
+async fn python_frames(pid: u32, command: &str) -> Result<Vec<String>, String> {
     let interpreter = Path::new(command.split(' ').next().unwrap_or_default());
     let sibling = interpreter.with_file_name("py-spy");
     let has_sibling = interpreter.is_absolute() && sibling.exists();
@@ -129,7 +133,7 @@ async fn frames(pid: u32, command: &str) -> Result<Vec<String>, String> {
         .args(["dump", "--pid", &pid.to_string()])
         .stdin(Stdio::null())
         .kill_on_drop(true);
-    let output = match timeout(TIMEOUT, command.output()).await {
+    let output = match timeout(DUMP_TIMEOUT, command.output()).await {
         Err(_) => return Err("py-spy timed out".to_owned()),
         Ok(Err(_)) => {
             return Err("py-spy is not installed on this machine (pip install py-spy)".to_owned());
@@ -137,8 +141,8 @@ async fn frames(pid: u32, command: &str) -> Result<Vec<String>, String> {
         Ok(Ok(output)) => output,
     };
     if !output.status.success() {
-        let why = String::from_utf8_lossy(&output.stderr);
-        let last = why.lines().rev().find(|line| !line.trim().is_empty());
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        let last = stderr.lines().rev().find(|line| !line.trim().is_empty());
         return Err(format!(
             "py-spy: {}",
             last.unwrap_or("unknown error").trim()
@@ -168,17 +172,21 @@ fn threads(pid: u32) -> Vec<String> {
             'Z' => "exited",
             _ => "sleeping",
         };
-        let wait = read("wchan");
+        let wait_channel = read("wchan");
         // The `activity` thread is the rank's own monitor.
-        if IDLE.iter().any(|idle| wait.contains(idle)) || read("comm").trim() == "activity" {
+        if IDLE_WAIT_CHANNELS
+            .iter()
+            .any(|idle| wait_channel.contains(idle))
+            || read("comm").trim() == "activity"
+        {
             return None;
         }
-        let wait = if wait.is_empty() || wait == "0" {
+        let wait_channel = if wait_channel.is_empty() || wait_channel == "0" {
             String::new()
         } else {
-            format!(" in {wait}")
+            format!(" in {wait_channel}")
         };
-        Some(format!("  {}: {state}{wait}", read("comm").trim()))
+        Some(format!("  {}: {state}{wait_channel}", read("comm").trim()))
     };
     let threads: Vec<String> = tasks.filter_map(thread).collect();
     match threads.is_empty() {
@@ -197,13 +205,16 @@ mod tests {
             .arg("60")
             .spawn()
             .unwrap();
-        let lines = of(std::process::id()).await;
+        let lines = dump(std::process::id()).await;
         child.kill().unwrap();
         child.wait().unwrap();
         let child = format!("stack: process {}: sleep 60", child.id());
-        let at = lines.iter().position(|line| *line == child);
-        let at = at.unwrap_or_else(|| panic!("{lines:#?}"));
-        assert!(lines[at + 1].starts_with("stack:   sleep: "), "{lines:#?}");
-        assert_eq!(lines.last().unwrap(), END);
+        let index = lines.iter().position(|line| *line == child);
+        let index = index.unwrap_or_else(|| panic!("{lines:#?}"));
+        assert!(
+            lines[index + 1].starts_with("stack:   sleep: "),
+            "{lines:#?}"
+        );
+        assert_eq!(lines.last().unwrap(), END_MARKER);
     }
 }

@@ -18,7 +18,7 @@ use crate::process_handle::ProcessIdentity;
 
 /// The time to wait for an earlier daemon to release the directory.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(3);
-const LOCK_RETRY_WAIT: Duration = Duration::from_millis(50);
+const LOCK_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// The state directory, locked against other daemons for the lifetime of this value.
 #[derive(Debug)]
@@ -54,16 +54,23 @@ impl Incarnation {
             "cpu": self.class.cpu,
             "host": self.host.map(|host| host.to_string()),
         });
-        replace_file(&folder.join(INCARNATION), format!("{line}\n").as_bytes())
+        replace_file(
+            &folder.join(INCARNATION_FILE),
+            format!("{line}\n").as_bytes(),
+        )
     }
 }
 
-/// The names of the entries in a worker's directory.
-const INCARNATION: &str = "life";
-const LOCK: &str = "lock";
-const RANK_LISTENER: &str = "door";
-const RANKS: &str = "ranks";
-const LOGS: &str = "logs";
+/// The file that holds the worker's [`Incarnation`], as JSON.
+pub(crate) const INCARNATION_FILE: &str = "life";
+/// The file that a daemon locks. It holds that daemon's pid.
+const LOCK_FILE: &str = "lock";
+/// The file that holds the rank listener's address, and the daemon's pid and start time.
+const RANK_LISTENER_FILE: &str = "door";
+/// The directory that holds the process records.
+const ROSTER_DIR: &str = "ranks";
+/// The directory that holds the ranks' logs, with one subdirectory per job.
+const LOGS_DIR: &str = "logs";
 
 /// Returns a worker's directory inside one that is shared by many workers, for example on a network
 /// file system. Older releases used the shared directory itself for a single worker; those files
@@ -72,35 +79,35 @@ const LOGS: &str = "logs";
 /// # Errors
 /// Returns an error if the files from an older release cannot be moved.
 pub fn folder_of(worker: &str, shared: &Path) -> io::Result<PathBuf> {
-    let own = shared.join("worker").join(worker);
-    if own.join(INCARNATION).exists() || !shared.join(INCARNATION).exists() {
-        return Ok(own);
+    let worker_folder = shared.join("worker").join(worker);
+    if worker_folder.join(INCARNATION_FILE).exists() || !shared.join(INCARNATION_FILE).exists() {
+        return Ok(worker_folder);
     }
     let lock = open_lock(shared)?;
     match flock(&lock, FlockOperation::NonBlockingLockExclusive) {
         Ok(()) => {}
         // A daemon from the older release is still using the directory.
-        Err(Errno::WOULDBLOCK) => return Ok(own),
+        Err(Errno::WOULDBLOCK) => return Ok(worker_folder),
         Err(error) => return Err(error.into()),
     }
-    fs::create_dir_all(own.join(LOGS))?;
-    let move_to_own = |name: &Path| match fs::rename(shared.join(name), own.join(name)) {
+    fs::create_dir_all(worker_folder.join(LOGS_DIR))?;
+    let migrate = |name: &Path| match fs::rename(shared.join(name), worker_folder.join(name)) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
         _ => Ok(()),
     };
     // Move only subdirectories: plain files belong to a coordinator that shares the directory.
-    for entry in fs::read_dir(shared.join(LOGS)).into_iter().flatten() {
+    for entry in fs::read_dir(shared.join(LOGS_DIR)).into_iter().flatten() {
         let entry = entry?;
         if entry.file_type()?.is_dir() {
-            move_to_own(&Path::new(LOGS).join(entry.file_name()))?;
+            migrate(&Path::new(LOGS_DIR).join(entry.file_name()))?;
         }
     }
     // Move the incarnation last: until it has moved, the next daemon repeats the migration.
-    for name in [RANK_LISTENER, RANKS, INCARNATION] {
-        move_to_own(Path::new(name))?;
+    for name in [RANK_LISTENER_FILE, ROSTER_DIR, INCARNATION_FILE] {
+        migrate(Path::new(name))?;
     }
-    fs::remove_file(shared.join(LOCK))?;
-    Ok(own)
+    fs::remove_file(shared.join(LOCK_FILE))?;
+    Ok(worker_folder)
 }
 
 /// Opens the lock file that restricts a directory to one daemon. It is opened for writing because
@@ -112,7 +119,7 @@ fn open_lock(folder: &Path) -> io::Result<File> {
         .create(true)
         // The file may contain the pid of the daemon that holds the lock.
         .truncate(false)
-        .open(folder.join(LOCK))
+        .open(folder.join(LOCK_FILE))
 }
 
 impl StateFolder {
@@ -129,10 +136,10 @@ impl StateFolder {
             match flock(&lock, FlockOperation::NonBlockingLockExclusive) {
                 Ok(()) => break,
                 Err(Errno::WOULDBLOCK) if tokio::time::Instant::now() < deadline => {
-                    tokio::time::sleep(LOCK_RETRY_WAIT).await;
+                    tokio::time::sleep(LOCK_RETRY_DELAY).await;
                 }
                 Err(Errno::WOULDBLOCK) => {
-                    let text = format!("in use by another worker{}", holder(&lock));
+                    let text = format!("in use by another worker{}", describe_lock_holder(&lock));
                     return Err(io::Error::new(io::ErrorKind::WouldBlock, text));
                 }
                 Err(error) => return Err(error.into()),
@@ -153,17 +160,17 @@ impl StateFolder {
 
     /// Returns the directory for rank logs.
     pub(crate) fn logs(&self) -> PathBuf {
-        self.folder.join(LOGS)
+        self.folder.join(LOGS_DIR)
     }
 
     /// Returns the directory for the roster.
     pub(crate) fn ranks(&self) -> PathBuf {
-        self.folder.join(RANKS)
+        self.folder.join(ROSTER_DIR)
     }
 
     /// Returns the file from which ranks read the address of this daemon's listener.
     pub(crate) fn rank_listener(&self) -> PathBuf {
-        self.folder.join(RANK_LISTENER)
+        self.folder.join(RANK_LISTENER_FILE)
     }
 
     /// Writes the address of this daemon's rank listener together with the identity of this
@@ -172,30 +179,30 @@ impl StateFolder {
     /// # Errors
     /// Returns an error if the file cannot be written.
     pub(crate) fn publish_rank_listener(&self, address: SocketAddr) -> io::Result<()> {
-        let Some(identity) = ProcessIdentity::of(std::process::id()) else {
+        let Some(identity) = ProcessIdentity::from_pid(std::process::id()) else {
             return Err(io::Error::other(
                 "cannot read this process's entry in /proc",
             ));
         };
-        let text = format!("{address} {} {}\n", identity.pid, identity.started);
+        let text = format!("{address} {} {}\n", identity.pid, identity.start_time);
         replace_file(&self.rank_listener(), text.as_bytes())
     }
 
     /// Returns the worker's latest incarnation, or `None` if none is recorded.
     pub(crate) fn incarnation(&self) -> Option<Incarnation> {
-        let text = fs::read(self.folder.join(INCARNATION)).ok()?;
+        let text = fs::read(self.folder.join(INCARNATION_FILE)).ok()?;
         let line: Value = serde_json::from_slice(&text).ok()?;
-        let part = |name: &str| line[name].as_str().map(str::to_owned);
+        let field = |name: &str| line[name].as_str().map(str::to_owned);
         Some(Incarnation {
             number: line["incarnation"].as_u64()?,
             class: v1::NumericsClass {
-                build: part("build")?,
-                canary: part("canary")?,
-                libc: part("libc")?,
-                cpu: part("cpu")?,
+                build: field("build")?,
+                canary: field("canary")?,
+                libc: field("libc")?,
+                cpu: field("cpu")?,
                 gpu: String::new(),
             },
-            host: part("host").and_then(|host| host.parse().ok()),
+            host: field("host").and_then(|host| host.parse().ok()),
         })
     }
 }
@@ -206,16 +213,16 @@ impl StateFolder {
 /// # Errors
 /// Returns an error if writing or renaming fails.
 pub(crate) fn replace_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    let new = path.with_extension("new");
+    let temp_path = path.with_extension("new");
     let mut options = OpenOptions::new();
     options.write(true).create(true).truncate(true).mode(0o600);
-    options.open(&new)?.write_all(bytes)?;
+    options.open(&temp_path)?.write_all(bytes)?;
     // No fsync is needed: these files describe processes, which do not survive a machine crash.
-    fs::rename(&new, path)
+    fs::rename(&temp_path, path)
 }
 
 /// Describes the process that holds the lock, or returns an empty string if the file has no pid.
-fn holder(file: &File) -> String {
+fn describe_lock_holder(file: &File) -> String {
     let mut text = String::new();
     // 20 bytes is enough for any pid.
     let read = file.take(20).read_to_string(&mut text);
@@ -263,25 +270,25 @@ mod tests {
             fs::create_dir_all(&logs).unwrap();
             fs::write(logs.join("job.jsonl"), "").unwrap();
         }
-        let while_it_runs = folder_of("a", shared.path()).unwrap();
+        let unmigrated = folder_of("a", shared.path()).unwrap();
         assert!(
-            !while_it_runs.exists(),
+            !unmigrated.exists(),
             "nothing is moved while the old daemon is running"
         );
         drop(older);
         // A user may have removed the lock file because it looked stale.
         fs::remove_file(shared.path().join("lock")).unwrap();
 
-        let found = StateFolder::open(&folder_of("a", shared.path()).unwrap())
+        let migrated = StateFolder::open(&folder_of("a", shared.path()).unwrap())
             .await
             .unwrap();
-        let written = Incarnation {
+        let expected = Incarnation {
             host: None,
             ..incarnation()
         };
-        assert_eq!(found.incarnation(), Some(written));
-        assert!(found.ranks().join("job-p7.json").exists());
-        assert!(found.logs().join("of-a-rank/job.jsonl").exists());
+        assert_eq!(migrated.incarnation(), Some(expected));
+        assert!(migrated.ranks().join("job-p7.json").exists());
+        assert!(migrated.logs().join("of-a-rank/job.jsonl").exists());
         let coordinator_log = shared.path().join("logs/job.jsonl");
         assert!(
             coordinator_log.exists(),

@@ -13,7 +13,7 @@ const MAX_LINE_BYTES: usize = 16 << 10;
 
 /// The minimum interval between updates of a line that a program keeps overwriting, such as a
 /// progress bar.
-const PROGRESS_EVERY: Duration = Duration::from_secs(1);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The maximum number of lines returned by one read.
 const MAX_LINES: usize = 1024;
@@ -31,11 +31,11 @@ pub(crate) struct Tail {
     /// The number of bytes already returned as lines.
     offset: u64,
     /// The bytes after `offset` that do not form a complete line yet.
-    rest: Vec<u8>,
+    pending: Vec<u8>,
     /// The last time an unterminated progress line was returned.
     last_progress: Option<Instant>,
     /// The most recent lines, for the exit report.
-    last: VecDeque<String>,
+    recent_lines: VecDeque<String>,
     /// The file that stores the offset for the next daemon.
     offset_file: PathBuf,
 }
@@ -56,9 +56,9 @@ impl Tail {
     ///
     /// # Errors
     /// Returns an error if the log cannot be accessed or the offset cannot be saved.
-    pub(crate) fn begin(log: File, offset_file: PathBuf) -> io::Result<Self> {
+    pub(crate) fn from_end(log: File, offset_file: PathBuf) -> io::Result<Self> {
         let offset = log.metadata()?.len();
-        let tail = Self::at(log, offset_file, offset);
+        let tail = Self::with_offset(log, offset_file, offset);
         tail.save_offset()?;
         Ok(tail)
     }
@@ -67,16 +67,16 @@ impl Tail {
     pub(crate) fn resume(log: File, offset_file: PathBuf) -> Self {
         let offset = std::fs::read_to_string(&offset_file).ok();
         let offset = offset.and_then(|text| text.trim().parse().ok());
-        Self::at(log, offset_file, offset.unwrap_or_default())
+        Self::with_offset(log, offset_file, offset.unwrap_or_default())
     }
 
-    fn at(log: File, offset_file: PathBuf, offset: u64) -> Self {
+    fn with_offset(log: File, offset_file: PathBuf, offset: u64) -> Self {
         Self {
             log,
             offset,
-            rest: Vec::new(),
+            pending: Vec::new(),
             last_progress: None,
-            last: VecDeque::new(),
+            recent_lines: VecDeque::new(),
             offset_file,
         }
     }
@@ -85,77 +85,79 @@ impl Tail {
         std::fs::write(&self.offset_file, format!("{}\n", self.offset))
     }
 
-    /// Returns the next lines. `is_over` means that the process has exited, so its last line may be
-    /// unterminated.
+    /// Returns the next lines. `has_exited` means that the process has exited, so its last line may
+    /// be unterminated.
     ///
     /// # Errors
     /// Returns an error if the log cannot be accessed or the offset cannot be saved.
-    pub(crate) fn read(&mut self, is_over: bool) -> io::Result<Vec<String>> {
+    pub(crate) fn read(&mut self, has_exited: bool) -> io::Result<Vec<String>> {
         let mut lines = Vec::new();
         let mut buffer = vec![0; MAX_LINE_BYTES];
         while lines.len() < MAX_LINES {
-            let at = self.offset + self.rest.len() as u64;
-            let read = self.log.read_at(&mut buffer, at)?;
+            let position = self.offset + self.pending.len() as u64;
+            let read = self.log.read_at(&mut buffer, position)?;
             if read == 0 {
                 break;
             }
-            self.rest.extend_from_slice(&buffer[..read]);
-            self.cut(&mut lines);
+            self.pending.extend_from_slice(&buffer[..read]);
+            self.split_lines(&mut lines);
         }
-        self.cut_progress(&mut lines);
-        if is_over && lines.len() < MAX_LINES && !self.rest.is_empty() {
-            let rest = std::mem::take(&mut self.rest);
-            self.take(&rest, &mut lines);
+        self.emit_progress(&mut lines);
+        if has_exited && lines.len() < MAX_LINES && !self.pending.is_empty() {
+            let pending = std::mem::take(&mut self.pending);
+            self.emit_line(&pending, &mut lines);
         }
         if !lines.is_empty() {
             self.save_offset()?;
         }
-        self.bound()?;
+        self.truncate_if_full()?;
         Ok(lines)
     }
 
-    fn cut(&mut self, lines: &mut Vec<String>) {
-        let rest = std::mem::take(&mut self.rest);
-        let mut rest = &rest[..];
+    fn split_lines(&mut self, lines: &mut Vec<String>) {
+        let pending = std::mem::take(&mut self.pending);
+        let mut pending = &pending[..];
         loop {
-            let end = rest.iter().position(|byte| *byte == b'\n');
-            let len = end.map_or(rest.len(), |end| end + 1);
+            let end = pending.iter().position(|byte| *byte == b'\n');
+            let len = end.map_or(pending.len(), |end| end + 1);
             if end.is_none() && len < MAX_LINE_BYTES {
                 break;
             }
-            let (line, remainder) = rest.split_at(len.min(MAX_LINE_BYTES));
-            self.take(line, lines);
-            rest = remainder;
+            let (line, remainder) = pending.split_at(len.min(MAX_LINE_BYTES));
+            self.emit_line(line, lines);
+            pending = remainder;
         }
-        self.rest = rest.to_vec();
+        self.pending = pending.to_vec();
     }
 
     /// Emits the latest progress line that the program has already overwritten, if any.
-    fn cut_progress(&mut self, lines: &mut Vec<String>) {
-        let is_early = |sent_at: Instant| sent_at.elapsed() < PROGRESS_EVERY;
+    fn emit_progress(&mut self, lines: &mut Vec<String>) {
+        let is_too_soon = |sent_at: Instant| sent_at.elapsed() < PROGRESS_INTERVAL;
         // A trailing carriage return may be the first half of a CRLF.
-        let written = self.rest.strip_suffix(b"\r").unwrap_or(&self.rest);
-        let Some(end) = written.iter().rposition(|byte| *byte == b'\r') else {
+        let text = self.pending.strip_suffix(b"\r").unwrap_or(&self.pending);
+        let Some(end) = text.iter().rposition(|byte| *byte == b'\r') else {
             return;
         };
-        if self.last_progress.is_some_and(is_early) || self.rest[..end].trim_ascii().is_empty() {
+        if self.last_progress.is_some_and(is_too_soon)
+            || self.pending[..end].trim_ascii().is_empty()
+        {
             return;
         }
         self.last_progress = Some(Instant::now());
-        let remainder = self.rest.split_off(end);
-        let written = std::mem::replace(&mut self.rest, remainder);
-        self.take(&written, lines);
+        let remainder = self.pending.split_off(end);
+        let text = std::mem::replace(&mut self.pending, remainder);
+        self.emit_line(&text, lines);
     }
 
-    fn take(&mut self, line: &[u8], lines: &mut Vec<String>) {
+    fn emit_line(&mut self, line: &[u8], lines: &mut Vec<String>) {
         self.offset += line.len() as u64;
         let line = String::from_utf8_lossy(line);
         // Drop overwritten text, as a terminal would.
         let line = line.trim_end().rsplit('\r').next().unwrap_or_default();
         let line = line.to_owned();
-        self.last.push_back(line.clone());
-        if self.last.len() > TAIL_LINES {
-            self.last.pop_front();
+        self.recent_lines.push_back(line.clone());
+        if self.recent_lines.len() > TAIL_LINES {
+            self.recent_lines.pop_front();
         }
         lines.push(line);
     }
@@ -164,7 +166,7 @@ impl Tail {
     ///
     /// # Errors
     /// Returns an error if the log cannot be accessed or the offset cannot be saved.
-    pub(crate) fn bound(&mut self) -> io::Result<()> {
+    pub(crate) fn truncate_if_full(&mut self) -> io::Result<()> {
         let len = self.log.metadata()?.len();
         if len > MAX_LOG_BYTES {
             self.log.set_len(0)?;
@@ -172,7 +174,7 @@ impl Tail {
         }
         if len > MAX_LOG_BYTES || len < self.offset {
             self.offset = 0;
-            self.rest.clear();
+            self.pending.clear();
             self.save_offset()?;
         }
         Ok(())
@@ -180,7 +182,7 @@ impl Tail {
 
     /// Returns the most recent lines.
     pub(crate) fn last_lines(&self) -> String {
-        let lines: Vec<&str> = self.last.iter().map(String::as_str).collect();
+        let lines: Vec<&str> = self.recent_lines.iter().map(String::as_str).collect();
         lines.join("\n")
     }
 }
@@ -199,7 +201,7 @@ mod tests {
         let mut log = open_log(&folder, 7).unwrap();
         log.write_all(b"of an older process\n").unwrap();
         let offset_file = folder.join("offset");
-        let mut tail = Tail::begin(open_log(&folder, 7).unwrap(), offset_file.clone()).unwrap();
+        let mut tail = Tail::from_end(open_log(&folder, 7).unwrap(), offset_file.clone()).unwrap();
         assert_eq!(tail.read(false).unwrap(), [""; 0]);
         log.write_all(b"one\ntwo\nthr").unwrap();
         assert_eq!(tail.read(false).unwrap(), ["one", "two"]);
@@ -216,20 +218,29 @@ mod tests {
     fn progress_bar_is_rate_limited_and_shown_when_done() {
         let folder = folder("progress");
         let mut log = open_log(&folder, 7).unwrap();
-        let mut tail = Tail::begin(open_log(&folder, 7).unwrap(), folder.join("offset")).unwrap();
-        let mut written = |text: &str| {
+        let mut tail =
+            Tail::from_end(open_log(&folder, 7).unwrap(), folder.join("offset")).unwrap();
+        let mut write_and_read = |text: &str| {
             log.write_all(text.as_bytes()).unwrap();
             tail.read(false).unwrap()
         };
-        assert_eq!(written("\r 0%"), [""; 0], "the line may be incomplete");
-        assert_eq!(written("\r10%\r20%"), ["10%"]);
-        assert_eq!(written("\r30%\r40%"), [""; 0], "updates are rate-limited");
         assert_eq!(
-            written("\r100%\nend of a line\r\n"),
+            write_and_read("\r 0%"),
+            [""; 0],
+            "the line may be incomplete"
+        );
+        assert_eq!(write_and_read("\r10%\r20%"), ["10%"]);
+        assert_eq!(
+            write_and_read("\r30%\r40%"),
+            [""; 0],
+            "updates are rate-limited"
+        );
+        assert_eq!(
+            write_and_read("\r100%\nend of a line\r\n"),
             ["100%", "end of a line"]
         );
-        assert_eq!(written("cut here\r"), [""; 0]);
-        assert_eq!(written("\n"), ["cut here"]);
+        assert_eq!(write_and_read("cut here\r"), [""; 0]);
+        assert_eq!(write_and_read("\n"), ["cut here"]);
         std::fs::remove_dir_all(&folder).unwrap();
     }
 
@@ -237,14 +248,15 @@ mod tests {
     fn long_line_is_split_and_full_log_is_truncated() {
         let folder = folder("bounds");
         let mut log = open_log(&folder, 7).unwrap();
-        let mut tail = Tail::begin(open_log(&folder, 7).unwrap(), folder.join("offset")).unwrap();
+        let mut tail =
+            Tail::from_end(open_log(&folder, 7).unwrap(), folder.join("offset")).unwrap();
         let long = "x".repeat(MAX_LINE_BYTES + 3) + "\n";
         log.write_all(long.as_bytes()).unwrap();
         let lens: Vec<usize> = tail.read(false).unwrap().iter().map(String::len).collect();
         assert_eq!(lens, [MAX_LINE_BYTES, 3]);
 
         log.set_len(MAX_LOG_BYTES + 1).unwrap();
-        tail.bound().unwrap();
+        tail.truncate_if_full().unwrap();
         log.write_all(b"more\n").unwrap();
         let lines = tail.read(false).unwrap();
         assert!(

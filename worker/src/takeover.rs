@@ -1,5 +1,6 @@
 //! Decides whether a new daemon adopts its predecessor's processes or starts a new incarnation of
-//! the worker with no processes. The caller reads the state directory and kills processes.
+//! the worker (a numbered run of it) with no processes. The caller reads the state directory and
+//! kills processes.
 
 use muster_cluster::device::NumericsClass;
 
@@ -15,13 +16,13 @@ pub(crate) enum Takeover {
     /// treats the new incarnation as proof that all processes of the old one have exited.
     NewIncarnation {
         /// The reason for abandoning running processes, or `None` if none are running.
-        abandons: Option<String>,
+        abandon_reason: Option<String>,
     },
 }
 
 /// The inputs to the decision: the previous daemon's state and this daemon's numerics class.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Found<'a> {
+pub(crate) struct TakeoverInputs<'a> {
     /// The worker's latest incarnation, if known.
     pub(crate) incarnation: Option<&'a Incarnation>,
     /// The number of the previous daemon's processes that are still running.
@@ -31,18 +32,20 @@ pub(crate) struct Found<'a> {
 }
 
 impl Takeover {
-    pub(crate) fn decide(found: Found<'_>) -> Self {
+    pub(crate) fn decide(inputs: TakeoverInputs<'_>) -> Self {
         let abandon = |reason: String| Self::NewIncarnation {
-            abandons: Some(reason),
+            abandon_reason: Some(reason),
         };
-        if found.num_running == 0 {
-            return Self::NewIncarnation { abandons: None };
+        if inputs.num_running == 0 {
+            return Self::NewIncarnation {
+                abandon_reason: None,
+            };
         }
-        let Some(incarnation) = found.incarnation else {
+        let Some(incarnation) = inputs.incarnation else {
             return abandon("the worker incarnation that they belong to is not known".to_owned());
         };
-        let theirs = NumericsClass::from(incarnation.class.clone());
-        match found.class.difference(&theirs) {
+        let previous_class = NumericsClass::from(incarnation.class.clone());
+        match inputs.class.difference(&previous_class) {
             Some(difference) => abandon(format!("this daemon has {difference}")),
             None => Self::Continue,
         }
@@ -66,25 +69,27 @@ mod tests {
     fn incarnation_continues_if_a_process_is_running_with_the_same_class() {
         let class = NumericsClass::from(v1::NumericsClass::default());
         let incarnation = incarnation();
-        let found = Found {
+        let inputs = TakeoverInputs {
             incarnation: Some(&incarnation),
             num_running: 1,
             class: &class,
         };
-        assert_eq!(Takeover::decide(found), Takeover::Continue);
-        let none_runs = Found {
+        assert_eq!(Takeover::decide(inputs), Takeover::Continue);
+        let none_running = TakeoverInputs {
             num_running: 0,
-            ..found
+            ..inputs
         };
-        let new = Takeover::NewIncarnation { abandons: None };
-        assert_eq!(Takeover::decide(none_runs), new);
+        let new = Takeover::NewIncarnation {
+            abandon_reason: None,
+        };
+        assert_eq!(Takeover::decide(none_running), new);
     }
 
     #[test]
     fn abandoning_processes_includes_a_reason() {
         let class = NumericsClass::from(v1::NumericsClass::default());
         let incarnation = incarnation();
-        let found = Found {
+        let inputs = TakeoverInputs {
             incarnation: Some(&incarnation),
             num_running: 2,
             class: &class,
@@ -95,28 +100,28 @@ mod tests {
         };
         let cases = [
             (
-                Found {
+                TakeoverInputs {
                     incarnation: None,
-                    ..found
+                    ..inputs
                 },
                 "not known",
             ),
             (
-                Found {
+                TakeoverInputs {
                     class: &other,
-                    ..found
+                    ..inputs
                 },
                 "a different build",
             ),
         ];
-        for (found, expected) in cases {
+        for (inputs, expected) in cases {
             let Takeover::NewIncarnation {
-                abandons: Some(why),
-            } = Takeover::decide(found)
+                abandon_reason: Some(reason),
+            } = Takeover::decide(inputs)
             else {
                 panic!("{expected}: the processes were not abandoned");
             };
-            assert!(why.contains(expected), "{why}");
+            assert!(reason.contains(expected), "{reason}");
         }
     }
 }

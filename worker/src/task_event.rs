@@ -8,7 +8,7 @@ use v1::from_worker::Message as ToCoordinator;
 use v1::to_worker::Message as FromCoordinator;
 
 use crate::error::Error;
-use crate::probe::Probed;
+use crate::probe::ProbeResult;
 
 /// Sends rank log lines to the coordinator.
 #[derive(Clone, Debug)]
@@ -48,10 +48,10 @@ pub(crate) enum TaskEvent {
     FromRank(v1::RankReport),
     Record(v1::StepRecord),
     /// The result of probing the rank executable's numerics class again.
-    Probed(Box<Result<Probed, Error>>),
+    ProbeFinished(Box<Result<ProbeResult, Error>>),
     /// The rank listener rejected a connection or message that is not from one of this worker's
     /// ranks.
-    Refusal,
+    ConnectionRejected,
     Started {
         key: v1::RankKey,
         pid: u32,

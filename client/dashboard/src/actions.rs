@@ -39,11 +39,15 @@ pub(crate) fn routes(app: &App) -> Router<App> {
         .route("/api/jobs/{job}/cancel", post(cancel))
         .route("/api/jobs/{job}/scale", post(scale))
         .route("/api/workers/{worker}/drain", post(drain))
-        .route_layer(middleware::from_fn_with_state(app.clone(), check))
+        .route_layer(middleware::from_fn_with_state(app.clone(), require_key))
 }
 
 /// Rejects requests that do not carry the server's key.
-async fn check(State(app): State<App>, request: Request, next: Next) -> Result<Response, ApiError> {
+async fn require_key(
+    State(app): State<App>,
+    request: Request,
+    next: Next,
+) -> Result<Response, ApiError> {
     let presented = request.headers().get(header::AUTHORIZATION);
     let presented = presented.and_then(|text| text.to_str().ok()?.strip_prefix("Bearer "));
     // Comparing digests takes the same time wherever the two keys differ.
@@ -51,7 +55,7 @@ async fn check(State(app): State<App>, request: Request, next: Next) -> Result<R
     if app.key.is_some() && app.key.as_deref().map(digest) == presented.map(digest) {
         return Ok(next.run(request).await);
     }
-    let what = match app.key {
+    let message = match app.key {
         Some(_) => {
             "missing or wrong key: send the header `Authorization: Bearer KEY` with the key \
              that `muster dashboard` printed"
@@ -61,11 +65,11 @@ async fn check(State(app): State<App>, request: Request, next: Next) -> Result<R
              the cluster"
         }
     };
-    Err(ApiError(StatusCode::FORBIDDEN, what.to_owned()))
+    Err(ApiError(StatusCode::FORBIDDEN, message.to_owned()))
 }
 
-fn bad_request(what: &str) -> ApiError {
-    ApiError(StatusCode::BAD_REQUEST, what.to_owned())
+fn bad_request(message: &str) -> ApiError {
+    ApiError(StatusCode::BAD_REQUEST, message.to_owned())
 }
 
 /// The text of a job file.

@@ -16,4 +16,4 @@ mod serve;
 mod updates;
 
 pub use actions::{JobParser, ParsedJob};
-pub use serve::{Admits, WriteAccess, serve, serve_metrics};
+pub use serve::{ConnectionFilter, WriteAccess, serve, serve_metrics};

@@ -44,7 +44,7 @@ impl Gauges {
 }
 
 impl Gauges {
-    fn text(&self) -> Result<String, prometheus::Error> {
+    fn encode(&self) -> Result<String, prometheus::Error> {
         let mut text = Vec::new();
         TextEncoder::new().encode(&self.0.gather(), &mut text)?;
         Ok(String::from_utf8_lossy(&text).into_owned())
@@ -61,7 +61,7 @@ impl Gauges {
             // NaN means unknown, and produces no series.
             let values = items
                 .iter()
-                .map(|(item, of)| (vec![item.clone()], value(of)))
+                .map(|(item, item_data)| (vec![item.clone()], value(item_data)))
                 .filter(|(_, value)| !value.is_nan());
             self.add(name, help, &[label], values)
         })
@@ -81,7 +81,7 @@ pub fn text(
     jobs.map_or(Ok(()), |jobs| add_jobs(&gauges, jobs))?;
     nodes.map_or(Ok(()), |nodes| add_workers(&gauges, nodes))?;
     add_coordinators(&gauges, group)?;
-    gauges.text()
+    gauges.encode()
 }
 
 fn add_jobs(gauges: &Gauges, jobs: &[v1::JobView]) -> Result<(), prometheus::Error> {
@@ -94,7 +94,7 @@ fn add_jobs(gauges: &Gauges, jobs: &[v1::JobView]) -> Result<(), prometheus::Err
         states,
     )?;
 
-    let live: Vec<(String, &v1::JobView)> = jobs
+    let active_jobs: Vec<(String, &v1::JobView)> = jobs
         .iter()
         .filter(|job| ["queued", "running"].contains(&job.state.as_str()))
         .take(MAX_JOBS)
@@ -142,7 +142,7 @@ fn add_jobs(gauges: &Gauges, jobs: &[v1::JobView]) -> Result<(), prometheus::Err
             |job| job.submitted_ms as f64 / 1000.0,
         ),
     ];
-    gauges.add_all("job", &job_metrics, &live)
+    gauges.add_all("job", &job_metrics, &active_jobs)
 }
 
 fn add_workers(gauges: &Gauges, nodes: &[v1::NodeView]) -> Result<(), prometheus::Error> {
@@ -269,14 +269,14 @@ fn add_machines(
 pub fn of_worker(worker: &str, machine: &v1::MachineUse) -> Result<String, prometheus::Error> {
     let gauges = Gauges(Registry::new());
     add_machines(&gauges, &[(worker.to_owned(), machine)])?;
-    gauges.text()
+    gauges.encode()
 }
 
 fn add_coordinators(gauges: &Gauges, group: &GroupStatus) -> Result<(), prometheus::Error> {
-    let up = group.members.iter().map(|(member, answer)| {
+    let up = group.members.iter().map(|(member, reply)| {
         (
             vec![member.id.to_string()],
-            f64::from(u8::from(answer.is_some())),
+            f64::from(u8::from(reply.is_some())),
         )
     });
     gauges.add(
@@ -289,30 +289,30 @@ fn add_coordinators(gauges: &Gauges, group: &GroupStatus) -> Result<(), promethe
         (
             "muster_coordinator_leads",
             "Whether the coordinator is the leader.",
-            |answer| f64::from(u8::from(answer.role == "leader")),
+            |reply| f64::from(u8::from(reply.role == "leader")),
         ),
         (
             "muster_coordinator_committed_index",
             "Index of the latest committed log entry.",
-            |answer| answer.committed as f64,
+            |reply| reply.committed as f64,
         ),
         (
             "muster_coordinator_disk_used_bytes",
             "Disk space used by the coordinator's data.",
-            |answer| answer.disk_used_bytes as f64,
+            |reply| reply.disk_used_bytes as f64,
         ),
         (
             "muster_coordinator_disk_free_bytes",
             "Free space on the disk that holds the coordinator's data.",
-            |answer| answer.disk_free_bytes as f64,
+            |reply| reply.disk_free_bytes as f64,
         ),
     ];
     let members = group.members.iter();
-    let answers =
-        members.filter_map(|(member, answer)| Some((member.id.to_string(), answer.as_ref()?)));
+    let replies =
+        members.filter_map(|(member, reply)| Some((member.id.to_string(), reply.as_ref()?)));
     gauges.add_all(
         "coordinator",
         &coordinator_metrics,
-        &answers.collect::<Vec<_>>(),
+        &replies.collect::<Vec<_>>(),
     )
 }

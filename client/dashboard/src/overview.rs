@@ -15,21 +15,21 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The latest poll result, as JSON.
 #[derive(Clone, Debug, Default)]
-pub struct Newest {
-    number: u64,
+pub struct Snapshot {
+    sequence: u64,
     /// The full cluster state.
     pub whole: Arc<str>,
     /// The changes since the previous poll. With thousands of jobs, most rows are unchanged.
     changes: Arc<str>,
 }
 
-impl Newest {
+impl Snapshot {
     /// Returns the sequence number, event kind and payload for a subscriber that last received
     /// update `last`.
-    pub(crate) fn since(&self, last: Option<u64>) -> (u64, &'static str, &str) {
+    pub(crate) fn update_after(&self, last: Option<u64>) -> (u64, &'static str, &str) {
         match last {
-            Some(last) if last + 1 == self.number => (self.number, "changes", &self.changes),
-            _ => (self.number, "cluster", &self.whole),
+            Some(last) if last + 1 == self.sequence => (self.sequence, "changes", &self.changes),
+            _ => (self.sequence, "cluster", &self.whole),
         }
     }
 }
@@ -37,8 +37,8 @@ impl Newest {
 /// The cluster state shared by all open dashboards. Polling pauses while there are none.
 #[derive(Clone, Debug)]
 pub struct Overview {
-    newest: watch::Sender<Newest>,
-    wanted: Arc<Notify>,
+    latest: watch::Sender<Snapshot>,
+    has_subscriber: Arc<Notify>,
 }
 
 impl Overview {
@@ -46,63 +46,63 @@ impl Overview {
     #[must_use]
     pub fn of(client: Client) -> Self {
         let overview = Self {
-            newest: watch::Sender::default(),
-            wanted: Arc::default(),
+            latest: watch::Sender::default(),
+            has_subscriber: Arc::default(),
         };
-        tokio::spawn(overview.clone().ask(client));
+        tokio::spawn(overview.clone().poll(client));
         overview
     }
 
     /// Subscribes to the current state and all later updates.
     #[must_use]
-    pub fn subscribe(&self) -> watch::Receiver<Newest> {
-        let newest = self.newest.subscribe();
-        self.wanted.notify_one();
-        newest
+    pub fn subscribe(&self) -> watch::Receiver<Snapshot> {
+        let latest = self.latest.subscribe();
+        self.has_subscriber.notify_one();
+        latest
     }
 
-    async fn ask(self, client: Client) {
-        let (mut last, mut number) = (json!({}), 0);
+    async fn poll(self, client: Client) {
+        let (mut previous, mut sequence) = (json!({}), 0);
         loop {
-            if self.newest.is_closed() {
-                self.wanted.notified().await;
+            if self.latest.is_closed() {
+                self.has_subscriber.notified().await;
             }
-            let now = match current(&client).await {
-                Ok(now) => now,
+            let state = match current(&client).await {
+                Ok(state) => state,
                 Err(error) => json!({ "error": error.to_string() }),
             };
-            number += 1;
-            self.newest.send_replace(Newest {
-                number,
-                whole: now.to_string().into(),
-                changes: changes(&last, &now).to_string().into(),
+            sequence += 1;
+            self.latest.send_replace(Snapshot {
+                sequence,
+                whole: state.to_string().into(),
+                changes: changes(&previous, &state).to_string().into(),
             });
             // Without a leader there are no jobs or workers, so keep the previous ones as the
             // baseline.
-            if now["jobs"].is_array() {
-                last = now;
+            if state["jobs"].is_array() {
+                previous = state;
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 }
 
-/// Returns `now` with only the jobs and workers that changed since `last`, plus the names of those
-/// that were removed.
-fn changes(last: &Value, now: &Value) -> Value {
-    let mut changes = now.clone();
+/// Returns `state` with only the jobs and workers that changed since `previous`, plus the names of
+/// those that were removed.
+fn changes(previous: &Value, state: &Value) -> Value {
+    let mut changes = state.clone();
     for (rows, name) in [("jobs", "job"), ("workers", "worker")] {
-        let Some(present) = now[rows].as_array() else {
+        let Some(current_rows) = state[rows].as_array() else {
             continue;
         };
-        let before = last[rows].as_array().into_iter().flatten();
-        let mut before: BTreeMap<&str, &Value> = before
+        let removed = previous[rows].as_array().into_iter().flatten();
+        let mut removed: BTreeMap<&str, &Value> = removed
             .map(|row| (row[name].as_str().unwrap_or_default(), row))
             .collect();
-        let is_new =
-            |row: &&Value| before.remove(row[name].as_str().unwrap_or_default()) != Some(*row);
-        changes[rows] = present.iter().filter(is_new).cloned().collect();
-        changes["gone"][rows] = before.into_keys().collect();
+        let is_changed =
+            |row: &&Value| removed.remove(row[name].as_str().unwrap_or_default()) != Some(*row);
+        changes[rows] = current_rows.iter().filter(is_changed).cloned().collect();
+        changes["gone"][rows] = removed.into_keys().collect();
     }
     changes
 }
@@ -170,9 +170,9 @@ const MAX_TIMELINE_EVENTS: usize = 300;
 /// Returns an error if no coordinator responds.
 pub async fn timeline(client: &Client) -> Result<Value, Error> {
     let mut jobs = client.jobs().await?;
-    let is_over =
+    let is_finished =
         |job: &v1::JobView| !["queued", "running", "stopping"].contains(&job.state.as_str());
-    jobs.sort_by_key(|job| (is_over(job), std::cmp::Reverse(job.submitted_ms)));
+    jobs.sort_by_key(|job| (is_finished(job), std::cmp::Reverse(job.submitted_ms)));
     let mut events = Vec::new();
     for job in jobs.into_iter().take(MAX_TIMELINE_JOBS) {
         let request = v1::CurvesRequest {
@@ -188,20 +188,20 @@ pub async fn timeline(client: &Client) -> Result<Value, Error> {
         events.extend(marks.map(|mark| (mark, job.job.clone())));
     }
     let group = GroupStatus::ask(client).await?;
-    let answer = group.best_answer();
-    if answer.elected_ms > 0 {
+    let reply = group.best_answer();
+    if reply.elected_ms > 0 {
         let mark = v1::Mark {
-            time: answer.elected_ms as f64 / 1000.0,
+            time: reply.elected_ms as f64 / 1000.0,
             kind: "leader".to_owned(),
             step: 0,
             text: format!(
                 "coordinator {} became the leader: {}",
-                answer.leader, answer.elected_why
+                reply.leader, reply.elected_why
             ),
         };
         events.push((mark, String::new()));
     }
-    events.sort_by(|(one, _), (other, _)| other.time.total_cmp(&one.time));
+    events.sort_by(|(a, _), (b, _)| b.time.total_cmp(&a.time));
     let events = events.into_iter().take(MAX_TIMELINE_EVENTS).map(|(mark, job)| {
         json!({ "time": mark.time, "job": job, "kind": mark.kind, "step": mark.step, "text": mark.text })
     });
@@ -215,23 +215,23 @@ mod tests {
     #[test]
     fn only_changed_rows_are_sent_again() {
         let row = |name: &str, step: u64| json!({ "job": name, "step": step });
-        let last = json!({ "jobs": [row("a", 1), row("b", 1), row("c", 1)], "workers": [] });
-        let now =
+        let previous = json!({ "jobs": [row("a", 1), row("b", 1), row("c", 1)], "workers": [] });
+        let state =
             json!({ "time": 2, "jobs": [row("a", 1), row("c", 2), row("d", 1)], "workers": [] });
         let expected = json!({
             "time": 2, "jobs": [row("c", 2), row("d", 1)], "workers": [], "gone": { "jobs": ["b"], "workers": [] },
         });
-        assert_eq!(changes(&last, &now), expected);
+        assert_eq!(changes(&previous, &state), expected);
         let no_leader = json!({ "error": "none" });
-        assert_eq!(changes(&last, &no_leader), no_leader);
+        assert_eq!(changes(&previous, &no_leader), no_leader);
 
-        let newest = Newest {
-            number: 7,
+        let latest = Snapshot {
+            sequence: 7,
             whole: "all".into(),
             changes: "new".into(),
         };
-        assert_eq!(newest.since(Some(6)), (7, "changes", "new"));
-        assert_eq!(newest.since(Some(5)), (7, "cluster", "all"));
-        assert_eq!(newest.since(None), (7, "cluster", "all"));
+        assert_eq!(latest.update_after(Some(6)), (7, "changes", "new"));
+        assert_eq!(latest.update_after(Some(5)), (7, "cluster", "all"));
+        assert_eq!(latest.update_after(None), (7, "cluster", "all"));
     }
 }

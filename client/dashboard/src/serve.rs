@@ -26,7 +26,7 @@ use crate::overview::{self, Overview};
 use crate::updates::updates;
 
 /// A function that accepts a connection, or returns the reason for rejecting it.
-pub type Admits = Arc<dyn Fn(&TcpStream) -> Result<(), String> + Send + Sync>;
+pub type ConnectionFilter = Arc<dyn Fn(&TcpStream) -> Result<(), String> + Send + Sync>;
 
 /// The static files embedded in the binary: path, content type and contents.
 const ASSETS: [(&str, &str, &str); 10] = [
@@ -35,14 +35,34 @@ const ASSETS: [(&str, &str, &str); 10] = [
         "text/html; charset=utf-8",
         include_str!("../page/index.html"),
     ),
-    ("/page.css", CSS, include_str!("../page/page.css")),
-    ("/uplot.css", CSS, include_str!("../page/uplot.css")),
-    ("/uplot.js", SCRIPT, include_str!("../page/uplot.js")),
-    ("/base.js", SCRIPT, include_str!("../page/base.js")),
-    ("/charts.js", SCRIPT, include_str!("../page/charts.js")),
-    ("/job.js", SCRIPT, include_str!("../page/job.js")),
-    ("/views.js", SCRIPT, include_str!("../page/views.js")),
-    ("/page.js", SCRIPT, include_str!("../page/page.js")),
+    (
+        "/page.css",
+        CSS_CONTENT_TYPE,
+        include_str!("../page/page.css"),
+    ),
+    (
+        "/uplot.css",
+        CSS_CONTENT_TYPE,
+        include_str!("../page/uplot.css"),
+    ),
+    (
+        "/uplot.js",
+        JS_CONTENT_TYPE,
+        include_str!("../page/uplot.js"),
+    ),
+    ("/base.js", JS_CONTENT_TYPE, include_str!("../page/base.js")),
+    (
+        "/charts.js",
+        JS_CONTENT_TYPE,
+        include_str!("../page/charts.js"),
+    ),
+    ("/job.js", JS_CONTENT_TYPE, include_str!("../page/job.js")),
+    (
+        "/views.js",
+        JS_CONTENT_TYPE,
+        include_str!("../page/views.js"),
+    ),
+    ("/page.js", JS_CONTENT_TYPE, include_str!("../page/page.js")),
     (
         "/api/openapi.json",
         "application/json",
@@ -50,12 +70,12 @@ const ASSETS: [(&str, &str, &str); 10] = [
     ),
 ];
 
-const CSS: &str = "text/css";
-const SCRIPT: &str = "text/javascript";
+const CSS_CONTENT_TYPE: &str = "text/css";
+const JS_CONTENT_TYPE: &str = "text/javascript";
 
 /// Security headers: all resources come from this server, and no other site may frame the
 /// dashboard.
-const HEADERS: [(HeaderName, &str); 3] = [
+const SECURITY_HEADERS: [(HeaderName, &str); 3] = [
     (
         header::CONTENT_SECURITY_POLICY,
         "default-src 'self'; img-src 'self' data:; style-src 'self' 'unsafe-inline'; frame-ancestors 'none'",
@@ -84,30 +104,30 @@ pub(crate) struct App {
     timeline: Arc<Mutex<Option<(Instant, Value)>>>,
 }
 
-/// A listener that serves only the connections that `admits` accepts.
-struct Guarded {
+/// A listener that serves only the connections that `filter` accepts.
+struct FilteredListener {
     listener: TcpListener,
-    admits: Admits,
+    filter: ConnectionFilter,
 }
 
-impl axum::serve::Listener for Guarded {
+impl axum::serve::Listener for FilteredListener {
     type Io = TcpStream;
     type Addr = SocketAddr;
 
     async fn accept(&mut self) -> (TcpStream, SocketAddr) {
         loop {
             let (mut stream, address) = axum::serve::Listener::accept(&mut self.listener).await;
-            let Err(why) = (self.admits)(&stream) else {
+            let Err(reason) = (self.filter)(&stream) else {
                 return (stream, address);
             };
             tokio::spawn(async move {
-                let length = why.len();
-                let answer = format!(
+                let length = reason.len();
+                let response = format!(
                     "HTTP/1.1 403 Forbidden\r\nContent-Type: text/plain; charset=utf-8\r\nContent-Length: {length}\r\n\
-                     Connection: close\r\n\r\n{why}"
+                     Connection: close\r\n\r\n{reason}"
                 );
                 // The peer may already have disconnected.
-                let _ = stream.write_all(answer.as_bytes()).await;
+                let _ = stream.write_all(response.as_bytes()).await;
                 let _ = stream.shutdown().await;
             });
         }
@@ -134,7 +154,7 @@ impl fmt::Debug for WriteAccess {
     }
 }
 
-/// Serves the dashboard and metrics to the connections that `admits` accepts, until the future is
+/// Serves the dashboard and metrics to the connections that `filter` accepts, until the future is
 /// dropped.
 ///
 /// # Errors
@@ -142,7 +162,7 @@ impl fmt::Debug for WriteAccess {
 pub async fn serve(
     listener: TcpListener,
     client: Client,
-    admits: Admits,
+    filter: ConnectionFilter,
     write_access: Option<WriteAccess>,
 ) -> io::Result<()> {
     let is_local = listener.local_addr()?.ip().is_loopback();
@@ -158,31 +178,31 @@ pub async fn serve(
     let mut router = Router::new()
         .route("/api/cluster", get(cluster))
         .route("/api/jobs/{job}", get(job))
-        .route("/api/jobs/{job}/curves", get(curves_of_job))
-        .route("/api/workers/{worker}/curves", get(curves_of_worker))
+        .route("/api/jobs/{job}/curves", get(job_curves))
+        .route("/api/workers/{worker}/curves", get(worker_curves))
         .route("/api/updates", get(updates))
         .route("/api/timeline", get(timeline))
         .route("/metrics", get(prometheus))
         .merge(actions::routes(&app));
-    for (path, kind, text) in ASSETS {
-        router = router.route(path, get(([(header::CONTENT_TYPE, kind)], text)));
+    for (path, content_type, text) in ASSETS {
+        router = router.route(path, get(([(header::CONTENT_TYPE, content_type)], text)));
     }
     let router = router
         .layer(middleware::from_fn(move |request, next| {
             check_host(is_local, request, next)
         }))
         .with_state(app);
-    axum::serve(Guarded { listener, admits }, router).await
+    axum::serve(FilteredListener { listener, filter }, router).await
 }
 
-/// Serves only Prometheus metrics to the connections that `admits` accepts, until the future is
+/// Serves only Prometheus metrics to the connections that `filter` accepts, until the future is
 /// dropped.
 ///
 /// # Errors
 /// Returns an error if the listener fails permanently.
 pub async fn serve_metrics(
     listener: TcpListener,
-    admits: Admits,
+    filter: ConnectionFilter,
     render_metrics: impl Fn() -> String + Clone + Send + Sync + 'static,
 ) -> io::Result<()> {
     let is_local = listener.local_addr()?.ip().is_loopback();
@@ -197,7 +217,7 @@ pub async fn serve_metrics(
         .layer(middleware::from_fn(move |request, next| {
             check_host(is_local, request, next)
         }));
-    axum::serve(Guarded { listener, admits }, router).await
+    axum::serve(FilteredListener { listener, filter }, router).await
 }
 
 /// Rejects requests that reach a loopback listener under a foreign host name. With DNS rebinding,
@@ -208,26 +228,28 @@ async fn check_host(is_local: bool, request: Request, next: Next) -> Response {
         .get(header::HOST)
         .and_then(|host| host.to_str().ok());
     if is_local && !host.is_some_and(is_trusted_host) {
-        let what = "this dashboard listens on a loopback address: open it at http://127.0.0.1 or \
+        let message = "this dashboard listens on a loopback address: open it at http://127.0.0.1 or \
              http://localhost";
-        return (StatusCode::MISDIRECTED_REQUEST, what).into_response();
+        return (StatusCode::MISDIRECTED_REQUEST, message).into_response();
     }
     let is_api = request.uri().path().starts_with("/api/");
     let response = next.run(request).await;
     if is_api && response.status().is_client_error() {
-        return (HEADERS, to_api_error(response).await).into_response();
+        return (SECURITY_HEADERS, to_api_error(response).await).into_response();
     }
-    (HEADERS, response).into_response()
+    (SECURITY_HEADERS, response).into_response()
 }
 
 /// Converts an error response from the router or an extractor to the JSON format that handlers use.
 async fn to_api_error(response: Response) -> Response {
-    let kind = response.headers().get(header::CONTENT_TYPE);
-    if kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/json")) {
+    let content_type = response.headers().get(header::CONTENT_TYPE);
+    if content_type
+        .is_some_and(|content_type| content_type.as_bytes().starts_with(b"application/json"))
+    {
         return response;
     }
     let status = match response.status() {
-        known @ (StatusCode::NOT_FOUND | StatusCode::METHOD_NOT_ALLOWED) => known,
+        status @ (StatusCode::NOT_FOUND | StatusCode::METHOD_NOT_ALLOWED) => status,
         // Malformed and invalid requests share one status; the message distinguishes them.
         _ => StatusCode::BAD_REQUEST,
     };
@@ -281,14 +303,14 @@ async fn job(State(app): State<App>, Path(job): Path<String>) -> Result<Json<Val
 
 async fn timeline(State(app): State<App>) -> Result<Json<Value>, ApiError> {
     // All browsers share one result. Holding the lock prevents concurrent queries.
-    let mut known = app.timeline.lock().await;
-    if let Some((at, timeline)) = &*known
-        && at.elapsed() < TIMELINE_TTL
+    let mut cached = app.timeline.lock().await;
+    if let Some((fetched_at, timeline)) = &*cached
+        && fetched_at.elapsed() < TIMELINE_TTL
     {
         return Ok(Json(timeline.clone()));
     }
     let timeline = overview::timeline(&app.client).await?;
-    *known = Some((Instant::now(), timeline.clone()));
+    *cached = Some((Instant::now(), timeline.clone()));
     Ok(Json(timeline))
 }
 
@@ -305,7 +327,7 @@ struct CurveRange {
     points: u32,
 }
 
-async fn curves_of_job(
+async fn job_curves(
     State(app): State<App>,
     Path(job): Path<String>,
     Query(range): Query<CurveRange>,
@@ -317,7 +339,7 @@ async fn curves_of_job(
     curves(&app, request, &range).await
 }
 
-async fn curves_of_worker(
+async fn worker_curves(
     State(app): State<App>,
     Path(worker): Path<String>,
     Query(range): Query<CurveRange>,
@@ -331,14 +353,14 @@ async fn curves_of_worker(
 
 async fn curves(
     app: &App,
-    of: v1::CurvesRequest,
+    base: v1::CurvesRequest,
     range: &CurveRange,
 ) -> Result<Json<Value>, ApiError> {
     let request = v1::CurvesRequest {
         from: range.from,
         to: range.to,
         max_points: range.points,
-        ..of
+        ..base
     };
     let reply = app.client.curves(request).await?;
     let curves = reply.curves.into_iter().map(|curve| {
@@ -366,15 +388,15 @@ mod tests {
 
     #[test]
     fn only_localhost_and_ip_addresses_are_trusted_hosts() {
-        let own = [
+        let trusted = [
             "127.0.0.1:4700",
             "localhost",
             "localhost:80",
             "[::1]:4700",
             "[::1]",
         ];
-        assert!(own.into_iter().all(is_trusted_host));
-        let others = ["muster.example:4700", "localhost.example", "", ":4700"];
-        assert!(!others.into_iter().any(is_trusted_host));
+        assert!(trusted.into_iter().all(is_trusted_host));
+        let untrusted = ["muster.example:4700", "localhost.example", "", ":4700"];
+        assert!(!untrusted.into_iter().any(is_trusted_host));
     }
 }

@@ -41,7 +41,7 @@ pub(crate) async fn updates(
     Query(subscription): Query<Subscription>,
 ) -> Sse<impl Stream<Item = Result<Event, Infallible>>> {
     let (sender, receiver) = mpsc::channel(8);
-    let mut of = subscription.worker.map(Of::Worker);
+    let mut source = subscription.worker.map(Of::Worker);
     // These tasks fail only if the browser disconnects, so their results are ignored.
     if let Some(job) = subscription.job {
         let (client, browser) = (app.client.clone(), sender.clone());
@@ -50,13 +50,13 @@ pub(crate) async fn updates(
             ..v1::LogsRequest::default()
         };
         tokio::spawn(async move { send_lines(&client, request, &browser).await });
-        let (client, browser, job_again) = (app.client.clone(), sender.clone(), job.clone());
-        tokio::spawn(async move { send_job(&client, &job_again, &browser).await });
-        of = Some(Of::Job(job));
+        let (client, browser, job_name) = (app.client.clone(), sender.clone(), job.clone());
+        tokio::spawn(async move { send_job(&client, &job_name, &browser).await });
+        source = Some(Of::Job(job));
     }
-    if let Some(of) = of {
+    if let Some(source) = source {
         let (client, browser) = (app.client.clone(), sender.clone());
-        tokio::spawn(async move { send_curves(&client, &of, &browser).await });
+        tokio::spawn(async move { send_curves(&client, &source, &browser).await });
     }
     tokio::spawn(async move { send_cluster(&app, &sender).await });
     Sse::new(ReceiverStream::new(receiver).map(Ok)).keep_alive(KeepAlive::default())
@@ -74,13 +74,13 @@ async fn send_cluster(app: &App, browser: &mpsc::Sender<Event>) -> Result<(), Cl
             changed = cluster.changed() => if changed.is_err() { return Ok(()) },
             () = browser.closed() => return Ok(()),
         }
-        let news = {
-            let newest = cluster.borrow_and_update();
-            let (number, kind, text) = newest.since(last);
-            last = Some(number);
+        let update = {
+            let snapshot = cluster.borrow_and_update();
+            let (sequence, kind, text) = snapshot.update_after(last);
+            last = Some(sequence);
             event(kind, text)
         };
-        browser.send(news).await?;
+        browser.send(update).await?;
     }
 }
 
@@ -102,17 +102,17 @@ async fn send_job(client: &Client, job: &str, browser: &mpsc::Sender<Event>) -> 
 
 async fn send_curves(
     client: &Client,
-    of: &Of,
+    source: &Of,
     browser: &mpsc::Sender<Event>,
 ) -> Result<(), Closed> {
     let mut curves = Curves::default();
     while !browser.is_closed() {
         // Errors are ignored here because the job view reports them.
-        if let Ok(news) = curves.update(client, of).await
-            && !news.is_empty()
+        if let Ok(update) = curves.update(client, source).await
+            && !update.is_empty()
         {
-            let news = curves.news(&news).to_string();
-            browser.send(event("curves", news)).await?;
+            let update = curves.news(&update).to_string();
+            browser.send(event("curves", update)).await?;
         }
         tokio::time::sleep(UPDATE_INTERVAL).await;
     }
@@ -126,30 +126,30 @@ async fn send_lines(
     browser: &mpsc::Sender<Event>,
 ) -> Result<(), Closed> {
     let lines = |lines: &VecDeque<Value>| event("lines", json!(lines).to_string());
-    let (mut newest, mut next) = (VecDeque::new(), 0);
-    let mut known = client.logs(request.clone());
-    while let Ok(Some(line)) = known.next().await {
-        next = line.seq + 1;
-        if newest.len() == MAX_LINES {
-            newest.pop_front();
+    let (mut recent_lines, mut next_seq) = (VecDeque::new(), 0);
+    let mut existing = client.logs(request.clone());
+    while let Ok(Some(line)) = existing.next().await {
+        next_seq = line.seq + 1;
+        if recent_lines.len() == MAX_LINES {
+            recent_lines.pop_front();
         }
-        newest.push_back(json::log(&line));
+        recent_lines.push_back(json::log(&line));
     }
-    browser.send(lines(&newest)).await?;
+    browser.send(lines(&recent_lines)).await?;
     // The stream ends if there is no leader for a long time, so reopen it.
     loop {
-        let mut more = client.logs(v1::LogsRequest {
+        let mut stream = client.logs(v1::LogsRequest {
             follow: true,
-            from: next,
+            from: next_seq,
             ..request.clone()
         });
         loop {
             let line = tokio::select! {
-                line = more.next() => line,
+                line = stream.next() => line,
                 () = browser.closed() => return Ok(()),
             };
             let Ok(Some(line)) = line else { break };
-            next = line.seq + 1;
+            next_seq = line.seq + 1;
             browser
                 .send(lines(&VecDeque::from([json::log(&line)])))
                 .await?;

@@ -18,39 +18,47 @@ use tonic::{Response, Status};
 use super::*;
 
 /// Much longer than any test needs, even on a busy machine.
-const DEADLINE: Duration = Duration::from_secs(20);
+const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 
 type Replies<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
 /// A fake coordinator. It is the leader if `leader` is its own address, and otherwise redirects to
 /// the leader. Its responses contain its address.
-struct Fake {
+struct FakeCoordinator {
     address: String,
     leader: watch::Receiver<String>,
-    num_refused: watch::Sender<usize>,
+    num_rejected: watch::Sender<usize>,
     /// The number of redirects after which `list_jobs` stops responding.
     hangs_after: Option<usize>,
     /// The request ids of all submissions received.
-    ids: Arc<Mutex<Vec<Vec<u8>>>>,
+    request_ids: Arc<Mutex<Vec<Vec<u8>>>>,
 }
 
 /// Returns the status with which a follower rejects a call.
-fn refusal(leader: &str) -> Status {
+fn not_leader_status(leader: &str) -> Status {
     leader::not_leading((!leader.is_empty()).then_some(leader))
 }
 
-impl Fake {
-    fn must_lead(&self, asked: &MetadataMap) -> Result<(), Status> {
+impl FakeCoordinator {
+    fn check_leader(&self, metadata: &MetadataMap) -> Result<(), Status> {
         let leader = self.leader.borrow();
-        if *leader == self.address || asked.get(leader::STALE).is_some_and(|stale| stale == "1") {
+        if *leader == self.address
+            || metadata
+                .get(leader::STALE)
+                .is_some_and(|stale| stale == "1")
+        {
             return Ok(());
         }
-        self.num_refused.send_modify(|num| *num += 1);
-        Err(refusal(&leader))
+        self.num_rejected.send_modify(|num| *num += 1);
+        Err(not_leader_status(&leader))
     }
 
     /// Returns a stream of two records, which breaks when the leader changes.
-    fn two<T: Send + 'static>(&self, from: u64, record: impl Fn(u64, String) -> T) -> Replies<T> {
+    fn two_records<T: Send + 'static>(
+        &self,
+        from: u64,
+        record: impl Fn(u64, String) -> T,
+    ) -> Replies<T> {
         let (sender, receiver) = mpsc::channel(3);
         for seq in from..from + 2 {
             let record = record(seq, self.address.clone());
@@ -63,19 +71,19 @@ impl Fake {
         tokio::spawn(async move {
             if let Ok(other) = leader.wait_for(|leader| *leader != address).await {
                 // The client may have disconnected.
-                let _ = sender.try_send(Err(refusal(&other)));
+                let _ = sender.try_send(Err(not_leader_status(&other)));
             }
         });
         Box::pin(ReceiverStream::new(receiver))
     }
 }
 
-fn unused<T>() -> Result<Response<T>, Status> {
+fn not_implemented<T>() -> Result<Response<T>, Status> {
     Err(Status::unimplemented("not used by any test"))
 }
 
 #[tonic::async_trait]
-impl Clients for Fake {
+impl Clients for FakeCoordinator {
     type EventsStream = Replies<v1::EventRecord>;
     type LogsStream = Replies<v1::LogRecord>;
 
@@ -84,8 +92,8 @@ impl Clients for Fake {
         request: Request<v1::SubmitRequest>,
     ) -> Result<Response<v1::SubmitReply>, Status> {
         let id = request.get_ref().request_id.clone();
-        self.ids.lock().unwrap().push(id);
-        self.must_lead(request.metadata())?;
+        self.request_ids.lock().unwrap().push(id);
+        self.check_leader(request.metadata())?;
         Ok(Response::new(v1::SubmitReply::default()))
     }
 
@@ -93,10 +101,10 @@ impl Clients for Fake {
         &self,
         request: Request<v1::ListJobsRequest>,
     ) -> Result<Response<v1::ListJobsReply>, Status> {
-        if self.hangs_after == Some(*self.num_refused.borrow()) {
+        if self.hangs_after == Some(*self.num_rejected.borrow()) {
             std::future::pending::<()>().await;
         }
-        self.must_lead(request.metadata())?;
+        self.check_leader(request.metadata())?;
         let job = v1::JobView {
             job: self.address.clone(),
             ..Default::default()
@@ -111,120 +119,120 @@ impl Clients for Fake {
         &self,
         request: Request<v1::EventsRequest>,
     ) -> Result<Response<Self::EventsStream>, Status> {
-        self.must_lead(request.metadata())?;
+        self.check_leader(request.metadata())?;
         let from = request.get_ref().from;
         let record = |seq, json| v1::EventRecord { seq, json };
-        Ok(Response::new(self.two(from, record)))
+        Ok(Response::new(self.two_records(from, record)))
     }
 
     async fn logs(
         &self,
         request: Request<v1::LogsRequest>,
     ) -> Result<Response<Self::LogsStream>, Status> {
-        self.must_lead(request.metadata())?;
+        self.check_leader(request.metadata())?;
         let from = request.get_ref().from;
         let record = |seq, text| v1::LogRecord {
             seq,
             text,
             ..Default::default()
         };
-        Ok(Response::new(self.two(from, record)))
+        Ok(Response::new(self.two_records(from, record)))
     }
 
     async fn stop_job(
         &self,
         _: Request<v1::StopRequest>,
     ) -> Result<Response<v1::StopReply>, Status> {
-        unused()
+        not_implemented()
     }
 
     async fn scale_job(
         &self,
         _: Request<v1::ScaleRequest>,
     ) -> Result<Response<v1::ScaleReply>, Status> {
-        unused()
+        not_implemented()
     }
 
     async fn drain_node(
         &self,
         _: Request<v1::DrainRequest>,
     ) -> Result<Response<v1::DrainReply>, Status> {
-        unused()
+        not_implemented()
     }
 
     async fn abandon_state(
         &self,
         _: Request<v1::AbandonStateRequest>,
     ) -> Result<Response<v1::AbandonStateReply>, Status> {
-        unused()
+        not_implemented()
     }
 
     async fn show_job(
         &self,
         _: Request<v1::ShowJobRequest>,
     ) -> Result<Response<v1::JobView>, Status> {
-        unused()
+        not_implemented()
     }
 
     async fn show_ledger(
         &self,
         _: Request<v1::ShowLedgerRequest>,
     ) -> Result<Response<v1::LedgerReply>, Status> {
-        unused()
+        not_implemented()
     }
 
     async fn tell_stacks(
         &self,
         _: Request<v1::TellStacksRequest>,
     ) -> Result<Response<v1::TellStacksReply>, Status> {
-        unused()
+        not_implemented()
     }
 
     async fn curves(
         &self,
         _: Request<v1::CurvesRequest>,
     ) -> Result<Response<v1::CurvesReply>, Status> {
-        unused()
+        not_implemented()
     }
 
     async fn list_nodes(
         &self,
         _: Request<v1::ListNodesRequest>,
     ) -> Result<Response<v1::ListNodesReply>, Status> {
-        unused()
+        not_implemented()
     }
 }
 
 /// A test's handle to a fake coordinator.
-struct Started {
+struct FakeHandle {
     address: String,
-    num_refused: watch::Receiver<usize>,
-    ids: Arc<Mutex<Vec<Vec<u8>>>>,
+    num_rejected: watch::Receiver<usize>,
+    request_ids: Arc<Mutex<Vec<Vec<u8>>>>,
 }
 
 /// Starts a fake coordinator that reads the leader's address from this channel.
-async fn start(leader: &watch::Sender<String>) -> Started {
-    start_one(leader, None).await
+async fn start(leader: &watch::Sender<String>) -> FakeHandle {
+    start_with_hang(leader, None).await
 }
 
 /// Like `start`, but also sets `hangs_after`.
-async fn start_one(leader: &watch::Sender<String>, hangs_after: Option<usize>) -> Started {
+async fn start_with_hang(leader: &watch::Sender<String>, hangs_after: Option<usize>) -> FakeHandle {
     let (listener, address) = listen().await;
-    let fake = Fake {
+    let fake = FakeCoordinator {
         address: address.clone(),
         leader: leader.subscribe(),
-        num_refused: watch::Sender::new(0),
+        num_rejected: watch::Sender::new(0),
         hangs_after,
-        ids: Arc::default(),
+        request_ids: Arc::default(),
     };
-    let started = Started {
+    let handle = FakeHandle {
         address,
-        num_refused: fake.num_refused.subscribe(),
-        ids: fake.ids.clone(),
+        num_rejected: fake.num_rejected.subscribe(),
+        request_ids: fake.request_ids.clone(),
     };
     let server = Server::builder().add_service(ClientsServer::new(fake));
     tokio::spawn(server.serve_with_incoming(TcpListenerStream::new(listener)));
-    started
+    handle
 }
 
 async fn listen() -> (TcpListener, String) {
@@ -238,39 +246,39 @@ async fn dead_address() -> String {
     listen().await.1
 }
 
-fn client(given: &[&str], timeout: Duration) -> Client {
-    let given = given.iter().map(ToString::to_string).collect();
+fn client(addresses: &[&str], timeout: Duration) -> Client {
+    let addresses = addresses.iter().map(ToString::to_string).collect();
     let options = Options {
         timeout,
         advice: "what to do".to_owned(),
         ..Options::default()
     };
-    Client::new(given, options).unwrap()
+    Client::new(addresses, options).unwrap()
 }
 
 /// Returns the address of the coordinator that responds.
-async fn answers(client: &Client) -> String {
+async fn responder_address(client: &Client) -> String {
     client.jobs().await.unwrap().remove(0).job
 }
 
 /// Runs a check that holds only if no coordinator stalls. A failed check that took a second or more
 /// is retried, because the client may have abandoned a slow coordinator.
-async fn retry_if_slow(holds: impl AsyncFn() -> Result<(), String>) {
+async fn retry_if_slow(check: impl AsyncFn() -> Result<(), String>) {
     loop {
-        let began = Instant::now();
-        let Err(failure) = holds().await else { return };
-        assert!(began.elapsed() >= Duration::from_secs(1), "{failure}");
+        let start_time = Instant::now();
+        let Err(failure) = check().await else { return };
+        assert!(start_time.elapsed() >= Duration::from_secs(1), "{failure}");
     }
 }
 
 /// Runs a check that needs time for several attempts, retrying it with longer timeouts.
 async fn with_growing_timeout(
     shortest: Duration,
-    holds: impl AsyncFn(Duration) -> Result<(), String>,
+    check: impl AsyncFn(Duration) -> Result<(), String>,
 ) {
     let mut failures = Vec::new();
     for factor in [1, 4, 16] {
-        match holds(shortest * factor).await {
+        match check(shortest * factor).await {
             Ok(()) => return,
             Err(failure) => failures.push(failure),
         }
@@ -279,39 +287,39 @@ async fn with_growing_timeout(
 }
 
 /// Lists the jobs, expects a failure, and returns its message.
-async fn failure_text(client: &Client) -> String {
+async fn failure_message(client: &Client) -> String {
     client.jobs().await.unwrap_err().to_string()
 }
 
-fn expect(text: &str, words: &[&str]) -> Result<(), String> {
+fn check_contains(text: &str, words: &[&str]) -> Result<(), String> {
     let missing = words.iter().find(|words| !text.contains(**words));
     missing.map_or(Ok(()), |words| Err(format!("no {words:?} in {text:?}")))
 }
 
-fn same<T: PartialEq + std::fmt::Debug>(one: &T, other: &T) -> Result<(), String> {
-    let is_equal = one == other;
+fn check_eq<T: PartialEq + std::fmt::Debug>(actual: &T, expected: &T) -> Result<(), String> {
+    let is_equal = actual == expected;
     is_equal
         .then_some(())
-        .ok_or_else(|| format!("{one:?}, not {other:?}"))
+        .ok_or_else(|| format!("{actual:?}, not {expected:?}"))
 }
 
 #[tokio::test]
 async fn client_follows_redirect_and_stays_with_leader() {
-    retry_if_slow(follows_the_leader).await;
+    retry_if_slow(check_follows_leader).await;
 }
 
-async fn follows_the_leader() -> Result<(), String> {
+async fn check_follows_leader() -> Result<(), String> {
     let leader = watch::Sender::new(String::new());
     let (a, b) = (start(&leader).await, start(&leader).await);
     leader.send_replace(b.address.clone());
-    let client = client(&[&a.address], DEADLINE);
+    let client = client(&[&a.address], TEST_TIMEOUT);
     for _ in 0..3 {
-        assert_eq!(answers(&client.clone()).await, b.address);
+        assert_eq!(responder_address(&client.clone()).await, b.address);
     }
-    same(&*a.num_refused.borrow(), &1)?;
+    check_eq(&*a.num_rejected.borrow(), &1)?;
     leader.send_replace(a.address.clone());
-    assert_eq!(answers(&client).await, a.address);
-    same(&*b.num_refused.borrow(), &1)
+    assert_eq!(responder_address(&client).await, a.address);
+    check_eq(&*b.num_rejected.borrow(), &1)
 }
 
 #[tokio::test]
@@ -321,47 +329,47 @@ async fn client_skips_dead_and_unresponsive_coordinators() {
     leader.send_replace(b.address.clone());
     // The OS accepts connections to this listener, but nothing responds.
     let (_silent, silent) = listen().await;
-    let client = client(&[&dead_address().await, &silent, &b.address], DEADLINE);
-    let began = Instant::now();
-    assert_eq!(answers(&client).await, b.address);
-    assert!(began.elapsed() >= leader::ATTEMPT_TIMEOUT);
-    assert_eq!(answers(&client).await, b.address);
+    let client = client(&[&dead_address().await, &silent, &b.address], TEST_TIMEOUT);
+    let start_time = Instant::now();
+    assert_eq!(responder_address(&client).await, b.address);
+    assert!(start_time.elapsed() >= leader::ATTEMPT_TIMEOUT);
+    assert_eq!(responder_address(&client).await, b.address);
 }
 
 #[tokio::test]
 async fn redirect_to_dead_leader_keeps_configured_coordinators() {
-    let wrong = watch::Sender::new(dead_address().await);
-    let right = watch::Sender::new(String::new());
-    let (a, b) = (start(&wrong).await, start(&right).await);
-    right.send_replace(b.address.clone());
-    let several = client(&[&a.address, &b.address], DEADLINE);
-    assert_eq!(answers(&several).await, b.address);
+    let stale_leader = watch::Sender::new(dead_address().await);
+    let real_leader = watch::Sender::new(String::new());
+    let (a, b) = (start(&stale_leader).await, start(&real_leader).await);
+    real_leader.send_replace(b.address.clone());
+    let multi_client = client(&[&a.address, &b.address], TEST_TIMEOUT);
+    assert_eq!(responder_address(&multi_client).await, b.address);
 
     // The only configured coordinator is retried until it becomes the leader.
-    let mut again = a.num_refused.clone();
+    let mut refusals = a.num_rejected.clone();
     let address = a.address.clone();
     tokio::spawn(async move {
-        again.wait_for(|num| *num > 3).await.unwrap();
-        wrong.send_replace(address);
+        refusals.wait_for(|num| *num > 3).await.unwrap();
+        stale_leader.send_replace(address);
     });
-    let only = client(&[&a.address], DEADLINE);
-    assert_eq!(answers(&only).await, a.address);
+    let single_client = client(&[&a.address], TEST_TIMEOUT);
+    assert_eq!(responder_address(&single_client).await, a.address);
 }
 
 #[tokio::test]
 async fn retry_keeps_its_request_id() {
-    retry_if_slow(submits_twice).await;
+    retry_if_slow(check_retry_keeps_id).await;
 }
 
-async fn submits_twice() -> Result<(), String> {
-    let (no_leader, right) = (watch::Sender::default(), watch::Sender::default());
-    let (a, b) = (start(&no_leader).await, start(&right).await);
-    right.send_replace(b.address.clone());
-    let client = client(&[&a.address, &b.address], DEADLINE);
+async fn check_retry_keeps_id() -> Result<(), String> {
+    let (no_leader, real_leader) = (watch::Sender::default(), watch::Sender::default());
+    let (a, b) = (start(&no_leader).await, start(&real_leader).await);
+    real_leader.send_replace(b.address.clone());
+    let client = client(&[&a.address, &b.address], TEST_TIMEOUT);
     assert!(client.submit(v1::Submit::default()).await.is_ok());
-    let (first, second) = (a.ids.lock().unwrap(), b.ids.lock().unwrap());
-    same(&(first.len(), first[0].len()), &(1, 16))?;
-    same(&*first, &*second)
+    let (first, second) = (a.request_ids.lock().unwrap(), b.request_ids.lock().unwrap());
+    check_eq(&(first.len(), first[0].len()), &(1, 16))?;
+    check_eq(&*first, &*second)
 }
 
 #[tokio::test]
@@ -369,21 +377,27 @@ async fn streams_resume_on_new_leader_after_last_record() {
     let leader = watch::Sender::new(String::new());
     let (a, b) = (start(&leader).await, start(&leader).await);
     leader.send_replace(a.address.clone());
-    let client = client(&[&a.address], DEADLINE);
+    let client = client(&[&a.address], TEST_TIMEOUT);
     let mut events = client.events("digits", 5, true);
     let mut logs = client.logs(v1::LogsRequest {
         from: 7,
         follow: true,
         ..Default::default()
     });
-    for (num_read, leading) in [(0, &a), (1, &a), (2, &b), (3, &b)] {
+    for (num_read, expected_leader) in [(0, &a), (1, &a), (2, &b), (3, &b)] {
         if num_read == 2 {
             leader.send_replace(b.address.clone());
         }
         let event = events.next().await.unwrap().unwrap();
-        assert_eq!((event.seq, &event.json), (5 + num_read, &leading.address));
+        assert_eq!(
+            (event.seq, &event.json),
+            (5 + num_read, &expected_leader.address)
+        );
         let line = logs.next().await.unwrap().unwrap();
-        assert_eq!((line.seq, &line.text), (7 + num_read, &leading.address));
+        assert_eq!(
+            (line.seq, &line.text),
+            (7 + num_read, &expected_leader.address)
+        );
     }
 }
 
@@ -393,52 +407,52 @@ async fn follower_serves_stale_reads() {
     let a = start(&leader).await;
     let stale = Client {
         allows_stale: true,
-        ..client(&[&dead_address().await, &a.address], DEADLINE)
+        ..client(&[&dead_address().await, &a.address], TEST_TIMEOUT)
     };
-    assert_eq!(answers(&stale).await, a.address);
-    assert_eq!(*a.num_refused.borrow(), 0);
+    assert_eq!(responder_address(&stale).await, a.address);
+    assert_eq!(*a.num_rejected.borrow(), 0);
 }
 
 #[tokio::test]
 async fn timeout_error_lists_last_failure_of_each_coordinator() {
-    with_growing_timeout(Duration::from_secs(1), async |time| {
+    with_growing_timeout(Duration::from_secs(1), async |timeout| {
         let a = start(&watch::Sender::new(String::new())).await;
         let dead_address = dead_address().await;
-        let text = failure_text(&client(&[&dead_address, &a.address], time)).await;
-        let duration = format!("within {} s", time.as_secs());
+        let text = failure_message(&client(&[&dead_address, &a.address], timeout)).await;
+        let duration = format!("within {} s", timeout.as_secs());
         let refused = format!("{}: there is no leader", a.address);
         let dead = format!("{dead_address}: ");
-        expect(&text, &[&dead, &refused, &duration, "; what to do"])?;
+        check_contains(&text, &[&dead, &refused, &duration, "; what to do"])?;
         assert_eq!(text.matches(&dead_address).count(), 1, "{text}");
         Ok(())
     })
     .await;
 
     let (_silent, silent) = listen().await;
-    let text = failure_text(&client(&[&silent], Duration::from_secs(1))).await;
-    let silence =
+    let text = failure_message(&client(&[&silent], Duration::from_secs(1))).await;
+    let expected =
         format!("the coordinator at {silent} did not respond within 1 s (request timed out)");
-    assert!(text.starts_with(&silence), "{text}");
+    assert!(text.starts_with(&expected), "{text}");
 }
 
 #[tokio::test]
 async fn attempt_cut_short_by_deadline_keeps_earlier_failure() {
     let no_leader = watch::Sender::new(String::new());
-    let hangs = async |time| {
-        let a = start_one(&no_leader, Some(2)).await;
-        failure_text(&client(&[&a.address], time)).await
+    let hang_failure = async |timeout| {
+        let a = start_with_hang(&no_leader, Some(2)).await;
+        failure_message(&client(&[&a.address], timeout)).await
     };
     // A coordinator that had a full attempt is reported as timed out, whatever it returned earlier.
     with_growing_timeout(
         leader::ATTEMPT_TIMEOUT + Duration::from_secs(2),
-        async |time| expect(&hangs(time).await, &["request timed out"]),
+        async |timeout| check_contains(&hang_failure(timeout).await, &["request timed out"]),
     )
     .await;
     // With a shorter deadline, the attempt was only cut short.
     let mut texts = Vec::new();
-    for time in [1_000, 1_500, 1_900].map(Duration::from_millis) {
-        assert!(time < leader::ATTEMPT_TIMEOUT);
-        let text = hangs(time).await;
+    for timeout in [1_000, 1_500, 1_900].map(Duration::from_millis) {
+        assert!(timeout < leader::ATTEMPT_TIMEOUT);
+        let text = hang_failure(timeout).await;
         if text.contains("there is no leader") {
             return;
         }

@@ -10,15 +10,15 @@ pub enum BadMessage {
     #[error("the message is missing its {0}")]
     Missing(&'static str),
     /// A field has an invalid value.
-    #[error("invalid {what} in the message: {why}")]
+    #[error("invalid {field} in the message: {reason}")]
     Invalid {
         /// The name of the field.
-        what: &'static str,
+        field: &'static str,
         /// The reason, including the value that was found.
-        why: String,
+        reason: String,
     },
 }
 
-pub(super) fn invalid(what: &'static str, why: String) -> BadMessage {
-    BadMessage::Invalid { what, why }
+pub(super) fn invalid(field: &'static str, reason: String) -> BadMessage {
+    BadMessage::Invalid { field, reason }
 }

@@ -40,9 +40,9 @@ pub fn layout(runs: &[Run]) -> Vec<v1::EqualRanks> {
 /// Returns an error if a rank has no shards, there are more than 2^20 ranks, or a shard index
 /// overflows.
 pub fn runs_of(layout: &[v1::EqualRanks]) -> Result<Vec<Run>, BadMessage> {
-    let invalid = |why: String| BadMessage::Invalid {
-        what: "layout",
-        why,
+    let invalid = |reason: String| BadMessage::Invalid {
+        field: "layout",
+        reason,
     };
     let num_ranks: u64 = layout.iter().map(|ranks| u64::from(ranks.num_ranks)).sum();
     if num_ranks > MAX_RANKS {
@@ -90,25 +90,26 @@ mod tests {
 
     #[test]
     fn layouts_round_trip() {
-        let runs = |ends: &[(u32, u32)]| -> Vec<Run> {
-            ends.iter()
+        let runs = |bounds: &[(u32, u32)]| -> Vec<Run> {
+            bounds
+                .iter()
                 .map(|(start, end)| Run::new(*start, *end))
                 .collect()
         };
-        for known in [
+        for original in [
             runs(&[]),
             runs(&[(0, 8)]),
             runs(&[(0, 3), (3, 4), (4, 7), (7, 8)]),
             runs(&[(4, 6), (0, 2), (2, 4), (9, 11)]),
             runs(&[(u32::MAX - 1, u32::MAX)]),
         ] {
-            assert_eq!(runs_of(&layout(&known)), Ok(known));
+            assert_eq!(runs_of(&layout(&original)), Ok(original));
         }
     }
 
     #[test]
     fn invalid_layout_is_rejected() {
-        let refused = |num_ranks, start, shards_each| {
+        let error_for = |num_ranks, start, shards_each| {
             let ranks = v1::EqualRanks {
                 num_ranks,
                 start,
@@ -116,8 +117,8 @@ mod tests {
             };
             runs_of(&[ranks, ranks]).unwrap_err().to_string()
         };
-        assert!(refused(3, 0, 0).contains("no shards"));
-        assert!(refused(u32::MAX, 0, 1).contains("too many ranks: 8589934590"));
-        assert!(refused(2, u32::MAX - 1, 1).contains("overflow the shard index"));
+        assert!(error_for(3, 0, 0).contains("no shards"));
+        assert!(error_for(u32::MAX, 0, 1).contains("too many ranks: 8589934590"));
+        assert!(error_for(2, u32::MAX - 1, 1).contains("overflow the shard index"));
     }
 }

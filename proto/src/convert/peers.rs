@@ -9,10 +9,10 @@ use prost::bytes::{Buf, BufMut, BytesMut};
 use super::error::BadMessage;
 use crate::v1;
 
-const TEXT: u8 = 0;
-const SAME_HOST: u8 = 1;
-const V4: u8 = 4;
-const V6: u8 = 6;
+const TAG_TEXT: u8 = 0;
+const TAG_SAME_HOST: u8 = 1;
+const TAG_V4: u8 = 4;
+const TAG_V6: u8 = 6;
 
 /// Encodes the addresses in rank order. Clones of the message share its bytes. A string longer than
 /// 65,535 bytes is not a valid address, and is encoded as an empty one.
@@ -23,18 +23,18 @@ pub fn peers<'a>(addresses: impl IntoIterator<Item = &'a str>) -> v1::Peers {
     for address in addresses {
         let socket_addr = socket_addr(address);
         match socket_addr.map(|socket_addr| socket_addr.ip()) {
-            Some(ip) if host == Some(ip) => packed.put_u8(SAME_HOST),
+            Some(ip) if host == Some(ip) => packed.put_u8(TAG_SAME_HOST),
             Some(IpAddr::V4(ip)) => {
-                packed.put_u8(V4);
+                packed.put_u8(TAG_V4);
                 packed.put_slice(&ip.octets());
             }
             Some(IpAddr::V6(ip)) => {
-                packed.put_u8(V6);
+                packed.put_u8(TAG_V6);
                 packed.put_slice(&ip.octets());
             }
             None => {
                 let length = u16::try_from(address.len()).unwrap_or_default();
-                packed.put_u8(TEXT);
+                packed.put_u8(TAG_TEXT);
                 packed.put_u16(length);
                 packed.put_slice(&address.as_bytes()[..usize::from(length)]);
             }
@@ -64,12 +64,12 @@ pub fn addresses(peers: &v1::Peers) -> Result<Vec<String>, BadMessage> {
     let mut addresses = Vec::new();
     let mut host = None;
     while !rest.is_empty() {
-        match take(&mut rest, &mut host) {
+        match decode_address(&mut rest, &mut host) {
             Some(address) => addresses.push(address),
             None => {
                 return Err(BadMessage::Invalid {
-                    what: "peers",
-                    why: format!("malformed data after {} addresses", addresses.len()),
+                    field: "peers",
+                    reason: format!("malformed data after {} addresses", addresses.len()),
                 });
             }
         }
@@ -77,17 +77,17 @@ pub fn addresses(peers: &v1::Peers) -> Result<Vec<String>, BadMessage> {
     Ok(addresses)
 }
 
-fn take(rest: &mut &[u8], host: &mut Option<IpAddr>) -> Option<String> {
+fn decode_address(rest: &mut &[u8], host: &mut Option<IpAddr>) -> Option<String> {
     match rest.try_get_u8().ok()? {
-        TEXT => {
+        TAG_TEXT => {
             let length = usize::from(rest.try_get_u16().ok()?);
             let (text, remaining) = rest.split_at_checked(length)?;
             *rest = remaining;
             return Some(std::str::from_utf8(text).ok()?.to_owned());
         }
-        SAME_HOST => {}
-        V4 => *host = Some(Ipv4Addr::from_bits(rest.try_get_u32().ok()?).into()),
-        V6 => *host = Some(Ipv6Addr::from_bits(rest.try_get_u128().ok()?).into()),
+        TAG_SAME_HOST => {}
+        TAG_V4 => *host = Some(Ipv4Addr::from_bits(rest.try_get_u32().ok()?).into()),
+        TAG_V6 => *host = Some(Ipv6Addr::from_bits(rest.try_get_u128().ok()?).into()),
         _ => return None,
     }
     let port = rest.try_get_u16().ok()?;
@@ -100,7 +100,7 @@ mod tests {
 
     #[test]
     fn addresses_round_trip() {
-        let known = [
+        let original = [
             "10.0.0.1:4600",
             "10.0.0.1:4601",
             "rank-7:99",
@@ -114,30 +114,30 @@ mod tests {
             "",
             "ü:1",
         ];
-        assert_eq!(addresses(&peers(known)).unwrap(), known);
+        assert_eq!(addresses(&peers(original)).unwrap(), original);
         assert_eq!(peers([]), v1::Peers::default());
     }
 
     #[test]
     fn eight_ranks_of_a_host_take_28_bytes() {
-        let known: Vec<String> = (4000..4008)
+        let original: Vec<String> = (4000..4008)
             .map(|port| format!("10.0.0.1:{port}"))
             .collect();
-        let packed = peers(known.iter().map(String::as_str));
+        let packed = peers(original.iter().map(String::as_str));
         assert_eq!(packed.addresses.len(), 7 + 7 * 3);
     }
 
     #[test]
     fn truncated_or_malformed_addresses_are_rejected() {
-        let whole = peers(["10.0.0.1:4600", "10.0.0.1:4601", "a:1", "[::1]:5"]);
-        let complete = [7, 10, 16, 35];
-        for length in 1..whole.addresses.len() {
-            let cut = v1::Peers {
-                addresses: whole.addresses.slice(..length),
+        let encoded = peers(["10.0.0.1:4600", "10.0.0.1:4601", "a:1", "[::1]:5"]);
+        let valid_lengths = [7, 10, 16, 35];
+        for length in 1..encoded.addresses.len() {
+            let truncated = v1::Peers {
+                addresses: encoded.addresses.slice(..length),
             };
             assert_eq!(
-                addresses(&cut).is_ok(),
-                complete.contains(&length),
+                addresses(&truncated).is_ok(),
+                valid_lengths.contains(&length),
                 "{length}"
             );
         }

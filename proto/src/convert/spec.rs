@@ -1,5 +1,5 @@
 //! Conversions of a resolved job and its settings table, for the log, snapshots and ranks. One
-//! build resolves a job, and all others read the result. See [`super::older`] for jobs stored by
+//! build resolves a job, and all others read the result. See [`super::legacy`] for jobs stored by
 //! older builds.
 
 use std::path::PathBuf;
@@ -35,8 +35,8 @@ pub fn job_to(spec: &JobSpec) -> v1::Job {
             StopSpec::Steps(steps) => Stop::Steps(steps),
             StopSpec::Epochs(epochs) => Stop::Epochs(epochs),
         }),
-        workers: Some(workers_to(*workers)),
-        checkpoint: Some(checkpoint_to(checkpoint)),
+        workers: Some(workers_to_proto(*workers)),
+        checkpoint: Some(checkpoint_to_proto(checkpoint)),
         identity: identity.clone(),
         table: Some(table_to(table)),
         restarts: *restarts,
@@ -59,27 +59,27 @@ pub fn job_from(message: v1::Job) -> Result<JobSpec, BadMessage> {
             Stop::Steps(steps) => StopSpec::Steps(steps),
             Stop::Epochs(epochs) => StopSpec::Epochs(epochs),
         },
-        workers: workers_from(message.workers)?,
-        checkpoint: checkpoint_from(message.checkpoint)?,
+        workers: workers_from_proto(message.workers)?,
+        checkpoint: checkpoint_from_proto(message.checkpoint)?,
         restarts: message.restarts,
         work: Work {
             identity: message.identity,
             table: table_from(message.table.unwrap_or_default()),
         },
     };
-    check(&spec)?;
+    validate(&spec)?;
     Ok(spec)
 }
 
 /// Rejects a job that would break later code, which divides by the number of shards and splits them
 /// among `min` to `max` workers.
-pub(super) fn check(spec: &JobSpec) -> Result<(), BadMessage> {
+pub(super) fn validate(spec: &JobSpec) -> Result<(), BadMessage> {
     let (shards, WorkersSpec { min, max, .. }) = (spec.num_shards, spec.workers);
     if 0 < min && min <= max && max <= shards {
         return Ok(());
     }
-    let why = format!("cannot split {shards} shards among {min} to {max} workers");
-    Err(invalid("job", why))
+    let reason = format!("cannot split {shards} shards among {min} to {max} workers");
+    Err(invalid("job", reason))
 }
 
 /// Converts a settings table to a message.
@@ -118,7 +118,7 @@ pub fn table_from(message: v1::Table) -> Table {
     message.entries.into_iter().map(entry).collect()
 }
 
-fn workers_to(workers: WorkersSpec) -> v1::WorkersSpec {
+fn workers_to_proto(workers: WorkersSpec) -> v1::WorkersSpec {
     let WorkersSpec {
         min,
         max,
@@ -141,7 +141,9 @@ fn workers_to(workers: WorkersSpec) -> v1::WorkersSpec {
     }
 }
 
-pub(super) fn workers_from(message: Option<v1::WorkersSpec>) -> Result<WorkersSpec, BadMessage> {
+pub(super) fn workers_from_proto(
+    message: Option<v1::WorkersSpec>,
+) -> Result<WorkersSpec, BadMessage> {
     let workers = message.ok_or(BadMessage::Missing("workers"))?;
     let redundancy = workers.redundancy.parse().ok();
     let partition = match workers.partition.as_str() {
@@ -161,7 +163,7 @@ pub(super) fn workers_from(message: Option<v1::WorkersSpec>) -> Result<WorkersSp
     })
 }
 
-fn checkpoint_to(checkpoint: &CheckpointSpec) -> v1::CheckpointSpec {
+fn checkpoint_to_proto(checkpoint: &CheckpointSpec) -> v1::CheckpointSpec {
     let folder = checkpoint.folder.as_ref();
     v1::CheckpointSpec {
         // The path came from a string, so the conversion is lossless.
@@ -171,7 +173,7 @@ fn checkpoint_to(checkpoint: &CheckpointSpec) -> v1::CheckpointSpec {
     }
 }
 
-pub(super) fn checkpoint_from(
+pub(super) fn checkpoint_from_proto(
     message: Option<v1::CheckpointSpec>,
 ) -> Result<CheckpointSpec, BadMessage> {
     let checkpoint = message.ok_or(BadMessage::Missing("checkpoint"))?;
@@ -182,8 +184,8 @@ pub(super) fn checkpoint_from(
     })
 }
 
-fn unknown_value(what: &'static str, name: &str) -> BadMessage {
-    invalid(what, format!("unknown value {name:?}"))
+fn unknown_value(field: &'static str, name: &str) -> BadMessage {
+    invalid(field, format!("unknown value {name:?}"))
 }
 
 #[cfg(test)]

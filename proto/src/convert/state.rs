@@ -14,7 +14,7 @@ use prost::encoding::{DecodeContext, decode_key, skip_field};
 use prost::{DecodeError, Message as _};
 
 use super::error::{BadMessage, invalid};
-use super::older;
+use super::legacy;
 use super::spec::{job_from, job_to, table_from, table_to};
 use super::values::{finish, job_name, outcome, request_id, worker_name};
 use super::world::placements;
@@ -29,29 +29,33 @@ pub fn snapshot_bytes(snapshot: &v1::Snapshot) -> Vec<u8> {
     snapshot.encode_to_vec()
 }
 
-/// Decodes a snapshot without its finished jobs. These are passed to `ended` one at a time, because
-/// together they can be large.
+/// Decodes a snapshot without its finished jobs. These are passed to `on_finished_job` one at a
+/// time, because together they can be large.
 ///
 /// # Errors
-/// Returns an error if the bytes cannot be decoded or `ended` fails.
+/// Returns an error if the bytes cannot be decoded or `on_finished_job` fails.
 pub fn snapshot(
     bytes: &[u8],
-    mut ended: impl FnMut(v1::EndedJob) -> Result<(), BadMessage>,
+    mut on_finished_job: impl FnMut(v1::EndedJob) -> Result<(), BadMessage>,
 ) -> Result<v1::Snapshot, BadMessage> {
-    let bad = |error: DecodeError| BadMessage::Undecodable(error.to_string());
+    let undecodable = |error: DecodeError| BadMessage::Undecodable(error.to_string());
     let mut snapshot = v1::Snapshot::default();
-    let mut left = bytes;
-    while !left.is_empty() {
-        let before = left;
-        let (tag, wire_type) = decode_key(&mut left).map_err(bad)?;
-        skip_field(wire_type, tag, &mut left, DecodeContext::default()).map_err(bad)?;
+    let mut remaining = bytes;
+    while !remaining.is_empty() {
+        let field_start = remaining;
+        let (tag, wire_type) = decode_key(&mut remaining).map_err(undecodable)?;
+        skip_field(wire_type, tag, &mut remaining, DecodeContext::default())
+            .map_err(undecodable)?;
         // A single encoded field is itself a valid message.
-        let (field, _) = before.split_at(before.len() - left.len());
+        let (field, _) = field_start.split_at(field_start.len() - remaining.len());
         if tag == ENDED_TAG {
-            let one = v1::Snapshot::decode(field).map_err(bad)?;
-            one.ended.into_iter().try_for_each(&mut ended)?;
+            let partial = v1::Snapshot::decode(field).map_err(undecodable)?;
+            partial
+                .ended
+                .into_iter()
+                .try_for_each(&mut on_finished_job)?;
         } else {
-            snapshot.merge(field).map_err(bad)?;
+            snapshot.merge(field).map_err(undecodable)?;
         }
     }
     Ok(snapshot)
@@ -124,7 +128,7 @@ pub fn job_state(name: &JobName, job: &Job) -> v1::JobState {
         poison: job.poison.as_ref().map(Into::into),
         abandoned: job.abandoned.map(|generation| generation.0),
         manifests: job.manifests.iter().map(Into::into).collect(),
-        ledger: job.ledger.iter().map(recorded).collect(),
+        ledger: job.ledger.iter().map(world_record_to_proto).collect(),
         num_fruitless_worlds: job.num_worlds_without_progress,
         num_submissions: job.num_submissions,
         submitted_ms: job.submitted_ms,
@@ -151,7 +155,7 @@ pub fn job_of(
     let ledger: Vec<LedgerEntry> = ledger.collect::<Result<_, _>>()?;
     let spec = match message.job_spec {
         Some(spec) => job_from(spec)?,
-        None => older::job(message.submission, message.spec, &ledger, resolve_job)?,
+        None => legacy::rebuild_job(message.submission, message.spec, &ledger, resolve_job)?,
     };
     let phase = match (v1::JobPhase::try_from(message.phase), message.outcome) {
         (Ok(v1::JobPhase::Queued), _) => Phase::Queued,
@@ -176,8 +180,8 @@ pub fn job_of(
         standbys.insert(ProcessId(standby.process), seat);
     }
     let mut distrusted = BTreeMap::new();
-    for one in message.distrusted {
-        distrusted.insert(worker_name(&one.worker)?, one.reason);
+    for view in message.distrusted {
+        distrusted.insert(worker_name(&view.worker)?, view.reason);
     }
     let job = Job {
         spec,
@@ -201,7 +205,7 @@ pub fn job_of(
     Ok((name, job))
 }
 
-fn recorded(entry: &LedgerEntry) -> v1::WorldRecord {
+fn world_record_to_proto(entry: &LedgerEntry) -> v1::WorldRecord {
     v1::WorldRecord {
         history: entry.history.0,
         generation: entry.generation.0,

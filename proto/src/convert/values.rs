@@ -32,8 +32,8 @@ pub fn request_id(bytes: &[u8]) -> Result<Option<[u8; 16]>, BadMessage> {
         return Ok(None);
     }
     let id = bytes.try_into().map_err(|_| BadMessage::Invalid {
-        what: "request id",
-        why: format!("expected 16 bytes, found {}", bytes.len()),
+        field: "request id",
+        reason: format!("expected 16 bytes, found {}", bytes.len()),
     })?;
     Ok(Some(id))
 }
@@ -47,8 +47,8 @@ pub fn stop_why(number: i32) -> Result<StopWhy, BadMessage> {
         Ok(v1::StopWhy::Interrupted) => Ok(StopWhy::Interrupted),
         Ok(v1::StopWhy::Cancelled) => Ok(StopWhy::Cancelled),
         _ => Err(BadMessage::Invalid {
-            what: "stop reason",
-            why: format!("unknown value {number}"),
+            field: "stop reason",
+            reason: format!("unknown value {number}"),
         }),
     }
 }
@@ -92,8 +92,8 @@ pub fn outcome(message: v1::Finish) -> Result<Outcome, BadMessage> {
         Ok(v1::OutcomeKind::Failed) => OutcomeKind::Failed,
         _ => {
             return Err(BadMessage::Invalid {
-                what: "outcome",
-                why: format!("unknown value {}", message.kind),
+                field: "outcome",
+                reason: format!("unknown value {}", message.kind),
             });
         }
     };

@@ -28,13 +28,13 @@ pub fn node(message: v1::RegisterWorker) -> Result<Node, BadMessage> {
     let mut gpus = message
         .gpus
         .into_iter()
-        .map(gpu)
+        .map(gpu_from_proto)
         .collect::<Result<Vec<_>, _>>()?;
     gpus.sort_by_key(|gpu| gpu.index);
-    if let Some(twice) = gpus.windows(2).find(|two| two[0].index == two[1].index) {
+    if let Some(duplicate) = gpus.windows(2).find(|pair| pair[0].index == pair[1].index) {
         return Err(BadMessage::Invalid {
-            what: "worker",
-            why: format!("two GPUs have index {}", twice[0].index),
+            field: "worker",
+            reason: format!("two GPUs have index {}", duplicate[0].index),
         });
     }
     Ok(Node {
@@ -62,7 +62,7 @@ impl From<&Gpu> for v1::Gpu {
 }
 
 /// Converts a message to a GPU. Its class must name a GPU, or it would be mistaken for a CPU class.
-fn gpu(message: v1::Gpu) -> Result<Gpu, BadMessage> {
+fn gpu_from_proto(message: v1::Gpu) -> Result<Gpu, BadMessage> {
     let class = message.class.filter(|class| !class.gpu.is_empty());
     Ok(Gpu {
         index: message.index,
@@ -147,17 +147,17 @@ mod tests {
     #[test]
     fn worker_with_gpus_round_trips() {
         let worker = WorkerName::new("w1").unwrap();
-        let known = with_gpus(&[0, 2]);
-        let bytes = register(&worker, &known).encode_to_vec();
-        let read = v1::RegisterWorker::decode(&bytes[..]).unwrap();
-        assert_eq!(node(read), Ok(known));
+        let original = with_gpus(&[0, 2]);
+        let bytes = register(&worker, &original).encode_to_vec();
+        let decoded = v1::RegisterWorker::decode(&bytes[..]).unwrap();
+        assert_eq!(node(decoded), Ok(original));
     }
 
     #[test]
     fn gpus_with_duplicate_index_or_cpu_class_are_rejected() {
         let worker = WorkerName::new("w1").unwrap();
-        let twice = node(register(&worker, &with_gpus(&[3, 0, 3])));
-        let error = twice.unwrap_err().to_string();
+        let duplicate = node(register(&worker, &with_gpus(&[3, 0, 3])));
+        let error = duplicate.unwrap_err().to_string();
         assert!(error.contains("two GPUs have index 3"), "{error}");
         let mut classless = register(&worker, &with_gpus(&[0]));
         classless.gpus[0].class = Some((&class("")).into());
@@ -173,7 +173,7 @@ mod tests {
         ];
         bytes.extend([0x2a, 8]);
         bytes.extend(b"10.0.0.2");
-        let read = v1::RegisterWorker::decode(&bytes[..]).unwrap();
-        assert_eq!(node(read), Ok(with_gpus(&[])));
+        let decoded = v1::RegisterWorker::decode(&bytes[..]).unwrap();
+        assert_eq!(node(decoded), Ok(with_gpus(&[])));
     }
 }

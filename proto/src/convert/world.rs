@@ -1,5 +1,5 @@
-//! Conversions of worlds and their parts: ranks, shards, segments, and the plan for completing an
-//! interrupted step.
+//! Conversions of worlds and their parts: ranks, shards, optimizer state segments, and the plan
+//! for completing an interrupted step.
 
 use muster_cluster::Device;
 use muster_cluster::ids::{Generation, History, Incarnation, ProcessId, RankId, Step};
@@ -32,8 +32,8 @@ pub fn runs(shards: Vec<v1::Shards>) -> Result<Vec<Run>, BadMessage> {
             Ok(Run { start, end })
         } else {
             Err(BadMessage::Invalid {
-                what: "shards",
-                why: format!("{start}..{end} is empty"),
+                field: "shards",
+                reason: format!("{start}..{end} is empty"),
             })
         }
     };
@@ -97,8 +97,8 @@ impl TryFrom<v1::FinishStep> for Finish {
                 ([_, ..], true) => Some(Heal::State { from }),
                 _ => {
                     return Err(BadMessage::Invalid {
-                        what: "recovery plan",
-                        why: format!("unexpected source ranks {from:?}"),
+                        field: "recovery plan",
+                        reason: format!("unexpected source ranks {from:?}"),
                     });
                 }
             };
@@ -121,11 +121,11 @@ impl TryFrom<v1::FinishStep> for Finish {
 }
 
 impl From<&Move> for v1::SegmentMove {
-    fn from(one: &Move) -> Self {
+    fn from(segment_move: &Move) -> Self {
         Self {
-            segment: one.segment,
-            from: one.from.0,
-            to: one.to.0,
+            segment: segment_move.segment,
+            from: segment_move.from.0,
+            to: segment_move.to.0,
         }
     }
 }
@@ -209,12 +209,12 @@ pub fn placements(ranks: &[Placement]) -> Vec<v1::Placement> {
 }
 
 /// Converts messages to a world's ranks, in rank order.
-fn ranks(ranks: Vec<v1::Placement>) -> Result<Vec<Placement>, BadMessage> {
+fn placements_from_proto(ranks: Vec<v1::Placement>) -> Result<Vec<Placement>, BadMessage> {
     let placement = |(rank, placement): (u32, v1::Placement)| {
         if placement.rank != rank || placement.shards_start >= placement.shards_end {
             return Err(BadMessage::Invalid {
-                what: "world",
-                why: format!("rank {rank} is out of order or has no shards"),
+                field: "world",
+                reason: format!("rank {rank} is out of order or has no shards"),
             });
         }
         Ok(Placement {
@@ -242,7 +242,7 @@ impl TryFrom<v1::WorldRecord> for LedgerEntry {
             history: History(message.history),
             generation: Generation(message.generation),
             first_step: Step(message.first_step),
-            ranks: ranks(message.ranks)?,
+            ranks: placements_from_proto(message.ranks)?,
             class: message.class.map(Into::into),
             reason: message.reason,
             stamp_ms: message.stamp_ms,
@@ -272,7 +272,7 @@ impl TryFrom<v1::World> for World {
             history: History(message.history),
             generation: Generation(message.generation),
             first_step: Step(message.first_step),
-            ranks: ranks(message.ranks)?,
+            ranks: placements_from_proto(message.ranks)?,
             finish: message.finish.map(TryInto::try_into).transpose()?,
             segments: message.segments.into_iter().map(Into::into).collect(),
         })

@@ -83,15 +83,15 @@ struct Process {
     key: v1::RankKey,
     pid: Option<u32>,
     /// Messages queued until the process connects, newest assignment first; `None` once connected.
-    waiting: Option<Vec<ToRank>>,
+    pending: Option<Vec<ToRank>>,
     /// The addresses it listens on, for peers in this and later worlds and for followers.
     ready: v1::Ready,
     outbox: ReportOutbox,
     /// Checkpoint files from its history that are not known to be part of a committed checkpoint.
-    parts: Vec<v1::CheckpointPart>,
+    checkpoint_parts: Vec<v1::CheckpointPart>,
     exited: Option<v1::RankExited>,
     /// Whether the coordinator no longer needs an exit report for this process.
-    is_unwanted: bool,
+    is_dismissed: bool,
     /// Whether its first assignment was lost with an earlier daemon, so it has no work yet.
     is_unassigned: bool,
 }
@@ -101,45 +101,45 @@ impl Process {
         Self {
             key,
             pid: None,
-            waiting: Some(Vec::new()),
+            pending: Some(Vec::new()),
             ready: v1::Ready::default(),
             outbox: ReportOutbox::default(),
-            parts: Vec::new(),
+            checkpoint_parts: Vec::new(),
             exited: None,
-            is_unwanted: false,
+            is_dismissed: false,
             is_unassigned: false,
         }
     }
 
     /// Takes the queued messages, and returns them with whether they include an assignment.
-    fn take_waiting(&mut self) -> (Vec<ToRank>, bool) {
-        let waiting = self.waiting.take().unwrap_or_default();
-        let is_assigned = waiting
+    fn take_pending(&mut self) -> (Vec<ToRank>, bool) {
+        let pending = self.pending.take().unwrap_or_default();
+        let is_assigned = pending
             .iter()
             .any(|message| matches!(message, ToRank::Assignment(_)));
-        (waiting, is_assigned)
+        (pending, is_assigned)
     }
 
     /// Sends a message to the process, or queues it until the process connects.
     fn send(&mut self, message: ToRank, outputs: &mut Vec<Output>) {
-        match &mut self.waiting {
-            Some(waiting) => waiting.push(message),
+        match &mut self.pending {
+            Some(pending) => pending.push(message),
             None => outputs.push(Output::ToRank(self.key.clone(), message)),
         }
     }
 
     /// Moves the process to another world and drops the old world's reports and messages. Its
     /// checkpoint files stay valid unless the job rolls back to a checkpoint.
-    fn enter(&mut self, key: v1::RankKey) {
+    fn enter_world(&mut self, key: v1::RankKey) {
         if self.key.history == key.history {
             self.outbox.enter_world();
         } else {
-            self.parts.clear();
+            self.checkpoint_parts.clear();
             self.outbox = ReportOutbox::default();
         }
         self.key = key;
-        if let Some(waiting) = &mut self.waiting {
-            waiting.clear();
+        if let Some(pending) = &mut self.pending {
+            pending.clear();
         }
     }
 
@@ -153,10 +153,10 @@ impl Process {
     }
 
     /// Stores a report if it must be resent on a new stream.
-    fn remember(&mut self, key: &v1::RankKey, report: &Report) {
+    fn store_for_resend(&mut self, key: &v1::RankKey, report: &Report) {
         if let Report::CheckpointPart(part) = report {
-            if key.history == self.key.history && !self.parts.contains(part) {
-                self.parts.push(part.clone());
+            if key.history == self.key.history && !self.checkpoint_parts.contains(part) {
+                self.checkpoint_parts.push(part.clone());
             }
             return;
         }
@@ -209,16 +209,16 @@ impl Agent {
 
     /// Whether the process is still tracked, because the coordinator may need reports about it.
     #[must_use]
-    pub fn knows(&self, place: &Place) -> bool {
+    pub fn is_tracking(&self, place: &Place) -> bool {
         self.processes.contains_key(place)
     }
 
     /// Returns the keys of the processes that are running or starting.
     pub fn running(&self) -> impl Iterator<Item = &v1::RankKey> {
-        self.living().map(|process| &process.key)
+        self.live_processes().map(|process| &process.key)
     }
 
-    fn living(&self) -> impl Iterator<Item = &Process> {
+    fn live_processes(&self) -> impl Iterator<Item = &Process> {
         self.processes
             .values()
             .filter(|process| process.exited.is_none())
@@ -229,17 +229,17 @@ impl Agent {
         match input {
             Input::Connected => self.register(outputs),
             Input::Disconnected => self.is_connected = false,
-            Input::FromCoordinator(message) => self.receive(message, outputs),
-            Input::Started { key, pid } => self.started(&key, pid, outputs),
+            Input::FromCoordinator(message) => self.on_coordinator_message(message, outputs),
+            Input::Started { key, pid } => self.on_started(&key, pid, outputs),
             Input::Adopted { key, pid } => {
                 let mut process = Process::new(key);
                 process.pid = Some(pid);
                 self.processes.insert(place(&process.key), process);
             }
-            Input::RankConnected(key) => self.rank_connected(&key, outputs),
-            Input::RankReturned(key) => self.rank_returned(key, outputs),
-            Input::FromRank(report) => self.reported(report, outputs),
-            Input::Exited(exited) => self.exited(exited, outputs),
+            Input::RankConnected(key) => self.on_rank_connected(&key, outputs),
+            Input::RankReturned(key) => self.on_rank_reconnected(key, outputs),
+            Input::FromRank(report) => self.on_report(report, outputs),
+            Input::Exited(exited) => self.on_exited(exited, outputs),
             Input::Shutdown => {
                 // The exits are still reported, as proof that the processes are gone.
                 outputs.extend(self.running().cloned().map(Output::Kill));
@@ -249,7 +249,7 @@ impl Agent {
 
     /// Returns the process if it is known and has not exited. Otherwise counts the message as
     /// rejected.
-    fn process(&mut self, key: &v1::RankKey) -> Option<&mut Process> {
+    fn live_process_mut(&mut self, key: &v1::RankKey) -> Option<&mut Process> {
         let process = self
             .processes
             .get_mut(&place(key))
@@ -263,18 +263,18 @@ impl Agent {
     /// Handles a process that is waiting for its first assignment. If the assignment was lost with
     /// an earlier daemon, the coordinator resends it, unless the process was already reported as
     /// running. In that case the process is killed: it is unusable and holds no state.
-    fn rank_connected(&mut self, key: &v1::RankKey, outputs: &mut Vec<Output>) {
+    fn on_rank_connected(&mut self, key: &v1::RankKey, outputs: &mut Vec<Output>) {
         let was_registered = self.was_registered;
-        let Some(process) = self.process(key) else {
+        let Some(process) = self.live_process_mut(key) else {
             return;
         };
-        let (waiting, is_assigned) = process.take_waiting();
+        let (pending, is_assigned) = process.take_pending();
         if !is_assigned && was_registered {
             outputs.push(Output::Kill(process.key.clone()));
             return;
         }
         process.is_unassigned = !is_assigned;
-        for message in waiting {
+        for message in pending {
             process.send(message, outputs);
         }
     }
@@ -282,16 +282,16 @@ impl Agent {
     /// Handles a reconnected process. Its own key is more reliable than an earlier daemon's
     /// records: an assignment may have been lost in transit, and the coordinator resends it once it
     /// learns the process's actual key.
-    fn rank_returned(&mut self, key: v1::RankKey, outputs: &mut Vec<Output>) {
-        let Some(process) = self.process(&key) else {
+    fn on_rank_reconnected(&mut self, key: v1::RankKey, outputs: &mut Vec<Output>) {
+        let Some(process) = self.live_process_mut(&key) else {
             return;
         };
-        let (waiting, is_assigned) = process.take_waiting();
+        let (pending, is_assigned) = process.take_pending();
         let is_changed = !is_assigned && key != process.key;
         if is_changed {
-            process.enter(key);
+            process.enter_world(key);
         }
-        for message in waiting {
+        for message in pending {
             process.send(message, outputs);
         }
         if is_changed {
@@ -305,7 +305,7 @@ impl Agent {
         let Some(process) = self.processes.get(&place(key)) else {
             return;
         };
-        if let Some(pid) = process.pid.filter(|_| !process.is_unwanted) {
+        if let Some(pid) = process.pid.filter(|_| !process.is_dismissed) {
             let key = Some(process.key.clone());
             let started = v1::RankStarted { key, pid };
             self.send(ToCoordinator::Started(started), outputs);
@@ -323,10 +323,10 @@ impl Agent {
     fn register(&mut self, outputs: &mut Vec<Output>) {
         self.is_connected = true;
         self.was_registered = true;
-        let living = self
-            .living()
-            .filter(|process| !process.is_unwanted && !process.is_unassigned);
-        let ranks = living.map(|process| v1::RunningRank {
+        let live_processes = self
+            .live_processes()
+            .filter(|process| !process.is_dismissed && !process.is_unassigned);
+        let ranks = live_processes.map(|process| v1::RunningRank {
             key: Some(process.key.clone()),
             pid: process.pid.unwrap_or_default(),
             address: process.ready.address.clone(),
@@ -338,13 +338,17 @@ impl Agent {
             ranks: ranks.collect(),
         };
         outputs.push(Output::ToCoordinator(ToCoordinator::Hello(hello)));
-        let wanted = self
+        let reportable = self
             .processes
             .values()
-            .filter(|process| !process.is_unwanted);
-        for process in wanted {
-            let parts = process.parts.iter().cloned().map(Report::CheckpointPart);
-            for report in parts.chain(process.outbox.reports().cloned()) {
+            .filter(|process| !process.is_dismissed);
+        for process in reportable {
+            let checkpoint_parts = process
+                .checkpoint_parts
+                .iter()
+                .cloned()
+                .map(Report::CheckpointPart);
+            for report in checkpoint_parts.chain(process.outbox.reports().cloned()) {
                 let report = v1::RankReport {
                     key: Some(process.key.clone()),
                     report: Some(report),
@@ -356,13 +360,13 @@ impl Agent {
         }
     }
 
-    fn receive(&mut self, message: FromCoordinator, outputs: &mut Vec<Output>) {
+    fn on_coordinator_message(&mut self, message: FromCoordinator, outputs: &mut Vec<Output>) {
         match message {
             // The daemon answers stack requests itself.
             FromCoordinator::Welcome(_) | FromCoordinator::Stacks(_) => {}
-            FromCoordinator::Assignment(assignment) => self.assigned(assignment, outputs),
-            FromCoordinator::Order(order) => self.order(order, outputs),
-            FromCoordinator::End(end) => self.end(end, outputs),
+            FromCoordinator::Assignment(assignment) => self.on_assignment(assignment, outputs),
+            FromCoordinator::Order(order) => self.on_order(order, outputs),
+            FromCoordinator::End(end) => self.on_end_process(end, outputs),
             // The stream closes next, and the worker opens a new one.
             FromCoordinator::Refused(refused) if refused.superseded => {}
             FromCoordinator::Refused(refused) => outputs.push(Output::Refused(refused.reason)),
@@ -371,7 +375,7 @@ impl Agent {
 
     /// Starts a process or moves it to its next world. Ignores duplicate assignments and those for
     /// a process that has exited, because the coordinator resends assignments on a new stream.
-    fn assigned(&mut self, assignment: v1::Assignment, outputs: &mut Vec<Output>) {
+    fn on_assignment(&mut self, assignment: v1::Assignment, outputs: &mut Vec<Output>) {
         let key = v1::RankKey {
             job: assignment.job.clone(),
             history: assignment.history,
@@ -379,7 +383,7 @@ impl Agent {
             rank: assignment.rank,
             process: assignment.process,
         };
-        let mut is_found = false;
+        let mut was_unassigned = false;
         let process = match self.processes.entry(place(&key)) {
             Entry::Vacant(vacant) => {
                 outputs.push(Output::Start(key.clone(), assignment.cuda));
@@ -387,23 +391,23 @@ impl Agent {
             }
             Entry::Occupied(occupied) => {
                 let process = occupied.into_mut();
-                let has_ended = process.is_unwanted || process.exited.is_some();
-                let is_old = key.generation <= process.key.generation;
-                if has_ended || is_old && !process.is_unassigned {
+                let is_finished = process.is_dismissed || process.exited.is_some();
+                let is_stale = key.generation <= process.key.generation;
+                if is_finished || is_stale && !process.is_unassigned {
                     return;
                 }
-                is_found = std::mem::take(&mut process.is_unassigned);
-                process.enter(key.clone());
+                was_unassigned = std::mem::take(&mut process.is_unassigned);
+                process.enter_world(key.clone());
                 process
             }
         };
         process.send(ToRank::Assignment(assignment), outputs);
-        if is_found {
+        if was_unassigned {
             self.report_started(&key, outputs);
         }
     }
 
-    fn order(&mut self, order: v1::RankOrder, outputs: &mut Vec<Output>) {
+    fn on_order(&mut self, order: v1::RankOrder, outputs: &mut Vec<Output>) {
         let (Some(key), Some(kind)) = (&order.key, &order.order) else {
             self.num_refused += 1;
             return;
@@ -415,20 +419,22 @@ impl Agent {
         };
         match kind {
             Order::Committed(committed) => {
-                process.parts.retain(|part| part.step > committed.step);
+                process
+                    .checkpoint_parts
+                    .retain(|part| part.step > committed.step);
             }
             Order::Dismiss(_) if process.exited.is_some() => {
                 self.processes.remove(&place(key));
                 return;
             }
-            Order::Dismiss(_) => process.is_unwanted = true,
+            Order::Dismiss(_) => process.is_dismissed = true,
             _ => {}
         }
         process.send(ToRank::Order(order), outputs);
     }
 
     /// Kills a process, or forgets one that has already exited.
-    fn end(&mut self, end: v1::EndProcess, outputs: &mut Vec<Output>) {
+    fn on_end_process(&mut self, end: v1::EndProcess, outputs: &mut Vec<Output>) {
         let Entry::Occupied(mut occupied) = self.processes.entry((end.job, end.process)) else {
             return;
         };
@@ -440,12 +446,12 @@ impl Agent {
             }
             return;
         }
-        process.is_unwanted |= !end.is_awaited;
+        process.is_dismissed |= !end.is_awaited;
         outputs.push(Output::Kill(process.key.clone()));
     }
 
-    fn started(&mut self, key: &v1::RankKey, pid: u32, outputs: &mut Vec<Output>) {
-        let Some(process) = self.process(key) else {
+    fn on_started(&mut self, key: &v1::RankKey, pid: u32, outputs: &mut Vec<Output>) {
+        let Some(process) = self.live_process_mut(key) else {
             return;
         };
         process.pid = Some(pid);
@@ -453,31 +459,31 @@ impl Agent {
     }
 
     /// Forwards a report from any world; the coordinator decides whether it is still relevant.
-    fn reported(&mut self, report: v1::RankReport, outputs: &mut Vec<Output>) {
+    fn on_report(&mut self, report: v1::RankReport, outputs: &mut Vec<Output>) {
         let (Some(key), Some(kind)) = (&report.key, &report.report) else {
             self.num_refused += 1;
             return;
         };
-        let Some(process) = self.process(key) else {
+        let Some(process) = self.live_process_mut(key) else {
             return;
         };
-        if process.is_unwanted {
+        if process.is_dismissed {
             return;
         }
-        process.remember(key, kind);
+        process.store_for_resend(key, kind);
         self.send(ToCoordinator::Report(report), outputs);
     }
 
-    fn exited(&mut self, exited: v1::RankExited, outputs: &mut Vec<Output>) {
+    fn on_exited(&mut self, exited: v1::RankExited, outputs: &mut Vec<Output>) {
         let Some(key) = &exited.key else {
             return;
         };
-        let place = place(key);
-        let Some(process) = self.process(key) else {
+        let process_key = place(key);
+        let Some(process) = self.live_process_mut(key) else {
             return;
         };
-        if process.is_unwanted {
-            self.processes.remove(&place);
+        if process.is_dismissed {
+            self.processes.remove(&process_key);
             return;
         }
         let exited = v1::RankExited {
@@ -485,7 +491,7 @@ impl Agent {
             ..exited
         };
         process.exited = Some(exited.clone());
-        process.outbox.exited();
+        process.outbox.on_exit();
         self.send(ToCoordinator::Exited(exited), outputs);
     }
 }

@@ -1,45 +1,51 @@
 //! The reports from a process that must be resent to a new daemon or coordinator: its progress as a
-//! standby, the arrangement of its current world, and the outcome of its work in that world.
+//! standby, the arrangement (model partitioning) of its current world, and the outcome of its work
+//! in that world.
 
 use muster_proto::v1::rank_report::Report;
 
 /// The reports from one process that are still relevant.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct ReportOutbox {
-    following: Option<Report>,
-    arranged: Option<Report>,
-    end: Option<Report>,
+    progress: Option<Report>,
+    arrangement: Option<Report>,
+    outcome: Option<Report>,
 }
 
 impl ReportOutbox {
     /// Stores a progress, arrangement or outcome report.
     pub fn keep(&mut self, report: Report) {
-        match (&self.end, &report) {
-            (_, Report::Following(_)) => self.following = Some(report),
-            (_, Report::Arranged(_)) => self.arranged = Some(report),
+        match (&self.outcome, &report) {
+            (_, Report::Following(_)) => self.progress = Some(report),
+            (_, Report::Arranged(_)) => self.arrangement = Some(report),
             // A failure is final, whatever the process reports afterwards.
             (Some(Report::Failed(_)), _) => {}
-            _ => self.end = Some(report),
+            _ => self.outcome = Some(report),
         }
     }
 
     /// Drops the reports that become obsolete when the process enters another world.
     pub fn enter_world(&mut self) {
-        self.following = None;
-        self.arranged = None;
-        self.end.take_if(|end| !matches!(end, Report::Failed(_)));
+        self.progress = None;
+        self.arrangement = None;
+        self.outcome
+            .take_if(|outcome| !matches!(outcome, Report::Failed(_)));
     }
 
     /// Drops the reports about state that the exited process held, so that no coordinator relies on
     /// that state.
-    pub fn exited(&mut self) {
-        self.following = None;
-        self.end.take_if(|end| matches!(end, Report::Closed(_)));
+    pub fn on_exit(&mut self) {
+        self.progress = None;
+        self.outcome
+            .take_if(|outcome| matches!(outcome, Report::Closed(_)));
     }
 
     /// Returns the stored reports: progress first, outcome last.
     pub fn reports(&self) -> impl Iterator<Item = &Report> {
-        self.following.iter().chain(&self.arranged).chain(&self.end)
+        self.progress
+            .iter()
+            .chain(&self.arrangement)
+            .chain(&self.outcome)
     }
 }
 
@@ -53,22 +59,22 @@ mod tests {
         let following = Report::Following(v1::Following::default());
         let closed = Report::Closed(v1::Closed::default());
         let failed = Report::Failed(v1::Failed::default());
-        let kept = |outbox: &ReportOutbox| -> Vec<Report> { outbox.reports().cloned().collect() };
+        let stored = |outbox: &ReportOutbox| -> Vec<Report> { outbox.reports().cloned().collect() };
 
         let mut outbox = ReportOutbox::default();
         outbox.keep(closed.clone());
         outbox.keep(following.clone());
-        assert_eq!(kept(&outbox), [following.clone(), closed.clone()]);
-        let mut ended = outbox.clone();
-        ended.exited();
-        assert_eq!(kept(&ended), []);
+        assert_eq!(stored(&outbox), [following.clone(), closed.clone()]);
+        let mut after_exit = outbox.clone();
+        after_exit.on_exit();
+        assert_eq!(stored(&after_exit), []);
         outbox.enter_world();
-        assert_eq!(kept(&outbox), []);
+        assert_eq!(stored(&outbox), []);
 
         outbox.keep(failed.clone());
         outbox.keep(closed);
         outbox.enter_world();
-        outbox.exited();
-        assert_eq!(kept(&outbox), [failed]);
+        outbox.on_exit();
+        assert_eq!(stored(&outbox), [failed]);
     }
 }

@@ -36,7 +36,7 @@ use muster_trainer::{
 use crate::jobs::ProgramSpec;
 use memory::Memory;
 use process::Process;
-use wire::{Answer, Hello, Request, Welcome};
+use wire::{Hello, Reply, Request, Welcome};
 
 /// A rank's program, together with the job's state.
 #[derive(Debug)]
@@ -50,8 +50,8 @@ pub struct Attached {
     head: Head,
     /// A copy of the state before an update, kept only if no other rank has the state.
     undo: Option<Vec<f32>>,
-    is_alone: bool,
-    is_first: bool,
+    is_only_rank: bool,
+    is_rank_zero: bool,
     /// Whether the program has continued past its last step or was terminated.
     is_finished: bool,
 }
@@ -73,8 +73,8 @@ fn invalid_message(error: &io::Error) -> Error {
     Error::Incompatible(format!("invalid message from the program: {error}"))
 }
 
-fn unavailable(what: impl std::fmt::Display) -> Error {
-    Error::Gone(what.to_string())
+fn unavailable(reason: impl std::fmt::Display) -> Error {
+    Error::Gone(reason.to_string())
 }
 
 impl Attached {
@@ -103,11 +103,11 @@ impl Attached {
             num_shards: spec.num_shards,
             head: Head::start(),
             undo: None,
-            is_alone: true,
-            is_first: true,
+            is_only_rank: true,
+            is_rank_zero: true,
             is_finished: false,
         };
-        attached.welcome(None)?;
+        attached.send_welcome(None)?;
         Ok(attached)
     }
 
@@ -130,22 +130,22 @@ impl Attached {
     /// Writes the mean of the contributions to shared memory. Returns the gradient norm.
     fn write_mean(&self, sums: &[f32]) -> f64 {
         // The block is small enough to still be in the CPU cache when it is read again.
-        let (mut block, mut squares, mut at) = ([0.0; 1 << 12], 0.0, 0);
+        let (mut block, mut sum_of_squares, mut offset) = ([0.0; 1 << 12], 0.0, 0);
         let num_gradients = self.hello.num_gradients();
         for sums in sums.chunks(block.len()) {
             let mean = &mut block[..sums.len()];
             clip::mean(sums, self.num_shards as f32, mean);
-            self.memory.write(at, mean);
-            let num_gradients = num_gradients.saturating_sub(at).min(mean.len());
-            squares += clip::squares(&mean[..num_gradients]);
-            at += mean.len();
+            self.memory.write(offset, mean);
+            let num_gradients = num_gradients.saturating_sub(offset).min(mean.len());
+            sum_of_squares += clip::squares(&mean[..num_gradients]);
+            offset += mean.len();
         }
-        squares.sqrt()
+        sum_of_squares.sqrt()
     }
 
     /// Sends the welcome message, and waits until the program has written its state to shared
     /// memory or loaded the state that is already there.
-    fn welcome(&mut self, step: Option<Step>) -> Result<(), Error> {
+    fn send_welcome(&mut self, step: Option<Step>) -> Result<(), Error> {
         let welcome = Welcome {
             memory: self.memory.path(),
             num_shards: self.num_shards,
@@ -163,16 +163,16 @@ impl Attached {
     }
 
     /// Replies to the program and waits for its next request.
-    fn ask(&mut self, answer: Answer<'_>) -> Result<Request, CallError> {
+    fn exchange(&mut self, reply: Reply<'_>) -> Result<Request, CallError> {
         if std::mem::take(&mut self.is_finished) {
             // The program has already finished, but the loss of a rank requires some work to be
             // redone.
             self.restart()?;
         }
-        let is_first = self.is_first;
+        let is_rank_zero = self.is_rank_zero;
         let stream = self.process.stream();
-        let request = answer
-            .write(is_first, stream)
+        let request = reply
+            .write(is_rank_zero, stream)
             .and_then(|()| Request::read(stream));
         match request {
             Ok(request) => {
@@ -196,7 +196,7 @@ impl Attached {
             step = self.head.step.0,
             "the program was killed; restarting it"
         );
-        let hello = self.process.begin()?;
+        let hello = self.process.launch_and_wait_for_hello()?;
         if hello.tensors != self.hello.tensors {
             return Err(Error::Incompatible(
                 "the program's model or optimizer has different tensors after a restart: \
@@ -205,20 +205,20 @@ impl Attached {
             ));
         }
         self.hello = hello;
-        self.welcome(Some(self.head.step))
+        self.send_welcome(Some(self.head.step))
     }
 
     /// Asks the program to compute the given shard or validation chunk, and retries if it is
     /// killed.
-    fn compute(&mut self, number: u32, answer: Answer<'_>) -> Result<Request, Error> {
+    fn compute(&mut self, index: u32, reply: Reply<'_>) -> Result<Request, Error> {
         loop {
-            match self.ask(answer) {
-                Ok(request) if request.done == Some(number) => return Ok(request),
+            match self.exchange(reply) {
+                Ok(request) if request.computed_shard == Some(index) => return Ok(request),
                 Ok(request) => {
-                    let done = request.done;
+                    let computed_shard = request.computed_shard;
                     return Err(Error::Incompatible(format!(
-                        "the program was asked to compute shard {number} but returned \
-                         {done:?}: do not leave the loop over a step early"
+                        "the program was asked to compute shard {index} but returned \
+                         {computed_shard:?}: do not leave the loop over a step early"
                     )));
                 }
                 Err(CallError::Killed) => self.restart()?,
@@ -229,8 +229,8 @@ impl Attached {
 
     /// Copies the current state in case the program is killed while changing it. Skipped if other
     /// ranks also have the state.
-    fn keep_undo(&mut self) {
-        if !self.is_alone {
+    fn save_undo_state(&mut self) {
+        if !self.is_only_rank {
             self.undo = None;
             return;
         }
@@ -242,22 +242,22 @@ impl Attached {
 
     /// Restores the saved state and restarts a program that was killed during an update.
     fn undo_update(&mut self) -> Result<(), Error> {
-        let before = self.undo.as_ref().ok_or_else(|| {
+        let saved = self.undo.as_ref().ok_or_else(|| {
             unavailable("the program was killed during an update; other ranks have the state")
         })?;
-        self.memory.write(self.state_start(), before);
+        self.memory.write(self.state_start(), saved);
         self.restart()
     }
 
     /// Writes a new state to shared memory and asks the program to load it.
-    fn replace(&mut self, head: Head, parts: &[Vec<f32>]) -> Result<(), Error> {
-        let mut at = self.state_start();
+    fn load_state(&mut self, head: Head, parts: &[Vec<f32>]) -> Result<(), Error> {
+        let mut offset = self.state_start();
         for part in parts {
-            self.memory.write(at, part);
-            at += part.len();
+            self.memory.write(offset, part);
+            offset += part.len();
         }
         self.head = head;
-        match self.ask(Answer::LoadState(head.step.0)) {
+        match self.exchange(Reply::LoadState(head.step.0)) {
             Ok(_) => Ok(()),
             Err(CallError::Killed) => self.restart(),
             Err(CallError::Other(error)) => Err(error),
@@ -291,7 +291,7 @@ impl Training for Attached {
     }
 
     fn contribute(&mut self, shard: ShardId, out: &mut Vector) -> Result<ShardNote, Error> {
-        let request = self.compute(shard.0, Answer::Compute(shard.0))?;
+        let request = self.compute(shard.0, Reply::Compute(shard.0))?;
         let mut values = std::mem::replace(out, Vector::Host(Vec::new())).into_host()?;
         values.resize(self.num_elements(), 0.0);
         self.memory.read(0, &mut values);
@@ -310,11 +310,11 @@ impl Training for Attached {
         let mut metrics = Metrics::default();
         notes.iter().for_each(|note| metrics.add(&note.metrics));
         let means = metrics.means();
-        self.keep_undo();
+        self.save_undo_state();
         let (norm, request) = loop {
             // Rewritten after a crash, because the program may have clipped it in place.
             let norm = self.write_mean(&sums);
-            match self.ask(Answer::Update(&means)) {
+            match self.exchange(Reply::Update(&means)) {
                 Ok(request) => break (norm, request),
                 Err(CallError::Killed) => self.undo_update()?,
                 Err(CallError::Other(error)) => return Err(error),
@@ -352,16 +352,16 @@ impl Training for Attached {
     }
 
     fn evaluate_chunk(&mut self, chunk: u32) -> Result<Metrics, Error> {
-        Ok(self.compute(chunk, Answer::Evaluate(chunk))?.metrics())
+        Ok(self.compute(chunk, Reply::Evaluate(chunk))?.metrics())
     }
 
     fn evaluated(&mut self, means: &BTreeMap<String, f64>) -> Result<(), Error> {
         if !self.keeps_evaluations() {
             return Ok(());
         }
-        self.keep_undo();
+        self.save_undo_state();
         loop {
-            match self.ask(Answer::Evaluated(means)) {
+            match self.exchange(Reply::Evaluated(means)) {
                 Ok(_) => return Ok(()),
                 Err(CallError::Killed) => self.undo_update()?,
                 Err(CallError::Other(error)) => return Err(error),
@@ -393,13 +393,13 @@ impl Training for Attached {
                 found,
             });
         }
-        self.replace(head, parts)
+        self.load_state(head, parts)
     }
 
     fn restore(&mut self, files: &Files, identity: &str) -> Result<(), CheckpointError> {
         let (head, values) = restore_arena(files, &self.layout, identity)?;
-        let replaced = self.replace(head, &[values]);
-        replaced.map_err(|error| CheckpointError::Malformed {
+        let result = self.load_state(head, &[values]);
+        result.map_err(|error| CheckpointError::Malformed {
             file: "params".to_owned(),
             reason: error.to_string(),
         })
@@ -429,8 +429,8 @@ impl Training for Attached {
     }
 
     fn entered(&mut self, rank: u32, size: u32) {
-        self.is_alone = size == 1;
-        self.is_first = rank == 0;
+        self.is_only_rank = size == 1;
+        self.is_rank_zero = rank == 0;
     }
 
     fn origin(&self) -> Result<Option<Origin>, DeviceError> {
@@ -455,9 +455,9 @@ impl Training for Attached {
         if stopped {
             return self.process.kill();
         }
-        let is_first = self.is_first;
+        let is_rank_zero = self.is_rank_zero;
         // If the program has already exited, `wait` below reports why.
-        let _ = Answer::Finish.write(is_first, self.process.stream());
+        let _ = Reply::Finish.write(is_rank_zero, self.process.stream());
         self.process.wait()
     }
 }

@@ -29,27 +29,27 @@ impl Place {
     /// Panics if `rank` is out of range.
     #[must_use]
     pub fn among(hosts: &[IpAddr], rank: u32) -> Self {
-        let own = hosts[rank as usize];
+        let own_host = hosts[rank as usize];
         let mut nodes: Vec<IpAddr> = Vec::new();
         for host in hosts {
             if !nodes.contains(host) {
                 nodes.push(*host);
             }
         }
-        let count = |hosts: &[IpAddr]| hosts.iter().filter(|host| **host == own).count();
-        let number = |count: usize| u32::try_from(count).unwrap_or(u32::MAX);
+        let count = |hosts: &[IpAddr]| hosts.iter().filter(|host| **host == own_host).count();
+        let to_u32 = |count: usize| u32::try_from(count).unwrap_or(u32::MAX);
         Self {
             rank,
-            size: number(hosts.len()),
-            local_rank: number(count(&hosts[..rank as usize])),
-            local_size: number(count(hosts)),
-            node: number(
+            size: to_u32(hosts.len()),
+            local_rank: to_u32(count(&hosts[..rank as usize])),
+            local_size: to_u32(count(hosts)),
+            node: to_u32(
                 nodes
                     .iter()
-                    .position(|host| *host == own)
+                    .position(|host| *host == own_host)
                     .unwrap_or_default(),
             ),
-            num_nodes: number(nodes.len()),
+            num_nodes: to_u32(nodes.len()),
         }
     }
 }
@@ -74,17 +74,17 @@ pub struct Start<'a> {
 
 /// Returns the `torchrun` variables for one rank.
 #[must_use]
-pub fn variables(place: &Place, start: &Start<'_>) -> Vec<(String, String)> {
+pub fn variables(position: &Place, start: &Start<'_>) -> Vec<(String, String)> {
     let pairs = [
-        ("RANK", place.rank.to_string()),
-        ("WORLD_SIZE", place.size.to_string()),
-        ("LOCAL_RANK", place.local_rank.to_string()),
-        ("LOCAL_WORLD_SIZE", place.local_size.to_string()),
-        ("GROUP_RANK", place.node.to_string()),
-        ("GROUP_WORLD_SIZE", place.num_nodes.to_string()),
+        ("RANK", position.rank.to_string()),
+        ("WORLD_SIZE", position.size.to_string()),
+        ("LOCAL_RANK", position.local_rank.to_string()),
+        ("LOCAL_WORLD_SIZE", position.local_size.to_string()),
+        ("GROUP_RANK", position.node.to_string()),
+        ("GROUP_WORLD_SIZE", position.num_nodes.to_string()),
         ("ROLE_NAME", "default".to_owned()),
-        ("ROLE_RANK", place.rank.to_string()),
-        ("ROLE_WORLD_SIZE", place.size.to_string()),
+        ("ROLE_RANK", position.rank.to_string()),
+        ("ROLE_WORLD_SIZE", position.size.to_string()),
         ("MASTER_ADDR", start.store.ip().to_string()),
         ("MASTER_PORT", start.store.port().to_string()),
         ("TORCHELASTIC_RUN_ID", start.job.to_owned()),
@@ -119,7 +119,7 @@ pub enum Framework {
 }
 
 /// Starts a parameter server next to each MXNet worker, plus the scheduler on rank 0.
-const MXNET: &str =
+const MXNET_LAUNCH_SCRIPT: &str =
     r#"DMLC_ROLE=server "$@" & [ "$RANK" != 0 ] || DMLC_ROLE=scheduler "$@" & exec "$@""#;
 
 impl Framework {
@@ -144,7 +144,7 @@ impl Framework {
         match self {
             Self::Jax | Self::TensorFlow | Self::Mpi => program,
             Self::Mxnet => {
-                let shell = ["sh", "-c", MXNET, "sh"].map(str::to_owned);
+                let shell = ["sh", "-c", MXNET_LAUNCH_SCRIPT, "sh"].map(str::to_owned);
                 shell.into_iter().chain(program).collect()
             }
         }
@@ -153,28 +153,31 @@ impl Framework {
     /// Returns the framework's variables for one rank. Each rank may listen on its entry in
     /// `addresses`.
     #[must_use]
-    pub fn variables(self, place: &Place, addresses: &[SocketAddr]) -> Vec<(String, String)> {
+    pub fn variables(self, position: &Place, addresses: &[SocketAddr]) -> Vec<(String, String)> {
         let pairs = match self {
             // JAX reads the world size and rank from Open MPI's variables if this URI is set.
             Self::Jax => vec![
                 ("JAX_COORDINATOR_ADDRESS", addresses[0].to_string()),
                 ("OMPI_MCA_orte_hnp_uri", "muster".to_owned()),
-                ("OMPI_COMM_WORLD_RANK", place.rank.to_string()),
-                ("OMPI_COMM_WORLD_SIZE", place.size.to_string()),
-                ("OMPI_COMM_WORLD_LOCAL_RANK", place.local_rank.to_string()),
+                ("OMPI_COMM_WORLD_RANK", position.rank.to_string()),
+                ("OMPI_COMM_WORLD_SIZE", position.size.to_string()),
+                (
+                    "OMPI_COMM_WORLD_LOCAL_RANK",
+                    position.local_rank.to_string(),
+                ),
             ],
             Self::TensorFlow => {
                 let config = serde_json::json!({
                     "cluster": { "worker": addresses },
-                    "task": { "type": "worker", "index": place.rank },
+                    "task": { "type": "worker", "index": position.rank },
                 });
                 vec![("TF_CONFIG", config.to_string())]
             }
             Self::Mpi => vec![
                 ("PMI_PORT", addresses[0].to_string()),
-                ("PMI_ID", place.rank.to_string()),
-                ("MPI_LOCALRANKID", place.local_rank.to_string()),
-                ("MPI_LOCALNRANKS", place.local_size.to_string()),
+                ("PMI_ID", position.rank.to_string()),
+                ("MPI_LOCALRANKID", position.local_rank.to_string()),
+                ("MPI_LOCALNRANKS", position.local_size.to_string()),
             ],
             Self::Mxnet => vec![
                 ("DMLC_ROLE", "worker".to_owned()),
@@ -182,10 +185,10 @@ impl Framework {
                 ("DMLC_PS_ROOT_PORT", addresses[0].port().to_string()),
                 (
                     "DMLC_NODE_HOST",
-                    addresses[place.rank as usize].ip().to_string(),
+                    addresses[position.rank as usize].ip().to_string(),
                 ),
-                ("DMLC_NUM_WORKER", place.size.to_string()),
-                ("DMLC_NUM_SERVER", place.size.to_string()),
+                ("DMLC_NUM_WORKER", position.size.to_string()),
+                ("DMLC_NUM_SERVER", position.size.to_string()),
             ],
         };
         let pairs = pairs.into_iter();
@@ -202,39 +205,42 @@ mod tests {
     #[test]
     fn frameworks_receive_the_addresses_of_all_ranks() {
         let addresses = [1, 2].map(|last| SocketAddr::from(([10, 0, 0, last], 5000)));
-        let place = Place::among(&addresses.map(|address| address.ip()), 1);
-        let of = |name| {
+        let position = Place::among(&addresses.map(|address| address.ip()), 1);
+        let variables_for = |name| {
             let framework = Framework::named(name).unwrap();
-            framework.variables(&place, &addresses)
+            framework.variables(&position, &addresses)
         };
         let config = "{\"cluster\":{\"worker\":[\"10.0.0.1:5000\",\"10.0.0.2:5000\"]},\
                       \"task\":{\"index\":1,\"type\":\"worker\"}}";
         assert_eq!(
-            of("tensorflow"),
+            variables_for("tensorflow"),
             [("TF_CONFIG".to_owned(), config.to_owned())]
         );
         let expected = (
             "JAX_COORDINATOR_ADDRESS".to_owned(),
             "10.0.0.1:5000".to_owned(),
         );
-        assert_eq!(of("jax")[0], expected);
+        assert_eq!(variables_for("jax")[0], expected);
         let expected = ("PMI_PORT".to_owned(), "10.0.0.1:5000".to_owned());
-        assert_eq!(of("mpi")[0], expected);
+        assert_eq!(variables_for("mpi")[0], expected);
         let expected = ("DMLC_PS_ROOT_URI".to_owned(), "10.0.0.1".to_owned());
-        assert_eq!(of("mxnet")[1], expected);
+        assert_eq!(variables_for("mxnet")[1], expected);
     }
 
     #[test]
     fn local_ranks_are_correct_when_hosts_are_interleaved() {
         let hosts = [1, 2, 1, 2, 2].map(|last| IpAddr::from([10, 0, 0, last]));
-        let place = |rank| {
-            let place = Place::among(&hosts, rank);
-            assert_eq!((place.rank, place.size, place.num_nodes), (rank, 5, 2));
-            (place.node, place.local_rank, place.local_size)
+        let position = |rank| {
+            let position = Place::among(&hosts, rank);
+            assert_eq!(
+                (position.rank, position.size, position.num_nodes),
+                (rank, 5, 2)
+            );
+            (position.node, position.local_rank, position.local_size)
         };
-        let places = [0, 1, 2, 3, 4].map(place);
+        let positions = [0, 1, 2, 3, 4].map(position);
         assert_eq!(
-            places,
+            positions,
             [(0, 0, 2), (1, 0, 3), (0, 1, 2), (1, 1, 3), (1, 2, 3)]
         );
     }

@@ -7,22 +7,22 @@ use std::path::Path;
 use crate::keeper::ExitReason;
 
 /// The maximum number of bytes read from the end of a log.
-const MAX_BYTES: u64 = 256 << 10;
+const MAX_LOG_TAIL_BYTES: u64 = 256 << 10;
 
 /// The maximum length of an error message; longer ones are truncated.
-const MAX_CHARS: usize = 400;
+const MAX_MESSAGE_CHARS: usize = 400;
 
 /// Describes how a program exited, including the last error in its log, if any.
 #[must_use]
-pub fn describe(ending: &ExitReason, log: &str) -> String {
-    let how = match ending {
+pub fn describe(exit_reason: &ExitReason, log: &str) -> String {
+    let summary = match exit_reason {
         ExitReason::NotStarted(reason) => return reason.clone(),
         ExitReason::Code(code) => format!("its program exited with code {code}"),
         ExitReason::Signal(signal) => return format!("its program was killed by signal {signal}"),
     };
-    match error_of(log) {
-        Some(error) => format!("{how}: {error}"),
-        None => how,
+    match last_error(log) {
+        Some(error) => format!("{summary}: {error}"),
+        None => summary,
     }
 }
 
@@ -34,9 +34,11 @@ pub fn describe(ending: &ExitReason, log: &str) -> String {
 pub fn log_since(start: u64) -> io::Result<String> {
     let mut log = File::open("/proc/self/fd/2")?;
     let end = log.metadata()?.len();
-    log.seek(SeekFrom::Start(start.max(end.saturating_sub(MAX_BYTES))))?;
+    log.seek(SeekFrom::Start(
+        start.max(end.saturating_sub(MAX_LOG_TAIL_BYTES)),
+    ))?;
     let mut bytes = Vec::new();
-    log.take(MAX_BYTES).read_to_end(&mut bytes)?;
+    log.take(MAX_LOG_TAIL_BYTES).read_to_end(&mut bytes)?;
     Ok(String::from_utf8_lossy(&bytes).into_owned())
 }
 
@@ -48,25 +50,25 @@ pub fn log_length() -> u64 {
 }
 
 /// Returns the error and source location of the last traceback in a log, or else the last line.
-fn error_of(log: &str) -> Option<String> {
-    let lines = log.lines().map(as_shown).map(without_rank);
+fn last_error(log: &str) -> Option<String> {
+    let lines = log.lines().map(visible_text).map(without_rank);
     let lines: Vec<&str> = lines.collect();
-    let begins = |line: &&str| line.starts_with("Traceback (most recent call last)");
-    let Some(begin) = lines.iter().rposition(begins) else {
+    let is_traceback_start = |line: &&str| line.starts_with("Traceback (most recent call last)");
+    let Some(start) = lines.iter().rposition(is_traceback_start) else {
         let last = lines.iter().rev().find(|line| !line.trim().is_empty());
-        return last.map(|line| shortened(line.trim()));
+        return last.map(|line| truncate(line.trim()));
     };
-    let traceback = &lines[begin + 1..];
-    let is_inside = |line: &&str| line.is_empty() || line.starts_with(' ');
-    let error = traceback.iter().find(|line| !is_inside(line))?;
-    let frames = traceback.iter().take_while(|line| is_inside(line));
-    let place = frames.filter_map(|line| place(line)).last();
-    let place = place.map_or_else(String::new, |place| format!(" ({place})"));
-    Some(shortened(error) + &place)
+    let traceback = &lines[start + 1..];
+    let is_frame_line = |line: &&str| line.is_empty() || line.starts_with(' ');
+    let error = traceback.iter().find(|line| !is_frame_line(line))?;
+    let frames = traceback.iter().take_while(|line| is_frame_line(line));
+    let location = frames.filter_map(|line| parse_location(line)).last();
+    let location = location.map_or_else(String::new, |location| format!(" ({location})"));
+    Some(truncate(error) + &location)
 }
 
 /// Returns a line as a terminal would show it, without overwritten text such as progress bars.
-fn as_shown(line: &str) -> &str {
+fn visible_text(line: &str) -> &str {
     line.trim_end().rsplit('\r').next().unwrap_or_default()
 }
 
@@ -76,13 +78,13 @@ pub fn without_rank(line: &str) -> &str {
     let rest = line
         .strip_prefix("[rank")
         .and_then(|rest| rest.split_once("]: "));
-    let rest = rest.filter(|(rank, _)| rank.bytes().all(|one| one.is_ascii_digit()));
+    let rest = rest.filter(|(rank, _)| rank.bytes().all(|byte| byte.is_ascii_digit()));
     rest.map_or(line, |(_, rest)| rest)
 }
 
 /// Returns the location in a traceback line: `File "/a/train.py", line 12, in step` becomes
 /// `train.py, line 12`.
-fn place(line: &str) -> Option<String> {
+fn parse_location(line: &str) -> Option<String> {
     let rest = line.trim_start().strip_prefix("File \"")?;
     let (file, rest) = rest.split_once("\", line ")?;
     let number: String = rest.chars().take_while(char::is_ascii_digit).collect();
@@ -90,8 +92,8 @@ fn place(line: &str) -> Option<String> {
     Some(format!("{file}, line {number}"))
 }
 
-fn shortened(text: &str) -> String {
-    text.chars().take(MAX_CHARS).collect()
+fn truncate(text: &str) -> String {
+    text.chars().take(MAX_MESSAGE_CHARS).collect()
 }
 
 #[cfg(test)]

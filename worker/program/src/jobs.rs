@@ -33,7 +33,7 @@ pub struct ProgramSpec {
     pub num_shards: Option<u32>,
 }
 
-const PROGRAM: [Key; 7] = [
+const PROGRAM_KEYS: [Key; 7] = [
     Key::of("command", Kind::Texts, "[\"python\", \"train.py\"]")
         .decides(Decides::Steps)
         .about(
@@ -79,7 +79,7 @@ const PROGRAM: [Key; 7] = [
 
 const SHARDS_PATH: &str = "train.logical_shards";
 
-const SHARDS: Key = Key::whole("logical_shards", 1, MAX_SHARDS as u64, "8")
+const SHARDS_KEY: Key = Key::whole("logical_shards", 1, MAX_SHARDS as u64, "8")
     .or_nothing()
     .about(
         "Number of slices of a step's batch to distribute among ranks, for a program that \
@@ -92,17 +92,17 @@ pub fn schema() -> &'static Schema {
     static SCHEMA: LazyLock<Schema> = LazyLock::new(|| {
         let program = Section {
             name: "program",
-            keys: PROGRAM.to_vec(),
+            keys: PROGRAM_KEYS.to_vec(),
             choice: None,
         };
         let train = Section {
             name: "train",
-            keys: vec![SHARDS],
+            keys: vec![SHARDS_KEY],
             choice: None,
         };
-        let own = [top(), program, train].into_iter();
+        let program_sections = [top(), program, train].into_iter();
         Schema {
-            sections: own.chain(sections()).collect(),
+            sections: program_sections.chain(sections()).collect(),
         }
     });
     &SCHEMA
@@ -184,7 +184,7 @@ pub fn check(draft: &JobDraft, base_dir: &Path) -> Result<JobSpec, Error> {
                  arguments, e.g. command = [\"python\", \"train.py\"]";
             resolved.refuse("program.command", message);
         }
-        for variable in texts(&table, "program.variables")
+        for variable in optional_strings(&table, "program.variables")
             .ok()
             .flatten()
             .unwrap_or_default()
@@ -199,9 +199,9 @@ pub fn check(draft: &JobDraft, base_dir: &Path) -> Result<JobSpec, Error> {
             }
         }
     }
-    let decide = resolved.table.iter();
-    let decide = decide.filter(|(_, entry)| entry.decides != Decides::Nothing);
-    let keys: BTreeMap<&str, &str> = decide
+    let entries = resolved.table.iter();
+    let entries = entries.filter(|(_, entry)| entry.decides != Decides::Nothing);
+    let keys: BTreeMap<&str, &str> = entries
         .map(|(key, entry)| (key, entry.text.as_str()))
         .collect();
     let identity = identity(&keys);
@@ -218,7 +218,7 @@ fn has_nul(texts: &[String]) -> bool {
 }
 
 /// Returns the strings of an optional array.
-fn texts(table: &Table, key: &str) -> Result<Option<Vec<String>>, TableError> {
+fn optional_strings(table: &Table, key: &str) -> Result<Option<Vec<String>>, TableError> {
     let is_set = table.get(key).is_some();
     is_set.then(|| table.texts(key)).transpose()
 }
@@ -232,7 +232,7 @@ impl ProgramSpec {
         if table.get("program.command").is_none() {
             return Ok(None);
         }
-        let variables = texts(table, "program.variables")?.unwrap_or_default();
+        let variables = optional_strings(table, "program.variables")?.unwrap_or_default();
         let pairs = variables.iter().map(|variable| {
             let (name, value) = variable.split_once('=')?;
             Some((name.to_owned(), value.to_owned()))
@@ -248,7 +248,7 @@ impl ProgramSpec {
             variables: pairs.ok_or_else(|| table.unknown("program.variables", "NAME=value"))?,
             framework: framework.transpose()?,
             threads: table.value("program.threads")?,
-            preload: texts(table, "program.preload")?,
+            preload: optional_strings(table, "program.preload")?,
             num_shards: table.optional(SHARDS_PATH)?,
         }))
     }

@@ -3,8 +3,8 @@
 //! its standard input, which only the rank holds open.
 //!
 //! ```text
-//! rank ══ orders, exits ══ keeper ── program ── its data loaders
-//!                            └── prepared interpreter ── program (forked)
+//! rank ══ requests, exits ══ keeper ── program ── its data loaders
+//!                              └── prepared interpreter ── program (forked)
 //! ```
 //!
 //! If a Python program has slow imports, it is forked from an interpreter that has already imported
@@ -32,7 +32,7 @@ use prepared::Interpreter;
 
 /// A request from a rank to its keeper, sent as one line of JSON.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-enum Order {
+enum Request {
     /// Start an interpreter and import these modules in it.
     Prepare {
         launch: Launch,
@@ -100,11 +100,11 @@ struct State {
     interpreter: Option<Interpreter>,
     /// The launch and modules that the interpreter was prepared for.
     prepared: Option<(Launch, Vec<String>)>,
-    num_interpreters: u64,
+    interpreter_id: u64,
     /// Whether the interpreter has started a program.
     has_forked: bool,
     /// A launch that was sent to the interpreter but has not started yet.
-    starting: Option<Launch>,
+    pending_launch: Option<Launch>,
 }
 
 /// Runs the keeper until its rank exits.
@@ -116,20 +116,20 @@ pub fn keep() -> ExitCode {
     }
     let keeper = Arc::new(Keeper::default());
     for line in io::stdin().lock().lines() {
-        let order = line.ok().and_then(|line| serde_json::from_str(&line).ok());
-        match order {
-            Some(Order::Prepare { launch, modules }) => keeper.prepare(launch, modules),
-            Some(Order::Run(launch)) => keeper.run(launch),
-            Some(Order::Signal(signal)) => keeper.signal(signal),
+        let request = line.ok().and_then(|line| serde_json::from_str(&line).ok());
+        match request {
+            Some(Request::Prepare { launch, modules }) => keeper.prepare(launch, modules),
+            Some(Request::Run(launch)) => keeper.run(launch),
+            Some(Request::Signal(signal)) => keeper.signal(signal),
             None => break,
         }
     }
     let mut state = keeper.lock();
     state.signal(Signal::KILL);
     // Prevent the interpreter from being replaced.
-    state.num_interpreters += 1;
+    state.interpreter_id += 1;
     state.interpreter = None;
-    sweep(&[]);
+    kill_children_except(&[]);
     ExitCode::SUCCESS
 }
 
@@ -141,11 +141,11 @@ impl State {
         }
     }
 
-    fn ended(&mut self, ending: &ExitReason) {
+    fn on_program_exit(&mut self, exit_reason: &ExitReason) {
         self.program = None;
         let interpreter = self.interpreter.as_ref().map(Interpreter::pid);
-        sweep(interpreter.as_slice());
-        report_exit(ending);
+        kill_children_except(interpreter.as_slice());
+        report_exit(exit_reason);
     }
 }
 
@@ -156,12 +156,12 @@ impl Keeper {
 
     fn prepare(self: &Arc<Self>, launch: Launch, modules: Vec<String>) {
         let mut state = self.lock();
-        state.num_interpreters += 1;
-        let (keeper, number) = (Arc::clone(self), state.num_interpreters);
-        let started = Interpreter::start(&launch, &modules, move |event| {
-            keeper.on_event(number, event);
+        state.interpreter_id += 1;
+        let (keeper, interpreter_id) = (Arc::clone(self), state.interpreter_id);
+        let result = Interpreter::start(&launch, &modules, move |event| {
+            keeper.on_event(interpreter_id, event);
         });
-        match started {
+        match result {
             Ok(interpreter) => state.interpreter = Some(interpreter),
             // Starting the program directly will report the problem.
             Err(error) => tracing::debug!(%error, "cannot start an interpreter to preload modules"),
@@ -170,34 +170,34 @@ impl Keeper {
     }
 
     /// Handles an interpreter's event about a program, or the interpreter's own exit (`None`).
-    fn on_event(self: &Arc<Self>, number: u64, event: Option<prepared::Event>) {
+    fn on_event(self: &Arc<Self>, interpreter_id: u64, event: Option<prepared::Event>) {
         let mut state = self.lock();
-        if number != state.num_interpreters {
+        if interpreter_id != state.interpreter_id {
             return;
         }
         match event {
             Some(prepared::Event::Started(pid)) => {
                 state.program = Pid::from_raw(pid);
-                state.starting = None;
+                state.pending_launch = None;
                 state.has_forked = true;
             }
-            Some(prepared::Event::Ended(ending)) => state.ended(&ending),
+            Some(prepared::Event::Exited(exit_reason)) => state.on_program_exit(&exit_reason),
             None => {
                 state.interpreter = None;
-                let starting = state.starting.take();
-                if starting.is_none() && state.program.is_some() {
+                let pending_launch = state.pending_launch.take();
+                if pending_launch.is_none() && state.program.is_some() {
                     state.signal(Signal::KILL);
-                    state.ended(&ExitReason::Signal(Signal::KILL.as_raw()));
+                    state.on_program_exit(&ExitReason::Signal(Signal::KILL.as_raw()));
                 }
                 // Replace an interpreter that was killed. One that never worked would only fail
                 // again.
                 let has_forked = std::mem::take(&mut state.has_forked);
-                let again = state.prepared.take().filter(|_| has_forked);
+                let to_prepare = state.prepared.take().filter(|_| has_forked);
                 drop(state);
-                if let Some((launch, modules)) = again {
+                if let Some((launch, modules)) = to_prepare {
                     self.prepare(launch, modules);
                 }
-                if let Some(launch) = starting {
+                if let Some(launch) = pending_launch {
                     self.run(launch);
                 }
             }
@@ -208,7 +208,7 @@ impl Keeper {
         let mut state = self.lock();
         let interpreter = state.interpreter.as_mut();
         if interpreter.is_some_and(|interpreter| interpreter.run(&launch).is_ok()) {
-            state.starting = Some(launch);
+            state.pending_launch = Some(launch);
             return;
         }
         if let Err(error) = self.spawn(&mut state, &launch) {
@@ -233,7 +233,7 @@ impl Keeper {
             .current_dir(&launch.folder)
             .envs(variables)
             .stdin(Stdio::null())
-            .stdout(log()?)
+            .stdout(log_output()?)
             .process_group(0)
             .spawn()?;
         let pid = Pid::from_child(&child);
@@ -247,8 +247,8 @@ impl Keeper {
                 let _ = waitid(WaitId::Pid(pid), options);
                 let mut state = keeper.lock();
                 state.signal(Signal::KILL);
-                let ending = child.wait().map_or(ExitReason::Signal(0), ExitReason::from);
-                state.ended(&ending);
+                let exit_reason = child.wait().map_or(ExitReason::Signal(0), ExitReason::from);
+                state.on_program_exit(&exit_reason);
             })?;
         Ok(())
     }
@@ -259,13 +259,13 @@ impl Keeper {
         };
         let mut state = self.lock();
         state.signal(signal);
-        if state.starting.take().is_none() {
+        if state.pending_launch.take().is_none() {
             return;
         }
         // The interpreter is still importing and would start the program afterwards, so replace it.
-        state.num_interpreters += 1;
+        state.interpreter_id += 1;
         state.interpreter = None;
-        state.ended(&ExitReason::Signal(number));
+        state.on_program_exit(&ExitReason::Signal(number));
         let prepared = state.prepared.take();
         drop(state);
         if let Some((launch, modules)) = prepared {
@@ -275,30 +275,30 @@ impl Keeper {
 }
 
 /// Returns the log, for use as a child's output. The keeper's own stdout carries exit reports.
-fn log() -> io::Result<Stdio> {
+fn log_output() -> io::Result<Stdio> {
     Ok(io::stderr().as_fd().try_clone_to_owned()?.into())
 }
 
-fn report_exit(ending: &ExitReason) {
-    if let Ok(line) = serde_json::to_string(ending) {
+fn report_exit(exit_reason: &ExitReason) {
+    if let Ok(line) = serde_json::to_string(exit_reason) {
         // If the rank has stopped reading, standard input is about to close too.
         let _ = writeln!(io::stdout(), "{line}");
     }
 }
 
-/// Kills all children of this process except `kept`. The children of a killed process are
+/// Kills all children of this process except `spared`. The children of a killed process are
 /// reparented to this one, so the loop repeats until none are left.
-fn sweep(kept: &[Pid]) {
+fn kill_children_except(spared: &[Pid]) {
     loop {
         let children = children();
-        let mut others = children
+        let mut targets = children
             .iter()
-            .filter(|child| !kept.contains(child))
+            .filter(|child| !spared.contains(child))
             .peekable();
-        if others.peek().is_none() {
+        if targets.peek().is_none() {
             return;
         }
-        for child in others {
+        for child in targets {
             let _ = kill_process(*child, Signal::KILL);
             let _ = waitpid(Some(*child), WaitOptions::empty());
         }

@@ -7,7 +7,7 @@ use sha2::{Digest as _, Sha256};
 
 /// Marks the start of the state trailer that describes the sample order.
 const MAGIC: &[u8; 8] = b"samples\x01";
-const NUM_BYTES: usize = 32;
+const TRAILER_BYTES: usize = 32;
 
 /// PyTorch uses a different algorithm for larger datasets.
 const MAX_SAMPLES: u64 = (u32::MAX / 20) as u64;
@@ -26,8 +26,8 @@ impl Order {
     /// Parses the trailer of a state. Returns `None` if it is missing or invalid.
     #[must_use]
     pub fn of_state(state: &[u8]) -> Option<Self> {
-        let (_, end) = state.split_last_chunk::<NUM_BYTES>()?;
-        let (numbers, _) = end.strip_prefix(MAGIC)?.as_chunks::<8>();
+        let (_, trailer) = state.split_last_chunk::<TRAILER_BYTES>()?;
+        let (numbers, _) = trailer.strip_prefix(MAGIC)?.as_chunks::<8>();
         let [num_samples, batch_size, seed] = *numbers else {
             return None;
         };
@@ -36,25 +36,25 @@ impl Order {
             batch_size: u64::from_le_bytes(batch_size),
             seed: i64::from_le_bytes(seed),
         };
-        let is_possible = (1..MAX_SAMPLES).contains(&order.num_samples)
+        let is_valid = (1..MAX_SAMPLES).contains(&order.num_samples)
             && (1..=u64::from(u32::MAX)).contains(&order.batch_size);
-        is_possible.then_some(order)
+        is_valid.then_some(order)
     }
 
     /// Returns the sample indices of an epoch, in order.
-    fn epoch(&self, number: u64) -> Vec<i64> {
-        let seed = i128::from(self.seed) * 1_000_003 + i128::from(number);
+    fn permutation(&self, epoch: u64) -> Vec<i64> {
+        let seed = i128::from(self.seed) * 1_000_003 + i128::from(epoch);
         let seed = if seed < 0 {
             i128::from(u64::MAX) + seed
         } else {
             seed
         };
         // PyTorch seeds its generator with the low 32 bits only.
-        let mut random = Mt::new(seed as u32);
+        let mut rng = Mt::new(seed as u32);
         let mut order: Vec<i64> = (0..self.num_samples as i64).collect();
-        for at in 0..order.len().saturating_sub(1) {
-            let left = order.len() - at;
-            order.swap(at, at + random.next_u32() as usize % left);
+        for index in 0..order.len().saturating_sub(1) {
+            let remaining = order.len() - index;
+            order.swap(index, index + rng.next_u32() as usize % remaining);
         }
         order
     }
@@ -77,7 +77,7 @@ impl Replay {
             order,
             num_shards: num_shards.max(1),
             head: Head::start(),
-            epoch: (0, order.epoch(0)),
+            epoch: (0, order.permutation(0)),
         }
     }
 
@@ -100,8 +100,8 @@ impl Replay {
         let digests: Vec<[u8; 32]> = (0..u64::from(self.num_shards))
             .map(|shard| {
                 let mut digest = Sha256::new();
-                for at in first + shard * size..first + (shard + 1) * size {
-                    digest.update(self.sample(at).to_le_bytes());
+                for index in first + shard * size..first + (shard + 1) * size {
+                    digest.update(self.sample(index).to_le_bytes());
                 }
                 digest.finalize().into()
             })
@@ -109,12 +109,12 @@ impl Replay {
         self.head = self.head.next(digests);
     }
 
-    fn sample(&mut self, at: u64) -> i64 {
-        let epoch = at / self.order.num_samples;
+    fn sample(&mut self, index: u64) -> i64 {
+        let epoch = index / self.order.num_samples;
         if self.epoch.0 != epoch {
-            self.epoch = (epoch, self.order.epoch(epoch));
+            self.epoch = (epoch, self.order.permutation(epoch));
         }
-        self.epoch.1[(at % self.order.num_samples) as usize]
+        self.epoch.1[(index % self.order.num_samples) as usize]
     }
 }
 
@@ -134,27 +134,30 @@ mod tests {
     fn sample_order_matches_pytorch() {
         // From torch.randperm(n, generator=torch.Generator().manual_seed(seed * 1000003 + epoch))
         // in PyTorch 1.13 and 2.15.
-        assert_eq!(order(5, 0).epoch(0), [4, 0, 1, 3, 2]);
-        assert_eq!(order(1437, 0).epoch(3)[..5], [610, 1097, 719, 1152, 829]);
-        let first = &order(100_000, 7).epoch(2)[..5];
+        assert_eq!(order(5, 0).permutation(0), [4, 0, 1, 3, 2]);
+        assert_eq!(
+            order(1437, 0).permutation(3)[..5],
+            [610, 1097, 719, 1152, 829]
+        );
+        let first = &order(100_000, 7).permutation(2)[..5];
         assert_eq!(first, [76_244, 26_647, 46_103, 54_644, 53_130]);
     }
 
     #[test]
     fn order_is_parsed_from_the_state_trailer() {
-        let end = |numbers: [u64; 3]| {
+        let trailer = |numbers: [u64; 3]| {
             let numbers = numbers.map(u64::to_le_bytes).concat();
             [&[9; 40], &MAGIC[..], &numbers].concat()
         };
-        assert_eq!(Order::of_state(&end([5, 4, 7])), Some(order(5, 7)));
-        for wrong in [
-            end([0, 4, 7]),
-            end([u64::MAX, 4, 7]),
-            end([5, 0, 7]),
+        assert_eq!(Order::of_state(&trailer([5, 4, 7])), Some(order(5, 7)));
+        for invalid in [
+            trailer([0, 4, 7]),
+            trailer([u64::MAX, 4, 7]),
+            trailer([5, 0, 7]),
             vec![0; 64],
             vec![],
         ] {
-            assert_eq!(Order::of_state(&wrong), None);
+            assert_eq!(Order::of_state(&invalid), None);
         }
     }
 }

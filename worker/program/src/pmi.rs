@@ -18,10 +18,10 @@ const MAX_VALUE_BYTES: usize = 1024;
 const MAX_LINE_BYTES: u64 = 4096;
 
 /// The maximum number of bytes that all ranks together may store.
-const MAX_BYTES: usize = 256 << 20;
+const MAX_STORED_BYTES: usize = 256 << 20;
 
 /// The key that a program reads to find out which ranks share a machine.
-const MACHINES: &str = "PMI_process_mapping";
+const PROCESS_MAPPING_KEY: &str = "PMI_process_mapping";
 
 /// A PMI server for the programs of one world.
 #[derive(Debug)]
@@ -51,7 +51,7 @@ impl Pmi {
     /// # Errors
     /// Returns an error if the port cannot be bound or the thread cannot be spawned.
     pub fn start(host: IpAddr, hosts: &[IpAddr]) -> io::Result<Self> {
-        let values = HashMap::from([(MACHINES.to_owned(), machines(hosts))]);
+        let values = HashMap::from([(PROCESS_MAPPING_KEY.to_owned(), process_mapping(hosts))]);
         let state = State {
             values,
             ..State::default()
@@ -81,13 +81,13 @@ impl Pmi {
 
 /// Formats the rank-to-machine mapping. Each run of consecutive ranks on one machine becomes the
 /// machine's number, 1, and the length of the run.
-fn machines(hosts: &[IpAddr]) -> String {
-    let mut known: Vec<IpAddr> = Vec::new();
-    let runs = hosts.chunk_by(|one, next| one == next).map(|run| {
-        let number = known.iter().position(|host| *host == run[0]);
+fn process_mapping(hosts: &[IpAddr]) -> String {
+    let mut seen_hosts: Vec<IpAddr> = Vec::new();
+    let runs = hosts.chunk_by(|host, next| host == next).map(|run| {
+        let number = seen_hosts.iter().position(|host| *host == run[0]);
         let number = number.unwrap_or_else(|| {
-            known.push(run[0]);
-            known.len() - 1
+            seen_hosts.push(run[0]);
+            seen_hosts.len() - 1
         });
         format!(",({number},1,{})", run.len())
     });
@@ -111,12 +111,12 @@ impl World {
             let Some(line) = line.strip_suffix('\n') else {
                 return Ok(());
             };
-            let answer = self.answer(line, &stream)?;
-            stream.write_all(answer.as_bytes())?;
+            let response = self.handle_request(line, &stream)?;
+            stream.write_all(response.as_bytes())?;
         }
     }
 
-    fn answer(&self, line: &str, stream: &TcpStream) -> io::Result<String> {
+    fn handle_request(&self, line: &str, stream: &TcpStream) -> io::Result<String> {
         let value = |name: &str| {
             let mut pairs = line.split(' ').filter_map(|pair| pair.split_once('='));
             pairs.find_map(|(key, value)| (key == name).then_some(value))
@@ -155,16 +155,16 @@ impl World {
                 None => "cmd=get_result rc=-1 msg=no_such_key value=unknown\n".to_owned(),
             },
             "barrier_in" => {
-                self.wait(stream.try_clone()?);
+                self.enter_barrier(stream.try_clone()?);
                 String::new()
             }
             "finalize" => "cmd=finalize_ack rc=0\n".to_owned(),
             // The program exits on its own, and its exit code reports the abort.
             "abort" => String::new(),
             other => {
-                let what = if other.is_empty() { line } else { other };
+                let command = if other.is_empty() { line } else { other };
                 tracing::warn!(
-                    asked = what,
+                    asked = command,
                     "a program requested an MPI feature that Muster does not support, such \
                      as spawning processes"
                 );
@@ -177,7 +177,7 @@ impl World {
     fn put(&self, key: &str, value: &str) -> bool {
         let mut state = self.lock();
         let num_bytes = state.num_bytes + key.len() + value.len();
-        if num_bytes > MAX_BYTES {
+        if num_bytes > MAX_STORED_BYTES {
             return false;
         }
         state.num_bytes = num_bytes;
@@ -186,7 +186,7 @@ impl World {
     }
 
     /// Adds a client to the barrier, and releases all clients when the last one arrives.
-    fn wait(&self, stream: TcpStream) {
+    fn enter_barrier(&self, stream: TcpStream) {
         let mut state = self.lock();
         state.waiting.push(stream);
         if state.waiting.len() < self.size {
@@ -210,23 +210,23 @@ mod tests {
         assert!(!pmi.was_used());
         let client = |rank: u32| {
             let mut stream = TcpStream::connect(pmi.address()).unwrap();
-            let mut answers = BufReader::new(stream.try_clone().unwrap()).lines();
-            let mut ask = move |what: &str, num_lines: usize| -> Vec<String> {
+            let mut responses = BufReader::new(stream.try_clone().unwrap()).lines();
+            let mut request = move |command: &str, num_lines: usize| -> Vec<String> {
                 stream
-                    .write_all(format!("cmd={what}\n").as_bytes())
+                    .write_all(format!("cmd={command}\n").as_bytes())
                     .unwrap();
-                answers
+                responses
                     .by_ref()
                     .take(num_lines)
                     .map(Result::unwrap)
                     .collect()
             };
-            let begun = ask(&format!("initack pmiid={rank}"), 4);
+            let greeting = request(&format!("initack pmiid={rank}"), 4);
             assert_eq!(
-                begun[1..3],
+                greeting[1..3],
                 ["cmd=set size=2".to_owned(), format!("cmd=set rank={rank}")]
             );
-            ask
+            request
         };
         let (mut first, mut second) = (client(0), client(1));
         first("put kvsname=muster key=P0 value=a:1=b", 1);
@@ -244,6 +244,6 @@ mod tests {
     #[test]
     fn consecutive_ranks_on_a_machine_form_one_run() {
         let hosts = [1, 1, 2, 1].map(|last| IpAddr::from([10, 0, 0, last]));
-        assert_eq!(machines(&hosts), "(vector,(0,1,2),(1,1,1),(0,1,1))");
+        assert_eq!(process_mapping(&hosts), "(vector,(0,1,2),(1,1,1),(0,1,1))");
     }
 }

@@ -79,13 +79,13 @@ impl Clients {
                 return;
             }
             let Ok(stream) = stream else { continue };
-            let Ok(copy) = stream.try_clone() else {
+            let Ok(handle) = stream.try_clone() else {
                 continue;
             };
-            clients.open.insert(client, copy);
+            clients.open.insert(client, handle);
             drop(clients);
             let (thread_clients, serve) = (self.clone(), Arc::clone(serve));
-            let served = thread::Builder::new()
+            let spawned = thread::Builder::new()
                 .name("client".to_owned())
                 .spawn(move || {
                     if let Err(error) = serve(client, stream) {
@@ -93,7 +93,7 @@ impl Clients {
                     }
                     thread_clients.lock().open.remove(&client);
                 });
-            if served.is_err() {
+            if spawned.is_err() {
                 self.lock().open.remove(&client);
             }
         }

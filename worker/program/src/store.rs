@@ -31,24 +31,24 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use crate::port::Port;
 
 /// The magic number in a client's first request.
-const VALIDATION: u32 = 0x3C85_F7CE;
+const MAGIC_NUMBER: u32 = 0x3C85_F7CE;
 
 /// The maximum string and list lengths, the same as in PyTorch.
-const MAX_TEXT_BYTES: u64 = 8 << 20;
-const MAX_LIST: u64 = 128 << 10;
+const MAX_STRING_BYTES: u64 = 8 << 20;
+const MAX_LIST_LEN: u64 = 128 << 10;
 
-type Text = Vec<u8>;
+type ByteString = Vec<u8>;
 
 /// A client that is waiting for keys.
 struct Waiter {
     client: u64,
-    keys: Vec<Text>,
-    answer: Arc<Mutex<TcpStream>>,
+    keys: Vec<ByteString>,
+    stream: Arc<Mutex<TcpStream>>,
 }
 
 #[derive(Default)]
 struct State {
-    values: HashMap<Text, Text>,
+    values: HashMap<ByteString, ByteString>,
     waiters: Vec<Waiter>,
 }
 
@@ -80,7 +80,7 @@ impl Store {
         let server = Arc::clone(&shared);
         let port = Port::open(host, move |client, stream| {
             let result = server.serve(client, stream);
-            server.lock().forget(client);
+            server.lock().remove_waiters(client);
             result
         })?;
         Ok(Self { shared, port })
@@ -106,98 +106,106 @@ impl Shared {
 
     fn serve(&self, client: u64, stream: TcpStream) -> io::Result<()> {
         stream.set_nodelay(true)?;
-        let answers = Arc::new(Mutex::new(stream.try_clone()?));
+        let writer = Arc::new(Mutex::new(stream.try_clone()?));
         let mut requests = BufReader::new(stream);
-        let mut answer = Vec::new();
+        let mut response = Vec::new();
         loop {
-            let [opcode] = array(&mut requests)?;
-            self.answer(opcode, client, &mut requests, &answers, &mut answer)?;
+            let [opcode] = read_array(&mut requests)?;
+            self.handle_request(opcode, client, &mut requests, &writer, &mut response)?;
             if opcode != 0 {
                 self.was_used.store(true, Ordering::SeqCst);
             }
-            if !answer.is_empty() {
-                write(&answers, &answer)?;
-                answer.clear();
+            if !response.is_empty() {
+                write(&writer, &response)?;
+                response.clear();
             }
         }
     }
 
-    fn answer(
+    fn handle_request(
         &self,
         opcode: u8,
         client: u64,
         requests: &mut impl Read,
-        answers: &Arc<Mutex<TcpStream>>,
-        answer: &mut Vec<u8>,
+        writer: &Arc<Mutex<TcpStream>>,
+        response: &mut Vec<u8>,
     ) -> io::Result<()> {
         match opcode {
-            0 if u32::from_le_bytes(array(requests)?) != VALIDATION => {
+            0 if u32::from_le_bytes(read_array(requests)?) != MAGIC_NUMBER => {
                 return Err(io::Error::other("the client uses a different protocol"));
             }
             0 => {}
             1 => {
-                let (key, value) = (text(requests)?, text(requests)?);
+                let (key, value) = (read_string(requests)?, read_string(requests)?);
                 self.lock().set(key, value);
             }
             2 => {
-                let (key, expected, value) = (text(requests)?, text(requests)?, text(requests)?);
-                let now = self.lock().compare_and_set(key, expected, value);
-                put(answer, &now);
+                let (key, expected, value) = (
+                    read_string(requests)?,
+                    read_string(requests)?,
+                    read_string(requests)?,
+                );
+                let current = self.lock().compare_and_set(key, expected, value);
+                write_string(response, &current);
             }
             3 => {
-                let key = text(requests)?;
-                put(answer, self.lock().get(&key));
+                let key = read_string(requests)?;
+                write_string(response, self.lock().get(&key));
             }
             4 => {
-                let (key, by) = (text(requests)?, i64::from_le_bytes(array(requests)?));
-                answer.extend(self.lock().add(key, by).to_le_bytes());
+                let (key, increment) = (
+                    read_string(requests)?,
+                    i64::from_le_bytes(read_array(requests)?),
+                );
+                response.extend(self.lock().add(key, increment).to_le_bytes());
             }
             5 => {
-                let keys = texts(requests)?;
-                answer.push(u8::from(!self.lock().has(&keys)));
+                let keys = read_strings(requests)?;
+                response.push(u8::from(!self.lock().contains_all(&keys)));
             }
             6 => {
-                let keys = texts(requests)?;
+                let keys = read_strings(requests)?;
                 let mut state = self.lock();
-                if state.has(&keys) {
-                    answer.push(0);
+                if state.contains_all(&keys) {
+                    response.push(0);
                 } else {
                     state.waiters.push(Waiter {
                         client,
                         keys,
-                        answer: Arc::clone(answers),
+                        stream: Arc::clone(writer),
                     });
                 }
             }
-            7 => answer.extend((self.lock().values.len() as u64).to_le_bytes()),
+            7 => response.extend((self.lock().values.len() as u64).to_le_bytes()),
             8 => {
-                let key = text(requests)?;
+                let key = read_string(requests)?;
                 let existed = self.lock().values.remove(&key).is_some();
-                answer.extend(i64::from(existed).to_le_bytes());
+                response.extend(i64::from(existed).to_le_bytes());
             }
             9 => {
-                let (key, more) = (text(requests)?, text(requests)?);
+                let (key, suffix) = (read_string(requests)?, read_string(requests)?);
                 let mut state = self.lock();
                 let mut value = state.get(&key).to_vec();
-                value.extend(more);
+                value.extend(suffix);
                 state.set(key, value);
             }
             10 => {
-                let keys = texts(requests)?;
+                let keys = read_strings(requests)?;
                 let state = self.lock();
-                keys.iter().for_each(|key| put(answer, state.get(key)));
+                keys.iter()
+                    .for_each(|key| write_string(response, state.get(key)));
             }
             11 => {
-                for _ in 0..length(requests, MAX_LIST)? {
-                    let (key, value) = (text(requests)?, text(requests)?);
+                for _ in 0..read_length(requests, MAX_LIST_LEN)? {
+                    let (key, value) = (read_string(requests)?, read_string(requests)?);
                     self.lock().set(key, value);
                 }
             }
             12 => {
                 self.lock().waiters.retain(|waiter| waiter.client != client);
-                answer.push(1);
+                response.push(1);
             }
-            13 => answer.extend(array::<4>(requests)?),
+            13 => response.extend(read_array::<4>(requests)?),
             other => {
                 tracing::warn!(
                     opcode = other,
@@ -216,44 +224,49 @@ impl State {
         self.values.get(key).map_or(&[], Vec::as_slice)
     }
 
-    fn has(&self, keys: &[Text]) -> bool {
+    fn contains_all(&self, keys: &[ByteString]) -> bool {
         keys.iter().all(|key| self.values.contains_key(key))
     }
 
-    fn set(&mut self, key: Text, value: Text) {
+    fn set(&mut self, key: ByteString, value: ByteString) {
         self.values.insert(key, value);
         let (ready, waiters) = std::mem::take(&mut self.waiters)
             .into_iter()
-            .partition(|waiter| self.has(&waiter.keys));
+            .partition(|waiter| self.contains_all(&waiter.keys));
         self.waiters = waiters;
         for waiter in ready {
             // The client may have disconnected.
-            let _ = write(&waiter.answer, &[0]);
+            let _ = write(&waiter.stream, &[0]);
         }
     }
 
     /// Sets a key if its value equals `expected`, or if it is absent and `expected` is empty.
     /// Returns the key's resulting value, or `expected` if the key is still absent.
-    fn compare_and_set(&mut self, key: Text, expected: Text, value: Text) -> Text {
-        let known = self.values.get(&key);
-        let is_expected = known.map_or(expected.is_empty(), |known| *known == expected);
+    fn compare_and_set(
+        &mut self,
+        key: ByteString,
+        expected: ByteString,
+        value: ByteString,
+    ) -> ByteString {
+        let existing = self.values.get(&key);
+        let is_expected = existing.map_or(expected.is_empty(), |existing| *existing == expected);
         if !is_expected {
-            return known.cloned().unwrap_or(expected);
+            return existing.cloned().unwrap_or(expected);
         }
         self.set(key, value.clone());
         value
     }
 
     /// Adds to a counter, which is stored as a decimal string.
-    fn add(&mut self, key: Text, by: i64) -> i64 {
-        let known = std::str::from_utf8(self.get(&key)).ok();
-        let known = known.and_then(|known| known.parse::<i64>().ok());
-        let sum = known.unwrap_or_default().wrapping_add(by);
+    fn add(&mut self, key: ByteString, increment: i64) -> i64 {
+        let existing = std::str::from_utf8(self.get(&key)).ok();
+        let existing = existing.and_then(|existing| existing.parse::<i64>().ok());
+        let sum = existing.unwrap_or_default().wrapping_add(increment);
         self.set(key, sum.to_string().into_bytes());
         sum
     }
 
-    fn forget(&mut self, client: u64) {
+    fn remove_waiters(&mut self, client: u64) {
         self.waiters.retain(|waiter| waiter.client != client);
     }
 }
@@ -263,14 +276,14 @@ fn write(stream: &Mutex<TcpStream>, bytes: &[u8]) -> io::Result<()> {
     stream.write_all(bytes)
 }
 
-fn array<const N: usize>(from: &mut impl Read) -> io::Result<[u8; N]> {
+fn read_array<const N: usize>(reader: &mut impl Read) -> io::Result<[u8; N]> {
     let mut bytes = [0; N];
-    from.read_exact(&mut bytes)?;
+    reader.read_exact(&mut bytes)?;
     Ok(bytes)
 }
 
-fn length(from: &mut impl Read, limit: u64) -> io::Result<u64> {
-    let length = u64::from_le_bytes(array(from)?);
+fn read_length(reader: &mut impl Read, limit: u64) -> io::Result<u64> {
+    let length = u64::from_le_bytes(read_array(reader)?);
     if length > limit {
         return Err(io::Error::other(format!(
             "length {length} exceeds the limit of {limit}"
@@ -279,24 +292,26 @@ fn length(from: &mut impl Read, limit: u64) -> io::Result<u64> {
     Ok(length)
 }
 
-fn text(from: &mut impl Read) -> io::Result<Text> {
-    let length = length(from, MAX_TEXT_BYTES)?;
-    let mut text = Vec::new();
+fn read_string(reader: &mut impl Read) -> io::Result<ByteString> {
+    let length = read_length(reader, MAX_STRING_BYTES)?;
+    let mut bytes = Vec::new();
     // Allocate as bytes arrive instead of trusting the declared length.
-    from.by_ref().take(length).read_to_end(&mut text)?;
-    if (text.len() as u64) < length {
+    reader.by_ref().take(length).read_to_end(&mut bytes)?;
+    if (bytes.len() as u64) < length {
         return Err(io::ErrorKind::UnexpectedEof.into());
     }
-    Ok(text)
+    Ok(bytes)
 }
 
-fn texts(from: &mut impl Read) -> io::Result<Vec<Text>> {
-    (0..length(from, MAX_LIST)?).map(|_| text(from)).collect()
+fn read_strings(reader: &mut impl Read) -> io::Result<Vec<ByteString>> {
+    (0..read_length(reader, MAX_LIST_LEN)?)
+        .map(|_| read_string(reader))
+        .collect()
 }
 
-fn put(out: &mut Vec<u8>, text: &[u8]) {
-    out.extend((text.len() as u64).to_le_bytes());
-    out.extend(text);
+fn write_string(out: &mut Vec<u8>, bytes: &[u8]) {
+    out.extend((bytes.len() as u64).to_le_bytes());
+    out.extend(bytes);
 }
 
 #[cfg(test)]

@@ -17,7 +17,7 @@ use tonic::transport::Server;
 use super::*;
 
 /// A generous timeout, because the machine may be busy.
-const DEADLINE: Duration = Duration::from_secs(20);
+const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 
 type Replies<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
@@ -30,17 +30,17 @@ struct FakeCoordinator {
     address: String,
     leader: watch::Receiver<String>,
     /// Receives the control streams that this coordinator accepts.
-    opened: mpsc::UnboundedSender<(String, Orders)>,
-    num_refused: Arc<AtomicUsize>,
+    accepted_streams: mpsc::UnboundedSender<(String, Orders)>,
+    num_rejected: Arc<AtomicUsize>,
 }
 
 impl FakeCoordinator {
-    fn must_lead(&self) -> Result<(), Status> {
+    fn check_leader(&self) -> Result<(), Status> {
         let leader = self.leader.borrow();
         if *leader == self.address {
             return Ok(());
         }
-        self.num_refused.fetch_add(1, Ordering::Relaxed);
+        self.num_rejected.fetch_add(1, Ordering::Relaxed);
         Err(leader::not_leading(
             (!leader.is_empty()).then_some(leader.as_str()),
         ))
@@ -56,10 +56,10 @@ impl Workers for FakeCoordinator {
         &self,
         _: Request<Streaming<v1::FromWorker>>,
     ) -> Result<Response<Self::ControlStream>, Status> {
-        self.must_lead()?;
+        self.check_leader()?;
         let (sender, receiver) = mpsc::unbounded_channel();
         // The test may have finished already.
-        let _ = self.opened.send((self.address.clone(), sender));
+        let _ = self.accepted_streams.send((self.address.clone(), sender));
         let orders = UnboundedReceiverStream::new(receiver);
         Ok(Response::new(Box::pin(orders)))
     }
@@ -68,27 +68,27 @@ impl Workers for FakeCoordinator {
         &self,
         _: Request<Streaming<v1::BulkItem>>,
     ) -> Result<Response<Self::BulkStream>, Status> {
-        self.must_lead()?;
+        self.check_leader()?;
         Ok(Response::new(Box::pin(tokio_stream::pending())))
     }
 }
 
 /// Several coordinators, and a worker that is looking for the leader.
 struct Group {
-    opened: mpsc::UnboundedReceiver<(String, Orders)>,
+    accepted_streams: mpsc::UnboundedReceiver<(String, Orders)>,
     sender: mpsc::UnboundedSender<(String, Orders)>,
-    ended: CancellationToken,
+    cancel: CancellationToken,
     /// The events of the worker's task, which no hub reads.
     events: Option<mpsc::UnboundedReceiver<TaskEvent>>,
 }
 
 impl Group {
     fn new() -> Self {
-        let (sender, opened) = mpsc::unbounded_channel();
+        let (sender, accepted_streams) = mpsc::unbounded_channel();
         Self {
-            opened,
+            accepted_streams,
             sender,
-            ended: CancellationToken::new(),
+            cancel: CancellationToken::new(),
             events: None,
         }
     }
@@ -97,35 +97,35 @@ impl Group {
     /// of rejected streams.
     async fn start(&self, leader: &watch::Sender<String>) -> (String, Arc<AtomicUsize>) {
         let (listener, address) = listen().await;
-        let num_refused = Arc::new(AtomicUsize::new(0));
+        let num_rejected = Arc::new(AtomicUsize::new(0));
         let fake = FakeCoordinator {
             address: address.clone(),
             leader: leader.subscribe(),
-            opened: self.sender.clone(),
-            num_refused: num_refused.clone(),
+            accepted_streams: self.sender.clone(),
+            num_rejected: num_rejected.clone(),
         };
         let server = Server::builder().add_service(WorkersServer::new(fake));
         tokio::spawn(server.serve_with_incoming(TcpListenerStream::new(listener)));
-        (address, num_refused)
+        (address, num_rejected)
     }
 
-    fn join(&mut self, given: &[&str]) {
-        let given = given.iter().map(ToString::to_string).collect();
+    fn join(&mut self, addresses: &[&str]) {
+        let addresses = addresses.iter().map(ToString::to_string).collect();
         let (events, receiver) = mpsc::unbounded_channel();
         self.events = Some(receiver);
-        let route = Route::new(given).unwrap();
-        tokio::spawn(keep_connected(
+        let route = Route::new(addresses).unwrap();
+        tokio::spawn(maintain_connection(
             route,
             HostOptions::default(),
             events,
-            self.ended.clone(),
+            self.cancel.clone(),
         ));
     }
 
     /// Returns the next coordinator that accepts the worker, and its control stream.
-    async fn taken(&mut self) -> (String, Orders) {
-        let taken = tokio::time::timeout(DEADLINE, self.opened.recv()).await;
-        taken
+    async fn next_accepted(&mut self) -> (String, Orders) {
+        let next_accepted = tokio::time::timeout(TEST_TIMEOUT, self.accepted_streams.recv()).await;
+        next_accepted
             .expect("a coordinator accepts the worker in time")
             .expect("the channel is open")
     }
@@ -133,7 +133,7 @@ impl Group {
 
 impl Drop for Group {
     fn drop(&mut self) {
-        self.ended.cancel();
+        self.cancel.cancel();
     }
 }
 
@@ -144,7 +144,7 @@ async fn listen() -> (TcpListener, String) {
 }
 
 /// Returns an address that was free a moment ago, so nothing is listening on it.
-async fn nowhere() -> String {
+async fn dead_address() -> String {
     listen().await.1
 }
 
@@ -152,26 +152,26 @@ async fn nowhere() -> String {
 async fn worker_finds_the_leader_and_follows_leader_changes() {
     let mut group = Group::new();
     let leader = watch::Sender::new(String::new());
-    let (a, num_refused) = group.start(&leader).await;
+    let (a, num_rejected) = group.start(&leader).await;
     let (b, _) = group.start(&leader).await;
     let (c, _) = group.start(&leader).await;
     leader.send_replace(b.clone());
-    group.join(&[&a, &nowhere().await]);
-    let (taken_by, orders) = group.taken().await;
-    assert_eq!(taken_by, b);
-    let refused_before = num_refused.load(Ordering::Relaxed);
+    group.join(&[&a, &dead_address().await]);
+    let (accepted_by, orders) = group.next_accepted().await;
+    assert_eq!(accepted_by, b);
+    let rejected_before = num_rejected.load(Ordering::Relaxed);
 
     leader.send_replace(c.clone());
     orders.send(Err(leader::not_leading(Some(&c)))).unwrap();
-    let (taken_by, orders) = group.taken().await;
-    assert_eq!(taken_by, c);
-    assert_eq!(num_refused.load(Ordering::Relaxed), refused_before);
+    let (accepted_by, orders) = group.next_accepted().await;
+    assert_eq!(accepted_by, c);
+    assert_eq!(num_rejected.load(Ordering::Relaxed), rejected_before);
 
     // The leader exits without naming a successor, but the configured coordinators know the new
     // leader.
     leader.send_replace(b.clone());
     drop(orders);
-    assert_eq!(group.taken().await.0, b);
+    assert_eq!(group.next_accepted().await.0, b);
 }
 
 #[tokio::test]
@@ -182,24 +182,24 @@ async fn worker_skips_unreachable_and_unresponsive_coordinators() {
     leader.send_replace(b.clone());
     // The kernel accepts connections on this port, but nothing responds.
     let (_silent, silent) = listen().await;
-    group.join(&[&nowhere().await, &silent, &b]);
-    assert_eq!(group.taken().await.0, b);
+    group.join(&[&dead_address().await, &silent, &b]);
+    assert_eq!(group.next_accepted().await.0, b);
 }
 
 #[tokio::test]
 async fn redirect_to_an_unreachable_leader_does_not_displace_other_coordinators() {
     let mut group = Group::new();
-    let wrong = watch::Sender::new(nowhere().await);
-    let right = watch::Sender::new(String::new());
-    let (a, _) = group.start(&wrong).await;
-    let (b, _) = group.start(&right).await;
-    right.send_replace(b.clone());
+    let stale_leader = watch::Sender::new(dead_address().await);
+    let real_leader = watch::Sender::new(String::new());
+    let (a, _) = group.start(&stale_leader).await;
+    let (b, _) = group.start(&real_leader).await;
+    real_leader.send_replace(b.clone());
     group.join(&[&a, &b]);
-    assert_eq!(group.taken().await.0, b);
+    assert_eq!(group.next_accepted().await.0, b);
 }
 
 /// A worker never gives up on a coordinator that responds within this time.
-const LONG: Duration = Duration::from_secs(1);
+const MIN_ATTEMPT_TIME: Duration = Duration::from_secs(1);
 
 /// Returns the events from two rounds in which the first coordinator rejects the worker and the
 /// second one accepts it.
@@ -210,17 +210,17 @@ async fn task_events() -> Vec<&'static str> {
     let (b, _) = group.start(&leader).await;
     leader.send_replace(b.clone());
     group.join(&[&a]);
-    let (_, orders) = group.taken().await;
+    let (_, orders) = group.next_accepted().await;
     // If that was slow, the worker may have disconnected and reconnected already.
     let _ = orders.send(Err(Status::unavailable("shutting down")));
     drop(orders);
-    group.taken().await;
+    group.next_accepted().await;
     let receiver = group.events.as_mut().unwrap();
     let mut events = Vec::new();
     while let Ok(event) = receiver.try_recv() {
         events.push(match event {
             TaskEvent::Connected { .. } => "connected",
-            TaskEvent::AcceptsLogs(_) => "takes logs",
+            TaskEvent::AcceptsLogs(_) => "accepts logs",
             TaskEvent::Disconnected => "disconnected",
             _ => "other",
         });
@@ -235,19 +235,19 @@ async fn log_lines_wait_until_a_coordinator_accepts_them() {
         "connected",
         "disconnected",
         "connected",
-        "takes logs",
+        "accepts logs",
         "disconnected",
         "connected",
         "disconnected",
         "connected",
     ];
     loop {
-        let began = Instant::now();
+        let start_time = Instant::now();
         let events = task_events().await;
         if events.get(..expected.len()) == Some(&expected[..]) {
             return;
         }
         // The worker gives up on a slow coordinator, which produces different events.
-        assert!(began.elapsed() >= LONG, "{events:?}");
+        assert!(start_time.elapsed() >= MIN_ATTEMPT_TIME, "{events:?}");
     }
 }

@@ -53,10 +53,10 @@ mod tests {
         };
         let mut first = Claims::default();
         first.add(3, &gpu).unwrap();
-        let refused = Claims::default().add(3, &gpu).unwrap_err();
+        let error = Claims::default().add(3, &gpu).unwrap_err();
         assert!(
-            refused.contains("GPU 3 (NVIDIA H200) is already offered by another worker"),
-            "{refused}"
+            error.contains("GPU 3 (NVIDIA H200) is already offered by another worker"),
+            "{error}"
         );
         drop(first);
         assert_eq!(Claims::default().add(3, &gpu), Ok(()));

@@ -4,8 +4,8 @@
 #[cfg(feature = "cuda")]
 use super::cuda;
 use super::nvml;
-use super::source::{Absent, Driver, Gpu, Seen, Source as _};
-use super::visible::{self, Environment, Pick};
+use super::source::{Driver, Gpu, GpuList, Source as _, SourceError};
+use super::visible::{self, DeviceRef, Environment};
 
 /// The GPUs of a machine, and those that this process may use.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -27,33 +27,52 @@ impl Inventory {
         #[cfg(feature = "cuda")]
         let cuda = cuda::Cuda.query();
         #[cfg(not(feature = "cuda"))]
-        let cuda = Err(Absent::NotBuilt);
-        Self::of(&nvml::Nvml.query(), &cuda, &Environment::of_this_process())
+        let cuda = Err(SourceError::NotBuilt);
+        Self::from_sources(&nvml::Nvml.query(), &cuda, &Environment::from_env())
     }
 
     /// Builds the inventory from the NVML and CUDA results and the environment.
     #[must_use]
-    pub fn of(nvml: &Result<Seen, Absent>, cuda: &Result<Seen, Absent>, env: &Environment) -> Self {
+    pub fn from_sources(
+        nvml: &Result<GpuList, SourceError>,
+        cuda: &Result<GpuList, SourceError>,
+        env: &Environment,
+    ) -> Self {
         let driver = nvml.as_ref().or(cuda.as_ref()).ok();
-        let driver = driver.map(|seen| seen.driver.clone());
+        let driver = driver.map(|list| list.driver.clone());
         let all = nvml.as_ref().or(cuda.as_ref()).ok();
-        let all = all.map(|seen| seen.gpus.clone()).unwrap_or_default();
-        let picked = visible::pick(env, &all);
-        let seen_through_env: Vec<Gpu> = picked.picks.iter().map(|pick| pick.of(&all)).collect();
+        let all = all.map(|list| list.gpus.clone()).unwrap_or_default();
+        let selection = visible::select(env, &all);
+        let allowed_by_env: Vec<Gpu> = selection
+            .devices
+            .iter()
+            .map(|device| device.resolve(&all))
+            .collect();
         let visible = match cuda {
             // CUDA has already applied `CUDA_VISIBLE_DEVICES`, but it ignores scheduler variables.
-            Ok(seen) if env.cuda_visible_devices.is_some() || nvml.is_err() => {
-                seen.gpus.iter().map(|gpu| completed(gpu, &all)).collect()
+            Ok(list) if env.cuda_visible_devices.is_some() || nvml.is_err() => list
+                .gpus
+                .iter()
+                .map(|gpu| merge_details(gpu, &all))
+                .collect(),
+            Ok(list) => {
+                let find_in_cuda = |gpu: &Gpu| {
+                    list.gpus
+                        .iter()
+                        .find(|other| bare_id(other) == bare_id(gpu))
+                };
+                let allowed = allowed_by_env.iter().filter_map(find_in_cuda);
+                allowed.map(|gpu| merge_details(gpu, &all)).collect()
             }
-            Ok(seen) => {
-                let seen_as = |gpu: &Gpu| seen.gpus.iter().find(|one| bare_id(one) == bare_id(gpu));
-                let seen = seen_through_env.iter().filter_map(seen_as);
-                seen.map(|gpu| completed(gpu, &all)).collect()
-            }
-            Err(_) => seen_through_env,
+            Err(_) => allowed_by_env,
         };
-        let unavailable_reason =
-            unavailable_reason(nvml, cuda, &visible, all.len(), picked.by.as_deref());
+        let unavailable_reason = unavailable_reason(
+            nvml,
+            cuda,
+            &visible,
+            all.len(),
+            selection.variable.as_deref(),
+        );
         Self {
             driver,
             all,
@@ -75,23 +94,23 @@ impl Inventory {
 
 /// Merges CUDA's description of a GPU with NVML's. For a MIG instance, only CUDA has the name and
 /// memory size, and only NVML has the correct UUID format.
-fn completed(gpu: &Gpu, all: &[Gpu]) -> Gpu {
+fn merge_details(gpu: &Gpu, all: &[Gpu]) -> Gpu {
     let is_match = |uuid: &str| strip_kind(uuid) == bare_id(gpu);
-    if let Some(whole) = all.iter().find(|whole| is_match(&whole.uuid)) {
-        return whole.clone();
+    if let Some(parent) = all.iter().find(|parent| is_match(&parent.uuid)) {
+        return parent.clone();
     }
     let mut instances = all
         .iter()
-        .flat_map(|whole| whole.parts.iter().map(move |part| (whole, part)));
-    let Some((whole, part)) = instances.find(|(_, part)| is_match(part)) else {
+        .flat_map(|parent| parent.parts.iter().map(move |part| (parent, part)));
+    let Some((parent, part)) = instances.find(|(_, part)| is_match(part)) else {
         return gpu.clone();
     };
     Gpu {
         uuid: part.clone(),
-        pci: whole.pci.clone(),
-        minor: whole.minor,
+        pci: parent.pci.clone(),
+        minor: parent.minor,
         is_mig: true,
-        is_persistent: whole.is_persistent,
+        is_persistent: parent.is_persistent,
         ..gpu.clone()
     }
 }
@@ -106,10 +125,13 @@ fn strip_kind(uuid: &str) -> &str {
     uuid.split_once('-').map_or(uuid, |(_, id)| id)
 }
 
-impl Pick {
-    fn of(self, all: &[Gpu]) -> Gpu {
+impl DeviceRef {
+    fn resolve(self, all: &[Gpu]) -> Gpu {
         let gpu = all[self.gpu].clone();
-        match self.part.and_then(|part| gpu.parts.get(part).cloned()) {
+        match self
+            .mig_instance
+            .and_then(|part| gpu.parts.get(part).cloned())
+        {
             // NVML reports the memory of the whole GPU; only CUDA has that of the instance.
             Some(uuid) => Gpu { uuid, ..gpu },
             None => gpu,
@@ -120,38 +142,38 @@ impl Pick {
 /// Explains in one sentence why this process cannot use any GPU. If there are several causes,
 /// reports the one closest to the hardware.
 fn unavailable_reason(
-    nvml: &Result<Seen, Absent>,
-    cuda: &Result<Seen, Absent>,
+    nvml: &Result<GpuList, SourceError>,
+    cuda: &Result<GpuList, SourceError>,
     visible: &[Gpu],
-    num_all: usize,
+    num_gpus: usize,
     hidden_by: Option<&str>,
 ) -> Option<String> {
-    if let (Err(absent), Err(_)) = (nvml, cuda) {
-        return Some(match absent {
-            Absent::NoLibrary(_) => {
+    if let (Err(error), Err(_)) = (nvml, cuda) {
+        return Some(match error {
+            SourceError::NoLibrary(_) => {
                 "this machine has no NVIDIA driver: libnvidia-ml.so.1 was not found".to_owned()
             }
-            Absent::Fails(why) => {
-                format!("the NVIDIA driver on this machine is not responding: {why}")
+            SourceError::Failed(reason) => {
+                format!("the NVIDIA driver on this machine is not responding: {reason}")
             }
-            Absent::NotBuilt => "this build cannot query GPUs".to_owned(),
+            SourceError::NotBuilt => "this build cannot query GPUs".to_owned(),
         });
     }
-    if num_all == 0 && visible.is_empty() {
+    if num_gpus == 0 && visible.is_empty() {
         return Some("the NVIDIA driver on this machine reports no GPUs".to_owned());
     }
     if visible.is_empty()
-        && let Some(by) = hidden_by
+        && let Some(variable) = hidden_by
     {
-        let all = if num_all == 1 {
+        let all = if num_gpus == 1 {
             "the only GPU".to_owned()
         } else {
-            format!("all {num_all} GPUs")
+            format!("all {num_gpus} GPUs")
         };
-        return Some(format!("{by} hides {all} on this machine"));
+        return Some(format!("{variable} hides {all} on this machine"));
     }
     match cuda {
-        Err(Absent::NotBuilt) => {
+        Err(SourceError::NotBuilt) => {
             let first = visible.first().map_or("a GPU", |gpu| gpu.name.as_str());
             let more = match visible.len() {
                 0 | 1 => String::new(),
@@ -162,10 +184,10 @@ fn unavailable_reason(
                  support: build it with `cargo build --release --features cuda`"
             ))
         }
-        Err(Absent::NoLibrary(why)) => Some(format!(
-            "the CUDA driver library libcuda.so.1 was not found: {why}"
+        Err(SourceError::NoLibrary(reason)) => Some(format!(
+            "the CUDA driver library libcuda.so.1 was not found: {reason}"
         )),
-        Err(Absent::Fails(why)) => Some(format!("CUDA failed to initialize: {why}")),
+        Err(SourceError::Failed(reason)) => Some(format!("CUDA failed to initialize: {reason}")),
         Ok(_) if visible.is_empty() => {
             Some("CUDA sees none of the GPUs that the driver reports".to_owned())
         }

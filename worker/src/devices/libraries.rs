@@ -7,14 +7,14 @@ use std::ffi::c_int;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use libloading::{Library as Loaded, Symbol};
+use libloading::{Library as DynamicLibrary, Symbol};
 
 /// The file names that CUDA builds try for each library, in order of preference. Other major
 /// versions are incompatible.
-const NVRTC: &[&str] = &["libnvrtc.so", "libnvrtc.so.13", "libnvrtc.so.12"];
-const NCCL: &[&str] = &["libnccl.so"];
-const DRIVER: &[&str] = &["libcuda.so", "libcuda.so.1"];
-const NVML: &[&str] = &["libnvidia-ml.so.1", "libnvidia-ml.so"];
+const NVRTC_NAMES: &[&str] = &["libnvrtc.so", "libnvrtc.so.13", "libnvrtc.so.12"];
+const NCCL_NAMES: &[&str] = &["libnccl.so"];
+const DRIVER_NAMES: &[&str] = &["libcuda.so", "libcuda.so.1"];
+const NVML_NAMES: &[&str] = &["libnvidia-ml.so.1", "libnvidia-ml.so"];
 
 /// A library on this machine.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -44,24 +44,24 @@ pub struct Libdevice {
 /// Searches for the driver, NVML, the kernel compiler (NVRTC) and NCCL.
 #[must_use]
 pub fn libraries() -> Vec<Library> {
-    let inspect = |name, names: &[&str], version: fn(&Loaded) -> Option<String>| {
+    let inspect = |name, names: &[&str], version: fn(&DynamicLibrary) -> Option<String>| {
         let loaded = names.iter().find_map(|name| load(name).ok());
-        let file = loaded.as_ref().and_then(|_| mapped(name));
+        let file = loaded.as_ref().and_then(|_| mapped_path(name));
         Library {
             name,
             version: loaded.as_ref().and_then(version),
             elsewhere: match &loaded {
                 Some(_) => None,
-                None => on_disk(name),
+                None => find_on_disk(name),
             },
             loaded: file.or_else(|| loaded.as_ref().map(|_| PathBuf::from(names[0]))),
         }
     };
     vec![
-        inspect("libcuda", DRIVER, driver_version),
-        inspect("libnvidia-ml", NVML, |_| None),
-        inspect("libnvrtc", NVRTC, nvrtc_version),
-        inspect("libnccl", NCCL, nccl_version),
+        inspect("libcuda", DRIVER_NAMES, driver_version),
+        inspect("libnvidia-ml", NVML_NAMES, |_| None),
+        inspect("libnvrtc", NVRTC_NAMES, nvrtc_version),
+        inspect("libnccl", NCCL_NAMES, nccl_version),
     ]
 }
 
@@ -72,7 +72,7 @@ pub fn libraries() -> Vec<Library> {
 #[cfg(feature = "cuda")]
 pub(super) fn find_driver() -> Result<(), String> {
     let mut failure = String::new();
-    for name in DRIVER {
+    for name in DRIVER_NAMES {
         match load(name) {
             Ok(_) => return Ok(()),
             Err(error) => failure = error,
@@ -82,22 +82,22 @@ pub(super) fn find_driver() -> Result<(), String> {
 }
 
 #[expect(unsafe_code, reason = "loading a library runs its initializers")]
-fn load(name: &str) -> Result<Loaded, String> {
+fn load(name: &str) -> Result<DynamicLibrary, String> {
     // SAFETY: these are NVIDIA's libraries, loaded by their official names from the system's or the
     // user's LD_LIBRARY_PATH locations. Their initializers place no requirements on the process.
     // They stay loaded for the lifetime of the handle, and no symbol outlives it here.
-    unsafe { Loaded::new(name) }.map_err(|error| error.to_string())
+    unsafe { DynamicLibrary::new(name) }.map_err(|error| error.to_string())
 }
 
-fn driver_version(library: &Loaded) -> Option<String> {
+fn driver_version(library: &DynamicLibrary) -> Option<String> {
     type Function = unsafe extern "C" fn(*mut c_int) -> c_int;
-    let number = number_from(&symbol::<Function>(library, b"cuDriverGetVersion\0")?)?;
+    let number = query_version(&symbol::<Function>(library, b"cuDriverGetVersion\0")?)?;
     Some(format!("CUDA {}.{}", number / 1000, number % 1000 / 10))
 }
 
-fn nccl_version(library: &Loaded) -> Option<String> {
+fn nccl_version(library: &DynamicLibrary) -> Option<String> {
     type Function = unsafe extern "C" fn(*mut c_int) -> c_int;
-    let number = number_from(&symbol::<Function>(library, b"ncclGetVersion\0")?)?;
+    let number = query_version(&symbol::<Function>(library, b"ncclGetVersion\0")?)?;
     // 22809 is 2.28.9.
     Some(format!(
         "{}.{}.{}",
@@ -108,7 +108,7 @@ fn nccl_version(library: &Loaded) -> Option<String> {
 }
 
 #[expect(unsafe_code, reason = "NVRTC is a C library")]
-fn nvrtc_version(library: &Loaded) -> Option<String> {
+fn nvrtc_version(library: &DynamicLibrary) -> Option<String> {
     type Function = unsafe extern "C" fn(*mut c_int, *mut c_int) -> c_int;
     let function = symbol::<Function>(library, b"nvrtcVersion\0")?;
     let (mut major, mut minor) = (0, 0);
@@ -119,7 +119,9 @@ fn nvrtc_version(library: &Loaded) -> Option<String> {
 }
 
 #[expect(unsafe_code, reason = "calls a function in a C library")]
-fn number_from(function: &Symbol<'_, unsafe extern "C" fn(*mut c_int) -> c_int>) -> Option<c_int> {
+fn query_version(
+    function: &Symbol<'_, unsafe extern "C" fn(*mut c_int) -> c_int>,
+) -> Option<c_int> {
     let mut number = 0;
     // SAFETY: both functions passed here are documented to write one integer through the pointer,
     // without retaining it, and to return a status.
@@ -128,19 +130,19 @@ fn number_from(function: &Symbol<'_, unsafe extern "C" fn(*mut c_int) -> c_int>)
 }
 
 #[expect(unsafe_code, reason = "a symbol must be cast to its documented type")]
-fn symbol<'a, T>(library: &'a Loaded, name: &[u8]) -> Option<Symbol<'a, T>> {
+fn symbol<'a, T>(library: &'a DynamicLibrary, name: &[u8]) -> Option<Symbol<'a, T>> {
     // SAFETY: each caller requests an NVIDIA function with its documented signature.
     unsafe { library.get::<T>(name) }.ok()
 }
 
 /// Returns the path of a library that this process has mapped.
-fn mapped(name: &str) -> Option<PathBuf> {
+fn mapped_path(name: &str) -> Option<PathBuf> {
     // Other paths in the file may not be valid UTF-8.
     let maps = fs::read("/proc/self/maps").ok()?;
     let maps = String::from_utf8_lossy(&maps);
     let mut paths = maps
         .lines()
-        .filter_map(|line| line.find('/').map(|at| &line[at..]));
+        .filter_map(|line| line.find('/').map(|index| &line[index..]));
     let found = paths.find(|path| {
         let file = path.rsplit('/').next().unwrap_or_default();
         file.strip_prefix(name)
@@ -150,7 +152,7 @@ fn mapped(name: &str) -> Option<PathBuf> {
 }
 
 /// Searches for a library in the directories used by toolkits and Python packages.
-fn on_disk(name: &str) -> Option<PathBuf> {
+fn find_on_disk(name: &str) -> Option<PathBuf> {
     let mut folders: Vec<PathBuf> = toolkits().iter().map(|root| root.join("lib64")).collect();
     folders.push("/usr/lib/x86_64-linux-gnu".into());
     folders.push("/usr/lib64".into());
@@ -163,14 +165,14 @@ fn on_disk(name: &str) -> Option<PathBuf> {
     };
     folders
         .iter()
-        .flat_map(|folder| entries(folder))
+        .flat_map(|folder| sorted_entries(folder))
         .find(is_match)
 }
 
 /// The directories that the kernel compiler searches for a toolkit if `CUDA_PATH` is not set.
-const ROOTS: [&str; 4] = ["/usr/local/cuda", "/opt/cuda", "/usr/lib/cuda", "/usr"];
+const TOOLKIT_ROOTS: [&str; 4] = ["/usr/local/cuda", "/opt/cuda", "/usr/lib/cuda", "/usr"];
 
-const LIBDEVICE: &str = "nvvm/libdevice/libdevice.10.bc";
+const LIBDEVICE_PATH: &str = "nvvm/libdevice/libdevice.10.bc";
 
 /// Searches for libdevice: only in `CUDA_PATH` if it is set, otherwise in the usual toolkit
 /// directories. A copy in a Python package is reported only as [`Libdevice::elsewhere`].
@@ -179,9 +181,9 @@ pub fn libdevice() -> Libdevice {
     let cuda_path = env::var_os("CUDA_PATH").map(PathBuf::from);
     let search_roots = match &cuda_path {
         Some(path) => vec![path.clone()],
-        None => ROOTS.map(PathBuf::from).to_vec(),
+        None => TOOLKIT_ROOTS.map(PathBuf::from).to_vec(),
     };
-    let file_in = |root: &PathBuf| Some(root.join(LIBDEVICE)).filter(|file| file.is_file());
+    let file_in = |root: &PathBuf| Some(root.join(LIBDEVICE_PATH)).filter(|file| file.is_file());
     let found = search_roots.iter().find_map(file_in);
     let others = toolkits().into_iter().chain(python_packages());
     let elsewhere = match &found {
@@ -200,7 +202,7 @@ pub fn libdevice() -> Libdevice {
 fn toolkits() -> Vec<PathBuf> {
     let variables = ["CUDA_PATH", "CUDA_HOME", "CUDA_ROOT"];
     let configured = variables.iter().filter_map(env::var_os).map(PathBuf::from);
-    configured.chain(ROOTS.map(PathBuf::from)).collect()
+    configured.chain(TOOLKIT_ROOTS.map(PathBuf::from)).collect()
 }
 
 /// Returns the directories of NVIDIA's Python packages: `site-packages/nvidia/*` in the active
@@ -212,18 +214,21 @@ fn python_packages() -> Vec<PathBuf> {
     }
     libs.extend(env::var_os("HOME").map(|home| Path::new(&home).join(".local/lib")));
     libs.extend(["/usr/local/lib", "/usr/lib"].map(PathBuf::from));
-    let pythons = libs.iter().flat_map(|lib| entries(lib)).filter(|path| {
-        let name = path.file_name().unwrap_or_default().to_string_lossy();
-        name.starts_with("python3")
-    });
+    let pythons = libs
+        .iter()
+        .flat_map(|lib| sorted_entries(lib))
+        .filter(|path| {
+            let name = path.file_name().unwrap_or_default().to_string_lossy();
+            name.starts_with("python3")
+        });
     let sites = pythons.flat_map(|python| {
         ["site-packages", "dist-packages"].map(|site| python.join(site).join("nvidia"))
     });
-    sites.flat_map(|nvidia| entries(&nvidia)).collect()
+    sites.flat_map(|nvidia| sorted_entries(&nvidia)).collect()
 }
 
 /// Returns a directory's entries sorted by name, or an empty list if it cannot be read.
-fn entries(folder: &Path) -> Vec<PathBuf> {
+fn sorted_entries(folder: &Path) -> Vec<PathBuf> {
     let entries = fs::read_dir(folder).into_iter().flatten().flatten();
     let mut paths: Vec<PathBuf> = entries.map(|entry| entry.path()).collect();
     paths.sort();

@@ -6,29 +6,29 @@ use nvml_wrapper::Device;
 use nvml_wrapper::enum_wrappers::device::{P2pCapabilitiesIndex, P2pStatus, TemperatureSensor};
 use nvml_wrapper::error::NvmlError;
 
-use super::source::{Absent, Driver, Gpu, Seen, Source};
+use super::source::{Driver, Gpu, GpuList, Source, SourceError};
 
 /// The library's file names. The driver installs the first; the unversioned name comes only with
 /// development packages.
-const LIBRARIES: [&str; 2] = ["libnvidia-ml.so.1", "libnvidia-ml.so"];
+const LIBRARY_NAMES: [&str; 2] = ["libnvidia-ml.so.1", "libnvidia-ml.so"];
 
 /// The NVIDIA management library.
 pub(super) struct Nvml;
 
 impl Source for Nvml {
-    fn query(&self) -> Result<Seen, Absent> {
+    fn query(&self) -> Result<GpuList, SourceError> {
         let nvml = open()?;
-        let fails = |error: NvmlError| Absent::Fails(error.to_string());
-        let version = nvml.sys_driver_version().map_err(fails)?;
-        let cuda = nvml.sys_cuda_driver_version().map_err(fails)?;
-        let number = nvml.device_count().map_err(fails)?;
+        let to_error = |error: NvmlError| SourceError::Failed(error.to_string());
+        let version = nvml.sys_driver_version().map_err(to_error)?;
+        let cuda = nvml.sys_cuda_driver_version().map_err(to_error)?;
+        let number = nvml.device_count().map_err(to_error)?;
         // An unresponsive GPU, such as one that has fallen off the bus, must not hide the others.
         let devices = (0..number).filter_map(|index| nvml.device_by_index(index).ok());
         let devices: Vec<Device<'_>> = devices.collect();
         let gpus = devices
             .iter()
             .filter_map(|device| gpu(device, &devices).ok());
-        Ok(Seen {
+        Ok(GpuList {
             driver: Driver {
                 version,
                 cuda: cuda_version(cuda),
@@ -38,21 +38,21 @@ impl Source for Nvml {
     }
 }
 
-fn open() -> Result<nvml_wrapper::Nvml, Absent> {
-    let mut first = None;
-    for library in LIBRARIES {
+fn open() -> Result<nvml_wrapper::Nvml, SourceError> {
+    let mut first_error = None;
+    for library in LIBRARY_NAMES {
         match nvml_wrapper::Nvml::builder()
             .lib_path(library.as_ref())
             .init()
         {
             Ok(nvml) => return Ok(nvml),
             Err(NvmlError::LibloadingError(error)) => {
-                first.get_or_insert_with(|| error.to_string());
+                first_error.get_or_insert_with(|| error.to_string());
             }
-            Err(error) => return Err(Absent::Fails(error.to_string())),
+            Err(error) => return Err(SourceError::Failed(error.to_string())),
         }
     }
-    Err(Absent::NoLibrary(first.unwrap_or_default()))
+    Err(SourceError::NoLibrary(first_error.unwrap_or_default()))
 }
 
 /// Splits the driver's version number into major and minor: 13020 is 13.2.
@@ -64,7 +64,7 @@ pub(super) fn cuda_version(number: i32) -> (u32, u32) {
 fn gpu(device: &Device<'_>, all: &[Device<'_>]) -> Result<Gpu, NvmlError> {
     let compute = device.cuda_compute_capability()?;
     let memory = device.memory_info();
-    let positive = |number: i32| u32::try_from(number).unwrap_or_default();
+    let to_u32 = |number: i32| u32::try_from(number).unwrap_or_default();
     let is_mig = device.mig_mode().is_ok_and(|mode| mode.current != 0);
     let uuid = device.uuid()?;
     let is_linked = |other: &&Device<'_>| {
@@ -79,9 +79,13 @@ fn gpu(device: &Device<'_>, all: &[Device<'_>]) -> Result<Gpu, NvmlError> {
         free_bytes: memory.ok().map(|memory| memory.free),
         pci: device.pci_info().ok().map(|pci| pci.bus_id),
         minor: device.minor_number().ok(),
-        compute: (positive(compute.major), positive(compute.minor)),
+        compute: (to_u32(compute.major), to_u32(compute.minor)),
         is_mig,
-        parts: if is_mig { parts(device) } else { Vec::new() },
+        parts: if is_mig {
+            mig_instances(device)
+        } else {
+            Vec::new()
+        },
         is_persistent: device.is_in_persistent_mode().ok(),
         nvlinks: linked.filter(|other| *other != uuid).collect(),
         uuid,
@@ -89,7 +93,7 @@ fn gpu(device: &Device<'_>, all: &[Device<'_>]) -> Result<Gpu, NvmlError> {
 }
 
 /// Returns the UUIDs of a GPU's MIG instances.
-fn parts(device: &Device<'_>) -> Vec<String> {
+fn mig_instances(device: &Device<'_>) -> Vec<String> {
     let number = device.mig_device_count().unwrap_or_default();
     let parts = (0..number).filter_map(|index| device.mig_device_by_index(index).ok());
     parts.filter_map(|part| part.uuid().ok()).collect()
@@ -104,7 +108,7 @@ pub(crate) struct GpuMeter {
 }
 
 impl GpuMeter {
-    pub(crate) fn of(gpus: Vec<(u32, String)>) -> Self {
+    pub(crate) fn new(gpus: Vec<(u32, String)>) -> Self {
         let nvml = (!gpus.is_empty()).then(|| open().ok()).flatten();
         Self { nvml, gpus }
     }

@@ -34,7 +34,7 @@ impl FromStr for Choice {
             .collect::<Result<Vec<_>, _>>()
             .map_err(|_| "expected none, all, or indices such as 0,2".to_owned())?;
         indices.sort_unstable();
-        if indices.windows(2).any(|two| two[0] == two[1]) {
+        if indices.windows(2).any(|pair| pair[0] == pair[1]) {
             return Err("a GPU is listed twice".to_owned());
         }
         Ok(Self::Only(indices))
@@ -52,15 +52,17 @@ pub fn offered(inventory: &Inventory, choice: &Choice) -> Result<Vec<(u32, Gpu)>
         Choice::All => return Ok(usable.collect()),
         Choice::Only(indices) => indices,
     };
-    if let Some(why) = &inventory.unavailable_reason {
-        return Err(format!("cannot offer any GPU: {why}"));
+    if let Some(reason) = &inventory.unavailable_reason {
+        return Err(format!("cannot offer any GPU: {reason}"));
     }
     let usable: Vec<(u32, Gpu)> = usable.collect();
     let pick = |index: &u32| {
-        let found = usable.iter().find(|(known, _)| known == index);
+        let found = usable
+            .iter()
+            .find(|(usable_index, _)| usable_index == index);
         found.cloned().ok_or_else(|| {
-            let number = usable.len();
-            format!("there is no GPU {index}: this worker sees {number} (indices start at 0)")
+            let count = usable.len();
+            format!("there is no GPU {index}: this worker sees {count} (indices start at 0)")
         })
     };
     indices.iter().map(pick).collect()
@@ -69,7 +71,7 @@ pub fn offered(inventory: &Inventory, choice: &Choice) -> Result<Vec<(u32, Gpu)>
 /// Describes GPUs for the worker's registration. Each has a numerics class with the three factors
 /// that affect results besides the job: the build, which contains or generates the kernels; the GPU
 /// model and its instruction set; and the driver, which compiles for it.
-pub(crate) fn registered(
+pub(crate) fn gpus_to_proto(
     gpus: &[(u32, Gpu)],
     driver: Option<&Driver>,
     build: &str,

@@ -38,7 +38,7 @@ pub struct Driver {
 
 /// The result of querying a source.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Seen {
+pub struct GpuList {
     /// The driver shared by all GPUs.
     pub driver: Driver,
     /// The GPUs in the source's order: PCI bus order for NVML, device index order for CUDA.
@@ -47,13 +47,13 @@ pub struct Seen {
 
 /// The reason a source is unavailable.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Absent {
+pub enum SourceError {
     /// This build does not support the source.
     NotBuilt,
     /// The library is not installed. Holds the loader's message.
     NoLibrary(String),
     /// The library is installed but returned this error.
-    Fails(String),
+    Failed(String),
 }
 
 /// A library that can list GPUs.
@@ -62,5 +62,5 @@ pub trait Source {
     ///
     /// # Errors
     /// Returns an error if the source is unavailable.
-    fn query(&self) -> Result<Seen, Absent>;
+    fn query(&self) -> Result<GpuList, SourceError>;
 }

@@ -15,8 +15,8 @@ fn h200(uuid: &str) -> Gpu {
     }
 }
 
-fn seen(uuids: &[&str]) -> Seen {
-    Seen {
+fn nvml_result(uuids: &[&str]) -> GpuList {
+    GpuList {
         driver: Driver {
             version: "580.65.06".to_owned(),
             cuda: (13, 0),
@@ -26,24 +26,24 @@ fn seen(uuids: &[&str]) -> Seen {
 }
 
 /// Returns CUDA's result, which omits the fields that only NVML provides.
-fn by_cuda(uuids: &[&str]) -> Seen {
-    let bare = |gpu: Gpu| Gpu {
+fn cuda_result(uuids: &[&str]) -> GpuList {
+    let strip_nvml_fields = |gpu: Gpu| Gpu {
         free_bytes: None,
         pci: None,
         is_persistent: None,
         ..gpu
     };
-    let all = seen(uuids);
-    Seen {
+    let all = nvml_result(uuids);
+    GpuList {
         driver: Driver {
             version: String::new(),
             ..all.driver
         },
-        gpus: all.gpus.into_iter().map(bare).collect(),
+        gpus: all.gpus.into_iter().map(strip_nvml_fields).collect(),
     }
 }
 
-fn hiding(text: &str) -> Environment {
+fn with_visible_devices(text: &str) -> Environment {
     Environment {
         cuda_visible_devices: Some(text.to_owned()),
         ..Environment::default()
@@ -56,9 +56,13 @@ fn uuids(gpus: &[Gpu]) -> Vec<&str> {
 
 #[test]
 fn build_without_cuda_lists_the_gpus_it_cannot_use() {
-    let not_built = || Err(Absent::NotBuilt);
-    let nothing = Environment::default();
-    let inventory = Inventory::of(&Ok(seen(&["GPU-a", "GPU-b"])), &not_built(), &nothing);
+    let not_built = || Err(SourceError::NotBuilt);
+    let empty_env = Environment::default();
+    let inventory = Inventory::from_sources(
+        &Ok(nvml_result(&["GPU-a", "GPU-b"])),
+        &not_built(),
+        &empty_env,
+    );
     assert_eq!(uuids(&inventory.visible), ["GPU-a", "GPU-b"]);
     assert_eq!(inventory.usable(), []);
     assert_eq!(
@@ -72,59 +76,69 @@ fn build_without_cuda_lists_the_gpus_it_cannot_use() {
 
 #[test]
 fn missing_gpu_is_explained_by_the_cause_closest_to_the_hardware() {
-    let no_library = || Err(Absent::NoLibrary("no such file".to_owned()));
-    let fails = |why: &str| Err(Absent::Fails(why.to_owned()));
-    let nothing = Environment::default();
+    let no_library = || Err(SourceError::NoLibrary("no such file".to_owned()));
+    let failed = |reason: &str| Err(SourceError::Failed(reason.to_owned()));
+    let empty_env = Environment::default();
     let table = [
         (
             no_library(),
-            Err(Absent::NotBuilt),
-            &nothing,
+            Err(SourceError::NotBuilt),
+            &empty_env,
             "has no NVIDIA driver",
         ),
-        (no_library(), no_library(), &nothing, "has no NVIDIA driver"),
         (
-            fails("Driver/library version mismatch"),
-            fails("unknown error"),
-            &nothing,
+            no_library(),
+            no_library(),
+            &empty_env,
+            "has no NVIDIA driver",
+        ),
+        (
+            failed("Driver/library version mismatch"),
+            failed("unknown error"),
+            &empty_env,
             "is not responding: Driver/library version mismatch",
         ),
-        (Ok(seen(&[])), Ok(by_cuda(&[])), &nothing, "reports no GPUs"),
         (
-            Ok(seen(&["GPU-a"])),
-            Ok(by_cuda(&[])),
-            &hiding("-1"),
+            Ok(nvml_result(&[])),
+            Ok(cuda_result(&[])),
+            &empty_env,
+            "reports no GPUs",
+        ),
+        (
+            Ok(nvml_result(&["GPU-a"])),
+            Ok(cuda_result(&[])),
+            &with_visible_devices("-1"),
             "CUDA_VISIBLE_DEVICES=\"-1\" hides the only GPU",
         ),
         (
-            Ok(seen(&["GPU-a", "GPU-b"])),
-            Err(Absent::NotBuilt),
-            &hiding(""),
+            Ok(nvml_result(&["GPU-a", "GPU-b"])),
+            Err(SourceError::NotBuilt),
+            &with_visible_devices(""),
             "CUDA_VISIBLE_DEVICES=\"\" hides all 2 GPUs",
         ),
         (
-            Ok(seen(&["GPU-a"])),
+            Ok(nvml_result(&["GPU-a"])),
             no_library(),
-            &nothing,
+            &empty_env,
             "libcuda.so.1 was not found",
         ),
         (
-            Ok(seen(&["GPU-a"])),
-            fails("out of memory"),
-            &nothing,
+            Ok(nvml_result(&["GPU-a"])),
+            failed("out of memory"),
+            &empty_env,
             "CUDA failed to initialize: out of",
         ),
         (
-            Ok(seen(&["GPU-a"])),
-            Ok(by_cuda(&[])),
-            &nothing,
+            Ok(nvml_result(&["GPU-a"])),
+            Ok(cuda_result(&[])),
+            &empty_env,
             "CUDA sees none",
         ),
     ];
     for (nvml, cuda, env, expected) in table {
-        let inventory = Inventory::of(&nvml, &cuda, env);
-        let why = inventory.unavailable_reason.clone().unwrap_or_default();
-        assert!(why.contains(expected), "{why:?} for {expected:?}");
+        let inventory = Inventory::from_sources(&nvml, &cuda, env);
+        let reason = inventory.unavailable_reason.clone().unwrap_or_default();
+        assert!(reason.contains(expected), "{reason:?} for {expected:?}");
         assert_eq!(inventory.usable(), []);
     }
 }
@@ -132,8 +146,12 @@ fn missing_gpu_is_explained_by_the_cause_closest_to_the_hardware() {
 #[test]
 fn cuda_determines_the_order_and_nvml_adds_details() {
     // CUDA puts the fastest GPU first and has already applied `CUDA_VISIBLE_DEVICES`.
-    let all = Ok(seen(&["GPU-a", "GPU-b", "GPU-c"]));
-    let inventory = Inventory::of(&all, &Ok(by_cuda(&["GPU-c", "GPU-a"])), &hiding("0,1"));
+    let all = Ok(nvml_result(&["GPU-a", "GPU-b", "GPU-c"]));
+    let inventory = Inventory::from_sources(
+        &all,
+        &Ok(cuda_result(&["GPU-c", "GPU-a"])),
+        &with_visible_devices("0,1"),
+    );
     assert_eq!(uuids(inventory.usable()), ["GPU-c", "GPU-a"]);
     assert_eq!(
         inventory.visible[0].pci.as_deref(),
@@ -151,27 +169,34 @@ fn cuda_determines_the_order_and_nvml_adds_details() {
         ..Environment::default()
     };
     let all = &["GPU-a", "GPU-b", "GPU-c"];
-    let inventory = Inventory::of(&Ok(seen(all)), &Ok(by_cuda(all)), &slurm);
+    let inventory = Inventory::from_sources(&Ok(nvml_result(all)), &Ok(cuda_result(all)), &slurm);
     assert_eq!(uuids(inventory.usable()), ["GPU-c"]);
     // Without NVML, only CUDA's result is available.
-    let no_nvml = Err(Absent::NoLibrary(String::new()));
-    let inventory = Inventory::of(&no_nvml, &Ok(by_cuda(&["GPU-a"])), &Environment::default());
+    let no_nvml = Err(SourceError::NoLibrary(String::new()));
+    let inventory = Inventory::from_sources(
+        &no_nvml,
+        &Ok(cuda_result(&["GPU-a"])),
+        &Environment::default(),
+    );
     assert_eq!(uuids(inventory.usable()), ["GPU-a"]);
     assert_eq!(inventory.driver.unwrap().cuda, (13, 0));
 }
 
 #[test]
 fn mig_instance_keeps_its_name_and_uuid() {
-    let mut mig = seen(&["GPU-a"]);
+    let mut mig = nvml_result(&["GPU-a"]);
     mig.gpus[0].is_mig = true;
     mig.gpus[0].parts = vec!["MIG-b".to_owned(), "MIG-c".to_owned()];
     // CUDA reports an instance's UUID with the prefix of a whole GPU.
-    let mut cuda = by_cuda(&["GPU-c"]);
+    let mut cuda = cuda_result(&["GPU-c"]);
     cuda.gpus[0].name = "NVIDIA H200 MIG 1g.18gb".to_owned();
     cuda.gpus[0].memory_bytes = 18 << 30;
     let all = Ok(mig);
-    for env in [hiding("MIG-c"), hiding("MIG-c,MIG-b")] {
-        let inventory = Inventory::of(&all, &Ok(cuda.clone()), &env);
+    for env in [
+        with_visible_devices("MIG-c"),
+        with_visible_devices("MIG-c,MIG-b"),
+    ] {
+        let inventory = Inventory::from_sources(&all, &Ok(cuda.clone()), &env);
         let selected = &inventory.usable()[0];
         assert_eq!(
             selected.uuid, "MIG-c",
@@ -182,7 +207,7 @@ fn mig_instance_keeps_its_name_and_uuid() {
     }
     // If no variable is set, a process sees the first instance.
     cuda.gpus[0].uuid = "GPU-b".to_owned();
-    let inventory = Inventory::of(&all, &Ok(cuda), &Environment::default());
+    let inventory = Inventory::from_sources(&all, &Ok(cuda), &Environment::default());
     assert_eq!(uuids_by_index(&inventory), ["MIG-b"]);
     assert_eq!(inventory.usable()[0].name, "NVIDIA H200 MIG 1g.18gb");
 }
@@ -190,7 +215,11 @@ fn mig_instance_keeps_its_name_and_uuid() {
 #[test]
 fn worker_offers_the_configured_gpus() {
     let all = &["GPU-a", "GPU-b", "GPU-c"];
-    let inventory = Inventory::of(&Ok(seen(all)), &Ok(by_cuda(all)), &Environment::default());
+    let inventory = Inventory::from_sources(
+        &Ok(nvml_result(all)),
+        &Ok(cuda_result(all)),
+        &Environment::default(),
+    );
     let selected = |text: &str| {
         let choice: Choice = text.parse().unwrap();
         let selected = offered(&inventory, &choice)?;
@@ -215,23 +244,24 @@ fn worker_offers_the_configured_gpus() {
 
 #[test]
 fn requesting_unavailable_gpus_fails_with_a_reason() {
-    let none = Err(Absent::NoLibrary(String::new()));
-    let inventory = Inventory::of(&none, &Err(Absent::NotBuilt), &Environment::default());
+    let none = Err(SourceError::NoLibrary(String::new()));
+    let inventory =
+        Inventory::from_sources(&none, &Err(SourceError::NotBuilt), &Environment::default());
     assert_eq!(offered(&inventory, &Choice::All), Ok(Vec::new()));
-    let refused = offered(&inventory, &Choice::Only(vec![0])).unwrap_err();
-    assert!(refused.contains("no NVIDIA driver"), "{refused}");
+    let error = offered(&inventory, &Choice::Only(vec![0])).unwrap_err();
+    assert!(error.contains("no NVIDIA driver"), "{error}");
 }
 
 #[test]
 fn gpu_numerics_class_contains_model_driver_and_build() {
-    let all = seen(&["GPU-a"]);
-    let inventory = Inventory::of(
+    let all = nvml_result(&["GPU-a"]);
+    let inventory = Inventory::from_sources(
         &Ok(all.clone()),
-        &Ok(by_cuda(&["GPU-a"])),
+        &Ok(cuda_result(&["GPU-a"])),
         &Environment::default(),
     );
     let selected = offered(&inventory, &Choice::All).unwrap();
-    let registered = registered(&selected, Some(&all.driver), "b1d");
+    let registered = gpus_to_proto(&selected, Some(&all.driver), "b1d");
     let class = registered[0].class.clone().unwrap();
     assert_eq!((class.build.as_str(), class.canary.as_str()), ("b1d", ""));
     assert_eq!(

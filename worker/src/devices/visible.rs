@@ -27,7 +27,7 @@ pub struct Environment {
 impl Environment {
     /// Reads the variables from this process's environment.
     #[must_use]
-    pub fn of_this_process() -> Self {
+    pub fn from_env() -> Self {
         let variable =
             |name: &str| env::var_os(name).map(|text| text.to_string_lossy().into_owned());
         Self {
@@ -41,18 +41,18 @@ impl Environment {
 
 /// A GPU or one of its MIG instances, identified by position in the list of all GPUs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Pick {
+pub(super) struct DeviceRef {
     pub(super) gpu: usize,
-    pub(super) part: Option<usize>,
+    pub(super) mig_instance: Option<usize>,
 }
 
 /// The GPUs that the environment allows.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Picked {
+pub(super) struct Selection {
     /// The GPUs in the order of the process's indices.
-    pub(super) picks: Vec<Pick>,
+    pub(super) devices: Vec<DeviceRef>,
     /// The variable that was applied, as `NAME="text"`, or `None` if none is set.
-    pub(super) by: Option<String>,
+    pub(super) variable: Option<String>,
 }
 
 /// The meaning of the numbers in a Slurm variable.
@@ -65,12 +65,12 @@ enum Numbering {
 }
 
 /// Selects GPUs according to the first variable that is set.
-pub(super) fn pick(env: &Environment, all: &[Gpu]) -> Picked {
+pub(super) fn select(env: &Environment, all: &[Gpu]) -> Selection {
     let cuda = env.cuda_visible_devices.as_deref();
     if let Some(text) = cuda {
-        return Picked {
-            picks: by_cuda(text, all),
-            by: Some(format!("CUDA_VISIBLE_DEVICES={text:?}")),
+        return Selection {
+            devices: parse_cuda_list(text, all),
+            variable: Some(format!("CUDA_VISIBLE_DEVICES={text:?}")),
         };
     }
     let slurm_variables = [
@@ -86,116 +86,140 @@ pub(super) fn pick(env: &Environment, all: &[Gpu]) -> Picked {
         .into_iter()
         .find_map(|(name, text, numbering)| Some((name, text.as_deref()?, numbering)));
     match set {
-        Some((name, text, numbering)) => Picked {
-            picks: by_slurm(text, numbering, all),
-            by: Some(format!("{name}={text:?}")),
+        Some((name, text, numbering)) => Selection {
+            devices: parse_slurm_list(text, numbering, all),
+            variable: Some(format!("{name}={text:?}")),
         },
-        None => Picked {
-            picks: everything(all),
-            by: None,
+        None => Selection {
+            devices: all_devices(all),
+            variable: None,
         },
     }
 }
 
-fn everything(all: &[Gpu]) -> Vec<Pick> {
+fn all_devices(all: &[Gpu]) -> Vec<DeviceRef> {
     let parts = all
         .iter()
         .enumerate()
         .find(|(_, gpu)| !gpu.parts.is_empty());
-    let whole = |(gpu, _): (usize, &Gpu)| Pick { gpu, part: None };
+    let whole_gpu = |(gpu, _): (usize, &Gpu)| DeviceRef {
+        gpu,
+        mig_instance: None,
+    };
     match parts {
         // A GPU in MIG mode cannot be used as a whole, and a process sees only one instance.
-        Some((gpu, _)) if all.iter().all(|gpu| gpu.is_mig) => vec![Pick { gpu, part: Some(0) }],
+        Some((gpu, _)) if all.iter().all(|gpu| gpu.is_mig) => vec![DeviceRef {
+            gpu,
+            mig_instance: Some(0),
+        }],
         _ => {
             let indexed = all.iter().enumerate();
-            indexed.filter(|(_, gpu)| !gpu.is_mig).map(whole).collect()
+            indexed
+                .filter(|(_, gpu)| !gpu.is_mig)
+                .map(whole_gpu)
+                .collect()
         }
     }
 }
 
-fn by_cuda(text: &str, all: &[Gpu]) -> Vec<Pick> {
-    let mut picks: Vec<Pick> = Vec::new();
-    for word in text.split(',').map(str::trim) {
-        let Some(pick) = named(word, all) else { break };
-        if picks.iter().any(|known| known.gpu == pick.gpu) {
+fn parse_cuda_list(text: &str, all: &[Gpu]) -> Vec<DeviceRef> {
+    let mut devices: Vec<DeviceRef> = Vec::new();
+    for entry in text.split(',').map(str::trim) {
+        let Some(device) = parse_entry(entry, all) else {
+            break;
+        };
+        if devices.iter().any(|other| other.gpu == device.gpu) {
             return Vec::new();
         }
-        picks.push(pick);
-        if pick.part.is_some() {
+        devices.push(device);
+        if device.mig_instance.is_some() {
             break;
         }
     }
     // CUDA does not expose a MIG instance together with whole GPUs.
-    let is_mixed = picks.len() > 1 && picks.last().is_some_and(|pick| pick.part.is_some());
+    let is_mixed = devices.len() > 1
+        && devices
+            .last()
+            .is_some_and(|device| device.mig_instance.is_some());
     if is_mixed {
-        picks.pop();
+        devices.pop();
     }
-    picks
+    devices
 }
 
-fn named(word: &str, all: &[Gpu]) -> Option<Pick> {
-    if word.starts_with("MIG-") {
-        let parts = all.iter().enumerate().flat_map(|(gpu, one)| {
-            let parts = one.parts.iter().enumerate();
-            parts.map(move |(part, uuid)| {
+fn parse_entry(entry: &str, all: &[Gpu]) -> Option<DeviceRef> {
+    if entry.starts_with("MIG-") {
+        let parts = all.iter().enumerate().flat_map(|(gpu, item)| {
+            let parts = item.parts.iter().enumerate();
+            parts.map(move |(mig_instance, uuid)| {
                 (
-                    Pick {
+                    DeviceRef {
                         gpu,
-                        part: Some(part),
+                        mig_instance: Some(mig_instance),
                     },
                     uuid,
                 )
             })
         });
-        return only(parts.filter(|(_, uuid)| uuid.starts_with(word)));
+        return unique_match(parts.filter(|(_, uuid)| uuid.starts_with(entry)));
     }
-    if word.starts_with("GPU-") {
+    if entry.starts_with("GPU-") {
         let gpus = all.iter().enumerate();
-        let gpus = gpus.map(|(gpu, one)| (Pick { gpu, part: None }, &one.uuid));
-        return only(gpus.filter(|(_, uuid)| uuid.starts_with(word)));
+        let gpus = gpus.map(|(gpu, item)| {
+            (
+                DeviceRef {
+                    gpu,
+                    mig_instance: None,
+                },
+                &item.uuid,
+            )
+        });
+        return unique_match(gpus.filter(|(_, uuid)| uuid.starts_with(entry)));
     }
-    let gpu: usize = word.parse().ok()?;
+    let gpu: usize = entry.parse().ok()?;
     let first_part = all.get(gpu)?.is_mig.then_some(0);
-    Some(Pick {
+    Some(DeviceRef {
         gpu,
-        part: first_part,
+        mig_instance: first_part,
     })
 }
 
 /// Returns the only match for a UUID prefix, or `None` if there are several matches or none.
-fn only<'a>(mut found: impl Iterator<Item = (Pick, &'a String)>) -> Option<Pick> {
-    let (pick, _) = found.next()?;
-    found.next().is_none().then_some(pick)
+fn unique_match<'a>(
+    mut matches: impl Iterator<Item = (DeviceRef, &'a String)>,
+) -> Option<DeviceRef> {
+    let (device, _) = matches.next()?;
+    matches.next().is_none().then_some(device)
 }
 
 /// Returns the GPUs listed in a Slurm variable. Slurm identifies GPUs by device number. If the
 /// driver does not report device numbers and the OS exposes no more GPUs than the variable lists,
 /// the visible GPUs are taken to be the allocation.
-fn by_slurm(text: &str, numbering: Numbering, all: &[Gpu]) -> Vec<Pick> {
+fn parse_slurm_list(text: &str, numbering: Numbering, all: &[Gpu]) -> Vec<DeviceRef> {
     let numbers: Vec<u32> = text
         .split(',')
-        .filter_map(|word| word.trim().parse().ok())
+        .filter_map(|entry| entry.trim().parse().ok())
         .collect();
-    let place_of = |number: &u32| {
+    let index_of_minor = |number: &u32| {
         let is_match = |gpu: &Gpu| gpu.minor == Some(*number);
         all.iter().position(is_match)
     };
-    let are_devices =
-        numbering == Numbering::Devices && numbers.iter().any(|one| place_of(one).is_some());
-    if !are_devices && !numbers.is_empty() && all.len() <= numbers.len() {
-        return everything(all);
+    let are_device_numbers = numbering == Numbering::Devices
+        && numbers.iter().any(|item| index_of_minor(item).is_some());
+    if !are_device_numbers && !numbers.is_empty() && all.len() <= numbers.len() {
+        return all_devices(all);
     }
-    let mut picks: Vec<Pick> = Vec::new();
+    let mut devices: Vec<DeviceRef> = Vec::new();
     for number in numbers {
-        let place = if are_devices {
-            place_of(&number)
+        let index = if are_device_numbers {
+            index_of_minor(&number)
         } else {
             usize::try_from(number).ok()
         };
-        let pick = place.and_then(|place| named(&place.to_string(), all));
-        picks.extend(pick.filter(|pick| !picks.contains(pick)));
+        let device = index.and_then(|index| parse_entry(&index.to_string(), all));
+        devices.extend(device.filter(|device| !devices.contains(device)));
     }
-    picks
+    devices
 }
 
 #[cfg(test)]
@@ -207,7 +231,7 @@ mod tests {
         let gpu = |uuid: &str, parts: &[&str]| Gpu {
             uuid: uuid.to_owned(),
             is_mig: !parts.is_empty(),
-            parts: parts.iter().map(|&part| part.to_owned()).collect(),
+            parts: parts.iter().map(|&uuid| uuid.to_owned()).collect(),
             ..Gpu::default()
         };
         vec![
@@ -219,12 +243,17 @@ mod tests {
     }
 
     /// Formats the selection compactly.
-    fn written(picked: &Picked) -> String {
-        let word = |pick: &Pick| match pick.part {
-            Some(part) => format!("{}.{part}", pick.gpu),
-            None => pick.gpu.to_string(),
+    fn format_selection(selection: &Selection) -> String {
+        let entry = |device: &DeviceRef| match device.mig_instance {
+            Some(mig_instance) => format!("{}.{mig_instance}", device.gpu),
+            None => device.gpu.to_string(),
         };
-        picked.picks.iter().map(word).collect::<Vec<_>>().join(" ")
+        selection
+            .devices
+            .iter()
+            .map(entry)
+            .collect::<Vec<_>>()
+            .join(" ")
     }
 
     #[test]
@@ -265,9 +294,12 @@ mod tests {
                 slurm_job_gpus: Some("1".to_owned()),
                 ..Environment::default()
             };
-            let picked = pick(&env, &machine());
-            assert_eq!(written(&picked), expected, "{text:?}");
-            assert_eq!(picked.by, Some(format!("CUDA_VISIBLE_DEVICES={text:?}")));
+            let selection = select(&env, &machine());
+            assert_eq!(format_selection(&selection), expected, "{text:?}");
+            assert_eq!(
+                selection.variable,
+                Some(format!("CUDA_VISIBLE_DEVICES={text:?}"))
+            );
         }
     }
 
@@ -293,12 +325,19 @@ mod tests {
             (env("-", "-", "3"), "3.0"),
         ];
         for (env, expected) in table {
-            assert_eq!(written(&pick(&env, &machine())), expected, "{env:?}");
+            assert_eq!(
+                format_selection(&select(&env, &machine())),
+                expected,
+                "{env:?}"
+            );
         }
         // The OS exposes only the two allocated GPUs to this process, regardless of Slurm's
         // numbering.
-        let shown = &machine()[..2];
-        assert_eq!(written(&pick(&env("-", "-", "5,6"), shown)), "0 1");
+        let exposed = &machine()[..2];
+        assert_eq!(
+            format_selection(&select(&env("-", "-", "5,6"), exposed)),
+            "0 1"
+        );
         // Device numbers follow the kernel's discovery order, but NVML uses bus order.
         let mut machine = machine();
         for (gpu, minor) in machine.iter_mut().zip([2, 3, 0, 1]) {
@@ -307,22 +346,31 @@ mod tests {
         let table = [("0,2", "2 0"), ("3", "1"), ("1", "3.0"), ("7", "")];
         for (job, expected) in table {
             assert_eq!(
-                written(&pick(&env("-", "-", job), &machine)),
+                format_selection(&select(&env("-", "-", job), &machine)),
                 expected,
                 "{job}"
             );
         }
         // GPU_DEVICE_ORDINAL contains indices among the visible GPUs.
-        assert_eq!(written(&pick(&env("0,2", "1", "1"), &machine)), "0 2");
-        let shown = &machine[1..3];
-        assert_eq!(written(&pick(&env("-", "-", "0,3"), shown)), "1 0");
+        assert_eq!(
+            format_selection(&select(&env("0,2", "1", "1"), &machine)),
+            "0 2"
+        );
+        let exposed = &machine[1..3];
+        assert_eq!(
+            format_selection(&select(&env("-", "-", "0,3"), exposed)),
+            "1 0"
+        );
     }
 
     #[test]
     fn machine_with_only_mig_gpus_offers_one_instance() {
         let mig = &machine()[3..];
-        let picked = pick(&Environment::default(), mig);
-        assert_eq!((written(&picked).as_str(), picked.by), ("0.0", None));
-        assert_eq!(pick(&Environment::default(), &[]), Picked::default());
+        let selection = select(&Environment::default(), mig);
+        assert_eq!(
+            (format_selection(&selection).as_str(), selection.variable),
+            ("0.0", None)
+        );
+        assert_eq!(select(&Environment::default(), &[]), Selection::default());
     }
 }

@@ -1,5 +1,6 @@
 //! The parts of a worker's registration that can change while the daemon has no running ranks: its
-//! incarnation, its ranks' numerics class, and their address.
+//! incarnation (a number that identifies one run of the worker), its ranks' numerics class (the
+//! machine properties that affect results), and their address.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -15,7 +16,7 @@ pub(super) struct Registration {
     incarnation: Incarnation,
     /// Set while no rank can be started. Holds the indices of the GPUs used by running ranks; the
     /// worker offers no other devices.
-    offers_only: Option<BTreeSet<u32>>,
+    restricted_gpus: Option<BTreeSet<u32>>,
     /// The worker's state directory, where the incarnation is stored.
     state_folder: PathBuf,
 }
@@ -28,7 +29,7 @@ impl Registration {
                 class: worker.class.clone().unwrap_or_default(),
                 host: worker.host.parse().ok(),
             },
-            offers_only: None,
+            restricted_gpus: None,
             state_folder,
         }
     }
@@ -40,7 +41,7 @@ impl Registration {
         if let Some(host) = self.incarnation.host {
             worker.host = host.to_string();
         }
-        if let Some(gpus) = &self.offers_only {
+        if let Some(gpus) = &self.restricted_gpus {
             worker.num_devices = 0;
             worker.gpus.retain(|gpu| gpus.contains(&gpu.index));
         }
@@ -49,31 +50,31 @@ impl Registration {
     /// Restricts the offer to these GPUs, which running ranks use, because no rank can start until
     /// those ranks have exited. Returns whether the offer changed and must be sent to the
     /// coordinator.
-    pub(super) fn offer_only(&mut self, gpus: BTreeSet<u32>) -> bool {
+    pub(super) fn restrict_offer(&mut self, gpus: BTreeSet<u32>) -> bool {
         let gpus = Some(gpus);
-        let is_changed = self.offers_only != gpus;
-        self.offers_only = gpus;
+        let is_changed = self.restricted_gpus != gpus;
+        self.restricted_gpus = gpus;
         is_changed
     }
 
     /// Sets the numerics class for ranks started from here on.
     pub(super) fn set_class(&mut self, class: v1::NumericsClass) {
         self.incarnation.class = class;
-        self.offers_only = None;
-        self.write();
+        self.restricted_gpus = None;
+        self.persist();
     }
 
     /// Sets the address at which other machines reach the ranks.
     pub(super) fn set_host(&mut self, host: IpAddr) {
         self.incarnation.host = Some(host);
-        self.write();
+        self.persist();
     }
 
     /// Starts an incarnation above the newest one known to the coordinator, if the coordinator
     /// rejected the current one as outdated. That happens if the clock was set back after the state
     /// directory was lost, or was wrong during the earlier incarnation. Returns whether a new
     /// incarnation was started.
-    pub(super) fn begin_above(&mut self, refused: &v1::Refused) -> bool {
+    pub(super) fn bump_incarnation(&mut self, refused: &v1::Refused) -> bool {
         if refused.outranked_by == 0 {
             return false;
         }
@@ -82,10 +83,10 @@ impl Registration {
             "the coordinator knows a newer incarnation of this worker that is not recorded \
              here; starting a new incarnation"
         );
-        self.write()
+        self.persist()
     }
 
-    fn write(&self) -> bool {
+    fn persist(&self) -> bool {
         let written = self.incarnation.write(&self.state_folder);
         if let Err(error) = &written {
             let folder = self.state_folder.display();
@@ -98,6 +99,7 @@ impl Registration {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::state_folder::INCARNATION_FILE;
 
     #[test]
     fn worker_starts_a_later_incarnation_after_the_clock_went_back() {
@@ -108,17 +110,17 @@ mod tests {
         };
         let mut registration = Registration::new(&worker, folder.path().to_owned());
         assert!(
-            !registration.begin_above(&v1::Refused::default()),
+            !registration.bump_incarnation(&v1::Refused::default()),
             "a rejection for another reason changes nothing"
         );
-        let older = v1::Refused {
+        let rejection = v1::Refused {
             outranked_by: 9,
             ..v1::Refused::default()
         };
-        assert!(registration.begin_above(&older));
+        assert!(registration.bump_incarnation(&rejection));
         registration.update(&mut worker);
         assert_eq!(worker.incarnation, 10);
-        let written = std::fs::read_to_string(folder.path().join("life")).unwrap();
+        let written = std::fs::read_to_string(folder.path().join(INCARNATION_FILE)).unwrap();
         assert!(written.contains("\"incarnation\":10"), "{written}");
     }
 }

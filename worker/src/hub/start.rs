@@ -13,7 +13,7 @@ use muster_worker_core::agent::{Input, place};
 use super::{Hub, Process};
 use crate::child;
 use crate::error::Error;
-use crate::probe::{Probed, probe};
+use crate::probe::{ProbeResult, probe};
 use crate::task_event::TaskEvent;
 
 /// Exponential backoff for failed probes: an upgrade may be half finished or waiting for user
@@ -21,35 +21,37 @@ use crate::task_event::TaskEvent;
 #[derive(Debug, Default)]
 pub(super) struct ProbeBackoff {
     until: Option<Instant>,
-    last: Duration,
+    delay: Duration,
 }
 
 impl ProbeBackoff {
     const MIN: Duration = Duration::from_millis(250);
     const MAX: Duration = Duration::from_secs(60);
 
-    fn is_over(&self, now: Instant) -> bool {
+    fn has_elapsed(&self, now: Instant) -> bool {
         self.until.is_none_or(|until| now >= until)
     }
 
-    fn begin(&mut self, now: Instant) {
-        self.last = (self.last * 2).clamp(Self::MIN, Self::MAX);
-        self.until = Some(now + self.last);
+    fn record_failure(&mut self, now: Instant) {
+        self.delay = (self.delay * 2).clamp(Self::MIN, Self::MAX);
+        self.until = Some(now + self.delay);
     }
 }
 
 impl Hub {
     pub(super) fn start_rank(&mut self, key: v1::RankKey, cuda: Option<u32>) {
-        if let Some(leaving) = &mut self.leaving {
-            leaving.unstarted.push(key);
+        if let Some(graceful_shutdown) = &mut self.graceful_shutdown {
+            graceful_shutdown.unstarted.push(key);
             return;
         }
-        let token = match self.start_blocker() {
+        let token = match self.start_blocked_reason() {
             Some(reason) => {
                 self.stop_offering();
                 Err(reason)
             }
-            None => token().map_err(|error| format!("failed to start: /dev/urandom: {error}")),
+            None => {
+                generate_token().map_err(|error| format!("failed to start: /dev/urandom: {error}"))
+            }
         };
         let token = match token {
             Ok(token) => token,
@@ -59,7 +61,7 @@ impl Hub {
                     reason,
                     ..v1::RankExited::default()
                 };
-                return self.input(Input::Exited(exited));
+                return self.handle_input(Input::Exited(exited));
             }
         };
         let mut process = Process::new(key.clone(), token);
@@ -67,13 +69,13 @@ impl Hub {
         let supervisor = self.supervisor(&process);
         let trace = self.traces.get(&key.job).copied();
         let run = child::run(supervisor, process.token.clone(), cuda, self.launch.clone());
-        let run = child::traced(run, key.clone(), trace);
+        let run = child::with_span(run, key.clone(), trace);
         self.processes.insert(place(&key), process);
         tokio::spawn(run);
     }
 
     /// Returns the reason no rank can be started right now, or `None` if one can.
-    fn start_blocker(&self) -> Option<String> {
+    fn start_blocked_reason(&self) -> Option<String> {
         let file = self.launch.libraries.replaced()?.display();
         Some(format!(
             "failed to start: {file} was replaced, so new ranks would not compute \
@@ -85,19 +87,22 @@ impl Hub {
     /// Stops offering free devices, so that jobs run elsewhere or wait. A job placed here would
     /// fail in every new world.
     fn stop_offering(&mut self) {
-        let held = self.processes.values().flat_map(|process| &process.gpus);
-        if self.registration.offer_only(held.copied().collect()) {
-            self.register_again();
+        let busy_gpus = self.processes.values().flat_map(|process| &process.gpus);
+        if self
+            .registration
+            .restrict_offer(busy_gpus.copied().collect())
+        {
+            self.reregister();
         }
     }
 
     /// Probes the numerics class again if a library was replaced and no rank uses the old one.
     pub(super) fn check_libraries(&mut self) {
         let replaced = self.launch.libraries.replaced().map(Path::to_owned);
-        let may_ask = self.processes.is_empty()
+        let may_probe = self.processes.is_empty()
             && !self.is_probing
-            && self.probe_backoff.is_over(Instant::now());
-        let Some(file) = replaced.filter(|_| may_ask) else {
+            && self.probe_backoff.has_elapsed(Instant::now());
+        let Some(file) = replaced.filter(|_| may_probe) else {
             return;
         };
         tracing::info!(
@@ -107,25 +112,25 @@ impl Hub {
         self.is_probing = true;
         let (program, events) = (self.launch.program.clone(), self.events.clone());
         tokio::spawn(async move {
-            let probed = Box::new(probe(&program).await);
+            let probe_result = Box::new(probe(&program).await);
             // Sending fails only if the hub has stopped.
-            let _ = events.send(TaskEvent::Probed(probed));
+            let _ = events.send(TaskEvent::ProbeFinished(probe_result));
         });
     }
 
     /// Registers again with the new probe result, or backs off if the probe failed.
-    pub(super) fn probed(&mut self, probed: Result<Probed, Error>) {
+    pub(super) fn on_probe_finished(&mut self, probe_result: Result<ProbeResult, Error>) {
         self.is_probing = false;
-        match probed {
-            Ok(Probed { class, libraries }) => {
+        match probe_result {
+            Ok(ProbeResult { class, libraries }) => {
                 self.launch.libraries = libraries;
                 self.probe_backoff = ProbeBackoff::default();
                 self.registration.set_class(class);
-                self.register_again();
+                self.reregister();
             }
             Err(error) => {
-                self.probe_backoff.begin(Instant::now());
-                let seconds = self.probe_backoff.last.as_secs_f32();
+                self.probe_backoff.record_failure(Instant::now());
+                let seconds = self.probe_backoff.delay.as_secs_f32();
                 tracing::warn!("{error}; retrying in {seconds} s");
             }
         }
@@ -143,19 +148,19 @@ impl Hub {
         self.next_host = None;
         self.launch.host = host;
         self.registration.set_host(host);
-        self.register_again();
+        self.reregister();
     }
 
     /// Closes the streams to the coordinator. The worker then opens new ones, which start with its
     /// current registration.
-    fn register_again(&mut self) {
+    fn reregister(&mut self) {
         (self.control, self.records) = (None, None);
         self.log_sender.send_replace(None);
     }
 }
 
 /// Returns a new hex secret that a rank process uses to authenticate to the rank listener.
-fn token() -> io::Result<String> {
+fn generate_token() -> io::Result<String> {
     let mut bytes = [0; 16];
     File::open("/dev/urandom")?.read_exact(&mut bytes)?;
     Ok(format!("{:032x}", u128::from_le_bytes(bytes)))
@@ -168,14 +173,14 @@ mod tests {
     #[test]
     fn probe_backoff_doubles_up_to_the_limit() {
         let (mut backoff, now) = (ProbeBackoff::default(), Instant::now());
-        assert!(backoff.is_over(now));
-        let mut pauses = std::iter::repeat_with(|| {
-            backoff.begin(now);
-            assert!(!backoff.is_over(now) && backoff.is_over(now + backoff.last));
-            backoff.last.as_millis()
+        assert!(backoff.has_elapsed(now));
+        let mut delays = std::iter::repeat_with(|| {
+            backoff.record_failure(now);
+            assert!(!backoff.has_elapsed(now) && backoff.has_elapsed(now + backoff.delay));
+            backoff.delay.as_millis()
         });
-        assert_eq!(pauses.next(), Some(250));
-        assert_eq!(pauses.next(), Some(500));
-        assert_eq!(pauses.nth(20), Some(60_000));
+        assert_eq!(delays.next(), Some(250));
+        assert_eq!(delays.next(), Some(500));
+        assert_eq!(delays.nth(20), Some(60_000));
     }
 }

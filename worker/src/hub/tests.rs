@@ -12,11 +12,11 @@ use v1::from_rank::Message as FromRank;
 use v1::to_rank::Message as ToRank;
 
 use super::*;
-use crate::probe::{Libraries, Probed};
+use crate::probe::{Libraries, ProbeResult};
 use crate::roster::Roster;
 
 /// A generous timeout, because the machine may be busy.
-const DEADLINE: Duration = Duration::from_secs(20);
+const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 
 fn key(generation: u64, rank: u32) -> v1::RankKey {
     v1::RankKey {
@@ -77,9 +77,9 @@ fn receive(stream: &mut TcpStream) -> Option<ToRank> {
         .and_then(|received| received.message)
 }
 
-fn greet(address: SocketAddr, token: &[u8], bulk: bool) -> TcpStream {
+fn connect_rank(address: SocketAddr, token: &[u8], bulk: bool) -> TcpStream {
     let mut stream = TcpStream::connect(address).unwrap();
-    stream.set_read_timeout(Some(DEADLINE)).unwrap();
+    stream.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
     let hello = v1::RankHello {
         token: token.to_vec(),
         key: Some(key(0, 0)),
@@ -90,15 +90,15 @@ fn greet(address: SocketAddr, token: &[u8], bulk: bool) -> TcpStream {
     stream
 }
 
-async fn next<T>(messages: impl Future<Output = Option<T>>) -> T {
-    let message = tokio::time::timeout(DEADLINE, messages).await;
+async fn recv_in_time<T>(messages: impl Future<Output = Option<T>>) -> T {
+    let message = tokio::time::timeout(TEST_TIMEOUT, messages).await;
     message
         .expect("a message arrives in time")
         .expect("the hub is running")
 }
 
 async fn wait_for(path: &Path) -> String {
-    next(async {
+    recv_in_time(async {
         loop {
             match std::fs::read_to_string(path) {
                 Ok(text) => return Some(text),
@@ -111,7 +111,7 @@ async fn wait_for(path: &Path) -> String {
 
 /// Creates a fake rank executable. It writes its environment to a file and prints a line once the
 /// file `speak` exists.
-fn program(folder: &Path) -> PathBuf {
+fn fake_program(folder: &Path) -> PathBuf {
     let program = folder.join("program");
     let script = format!(
         "#!/bin/sh\ncd {}\necho waits\nenv > new && mv new environment\n\
@@ -125,8 +125,8 @@ fn program(folder: &Path) -> PathBuf {
 
 fn launch_options(folder: &Path) -> LaunchOptions {
     LaunchOptions {
-        program: program(folder),
-        rank_listener: folder.join("door"),
+        program: fake_program(folder),
+        rank_listener: folder.join("rank-listener"),
         host: IpAddr::V4(Ipv4Addr::LOCALHOST),
         threads: 1,
         inherits_stdin: false,
@@ -152,7 +152,7 @@ fn idle_hub(folder: &Path) -> Hub {
 }
 
 /// Returns the registration that the hub sends on new streams.
-fn registered(hub: &mut Hub) -> v1::RegisterWorker {
+fn registration(hub: &mut Hub) -> v1::RegisterWorker {
     let (control, mut outgoing) = mpsc::unbounded_channel();
     let (records, _) = mpsc::unbounded_channel();
     hub.handle(TaskEvent::Disconnected);
@@ -168,26 +168,26 @@ fn new_address_is_registered_once_ranks_have_exited() {
     let folder = tempfile::tempdir().unwrap();
     let mut hub = idle_hub(folder.path());
     // The addresses are reserved for documentation, and no machine has them.
-    let at = |last| IpAddr::from([203, 0, 113, last]);
-    hub.handle(TaskEvent::HostAddress(at(3)));
+    let address = |last| IpAddr::from([203, 0, 113, last]);
+    hub.handle(TaskEvent::HostAddress(address(3)));
     assert_eq!(
-        registered(&mut hub).host,
+        registration(&mut hub).host,
         "127.0.0.1",
         "the old address is still local"
     );
-    hub.launch.host = at(2);
-    hub.handle(TaskEvent::HostAddress(at(3)));
-    assert_eq!(registered(&mut hub).host, "203.0.113.3");
+    hub.launch.host = address(2);
+    hub.handle(TaskEvent::HostAddress(address(3)));
+    assert_eq!(registration(&mut hub).host, "203.0.113.3");
 
     let process = Process::new(key(1, 2), String::new());
     hub.processes.insert(place(&key(1, 2)), process);
-    hub.handle(TaskEvent::HostAddress(at(4)));
-    assert_eq!(registered(&mut hub).host, "203.0.113.3");
+    hub.handle(TaskEvent::HostAddress(address(4)));
+    assert_eq!(registration(&mut hub).host, "203.0.113.3");
     hub.processes.clear();
     hub.move_to_next_host();
     assert!(hub.control.is_none(), "the worker registers again");
-    assert_eq!(registered(&mut hub).host, "203.0.113.4");
-    assert_eq!(hub.launch.host, at(4));
+    assert_eq!(registration(&mut hub).host, "203.0.113.4");
+    assert_eq!(hub.launch.host, address(4));
 }
 
 #[test]
@@ -196,10 +196,10 @@ fn worker_that_cannot_start_ranks_offers_nothing_until_its_ranks_exit() {
     let [library, newer] = ["libc.so.6", "newer"].map(|name| folder.path().join(name));
     std::fs::write(&library, "old").unwrap();
     let mut hub = idle_hub(folder.path());
-    hub.launch.libraries = Libraries::of(std::iter::once(library.clone()));
+    hub.launch.libraries = Libraries::from_paths(std::iter::once(library.clone()));
     let process = Process::new(key(1, 2), String::new());
     hub.processes.insert(place(&key(1, 2)), process);
-    assert_eq!(registered(&mut hub).num_devices, 2);
+    assert_eq!(registration(&mut hub).num_devices, 2);
 
     std::fs::write(&newer, "newer").unwrap();
     std::fs::rename(&newer, &library).unwrap();
@@ -210,7 +210,7 @@ fn worker_that_cannot_start_ranks_offers_nothing_until_its_ranks_exit() {
     hub.start_rank(other.clone(), None);
     assert_eq!(hub.processes.len(), 1, "the rank is not started");
     assert!(hub.control.is_none(), "the worker registers again");
-    assert_eq!(registered(&mut hub).num_devices, 0);
+    assert_eq!(registration(&mut hub).num_devices, 0);
     hub.start_rank(other, None);
     assert!(
         hub.control.is_some(),
@@ -218,11 +218,11 @@ fn worker_that_cannot_start_ranks_offers_nothing_until_its_ranks_exit() {
     );
 
     hub.processes.clear();
-    hub.probed(Ok(Probed {
+    hub.on_probe_finished(Ok(ProbeResult {
         class: v1::NumericsClass::default(),
-        libraries: Libraries::of(std::iter::once(library)),
+        libraries: Libraries::from_paths(std::iter::once(library)),
     }));
-    assert_eq!(registered(&mut hub).num_devices, 2);
+    assert_eq!(registration(&mut hub).num_devices, 2);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -248,13 +248,13 @@ async fn process_keeps_its_connections_and_log_across_worlds() {
     );
     let hub = tokio::spawn(hub.run(receiver, shutdown.clone()));
     let (control, mut outgoing) = mpsc::unbounded_channel();
-    let (records, mut recorded) = mpsc::unbounded_channel();
-    let (lines, mut printed) = mpsc::channel(9);
+    let (records, mut received_records) = mpsc::unbounded_channel();
+    let (lines, mut received_lines) = mpsc::channel(9);
     report(TaskEvent::Connected { control, records });
     report(TaskEvent::AcceptsLogs(LogSender(lines)));
     let mut next_message = async || {
         loop {
-            match next(outgoing.recv()).await {
+            match recv_in_time(outgoing.recv()).await {
                 ToCoordinator::Hello(_) | ToCoordinator::Heartbeat(_) => {}
                 message => return message,
             }
@@ -276,20 +276,23 @@ async fn process_keeps_its_connections_and_log_across_worlds() {
     };
     assert_eq!(variable("MUSTER_RANK_PROCESS").as_deref(), Some("7"));
     let token = variable("MUSTER_RANK_TOKEN").unwrap();
-    assert_eq!(receive(&mut greet(address, b"guess", false)), None);
-    let mut control = greet(address, token.as_bytes(), false);
-    let mut bulk = greet(address, token.as_bytes(), true);
+    assert_eq!(receive(&mut connect_rank(address, b"guess", false)), None);
+    let mut control = connect_rank(address, token.as_bytes(), false);
+    let mut bulk = connect_rank(address, token.as_bytes(), true);
     assert_eq!(receive(&mut control), Some(ToRank::Assignment(standby)));
-    let line = next(printed.recv()).await;
+    let line = recv_in_time(received_lines.recv()).await;
     assert_eq!((line.text.as_str(), line.key), ("waits", Some(key(0, 0))));
 
-    let ranked = assignment(&key(1, 2));
+    let rank_assignment = assignment(&key(1, 2));
     report(TaskEvent::FromCoordinator(FromCoordinator::Assignment(
-        ranked.clone(),
+        rank_assignment.clone(),
     )));
-    assert_eq!(receive(&mut control), Some(ToRank::Assignment(ranked)));
+    assert_eq!(
+        receive(&mut control),
+        Some(ToRank::Assignment(rank_assignment))
+    );
     std::fs::write(folder.join("speak"), "").unwrap();
-    let line = next(printed.recv()).await;
+    let line = recv_in_time(received_lines.recv()).await;
     assert_eq!((line.text.as_str(), line.key), ("works", Some(key(1, 2))));
 
     // A process may report for any of its own worlds, but not for another process.
@@ -304,10 +307,10 @@ async fn process_keeps_its_connections_and_log_across_worlds() {
     for key in [other, key(0, 0), key(1, 2)] {
         send_frame(&mut control, FromRank::Report(rank_report(key)));
     }
-    for own in [key(0, 0), key(1, 2)] {
+    for own_key in [key(0, 0), key(1, 2)] {
         assert_eq!(
             next_message().await,
-            ToCoordinator::Report(rank_report(own))
+            ToCoordinator::Report(rank_report(own_key))
         );
     }
 
@@ -315,7 +318,7 @@ async fn process_keeps_its_connections_and_log_across_worlds() {
         send_frame(&mut bulk, FromRank::Record(record(step)));
     }
     for step in [4, 5] {
-        assert_eq!(next(recorded.recv()).await, record(step));
+        assert_eq!(recv_in_time(received_records.recv()).await, record(step));
     }
     report(TaskEvent::Ack(ack(2)));
     report(TaskEvent::Ack(ack(1)));

@@ -15,29 +15,29 @@ const NO_LIMIT: u64 = 1 << 60;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Version {
-    One,
-    Two,
+    V1,
+    V2,
 }
 
 impl Version {
-    fn limit(self) -> &'static str {
+    fn limit_file(self) -> &'static str {
         match self {
-            Self::One => "memory.limit_in_bytes",
-            Self::Two => "memory.max",
+            Self::V1 => "memory.limit_in_bytes",
+            Self::V2 => "memory.max",
         }
     }
 
-    fn usage(self) -> &'static str {
+    fn usage_file(self) -> &'static str {
         match self {
-            Self::One => "memory.usage_in_bytes",
-            Self::Two => "memory.current",
+            Self::V1 => "memory.usage_in_bytes",
+            Self::V2 => "memory.current",
         }
     }
 
-    fn events(self) -> &'static str {
+    fn events_file(self) -> &'static str {
         match self {
-            Self::One => "memory.oom_control",
-            Self::Two => "memory.events",
+            Self::V1 => "memory.oom_control",
+            Self::V2 => "memory.events",
         }
     }
 }
@@ -53,14 +53,14 @@ pub(super) struct Cgroup {
 
 impl Cgroup {
     /// Returns this process's group, or `None` if there is none or it is not visible.
-    pub(super) fn of(proc: &Path) -> Option<Self> {
+    pub(super) fn current(proc: &Path) -> Option<Self> {
         let groups = fs::read(proc.join("self/cgroup")).ok()?;
         let mounts = fs::read(proc.join("self/mountinfo")).ok()?;
-        let (version, path) = path_of(&groups)?;
-        let (within, root) = mount_of(&mounts, version)?;
+        let (version, path) = parse_cgroup(&groups)?;
+        let (mount_root, root) = parse_mount(&mounts, version)?;
         // If the outer groups are hidden, the path may be outside the mount. In that case the mount
         // point is the group's own directory.
-        let inner = path.strip_prefix(&within).unwrap_or(Path::new(""));
+        let inner = path.strip_prefix(&mount_root).unwrap_or(Path::new(""));
         let folder = root.join(inner);
         Some(Self {
             version,
@@ -76,28 +76,29 @@ impl Cgroup {
     /// Returns this group and its ancestors, innermost first.
     pub(super) fn with_parents(&self) -> Vec<Self> {
         let folders = self.folder.ancestors();
-        let seen = folders.take_while(|folder| folder.starts_with(&self.root));
-        seen.map(|folder| Self {
-            folder: folder.to_owned(),
-            ..self.clone()
-        })
-        .collect()
+        let visible = folders.take_while(|folder| folder.starts_with(&self.root));
+        visible
+            .map(|folder| Self {
+                folder: folder.to_owned(),
+                ..self.clone()
+            })
+            .collect()
     }
 
     /// Returns the file that counts OOM kills.
     pub(super) fn events(&self) -> PathBuf {
-        self.folder.join(self.version.events())
+        self.folder.join(self.version.events_file())
     }
 
     /// Returns how often the group hit its own limit with no memory left to reclaim. Cgroup v1
     /// counts every time the limit is hit.
     pub(super) fn num_at_limit(&self) -> Option<u64> {
         match self.version {
-            Version::One => {
+            Version::V1 => {
                 let text = self.read("memory.failcnt").ok()?;
                 std::str::from_utf8(&text).ok()?.trim().parse().ok()
             }
-            Version::Two => number(&self.read("memory.events").ok()?, "oom"),
+            Version::V2 => parse_field(&self.read("memory.events").ok()?, "oom"),
         }
     }
 
@@ -106,38 +107,41 @@ impl Cgroup {
     }
 
     pub(super) fn limit_bytes(&self) -> Option<u64> {
-        let whole = |text: Vec<u8>| std::str::from_utf8(&text).ok()?.trim().parse::<u64>().ok();
-        let own = self.read(self.version.limit()).ok().and_then(whole);
-        let outer = match self.version {
-            Version::One => self.stat("hierarchical_memory_limit"),
-            Version::Two => None,
+        let parse_u64 = |text: Vec<u8>| std::str::from_utf8(&text).ok()?.trim().parse::<u64>().ok();
+        let own_limit = self
+            .read(self.version.limit_file())
+            .ok()
+            .and_then(parse_u64);
+        let inherited_limit = match self.version {
+            Version::V1 => self.stat("hierarchical_memory_limit"),
+            Version::V2 => None,
         };
-        let limits = own.into_iter().chain(outer);
+        let limits = own_limit.into_iter().chain(inherited_limit);
         limits.filter(|bytes| *bytes < NO_LIMIT).min()
     }
 
     /// Returns the group's memory use, excluding the page cache, which the kernel reclaims under
     /// memory pressure.
     pub(super) fn used_bytes(&self) -> Option<u64> {
-        let text = self.read(self.version.usage()).ok()?;
+        let text = self.read(self.version.usage_file()).ok()?;
         let usage: u64 = std::str::from_utf8(&text).ok()?.trim().parse().ok()?;
         let names = match self.version {
-            Version::One => ["total_inactive_file", "total_active_file"],
-            Version::Two => ["inactive_file", "active_file"],
+            Version::V1 => ["total_inactive_file", "total_active_file"],
+            Version::V2 => ["inactive_file", "active_file"],
         };
         let files = names.map(|name| self.stat(name).unwrap_or_default());
         Some(usage.saturating_sub(files.iter().sum()))
     }
 
     fn stat(&self, name: &str) -> Option<u64> {
-        number(&self.read("memory.stat").ok()?, name)
+        parse_field(&self.read("memory.stat").ok()?, name)
     }
 }
 
 /// Parses the version and path of a process's group from its `cgroup` file. If v1 has the memory
 /// controller, v2 does not.
-fn path_of(groups: &[u8]) -> Option<(Version, PathBuf)> {
-    let mut second = None;
+fn parse_cgroup(groups: &[u8]) -> Option<(Version, PathBuf)> {
+    let mut v2_group = None;
     for line in groups.split(|byte| *byte == b'\n') {
         let mut fields = line.splitn(3, |byte| *byte == b':');
         let (Some(_), Some(controllers), Some(path)) =
@@ -148,37 +152,37 @@ fn path_of(groups: &[u8]) -> Option<(Version, PathBuf)> {
         let path = PathBuf::from(OsStr::from_bytes(path));
         if controllers
             .split(|byte| *byte == b',')
-            .any(|one| one == b"memory")
+            .any(|controller| controller == b"memory")
         {
-            return Some((Version::One, path));
+            return Some((Version::V1, path));
         }
         if controllers.is_empty() {
-            second = Some((Version::Two, path));
+            v2_group = Some((Version::V2, path));
         }
     }
-    second
+    v2_group
 }
 
 /// Parses the mounted group and its mount point from the `mountinfo` file (proc_pid_mountinfo(5)).
-fn mount_of(mounts: &[u8], version: Version) -> Option<(PathBuf, PathBuf)> {
+fn parse_mount(mounts: &[u8], version: Version) -> Option<(PathBuf, PathBuf)> {
     mounts.split(|byte| *byte == b'\n').find_map(|line| {
         let fields: Vec<&[u8]> = line.split(|byte| *byte == b' ').collect();
         let separator = fields.iter().position(|field| *field == b"-")?;
         let options = fields.get(separator + 3)?;
         let is_match = match (version, *fields.get(separator + 1)?) {
-            (Version::One, b"cgroup") => options
+            (Version::V1, b"cgroup") => options
                 .split(|byte| *byte == b',')
                 .any(|option| option == b"memory"),
-            (Version::Two, kind) => kind == b"cgroup2",
+            (Version::V2, kind) => kind == b"cgroup2",
             _ => false,
         };
-        let path = |at: usize| Some(PathBuf::from(OsStr::from_bytes(fields.get(at)?)));
+        let path = |index: usize| Some(PathBuf::from(OsStr::from_bytes(fields.get(index)?)));
         is_match.then_some((path(3)?, path(4)?))
     })
 }
 
 /// Returns the number after `name` on the line that starts with `name`.
-pub(super) fn number(text: &[u8], name: &str) -> Option<u64> {
+pub(super) fn parse_field(text: &[u8], name: &str) -> Option<u64> {
     let mut lines = text.split(|byte| *byte == b'\n');
     let rest = lines.find_map(|line| {
         let rest = line.strip_prefix(name.as_bytes())?;

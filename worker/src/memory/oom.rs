@@ -6,9 +6,9 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use super::Memory;
-use super::cgroups::{Cgroup, number};
+use super::cgroups::{Cgroup, parse_field};
 
-const PROC: &str = "/proc";
+const PROC_DIR: &str = "/proc";
 
 /// Reads the number of OOM kills in this process's control group, or on the whole machine if the
 /// group is unknown.
@@ -33,18 +33,18 @@ impl OomCounts {
     /// otherwise the machine's.
     pub(super) fn exhausted_memory(self, before: Self, proc: &Path) -> Memory {
         if self.at_limit > before.at_limit {
-            Memory::by(proc)
+            Memory::from_proc(proc)
         } else {
-            Memory::of_machine(proc)
+            Memory::without_limits(proc)
         }
     }
 }
 
 impl OomCounter {
-    pub(super) fn by(proc: &Path) -> Self {
-        let group = Cgroup::of(proc);
+    pub(super) fn from_proc(proc: &Path) -> Self {
+        let group = Cgroup::current(proc);
         let group_file = group.as_ref().map(Cgroup::events);
-        let group_file = group_file.filter(|file| count(file).is_some());
+        let group_file = group_file.filter(|file| read_kill_count(file).is_some());
         Self {
             file: group_file.unwrap_or_else(|| proc.join("vmstat")),
             groups: group.iter().flat_map(Cgroup::with_parents).collect(),
@@ -54,14 +54,14 @@ impl OomCounter {
     /// Returns the current counts, with 0 for any that the kernel does not report.
     pub(super) fn count(&self) -> OomCounts {
         OomCounts {
-            kills: count(&self.file).unwrap_or_default(),
+            kills: read_kill_count(&self.file).unwrap_or_default(),
             at_limit: self.groups.iter().filter_map(Cgroup::num_at_limit).sum(),
         }
     }
 }
 
-fn count(file: &Path) -> Option<u64> {
-    number(&fs::read(file).ok()?, "oom_kill")
+fn read_kill_count(file: &Path) -> Option<u64> {
+    parse_field(&fs::read(file).ok()?, "oom_kill")
 }
 
 /// Returns a process's resident set size, or `None` if it has exited.
@@ -77,7 +77,7 @@ pub(super) fn resident_bytes(pid: u32) -> Option<u64> {
 pub(crate) struct OomDetector {
     counter: OomCounter,
     /// The last two counts, at least [`Self::COUNT_INTERVAL`] apart, oldest first.
-    counted: [OomCounts; 2],
+    recent_counts: [OomCounts; 2],
     counted_at: Instant,
     /// The resident set size at the last sample.
     resident_bytes: u64,
@@ -90,7 +90,7 @@ pub(crate) struct OomKill {
     pub(crate) reason: String,
     /// An explanation of why a replacement process would fail in the same way, with a suggested
     /// fix; empty if a replacement might succeed.
-    pub(crate) repeats: String,
+    pub(crate) permanent_failure_reason: String,
 }
 
 impl OomDetector {
@@ -98,12 +98,12 @@ impl OomDetector {
     /// process.
     const COUNT_INTERVAL: Duration = Duration::from_secs(1);
 
-    pub(crate) fn begin() -> Self {
-        let counter = OomCounter::by(Path::new(PROC));
+    pub(crate) fn new() -> Self {
+        let counter = OomCounter::from_proc(Path::new(PROC_DIR));
         let count = counter.count();
         Self {
             counter,
-            counted: [count; 2],
+            recent_counts: [count; 2],
             counted_at: Instant::now(),
             resident_bytes: 0,
         }
@@ -115,7 +115,7 @@ impl OomDetector {
         let resident = resident_bytes(pid).filter(|bytes| *bytes > 0);
         self.resident_bytes = resident.unwrap_or(self.resident_bytes);
         if self.counted_at.elapsed() >= Self::COUNT_INTERVAL {
-            self.counted = [self.counted[1], self.counter.count()];
+            self.recent_counts = [self.recent_counts[1], self.counter.count()];
             self.counted_at = Instant::now();
         }
     }
@@ -124,9 +124,9 @@ impl OomDetector {
     /// daemon did not send. An OOM kill of another process within the same two seconds is
     /// attributed to this one.
     pub(crate) fn oom_kill(&self) -> Option<OomKill> {
-        let (before, now) = (self.counted[0], self.counter.count());
+        let (before, now) = (self.recent_counts[0], self.counter.count());
         (now.kills > before.kills).then(|| {
-            let memory = now.exhausted_memory(before, Path::new(PROC));
+            let memory = now.exhausted_memory(before, Path::new(PROC_DIR));
             describe(&memory, self.resident_bytes)
         })
     }
@@ -134,34 +134,37 @@ impl OomDetector {
 
 /// Describes the OOM kill of a process with a resident set size of `resident_bytes`.
 pub(super) fn describe(memory: &Memory, resident_bytes: u64) -> OomKill {
-    const WHAT_TO_DO: &str = "run fewer ranks per machine, or reduce the model or batch size";
+    const HINT: &str = "run fewer ranks per machine, or reduce the model or batch size";
     let mib = |bytes: u64| format!("{} MiB", bytes >> 20);
-    let had = mib(resident_bytes);
+    let resident = mib(resident_bytes);
     match memory {
         Memory {
             limit: Some(limit), ..
         } => {
             let (bytes, group) = (mib(limit.bytes), limit.group.display());
             let reason = format!(
-                "out of memory: killed at {had} because its worker's control group is \
+                "out of memory: killed at {resident} because its worker's control group is \
                  limited to {bytes} in total"
             );
-            let repeats = format!("{reason} ({group}); raise that limit, {WHAT_TO_DO}");
-            OomKill { reason, repeats }
-        }
-        Memory { all_bytes, .. } => {
-            let all = all_bytes.unwrap_or_default();
-            let reason = format!(
-                "out of memory: killed at {had} because its machine has only {}",
-                mib(all)
-            );
-            // If other processes used most of the memory, a replacement may find enough free.
-            let used_most_memory = resident_bytes > all / 2;
-            let repeats = format!("{reason}; {WHAT_TO_DO}");
+            let permanent_failure_reason = format!("{reason} ({group}); raise that limit, {HINT}");
             OomKill {
                 reason,
-                repeats: if used_most_memory {
-                    repeats
+                permanent_failure_reason,
+            }
+        }
+        Memory { all_bytes, .. } => {
+            let total = all_bytes.unwrap_or_default();
+            let reason = format!(
+                "out of memory: killed at {resident} because its machine has only {}",
+                mib(total)
+            );
+            // If other processes used most of the memory, a replacement may find enough free.
+            let used_most_memory = resident_bytes > total / 2;
+            let permanent_failure_reason = format!("{reason}; {HINT}");
+            OomKill {
+                reason,
+                permanent_failure_reason: if used_most_memory {
+                    permanent_failure_reason
                 } else {
                     String::new()
                 },

@@ -6,11 +6,11 @@ use super::*;
 const MIB: u64 = 1 << 20;
 
 /// A fake machine with 8 GiB of memory, 6 GiB of it available, and the given cgroup files.
-struct Machine {
+struct FakeMachine {
     folder: tempfile::TempDir,
 }
 
-impl Machine {
+impl FakeMachine {
     fn new(cgroup: &str, mount: &str, files: &[(&str, &str)]) -> Self {
         let machine = Self {
             folder: tempfile::tempdir().unwrap(),
@@ -46,7 +46,7 @@ impl Machine {
             all_bytes,
             available_bytes,
             limit,
-        } = Memory::by(&self.proc());
+        } = Memory::from_proc(&self.proc());
         let groups = self.folder.path().join("groups");
         let name = limit.map(|limit| {
             let inner = limit.group.strip_prefix(&groups).unwrap();
@@ -60,15 +60,15 @@ impl Machine {
     }
 }
 
-const SECOND: &str = "40 30 0:26 / MOUNT rw,nosuid shared:9 - cgroup2 cgroup2 rw\n";
-const FIRST: &str = "31 30 0:30 / /sys/cpu rw - cgroup cgroup rw,cpu\n\
+const V2_MOUNTS: &str = "40 30 0:26 / MOUNT rw,nosuid shared:9 - cgroup2 cgroup2 rw\n";
+const V1_MOUNTS: &str = "31 30 0:30 / /sys/cpu rw - cgroup cgroup rw,cpu\n\
                      32 30 0:31 /docker/abc MOUNT rw - cgroup cgroup rw,memory\n";
 
 #[test]
 fn smallest_limit_among_a_group_and_its_ancestors_applies() {
-    let machine = Machine::new(
+    let machine = FakeMachine::new(
         "0::/slurm/job_7/step_0\n",
-        SECOND,
+        V2_MOUNTS,
         &[
             ("slurm/memory.max", "max\n"),
             ("slurm/job_7/memory.max", "1073741824\n"),
@@ -83,14 +83,14 @@ fn smallest_limit_among_a_group_and_its_ancestors_applies() {
         ],
     );
     assert_eq!(machine.memory(), (1024, 616, "slurm/job_7".to_owned()));
-    assert_eq!(OomCounter::by(&machine.proc()).count().kills, 3);
+    assert_eq!(OomCounter::from_proc(&machine.proc()).count().kills, 3);
 }
 
 #[test]
 fn cgroup_v1_reports_limits_hidden_from_a_container() {
-    let machine = Machine::new(
+    let machine = FakeMachine::new(
         "5:cpu:/docker/abc\n4:memory:/docker/abc/inner\n0::/other\n",
-        FIRST,
+        V1_MOUNTS,
         &[
             ("memory.limit_in_bytes", "9223372036854771712\n"),
             ("memory.stat", "hierarchical_memory_limit 536870912\n"),
@@ -103,30 +103,30 @@ fn cgroup_v1_reports_limits_hidden_from_a_container() {
         ],
     );
     assert_eq!(machine.memory(), (512, 511, String::new()));
-    assert_eq!(OomCounter::by(&machine.proc()).count().kills, 2);
+    assert_eq!(OomCounter::from_proc(&machine.proc()).count().kills, 2);
 }
 
 #[test]
 fn machine_without_limits_reports_physical_memory() {
     let files = [("user/memory.max", "max\n")];
-    let machine = Machine::new("0::/user\n", SECOND, &files);
+    let machine = FakeMachine::new("0::/user\n", V2_MOUNTS, &files);
     assert_eq!(machine.memory(), (8192, 6144, "no limit".to_owned()));
     assert_eq!(
-        OomCounter::by(&machine.proc()).count().kills,
+        OomCounter::from_proc(&machine.proc()).count().kills,
         7,
         "falls back to the machine-wide count"
     );
     // A limit above physical memory has no effect.
     machine.write("groups/user/memory.max", "99999999999\n");
     assert_eq!(machine.memory().0, 8192);
-    assert_eq!(Memory::by(Path::new("/nowhere")), Memory::default());
+    assert_eq!(Memory::from_proc(Path::new("/nowhere")), Memory::default());
 }
 
 #[test]
 fn oom_is_attributed_to_a_group_only_if_it_hit_its_limit() {
-    let machine = Machine::new(
+    let machine = FakeMachine::new(
         "0::/job/step\n",
-        SECOND,
+        V2_MOUNTS,
         &[
             ("job/memory.max", "1073741824\n"),
             ("job/memory.events", "oom 4\noom_kill 3\n"),
@@ -134,7 +134,7 @@ fn oom_is_attributed_to_a_group_only_if_it_hit_its_limit() {
             ("job/step/memory.events", "oom 0\noom_kill 3\n"),
         ],
     );
-    let counter = OomCounter::by(&machine.proc());
+    let counter = OomCounter::from_proc(&machine.proc());
     let before = counter.count();
     let exhausted_memory = || {
         counter
@@ -162,21 +162,21 @@ fn oom_kill_description_includes_the_limit() {
         }),
     };
     assert_eq!(
-        describe(&memory, 271 * MIB).repeats,
+        describe(&memory, 271 * MIB).permanent_failure_reason,
         "out of memory: killed at 271 MiB because its worker's control group is limited to \
          560 MiB in total (/sys/fs/cgroup/memory/case); raise that limit, run fewer ranks \
          per machine, or reduce the model or batch size"
     );
     memory.limit = None;
-    let whole = describe(&memory, 300 * MIB);
+    let oom_kill = describe(&memory, 300 * MIB);
     assert!(
-        whole
-            .repeats
+        oom_kill
+            .permanent_failure_reason
             .contains("its machine has only 560 MiB; run fewer"),
-        "{whole:?}"
+        "{oom_kill:?}"
     );
     assert_eq!(
-        describe(&memory, 90 * MIB).repeats,
+        describe(&memory, 90 * MIB).permanent_failure_reason,
         "",
         "other processes used most of the memory"
     );

@@ -17,14 +17,14 @@ impl Unacked {
     /// Stores a record and returns whether it is new. Duplicates, and records without a key or a
     /// position, are dropped.
     pub fn keep(&mut self, record: &v1::StepRecord) -> bool {
-        let (Some(key), Some(place)) = (&record.key, place(record)) else {
+        let (Some(key), Some(position)) = (&record.key, position(record)) else {
             return false;
         };
         let stream = self
             .streams
             .entry((key.job.clone(), key.history))
             .or_default();
-        match stream.binary_search_by_key(&Some(place), self::place) {
+        match stream.binary_search_by_key(&Some(position), self::position) {
             Ok(_) => false,
             Err(index) => {
                 stream.insert(index, record.clone());
@@ -35,14 +35,18 @@ impl Unacked {
 
     /// Drops the acknowledged record and all earlier records in its stream.
     pub fn acknowledged(&mut self, ack: &v1::RecordAck) {
-        let name = (ack.job.clone(), ack.history);
-        let Some(stream) = self.streams.get_mut(&name) else {
+        let stream_key = (ack.job.clone(), ack.history);
+        let Some(stream) = self.streams.get_mut(&stream_key) else {
             return;
         };
-        let is_acked = |record: &v1::StepRecord| place(record) <= Some((ack.step, ack.evaluated));
-        while stream.pop_front_if(|record| is_acked(record)).is_some() {}
+        let is_acknowledged =
+            |record: &v1::StepRecord| position(record) <= Some((ack.step, ack.evaluated));
+        while stream
+            .pop_front_if(|record| is_acknowledged(record))
+            .is_some()
+        {}
         if stream.is_empty() {
-            self.streams.remove(&name);
+            self.streams.remove(&stream_key);
         }
     }
 
@@ -53,7 +57,7 @@ impl Unacked {
 }
 
 /// Returns a record's position in its history. An evaluation sorts after its step.
-fn place(record: &v1::StepRecord) -> Option<(u64, bool)> {
+fn position(record: &v1::StepRecord) -> Option<(u64, bool)> {
     match record.record.as_ref()? {
         Record::Applied(applied) => Some((applied.step, false)),
         Record::Evaluated(evaluated) => Some((evaluated.step, true)),
@@ -97,8 +101,8 @@ mod tests {
         }
     }
 
-    fn places(unacked: &Unacked) -> Vec<(u64, bool)> {
-        unacked.iter().filter_map(place).collect()
+    fn positions(unacked: &Unacked) -> Vec<(u64, bool)> {
+        unacked.iter().filter_map(position).collect()
     }
 
     #[test]
@@ -108,11 +112,11 @@ mod tests {
             assert!(unacked.keep(&record(1, step, is_evaluation)));
         }
         // Process 2 has seen fewer acknowledgements and has reached a later step.
-        let news = [(4, false), (5, false), (5, true), (6, false), (7, false)]
+        let are_new = [(4, false), (5, false), (5, true), (6, false), (7, false)]
             .map(|(step, is_evaluation)| unacked.keep(&record(2, step, is_evaluation)));
-        assert_eq!(news, [true, false, false, false, true]);
+        assert_eq!(are_new, [true, false, false, false, true]);
         assert_eq!(
-            places(&unacked),
+            positions(&unacked),
             [(4, false), (5, false), (5, true), (6, false), (7, false)]
         );
     }
@@ -124,11 +128,11 @@ mod tests {
             assert!(unacked.keep(&record(1, step, is_evaluation)));
         }
         unacked.acknowledged(&ack(2, 9, true));
-        assert_eq!(places(&unacked).len(), 3);
+        assert_eq!(positions(&unacked).len(), 3);
         unacked.acknowledged(&ack(1, 2, false));
-        assert_eq!(places(&unacked), [(2, true)]);
+        assert_eq!(positions(&unacked), [(2, true)]);
         unacked.acknowledged(&ack(1, 2, true));
-        assert_eq!(places(&unacked), []);
+        assert_eq!(positions(&unacked), []);
         assert!(
             unacked.keep(&record(2, 2, false)),
             "a process that missed the acknowledgement gets another one"
@@ -138,7 +142,7 @@ mod tests {
     #[test]
     fn record_without_key_or_payload_is_dropped() {
         let mut unacked = Unacked::default();
-        let nothing = v1::StepRecord {
+        let empty = v1::StepRecord {
             record: None,
             ..record(1, 1, false)
         };
@@ -146,8 +150,8 @@ mod tests {
             key: None,
             ..record(1, 1, false)
         };
-        assert!(!unacked.keep(&nothing));
+        assert!(!unacked.keep(&empty));
         assert!(!unacked.keep(&keyless));
-        assert_eq!(places(&unacked), []);
+        assert_eq!(positions(&unacked), []);
     }
 }

@@ -16,15 +16,15 @@ fn key(generation: u64, rank: u32) -> v1::RankKey {
     }
 }
 
-fn of(process: u64, key: v1::RankKey) -> v1::RankKey {
+fn with_process(process: u64, key: v1::RankKey) -> v1::RankKey {
     v1::RankKey { process, ..key }
 }
 
-fn in_history(history: u64, key: v1::RankKey) -> v1::RankKey {
+fn with_history(history: u64, key: v1::RankKey) -> v1::RankKey {
     v1::RankKey { history, ..key }
 }
 
-fn assignment_of(key: v1::RankKey) -> v1::Assignment {
+fn assignment_message(key: v1::RankKey) -> v1::Assignment {
     v1::Assignment {
         job: key.job,
         history: key.history,
@@ -36,16 +36,16 @@ fn assignment_of(key: v1::RankKey) -> v1::Assignment {
 }
 
 fn assignment(key: v1::RankKey) -> Input {
-    Input::FromCoordinator(FromCoordinator::Assignment(assignment_of(key)))
+    Input::FromCoordinator(FromCoordinator::Assignment(assignment_message(key)))
 }
 
 /// Returns the output that assigns the process to this world.
-fn assigned(key: v1::RankKey) -> Output {
-    let assignment = assignment_of(key.clone());
+fn assignment_output(key: v1::RankKey) -> Output {
+    let assignment = assignment_message(key.clone());
     Output::ToRank(key, ToRank::Assignment(assignment))
 }
 
-fn order_of(key: v1::RankKey, order: Order) -> v1::RankOrder {
+fn order_message(key: v1::RankKey, order: Order) -> v1::RankOrder {
     v1::RankOrder {
         key: Some(key),
         order: Some(order),
@@ -53,7 +53,7 @@ fn order_of(key: v1::RankKey, order: Order) -> v1::RankOrder {
 }
 
 fn order(key: v1::RankKey, order: Order) -> Input {
-    Input::FromCoordinator(FromCoordinator::Order(order_of(key, order)))
+    Input::FromCoordinator(FromCoordinator::Order(order_message(key, order)))
 }
 
 fn close() -> Order {
@@ -78,7 +78,7 @@ fn dismiss() -> Order {
     Order::Dismiss(v1::Dismiss {})
 }
 
-fn end(process: u64) -> Input {
+fn end_process(process: u64) -> Input {
     Input::FromCoordinator(FromCoordinator::End(v1::EndProcess {
         is_awaited: false,
         job: "job".to_owned(),
@@ -86,7 +86,7 @@ fn end(process: u64) -> Input {
     }))
 }
 
-fn report_of(key: v1::RankKey, report: Report) -> v1::RankReport {
+fn report_message(key: v1::RankKey, report: Report) -> v1::RankReport {
     v1::RankReport {
         key: Some(key),
         report: Some(report),
@@ -94,12 +94,12 @@ fn report_of(key: v1::RankKey, report: Report) -> v1::RankReport {
 }
 
 fn report(key: v1::RankKey, report: Report) -> Input {
-    Input::FromRank(report_of(key, report))
+    Input::FromRank(report_message(key, report))
 }
 
 /// Returns the output that forwards this report to the coordinator.
-fn reported(key: v1::RankKey, report: Report) -> Output {
-    Output::ToCoordinator(ToCoordinator::Report(report_of(key, report)))
+fn report_output(key: v1::RankKey, report: Report) -> Output {
+    Output::ToCoordinator(ToCoordinator::Report(report_message(key, report)))
 }
 
 fn ready(address: &str) -> Report {
@@ -130,11 +130,11 @@ fn done(step: u64) -> Report {
     })
 }
 
-fn started(key: v1::RankKey) -> Input {
+fn started_input(key: v1::RankKey) -> Input {
     Input::Started { key, pid: 77 }
 }
 
-fn exit_of(key: v1::RankKey) -> v1::RankExited {
+fn exit_message(key: v1::RankKey) -> v1::RankExited {
     v1::RankExited {
         key: Some(key),
         reason: "signal 9".to_owned(),
@@ -143,17 +143,17 @@ fn exit_of(key: v1::RankKey) -> v1::RankExited {
     }
 }
 
-fn exited(key: v1::RankKey) -> Input {
-    Input::Exited(exit_of(key))
+fn exited_input(key: v1::RankKey) -> Input {
+    Input::Exited(exit_message(key))
 }
 
 /// Returns the output that reports this exit to the coordinator.
-fn reported_exit(key: v1::RankKey) -> Output {
-    Output::ToCoordinator(ToCoordinator::Exited(exit_of(key)))
+fn exit_output(key: v1::RankKey) -> Output {
+    Output::ToCoordinator(ToCoordinator::Exited(exit_message(key)))
 }
 
 /// Handles the inputs and returns the outputs of the last one.
-fn last(agent: &mut Agent, inputs: impl IntoIterator<Item = Input>) -> Vec<Output> {
+fn last_outputs(agent: &mut Agent, inputs: impl IntoIterator<Item = Input>) -> Vec<Output> {
     let mut outputs = Vec::new();
     for input in inputs {
         outputs.clear();
@@ -164,14 +164,14 @@ fn last(agent: &mut Agent, inputs: impl IntoIterator<Item = Input>) -> Vec<Outpu
 
 /// Opens a new stream. Returns the processes listed in the hello, and the remaining messages.
 fn reconnect(agent: &mut Agent) -> (Vec<v1::RunningRank>, Vec<Output>) {
-    let mut outputs = last(agent, [Input::Disconnected, Input::Connected]);
+    let mut outputs = last_outputs(agent, [Input::Disconnected, Input::Connected]);
     let Output::ToCoordinator(ToCoordinator::Hello(hello)) = outputs.remove(0) else {
         panic!("the first message on a stream is not a hello")
     };
     (hello.ranks, outputs)
 }
 
-fn runs(key: v1::RankKey, address: &str) -> v1::RunningRank {
+fn running_rank(key: v1::RankKey, address: &str) -> v1::RunningRank {
     v1::RunningRank {
         key: Some(key),
         pid: 77,
@@ -181,7 +181,7 @@ fn runs(key: v1::RankKey, address: &str) -> v1::RunningRank {
 }
 
 /// Returns a connected agent whose process 7 is running with this key and listening.
-fn running(key: v1::RankKey) -> Agent {
+fn running_agent(key: v1::RankKey) -> Agent {
     let mut agent = Agent::new(v1::RegisterWorker {
         worker: "a".to_owned(),
         ..Default::default()
@@ -189,45 +189,51 @@ fn running(key: v1::RankKey) -> Agent {
     let inputs = [
         Input::Connected,
         assignment(key.clone()),
-        started(key.clone()),
+        started_input(key.clone()),
         Input::RankConnected(key.clone()),
         report(key, ready("127.0.0.1:4000")),
     ];
-    last(&mut agent, inputs);
+    last_outputs(&mut agent, inputs);
     agent
 }
 
 #[test]
 fn process_receives_assignment_before_queued_orders() {
     let mut agent = Agent::new(v1::RegisterWorker::default());
-    let starts = last(&mut agent, [Input::Connected, assignment(key(1, 0))]);
+    let starts = last_outputs(&mut agent, [Input::Connected, assignment(key(1, 0))]);
     assert_eq!(starts, [Output::Start(key(1, 0), None)]);
-    assert_eq!(last(&mut agent, [order(key(1, 0), stop())]), []);
-    let sent = last(&mut agent, [Input::RankConnected(key(1, 0))]);
-    let stop = ToRank::Order(order_of(key(1, 0), stop()));
-    assert_eq!(sent, [assigned(key(1, 0)), Output::ToRank(key(1, 0), stop)]);
+    assert_eq!(last_outputs(&mut agent, [order(key(1, 0), stop())]), []);
+    let sent = last_outputs(&mut agent, [Input::RankConnected(key(1, 0))]);
+    let stop = ToRank::Order(order_message(key(1, 0), stop()));
+    assert_eq!(
+        sent,
+        [
+            assignment_output(key(1, 0)),
+            Output::ToRank(key(1, 0), stop)
+        ]
+    );
 }
 
 #[test]
 fn an_assignment_moves_a_running_process_to_the_next_world_without_a_restart() {
-    let mut agent = running(key(1, 2));
+    let mut agent = running_agent(key(1, 2));
     assert_eq!(
-        last(&mut agent, [assignment(key(2, 0))]),
-        [assigned(key(2, 0))]
+        last_outputs(&mut agent, [assignment(key(2, 0))]),
+        [assignment_output(key(2, 0))]
     );
-    let (ranks, rest) = reconnect(&mut agent);
+    let (ranks, resent) = reconnect(&mut agent);
     assert_eq!(
         ranks,
-        [runs(key(2, 0), "127.0.0.1:4000")],
+        [running_rank(key(2, 0), "127.0.0.1:4000")],
         "a process keeps the same address across worlds"
     );
-    assert_eq!(rest, []);
+    assert_eq!(resent, []);
 }
 
 #[test]
 fn a_process_that_has_not_connected_gets_only_the_newest_assignment() {
     let mut agent = Agent::new(v1::RegisterWorker::default());
-    last(
+    last_outputs(
         &mut agent,
         [
             Input::Connected,
@@ -235,9 +241,9 @@ fn a_process_that_has_not_connected_gets_only_the_newest_assignment() {
             order(key(0, 0), close()),
         ],
     );
-    assert_eq!(last(&mut agent, [assignment(key(3, 1))]), []);
+    assert_eq!(last_outputs(&mut agent, [assignment(key(3, 1))]), []);
     assert_eq!(
-        last(&mut agent, [started(key(0, 0))]),
+        last_outputs(&mut agent, [started_input(key(0, 0))]),
         [Output::ToCoordinator(ToCoordinator::Started(
             v1::RankStarted {
                 key: Some(key(3, 1)),
@@ -247,46 +253,49 @@ fn a_process_that_has_not_connected_gets_only_the_newest_assignment() {
         "the process is reported with its current key"
     );
     assert_eq!(
-        last(&mut agent, [Input::RankConnected(key(0, 0))]),
-        [assigned(key(3, 1))]
+        last_outputs(&mut agent, [Input::RankConnected(key(0, 0))]),
+        [assignment_output(key(3, 1))]
     );
 }
 
 #[test]
 fn an_assignment_of_the_same_or_an_older_world_is_ignored() {
-    for present in [key(0, 0), key(2, 0)] {
-        let mut agent = running(present.clone());
-        for repeated in [present.clone(), key(0, 0)] {
-            assert_eq!(last(&mut agent, [assignment(repeated)]), []);
+    for current in [key(0, 0), key(2, 0)] {
+        let mut agent = running_agent(current.clone());
+        for repeated in [current.clone(), key(0, 0)] {
+            assert_eq!(last_outputs(&mut agent, [assignment(repeated)]), []);
         }
         let (ranks, _) = reconnect(&mut agent);
-        assert_eq!(ranks, [runs(present, "127.0.0.1:4000")]);
+        assert_eq!(ranks, [running_rank(current, "127.0.0.1:4000")]);
     }
 }
 
 #[test]
 fn order_for_another_world_is_rejected_unless_it_applies_to_the_history() {
-    let mut agent = running(key(1, 2));
-    last(&mut agent, [assignment(key(2, 0))]);
+    let mut agent = running_agent(key(1, 2));
+    last_outputs(&mut agent, [assignment(key(2, 0))]);
     let peers = Order::Peers(v1::Peers::default());
     let pause = Order::Pause(v1::Pause::default());
     for refused in [close(), peers, pause] {
         let before = agent.num_refused();
         assert_eq!(
-            last(&mut agent, [order(key(1, 2), refused.clone())]),
+            last_outputs(&mut agent, [order(key(1, 2), refused.clone())]),
             [],
             "{refused:?}"
         );
         assert_eq!(agent.num_refused(), before + 1, "{refused:?}");
     }
-    for lasting in [stop(), committed(3), dismiss()] {
-        let other = in_history(9, key(1, 2));
+    for history_order in [stop(), committed(3), dismiss()] {
+        let other = with_history(9, key(1, 2));
         let before = agent.num_refused();
-        assert_eq!(last(&mut agent, [order(other, lasting.clone())]), []);
-        assert_eq!(agent.num_refused(), before + 1, "{lasting:?}");
-        let message = ToRank::Order(order_of(key(1, 2), lasting.clone()));
         assert_eq!(
-            last(&mut agent, [order(key(1, 2), lasting)]),
+            last_outputs(&mut agent, [order(other, history_order.clone())]),
+            []
+        );
+        assert_eq!(agent.num_refused(), before + 1, "{history_order:?}");
+        let message = ToRank::Order(order_message(key(1, 2), history_order.clone()));
+        assert_eq!(
+            last_outputs(&mut agent, [order(key(1, 2), history_order)]),
             [Output::ToRank(key(2, 0), message)]
         );
     }
@@ -294,35 +303,38 @@ fn order_for_another_world_is_rejected_unless_it_applies_to_the_history() {
 
 #[test]
 fn exit_is_reported_with_latest_key_until_coordinator_ends_the_process() {
-    let mut agent = running(key(1, 2));
-    last(&mut agent, [assignment(key(2, 0))]);
+    let mut agent = running_agent(key(1, 2));
+    last_outputs(&mut agent, [assignment(key(2, 0))]);
     assert_eq!(
-        last(&mut agent, [exited(key(1, 2))]),
-        [reported_exit(key(2, 0))]
+        last_outputs(&mut agent, [exited_input(key(1, 2))]),
+        [exit_output(key(2, 0))]
     );
     assert_eq!(agent.running().count(), 0);
-    assert_eq!(last(&mut agent, [assignment(key(3, 0))]), []);
+    assert_eq!(last_outputs(&mut agent, [assignment(key(3, 0))]), []);
     for _ in 0..2 {
         assert_eq!(
             reconnect(&mut agent),
-            (vec![], vec![reported_exit(key(2, 0))])
+            (vec![], vec![exit_output(key(2, 0))])
         );
     }
-    assert_eq!(last(&mut agent, [end(7)]), []);
+    assert_eq!(last_outputs(&mut agent, [end_process(7)]), []);
     assert_eq!(reconnect(&mut agent), (vec![], vec![]));
 }
 
 #[test]
 fn ended_standby_is_killed_without_a_report() {
-    let mut agent = running(key(0, 0));
-    assert_eq!(last(&mut agent, [end(7)]), [Output::Kill(key(0, 0))]);
+    let mut agent = running_agent(key(0, 0));
+    assert_eq!(
+        last_outputs(&mut agent, [end_process(7)]),
+        [Output::Kill(key(0, 0))]
+    );
     assert_eq!(reconnect(&mut agent), (vec![], vec![]));
     for late in [
         assignment(key(1, 0)),
         report(key(0, 0), closed()),
-        exited(key(0, 0)),
+        exited_input(key(0, 0)),
     ] {
-        assert_eq!(last(&mut agent, [late]), []);
+        assert_eq!(last_outputs(&mut agent, [late]), []);
     }
     assert_eq!(agent.running().count(), 0);
     assert_eq!(reconnect(&mut agent), (vec![], vec![]));
@@ -331,31 +343,31 @@ fn ended_standby_is_killed_without_a_report() {
 #[test]
 fn process_ended_before_it_starts_is_never_reported() {
     let mut agent = Agent::new(v1::RegisterWorker::default());
-    let inputs = [Input::Connected, assignment(key(1, 0)), end(7)];
-    assert_eq!(last(&mut agent, inputs), [Output::Kill(key(1, 0))]);
-    for input in [started(key(1, 0)), exited(key(1, 0))] {
-        assert_eq!(last(&mut agent, [input]), []);
+    let inputs = [Input::Connected, assignment(key(1, 0)), end_process(7)];
+    assert_eq!(last_outputs(&mut agent, inputs), [Output::Kill(key(1, 0))]);
+    for input in [started_input(key(1, 0)), exited_input(key(1, 0))] {
+        assert_eq!(last_outputs(&mut agent, [input]), []);
     }
 }
 
 #[test]
 fn end_and_assignment_do_not_affect_other_processes() {
-    let mut agent = running(key(1, 0));
-    let other = of(8, key(2, 0));
+    let mut agent = running_agent(key(1, 0));
+    let other = with_process(8, key(2, 0));
     assert_eq!(
-        last(&mut agent, [assignment(other.clone())]),
+        last_outputs(&mut agent, [assignment(other.clone())]),
         [Output::Start(other.clone(), None)]
     );
-    assert_eq!(last(&mut agent, [end(9)]), []);
-    let elsewhere = v1::EndProcess {
+    assert_eq!(last_outputs(&mut agent, [end_process(9)]), []);
+    let other_job = v1::EndProcess {
         is_awaited: false,
         job: "other".to_owned(),
         process: 7,
     };
     assert_eq!(
-        last(
+        last_outputs(
             &mut agent,
-            [Input::FromCoordinator(FromCoordinator::End(elsewhere))]
+            [Input::FromCoordinator(FromCoordinator::End(other_job))]
         ),
         []
     );
@@ -365,9 +377,9 @@ fn end_and_assignment_do_not_affect_other_processes() {
 
 #[test]
 fn messages_for_unknown_processes_are_counted_and_dropped() {
-    let mut agent = running(key(1, 0));
-    let unknown = of(9, key(1, 0));
-    let nameless = v1::RankReport {
+    let mut agent = running_agent(key(1, 0));
+    let unknown = with_process(9, key(1, 0));
+    let keyless = v1::RankReport {
         key: None,
         report: Some(part(1)),
     };
@@ -377,44 +389,44 @@ fn messages_for_unknown_processes_are_counted_and_dropped() {
     };
     let unknown_inputs = [
         report(unknown.clone(), part(1)),
-        Input::FromRank(nameless),
+        Input::FromRank(keyless),
         order(unknown.clone(), stop()),
         Input::FromCoordinator(FromCoordinator::Order(empty)),
-        started(unknown.clone()),
+        started_input(unknown.clone()),
         Input::RankConnected(unknown.clone()),
-        exited(unknown),
+        exited_input(unknown),
     ];
     let count = unknown_inputs.len();
     for input in unknown_inputs {
-        assert_eq!(last(&mut agent, [input]), []);
+        assert_eq!(last_outputs(&mut agent, [input]), []);
     }
     assert_eq!(agent.num_refused(), count as u64);
 }
 
 #[test]
 fn dismissed_process_exits_without_a_report() {
-    let mut agent = running(key(1, 0));
-    last(&mut agent, [order(key(1, 0), dismiss())]);
-    assert_eq!(last(&mut agent, [exited(key(1, 0))]), []);
+    let mut agent = running_agent(key(1, 0));
+    last_outputs(&mut agent, [order(key(1, 0), dismiss())]);
+    assert_eq!(last_outputs(&mut agent, [exited_input(key(1, 0))]), []);
     assert_eq!(agent.running().count(), 0);
     // The process exits just before it is dismissed.
-    let mut agent = running(key(1, 0));
-    last(&mut agent, [exited(key(1, 0))]);
-    assert_eq!(last(&mut agent, [order(key(1, 0), dismiss())]), []);
+    let mut agent = running_agent(key(1, 0));
+    last_outputs(&mut agent, [exited_input(key(1, 0))]);
+    assert_eq!(last_outputs(&mut agent, [order(key(1, 0), dismiss())]), []);
     assert_eq!(reconnect(&mut agent), (vec![], vec![]));
 }
 
 #[test]
 fn shutdown_kills_all_processes_and_reports_their_exits() {
-    let mut agent = running(key(1, 0));
-    let other = of(8, key(0, 0));
-    last(&mut agent, [assignment(other.clone())]);
+    let mut agent = running_agent(key(1, 0));
+    let other = with_process(8, key(0, 0));
+    last_outputs(&mut agent, [assignment(other.clone())]);
     assert_eq!(
-        last(&mut agent, [Input::Shutdown]),
+        last_outputs(&mut agent, [Input::Shutdown]),
         [Output::Kill(key(1, 0)), Output::Kill(other)]
     );
     assert_eq!(
-        last(&mut agent, [exited(key(1, 0))]),
-        [reported_exit(key(1, 0))]
+        last_outputs(&mut agent, [exited_input(key(1, 0))]),
+        [exit_output(key(1, 0))]
     );
 }

@@ -28,7 +28,7 @@ const KILL_TIMEOUT: Duration = Duration::from_secs(60);
 #[derive(Debug)]
 enum Event {
     Connected(UnixStream),
-    Ended(io::Result<ExitReason>),
+    Exited(io::Result<ExitReason>),
 }
 
 #[derive(Debug)]
@@ -59,28 +59,29 @@ fn no_step_error() -> Error {
 impl Process {
     /// Starts the program and waits for its hello.
     pub(super) fn start(spec: &ProgramSpec, binary: &Path) -> Result<(Self, Hello), Error> {
-        let (events, received) = channel();
+        let (events, receiver) = channel();
         let (listener, name) = listen().map_err(unavailable)?;
         let thread_events = events.clone();
         thread::Builder::new()
             .name("attach".to_owned())
             .spawn(move || {
-                let own = getuid();
+                let own_uid = getuid();
                 for stream in listener.incoming().flatten() {
                     // Any user on this machine can connect to an abstract socket.
-                    let is_same_user = socket_peercred(&stream).is_ok_and(|peer| peer.uid == own);
+                    let is_same_user =
+                        socket_peercred(&stream).is_ok_and(|peer| peer.uid == own_uid);
                     if is_same_user && thread_events.send(Event::Connected(stream)).is_err() {
                         return;
                     }
                 }
             })
             .map_err(unavailable)?;
-        let mut program = Program::new(binary, move |ending| {
-            let _ = events.send(Event::Ended(ending));
+        let mut program = Program::new(binary, move |exit_reason| {
+            let _ = events.send(Event::Exited(exit_reason));
         })
         .map_err(unavailable)?;
         let threads = spec.threads.to_string();
-        let own = [
+        let extra_variables = [
             ("MUSTER_PROGRAM", name.as_str()),
             ("OMP_NUM_THREADS", &threads),
             ("MKL_NUM_THREADS", &threads),
@@ -88,11 +89,17 @@ impl Process {
             // Otherwise sets would iterate in a different order on each rank.
             ("PYTHONHASHSEED", "0"),
         ];
-        let own = own.map(|(name, value)| (name.to_owned(), value.to_owned()));
+        let extra_variables =
+            extra_variables.map(|(name, value)| (name.to_owned(), value.to_owned()));
         let launch = Launch {
             command: spec.command.clone(),
             folder: spec.folder.clone(),
-            variables: spec.variables.iter().cloned().chain(own).collect(),
+            variables: spec
+                .variables
+                .iter()
+                .cloned()
+                .chain(extra_variables)
+                .collect(),
         };
         program
             .prepare(&launch, spec.preload.as_deref())
@@ -101,18 +108,18 @@ impl Process {
         let mut process = Self {
             launch,
             program,
-            events: received,
+            events: receiver,
             stream,
             num_kills: 0,
             log_start: 0,
         };
-        let hello = process.begin()?;
+        let hello = process.launch_and_wait_for_hello()?;
         Ok((process, hello))
     }
 
     /// Starts or restarts the program and waits for its hello. Restarts it if it is killed before
     /// sending the hello.
-    pub(super) fn begin(&mut self) -> Result<Hello, Error> {
+    pub(super) fn launch_and_wait_for_hello(&mut self) -> Result<Hello, Error> {
         loop {
             self.log_start = log_length();
             self.program.run(self.launch.clone()).map_err(unavailable)?;
@@ -126,21 +133,22 @@ impl Process {
                             self.check_restartable()?;
                         }
                         Err(error) => {
-                            let what = format!("the program's first message is invalid: {error}");
-                            return Err(Error::Incompatible(what));
+                            let message =
+                                format!("the program's first message is invalid: {error}");
+                            return Err(Error::Incompatible(message));
                         }
                     }
                 }
-                Ok(Event::Ended(Ok(ExitReason::Code(0)))) => return Err(no_step_error()),
-                Ok(Event::Ended(Ok(ExitReason::Signal(_)))) if self.may_restart() => {}
-                Ok(Event::Ended(ending)) => return Err(self.describe(ending)),
+                Ok(Event::Exited(Ok(ExitReason::Code(0)))) => return Err(no_step_error()),
+                Ok(Event::Exited(Ok(ExitReason::Signal(_)))) if self.try_count_restart() => {}
+                Ok(Event::Exited(exit_reason)) => return Err(self.to_error(exit_reason)),
                 Err(error) => return Err(unavailable(error)),
             }
         }
     }
 
     /// Counts a kill and returns whether the program may be restarted.
-    fn may_restart(&mut self) -> bool {
+    fn try_count_restart(&mut self) -> bool {
         self.num_kills += 1;
         self.num_kills < MAX_KILLS
     }
@@ -154,9 +162,9 @@ impl Process {
         self.num_kills = 0;
     }
 
-    fn describe(&self, ending: io::Result<ExitReason>) -> Error {
-        let ending = match ending {
-            Ok(ending) => ending,
+    fn to_error(&self, exit_reason: io::Result<ExitReason>) -> Error {
+        let exit_reason = match exit_reason {
+            Ok(exit_reason) => exit_reason,
             Err(error) => {
                 return unavailable(format!(
                     "the process that supervises its program (the keeper) has exited: {error}"
@@ -165,16 +173,16 @@ impl Process {
         };
         let log = log_since(self.log_start).unwrap_or_default();
         Error::Program {
-            message: describe(&ending, &log),
-            exit_code: ending.exit_code(),
-            was_killed: matches!(ending, ExitReason::Signal(_)),
+            message: describe(&exit_reason, &log),
+            exit_code: exit_reason.exit_code(),
+            was_killed: matches!(exit_reason, ExitReason::Signal(_)),
         }
     }
 
-    fn ending(&mut self) -> io::Result<ExitReason> {
+    fn wait_for_exit(&mut self) -> io::Result<ExitReason> {
         loop {
             match self.events.recv() {
-                Ok(Event::Ended(ending)) => return ending,
+                Ok(Event::Exited(exit_reason)) => return exit_reason,
                 // A second connection does not come from the supervised program.
                 Ok(Event::Connected(_)) => {}
                 Err(_) => return Err(io::ErrorKind::BrokenPipe.into()),
@@ -184,37 +192,37 @@ impl Process {
 
     /// Returns the reason for the exit of a program that has just closed its connection.
     pub(super) fn exit_error(&mut self) -> Error {
-        let ending = self.ending();
-        self.describe(ending)
+        let exit_reason = self.wait_for_exit();
+        self.to_error(exit_reason)
     }
 
     /// Returns `Ok` if the program was killed by a signal and may be restarted. An error in the
     /// program itself would only recur.
     pub(super) fn check_restartable(&mut self) -> Result<(), Error> {
-        match self.ending() {
-            Ok(ExitReason::Signal(_)) if self.may_restart() => Ok(()),
+        match self.wait_for_exit() {
+            Ok(ExitReason::Signal(_)) if self.try_count_restart() => Ok(()),
             Ok(ExitReason::Code(0)) => Err(Error::Incompatible(
                 "the program exited before its last step: the loop over steps must run to \
                  completion"
                     .to_owned(),
             )),
-            ending => Err(self.describe(ending)),
+            exit_reason => Err(self.to_error(exit_reason)),
         }
     }
 
     /// Waits for the program to exit on its own.
     pub(super) fn wait(&mut self) -> Result<(), Error> {
-        match self.ending() {
+        match self.wait_for_exit() {
             Ok(ExitReason::Code(0)) => Ok(()),
-            ending => Err(self.describe(ending)),
+            exit_reason => Err(self.to_error(exit_reason)),
         }
     }
 
     /// Kills the program once it is no longer needed.
     pub(super) fn kill(&mut self) -> Result<(), Error> {
         self.program.signal(Signal::KILL).map_err(unavailable)?;
-        let ended = self.events.recv_timeout(KILL_TIMEOUT);
-        ended
+        let event = self.events.recv_timeout(KILL_TIMEOUT);
+        event
             .map(drop)
             .map_err(|_| unavailable("the program did not exit after it was killed"))
     }

@@ -1,11 +1,11 @@
 //! The protocol between a program and its rank, over a Unix socket. The program sends a hello and
-//! then requests; each request gets one answer. All numbers are little-endian.
+//! then requests; each request gets one reply. All numbers are little-endian.
 //!
 //! ```text
 //! hello, welcome = length: u32, JSON
 //! request        = step: u64, done: u32 (the shard just computed plus 1, or 0), samples: u32,
 //!                  digest of the sample indices: 32 bytes, length: u32, metrics as JSON
-//! answer         = kind: u32 (1 compute, 2 update, 3 load state, 4 finish, 5 evaluate,
+//! reply          = kind: u32 (1 compute, 2 update, 3 load state, 4 finish, 5 evaluate,
 //!                  6 evaluated), shard or validation chunk: u32, step: u64, is rank 0: u32,
 //!                  length: u32, metric means of an update or evaluation as JSON
 //! ```
@@ -22,7 +22,7 @@ use serde::{Deserialize, Serialize};
 const MAX_HELLO_BYTES: u32 = 64 << 20;
 const MAX_METRICS_BYTES: u32 = 1 << 20;
 
-/// The capacity of a shard note.
+/// The limits on the metrics that one shard can report.
 const MAX_METRICS: usize = 1000;
 const MAX_NAME_BYTES: usize = 255;
 
@@ -77,7 +77,7 @@ pub(super) struct Welcome {
 pub(super) struct Request {
     pub(super) step: u64,
     /// The shard that the program has just computed.
-    pub(super) done: Option<u32>,
+    pub(super) computed_shard: Option<u32>,
     pub(super) num_samples: u32,
     pub(super) digest: [u8; 32],
     /// Metrics, summed over the samples.
@@ -86,7 +86,7 @@ pub(super) struct Request {
 
 /// The program's next instruction.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(super) enum Answer<'a> {
+pub(super) enum Reply<'a> {
     Compute(u32),
     /// Update the parameters. Holds the metric means over all samples of the step.
     Update(&'a BTreeMap<String, f64>),
@@ -100,20 +100,20 @@ pub(super) enum Answer<'a> {
     Evaluated(&'a BTreeMap<String, f64>),
 }
 
-fn array<const N: usize>(stream: &mut impl Read) -> io::Result<[u8; N]> {
+fn read_array<const N: usize>(stream: &mut impl Read) -> io::Result<[u8; N]> {
     let mut bytes = [0; N];
     stream.read_exact(&mut bytes)?;
     Ok(bytes)
 }
 
 fn read_sized(stream: &mut impl Read, limit: u32) -> io::Result<Vec<u8>> {
-    read_bytes(u32::from_le_bytes(array(stream)?), stream, limit)
+    read_bytes(u32::from_le_bytes(read_array(stream)?), stream, limit)
 }
 
 fn read_bytes(length: u32, stream: &mut impl Read, limit: u32) -> io::Result<Vec<u8>> {
     if length > limit {
-        let what = format!("message of {length} bytes exceeds the limit of {limit}");
-        return Err(io::Error::new(io::ErrorKind::InvalidData, what));
+        let message = format!("message of {length} bytes exceeds the limit of {limit}");
+        return Err(io::Error::new(io::ErrorKind::InvalidData, message));
     }
     let mut bytes = vec![0; length as usize];
     stream.read_exact(&mut bytes)?;
@@ -127,15 +127,15 @@ impl Hello {
 
     /// Describes the program's data. The description must be the same on every rank.
     pub(super) fn samples(&self) -> String {
-        let trained = format!("{} training samples", self.num_samples);
+        let training_set = format!("{} training samples", self.num_samples);
         match self.evaluation {
-            None => trained,
+            None => training_set,
             Some(Evaluation {
                 every,
                 num_chunks,
                 num_samples,
             }) => format!(
-                "{trained} and {num_samples} validation samples, evaluated in {num_chunks} chunks every {every} steps"
+                "{training_set} and {num_samples} validation samples, evaluated in {num_chunks} chunks every {every} steps"
             ),
         }
     }
@@ -160,8 +160,8 @@ impl Hello {
 
     /// Returns the number of values in the first `num_tensors` tensors.
     fn num_values(&self, num_tensors: usize) -> usize {
-        let first = self.tensors.iter().take(num_tensors);
-        first
+        let tensors = self.tensors.iter().take(num_tensors);
+        tensors
             .map(|(_, shape)| shape.iter().product::<usize>())
             .sum()
     }
@@ -187,17 +187,21 @@ impl Request {
     }
 
     pub(super) fn read(stream: &mut impl Read) -> io::Result<Self> {
-        // Read the header in one call, because the program is waiting for the answer.
-        let mut head = &array::<52>(stream)?[..];
-        let head = &mut head;
+        // Read the header in one call, because the program is waiting for the reply.
+        let mut header = &read_array::<52>(stream)?[..];
+        let header = &mut header;
         Ok(Self {
-            step: u64::from_le_bytes(array(head)?),
-            done: u32::from_le_bytes(array(head)?).checked_sub(1),
-            num_samples: u32::from_le_bytes(array(head)?),
-            digest: array(head)?,
-            sums: match read_bytes(u32::from_le_bytes(array(head)?), stream, MAX_METRICS_BYTES)? {
+            step: u64::from_le_bytes(read_array(header)?),
+            computed_shard: u32::from_le_bytes(read_array(header)?).checked_sub(1),
+            num_samples: u32::from_le_bytes(read_array(header)?),
+            digest: read_array(header)?,
+            sums: match read_bytes(
+                u32::from_le_bytes(read_array(header)?),
+                stream,
+                MAX_METRICS_BYTES,
+            )? {
                 json if json.is_empty() => BTreeMap::new(),
-                json => sums(&json)?,
+                json => parse_sums(&json)?,
             },
         })
     }
@@ -216,13 +220,13 @@ fn format_means(means: &BTreeMap<String, f64>) -> io::Result<Vec<u8>> {
 }
 
 /// Parses metrics by name. Numbers are sent as strings because JSON has no NaN.
-fn sums(json: &[u8]) -> io::Result<BTreeMap<String, f64>> {
+fn parse_sums(json: &[u8]) -> io::Result<BTreeMap<String, f64>> {
     let texts: BTreeMap<String, String> = parse_json(json)?;
-    let invalid = |what: String| io::Error::new(io::ErrorKind::InvalidData, what);
+    let invalid = |message: String| io::Error::new(io::ErrorKind::InvalidData, message);
     if texts.len() > MAX_METRICS {
-        let number = texts.len();
+        let count = texts.len();
         return Err(invalid(format!(
-            "{number} metrics exceed the limit of {MAX_METRICS}"
+            "{count} metrics exceed the limit of {MAX_METRICS}"
         )));
     }
     let sum = |(name, text): (String, String)| match text.parse() {
@@ -237,22 +241,22 @@ fn sums(json: &[u8]) -> io::Result<BTreeMap<String, f64>> {
     texts.into_iter().map(sum).collect()
 }
 
-impl Answer<'_> {
-    pub(super) fn write(self, is_first: bool, stream: &mut impl Write) -> io::Result<()> {
-        let (what, shard, step) = match self {
-            Answer::Compute(shard) => (1u32, shard, 0u64),
-            Answer::Update(_) => (2, 0, 0),
-            Answer::LoadState(step) => (3, 0, step),
-            Answer::Finish => (4, 0, 0),
-            Answer::Evaluate(chunk) => (5, chunk, 0),
-            Answer::Evaluated(_) => (6, 0, 0),
+impl Reply<'_> {
+    pub(super) fn write(self, is_rank_zero: bool, stream: &mut impl Write) -> io::Result<()> {
+        let (kind, shard, step) = match self {
+            Reply::Compute(shard) => (1u32, shard, 0u64),
+            Reply::Update(_) => (2, 0, 0),
+            Reply::LoadState(step) => (3, 0, step),
+            Reply::Finish => (4, 0, 0),
+            Reply::Evaluate(chunk) => (5, chunk, 0),
+            Reply::Evaluated(_) => (6, 0, 0),
         };
-        let mut bytes = what.to_le_bytes().to_vec();
+        let mut bytes = kind.to_le_bytes().to_vec();
         bytes.extend(shard.to_le_bytes());
         bytes.extend(step.to_le_bytes());
-        bytes.extend(u32::from(is_first).to_le_bytes());
+        bytes.extend(u32::from(is_rank_zero).to_le_bytes());
         let means = match self {
-            Answer::Update(means) | Answer::Evaluated(means) if !means.is_empty() => {
+            Reply::Update(means) | Reply::Evaluated(means) if !means.is_empty() => {
                 format_means(means)?
             }
             _ => Vec::new(),
@@ -267,7 +271,7 @@ impl Answer<'_> {
 mod tests {
     use super::*;
 
-    fn ask(metrics: &str) -> io::Result<Request> {
+    fn parse_request(metrics: &str) -> io::Result<Request> {
         let mut bytes = 7u64.to_le_bytes().to_vec();
         bytes.extend([4, 0, 0, 0, 16, 0, 0, 0]);
         bytes.extend([9; 32]);
@@ -278,14 +282,14 @@ mod tests {
 
     #[test]
     fn request_with_nan_metric_is_parsed() {
-        let request = ask(r#"{"loss": "nan", "right": "12.5"}"#).unwrap();
+        let request = parse_request(r#"{"loss": "nan", "right": "12.5"}"#).unwrap();
         assert_eq!(
-            (request.step, request.done, request.num_samples),
+            (request.step, request.computed_shard, request.num_samples),
             (7, Some(3), 16)
         );
         assert_eq!(request.sums["right"], 12.5);
         assert!(request.sums["loss"].is_nan());
-        assert_eq!(ask("").unwrap().sums, BTreeMap::new());
+        assert_eq!(parse_request("").unwrap().sums, BTreeMap::new());
     }
 
     #[test]
@@ -293,8 +297,8 @@ mod tests {
         let means = [("a", 0.1 + 0.2), ("b", f64::NAN), ("c", -1e300)];
         let means = means.map(|(name, mean)| (name.to_owned(), mean)).into();
         let mut bytes = Vec::new();
-        Answer::Update(&means).write(true, &mut bytes).unwrap();
-        let read = sums(&bytes[24..]).unwrap();
+        Reply::Update(&means).write(true, &mut bytes).unwrap();
+        let read = parse_sums(&bytes[24..]).unwrap();
         assert_eq!((read["a"], read["c"]), (0.1 + 0.2, -1e300));
         assert!(read["b"].is_nan());
     }
@@ -302,10 +306,12 @@ mod tests {
     #[test]
     fn oversized_or_malformed_metrics_are_rejected() {
         let long = format!("{{\"{}\": \"1\"}}", "a".repeat(300));
-        let many: Vec<String> = (0..2000).map(|one| format!("\"{one}\": \"1\"")).collect();
+        let many: Vec<String> = (0..2000)
+            .map(|index| format!("\"{index}\": \"1\""))
+            .collect();
         let many = format!("{{{}}}", many.join(","));
         for metrics in [&long, &many, r#"{"loss": "much"}"#, "{", "[1]"] {
-            let error = ask(metrics).unwrap_err();
+            let error = parse_request(metrics).unwrap_err();
             assert_eq!(error.kind(), io::ErrorKind::InvalidData, "{error}");
         }
     }

@@ -2,7 +2,7 @@
 
 use super::*;
 
-fn checked(text: &str) -> Result<JobSpec, String> {
+fn parse_and_check(text: &str) -> Result<JobSpec, String> {
     let draft = JobDraft::parse(schema(), text, "job.toml", "folder", &[]);
     let spec = draft.and_then(|draft| check(&draft, Path::new("/project")));
     spec.map_err(|error| error.to_string())
@@ -23,7 +23,7 @@ fn command_reaches_the_ranks_unchanged() {
         ],
     );
     assert!(is_program(&text));
-    let spec = checked(&text).unwrap();
+    let spec = parse_and_check(&text).unwrap();
     assert_eq!(
         (spec.num_shards, spec.workers.max, spec.restarts),
         (2, 2, Some(3))
@@ -46,7 +46,7 @@ fn command_reaches_the_ranks_unchanged() {
 
 #[test]
 fn invalid_job_is_rejected_with_the_offending_key() {
-    for (text, words) in [
+    for (text, expected) in [
         ("[program]\n", "is missing command"),
         ("program.command = []", "command is empty"),
         (
@@ -67,8 +67,8 @@ fn invalid_job_is_rejected_with_the_offending_key() {
             "model",
         ),
     ] {
-        let refused = checked(text).unwrap_err();
-        assert!(refused.contains(words), "{text}: {refused}");
+        let error = parse_and_check(text).unwrap_err();
+        assert!(error.contains(expected), "{text}: {error}");
     }
     assert!(!is_program("model.family = \"mlp\""));
     assert!(!is_program("[program"));
@@ -77,5 +77,5 @@ fn invalid_job_is_rejected_with_the_offending_key() {
 #[test]
 fn job_reference_is_a_valid_job() {
     let reference = schema().reference();
-    checked(&reference).unwrap();
+    parse_and_check(&reference).unwrap();
 }

@@ -1,5 +1,5 @@
 //! The rank's handle to a keeper (the process that supervises a program): starts it, sends it
-//! orders and receives the program's exit status.
+//! requests and receives the program's exit status.
 
 use std::io::{self, BufRead as _, BufReader, Write as _};
 use std::os::unix::process::CommandExt as _;
@@ -9,25 +9,25 @@ use std::thread;
 
 use rustix::process::Signal;
 
-use super::{ExitReason, Launch, Order};
+use super::{ExitReason, Launch, Request};
 
 /// A rank's program. Dropping it kills the program and all of its descendants.
 #[derive(Debug)]
 pub struct Program {
     keeper: Child,
-    orders: ChildStdin,
+    requests: ChildStdin,
 }
 
 impl Program {
     /// Starts a keeper by running `binary` with the argument `keep`, which calls
-    /// [`keep`](super::keep). `on_end` is called with each program's exit status, or with an error
+    /// [`keep`](super::keep). `on_exit` is called with each program's exit status, or with an error
     /// if the keeper itself exits.
     ///
     /// # Errors
     /// Returns an error if the process or its reader thread cannot be spawned.
     pub fn new(
         binary: &Path,
-        on_end: impl Fn(io::Result<ExitReason>) + Send + 'static,
+        on_exit: impl Fn(io::Result<ExitReason>) + Send + 'static,
     ) -> io::Result<Self> {
         let mut keeper = Command::new(binary)
             .arg0("muster")
@@ -36,27 +36,27 @@ impl Program {
             .stdout(Stdio::piped())
             .process_group(0)
             .spawn()?;
-        let (orders, events) = (keeper.stdin.take(), keeper.stdout.take());
-        let (orders, events) = orders.zip(events).ok_or(io::ErrorKind::BrokenPipe)?;
+        let (requests, events) = (keeper.stdin.take(), keeper.stdout.take());
+        let (requests, events) = requests.zip(events).ok_or(io::ErrorKind::BrokenPipe)?;
         thread::Builder::new()
             .name("keeper".to_owned())
             .spawn(move || {
                 for line in BufReader::new(events).lines() {
-                    let ending = line.and_then(|line| Ok(serde_json::from_str(&line)?));
-                    let is_last = ending.is_err();
-                    on_end(ending);
+                    let exit_reason = line.and_then(|line| Ok(serde_json::from_str(&line)?));
+                    let is_last = exit_reason.is_err();
+                    on_exit(exit_reason);
                     if is_last {
                         return;
                     }
                 }
-                on_end(Err(io::ErrorKind::UnexpectedEof.into()));
+                on_exit(Err(io::ErrorKind::UnexpectedEof.into()));
             })?;
-        Ok(Self { keeper, orders })
+        Ok(Self { keeper, requests })
     }
 
-    fn order(&mut self, order: &Order) -> io::Result<()> {
-        let line = serde_json::to_string(order)?;
-        writeln!(self.orders, "{line}")
+    fn send(&mut self, request: &Request) -> io::Result<()> {
+        let line = serde_json::to_string(request)?;
+        writeln!(self.requests, "{line}")
     }
 
     /// Prepares an interpreter for a Python program by importing `modules` or, by default, the slow
@@ -70,7 +70,7 @@ impl Program {
             return Ok(());
         }
         let launch = launch.clone();
-        self.order(&Order::Prepare { launch, modules })
+        self.send(&Request::Prepare { launch, modules })
     }
 
     /// Starts the program. The previous one must have exited.
@@ -78,7 +78,7 @@ impl Program {
     /// # Errors
     /// Returns an error if the keeper has exited.
     pub fn run(&mut self, launch: Launch) -> io::Result<()> {
-        self.order(&Order::Run(launch))
+        self.send(&Request::Run(launch))
     }
 
     /// Sends a signal to the program's process group. Does nothing if the program has exited.
@@ -86,7 +86,7 @@ impl Program {
     /// # Errors
     /// Returns an error if the keeper has exited.
     pub fn signal(&mut self, signal: Signal) -> io::Result<()> {
-        self.order(&Order::Signal(signal.as_raw()))
+        self.send(&Request::Signal(signal.as_raw()))
     }
 }
 

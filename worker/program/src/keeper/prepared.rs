@@ -9,25 +9,26 @@ use std::thread;
 use rustix::process::Pid;
 use serde::Deserialize;
 
-use super::{ExitReason, Launch, log};
+use super::{ExitReason, Launch, log_output};
 
 /// The interpreter's script. It is sent as the first line of input to keep it out of process
 /// listings.
-const PROGRAM: &str = include_str!("prepared.py");
-const READ_PROGRAM: &str = "import json; exec(json.loads(open(0, 'rb', 0, closefd=False).readline()), {'__name__': 'muster'})";
+const SERVER_SCRIPT: &str = include_str!("prepared.py");
+const BOOTSTRAP_CODE: &str = "import json; exec(json.loads(open(0, 'rb', 0, closefd=False).readline()), {'__name__': 'muster'})";
 
 /// An event from the interpreter about the program that it forked.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum Event {
     Started(i32),
-    Ended(ExitReason),
+    #[serde(rename = "ended")]
+    Exited(ExitReason),
 }
 
 /// A running interpreter. Dropping it kills the process.
 pub(super) struct Interpreter {
     child: Child,
-    orders: ChildStdin,
+    requests: ChildStdin,
 }
 
 impl Launch {
@@ -37,11 +38,9 @@ impl Launch {
     pub(super) fn script(&self) -> Option<&[String]> {
         let (program, rest) = self.command.split_first()?;
         let name = Path::new(program).file_name()?.to_str()?;
-        let is_python = name.strip_prefix("python").is_some_and(|version| {
-            version
-                .chars()
-                .all(|one| one.is_ascii_digit() || one == '.')
-        });
+        let is_python = name
+            .strip_prefix("python")
+            .is_some_and(|version| version.chars().all(|c| c.is_ascii_digit() || c == '.'));
         let rest = match rest.split_first() {
             Some((first, rest)) if first == "-u" => rest,
             _ => rest,
@@ -65,11 +64,11 @@ impl Launch {
         let imports = text.lines().map(str::trim_start);
         let mut imports =
             imports.filter(|line| line.starts_with("import ") || line.starts_with("from "));
-        let names_torch = |line: &str| {
-            let mut words = line.split(|one: char| !one.is_alphanumeric() && one != '_');
+        let mentions_torch = |line: &str| {
+            let mut words = line.split(|c: char| !c.is_alphanumeric() && c != '_');
             words.any(|word| word == "torch")
         };
-        match imports.any(names_torch) {
+        match imports.any(mentions_torch) {
             true => vec!["torch".to_owned()],
             false => Vec::new(),
         }
@@ -87,23 +86,23 @@ impl Interpreter {
         let python = launch.command.first().ok_or(io::ErrorKind::NotFound)?;
         let script = launch.script().ok_or(io::ErrorKind::InvalidInput)?;
         let mut child = Command::new(python)
-            .args(["-c", READ_PROGRAM])
+            .args(["-c", BOOTSTRAP_CODE])
             // Lets users find the program by name in a process listing.
             .args(script)
             .current_dir(&launch.folder)
             .envs(launch.variables.iter().map(|(name, value)| (name, value)))
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
-            .stderr(log()?)
+            .stderr(log_output()?)
             .process_group(0)
             .spawn()?;
-        let (orders, events) = (child.stdin.take(), child.stdout.take());
-        let (mut orders, events) = orders.zip(events).ok_or(io::ErrorKind::BrokenPipe)?;
-        let first = [
-            serde_json::to_string(PROGRAM)?,
+        let (requests, events) = (child.stdin.take(), child.stdout.take());
+        let (mut requests, events) = requests.zip(events).ok_or(io::ErrorKind::BrokenPipe)?;
+        let preamble = [
+            serde_json::to_string(SERVER_SCRIPT)?,
             serde_json::to_string(modules)?,
         ];
-        writeln!(orders, "{}", first.join("\n"))?;
+        writeln!(requests, "{}", preamble.join("\n"))?;
         thread::Builder::new()
             .name("interpreter".to_owned())
             .spawn(move || {
@@ -114,7 +113,7 @@ impl Interpreter {
                 }
                 on_event(None);
             })?;
-        Ok(Self { child, orders })
+        Ok(Self { child, requests })
     }
 
     pub(super) fn pid(&self) -> Pid {
@@ -123,12 +122,12 @@ impl Interpreter {
 
     /// Asks the interpreter to fork a program.
     pub(super) fn run(&mut self, launch: &Launch) -> io::Result<()> {
-        let order = serde_json::json!({
+        let request = serde_json::json!({
             "arguments": launch.script(),
             "folder": launch.folder,
             "variables": launch.variables.iter().cloned().collect::<std::collections::BTreeMap<_, _>>(),
         });
-        writeln!(self.orders, "{order}")
+        writeln!(self.requests, "{request}")
     }
 }
 
@@ -146,7 +145,7 @@ mod tests {
     #[test]
     fn python_scripts_and_modules_are_recognized_by_their_command() {
         let launch = |command: &[&str]| Launch {
-            command: command.iter().map(|&one| one.to_owned()).collect(),
+            command: command.iter().map(|&word| word.to_owned()).collect(),
             folder: ".".into(),
             variables: Vec::new(),
         };

@@ -13,37 +13,38 @@ impl Client {
             .set_read_timeout(Some(Duration::from_secs(20)))
             .unwrap();
         stream.write_all(&[0]).unwrap();
-        stream.write_all(&VALIDATION.to_le_bytes()).unwrap();
+        stream.write_all(&MAGIC_NUMBER.to_le_bytes()).unwrap();
         Self(stream)
     }
 
-    fn ask(&mut self, opcode: u8, texts: &[&str]) {
+    fn send(&mut self, opcode: u8, texts: &[&str]) {
         let mut bytes = vec![opcode];
         texts
             .iter()
-            .for_each(|text| put(&mut bytes, text.as_bytes()));
+            .for_each(|text| write_string(&mut bytes, text.as_bytes()));
         self.0.write_all(&bytes).unwrap();
     }
 
-    fn ask_all(&mut self, opcode: u8, keys: &[&str]) {
+    fn send_list(&mut self, opcode: u8, keys: &[&str]) {
         let mut bytes = vec![opcode];
         bytes.extend((keys.len() as u64).to_le_bytes());
-        keys.iter().for_each(|key| put(&mut bytes, key.as_bytes()));
+        keys.iter()
+            .for_each(|key| write_string(&mut bytes, key.as_bytes()));
         self.0.write_all(&bytes).unwrap();
     }
 
-    fn add(&mut self, key: &str, by: i64) -> i64 {
-        self.ask(4, &[key]);
-        self.0.write_all(&by.to_le_bytes()).unwrap();
-        i64::from_le_bytes(array(&mut self.0).unwrap())
+    fn add(&mut self, key: &str, increment: i64) -> i64 {
+        self.send(4, &[key]);
+        self.0.write_all(&increment.to_le_bytes()).unwrap();
+        i64::from_le_bytes(read_array(&mut self.0).unwrap())
     }
 
-    fn text(&mut self) -> String {
-        String::from_utf8(text(&mut self.0).unwrap()).unwrap()
+    fn receive_string(&mut self) -> String {
+        String::from_utf8(read_string(&mut self.0).unwrap()).unwrap()
     }
 
-    fn byte(&mut self) -> u8 {
-        let [byte] = array(&mut self.0).unwrap();
+    fn receive_byte(&mut self) -> u8 {
+        let [byte] = read_array(&mut self.0).unwrap();
         byte
     }
 }
@@ -55,16 +56,23 @@ fn store() -> Store {
 #[test]
 fn wait_returns_once_all_keys_exist() {
     let store = store();
-    let (mut one, mut other) = (Client::new(&store), Client::new(&store));
-    assert_eq!((other.add("ranks", 1), other.add("ranks", 2)), (1, 3));
-    one.ask_all(5, &["a", "b"]);
-    assert_eq!(one.byte(), 1, "the keys do not exist yet");
-    one.ask_all(6, &["a", "b"]);
-    other.ask(1, &["a", "1"]);
-    other.ask(1, &["b", "2"]);
-    assert_eq!(one.byte(), 0);
-    one.ask_all(10, &["a", "b", "none"]);
-    assert_eq!([one.text(), one.text(), one.text()], ["1", "2", ""]);
+    let (mut first, mut second) = (Client::new(&store), Client::new(&store));
+    assert_eq!((second.add("ranks", 1), second.add("ranks", 2)), (1, 3));
+    first.send_list(5, &["a", "b"]);
+    assert_eq!(first.receive_byte(), 1, "the keys do not exist yet");
+    first.send_list(6, &["a", "b"]);
+    second.send(1, &["a", "1"]);
+    second.send(1, &["b", "2"]);
+    assert_eq!(first.receive_byte(), 0);
+    first.send_list(10, &["a", "b", "none"]);
+    assert_eq!(
+        [
+            first.receive_string(),
+            first.receive_string(),
+            first.receive_string()
+        ],
+        ["1", "2", ""]
+    );
     assert!(store.was_used());
 }
 
@@ -72,18 +80,22 @@ fn wait_returns_once_all_keys_exist() {
 fn compare_and_set_replaces_only_the_expected_value() {
     let store = store();
     let mut client = Client::new(&store);
-    for (expected, value, now) in [
+    for (expected, value, current) in [
         ("x", "1", "x"),
         ("", "1", "1"),
         ("", "2", "1"),
         ("1", "2", "2"),
     ] {
-        client.ask(2, &["key", expected, value]);
-        assert_eq!(client.text(), now, "{expected:?} to {value:?}");
+        client.send(2, &["key", expected, value]);
+        assert_eq!(
+            client.receive_string(),
+            current,
+            "{expected:?} to {value:?}"
+        );
     }
-    client.ask(9, &["key", "3"]);
-    client.ask(3, &["key"]);
-    assert_eq!(client.text(), "23");
+    client.send(9, &["key", "3"]);
+    client.send(3, &["key"]);
+    assert_eq!(client.receive_string(), "23");
 }
 
 #[test]
@@ -96,7 +108,7 @@ fn invalid_clients_and_clients_of_a_dropped_store_are_disconnected() {
     let _ = invalid_client.read_to_end(&mut rest);
     assert_eq!(rest, b"");
     let mut client = Client::new(&store);
-    client.ask_all(6, &["never"]);
+    client.send_list(6, &["never"]);
     drop(store);
     assert_eq!(client.0.read(&mut [0]).unwrap_or(0), 0);
 }

@@ -3,45 +3,45 @@
 use super::*;
 
 /// Returns an agent that has adopted process 7, started by an earlier daemon with this key.
-fn adopting(key: v1::RankKey) -> Agent {
+fn agent_with_adopted_process(key: v1::RankKey) -> Agent {
     let mut agent = Agent::new(v1::RegisterWorker::default());
-    last(&mut agent, [Input::Adopted { key, pid: 77 }]);
+    last_outputs(&mut agent, [Input::Adopted { key, pid: 77 }]);
     agent
 }
 
 #[test]
 fn reconnected_process_is_registered_with_its_resent_reports() {
-    let mut agent = adopting(key(1, 2));
-    let back = [
+    let mut agent = agent_with_adopted_process(key(1, 2));
+    let inputs = [
         Input::RankReturned(key(2, 0)),
         report(key(2, 0), ready("127.0.0.1:4000")),
         report(key(2, 0), part(5)),
     ];
     assert_eq!(
-        last(&mut agent, back),
+        last_outputs(&mut agent, inputs),
         [],
         "no coordinator is connected yet"
     );
-    let (ranks, rest) = reconnect(&mut agent);
-    assert_eq!(ranks, [runs(key(2, 0), "127.0.0.1:4000")]);
-    assert_eq!(rest, [reported(key(2, 0), part(5))]);
+    let (ranks, resent) = reconnect(&mut agent);
+    assert_eq!(ranks, [running_rank(key(2, 0), "127.0.0.1:4000")]);
+    assert_eq!(resent, [report_output(key(2, 0), part(5))]);
     assert_eq!(
-        last(&mut agent, [assignment(key(2, 0))]),
+        last_outputs(&mut agent, [assignment(key(2, 0))]),
         [],
         "the process already has that assignment"
     );
     assert_eq!(
-        last(&mut agent, [assignment(key(3, 1))]),
-        [assigned(key(3, 1))]
+        last_outputs(&mut agent, [assignment(key(3, 1))]),
+        [assignment_output(key(3, 1))]
     );
 }
 
 #[test]
 fn assignment_lost_with_a_daemon_is_resent() {
     // The earlier daemon recorded forwarding generation 3, but the process never received it.
-    let mut agent = adopting(key(3, 1));
-    last(&mut agent, [Input::Connected]);
-    let sent = last(&mut agent, [Input::RankReturned(key(2, 0))]);
+    let mut agent = agent_with_adopted_process(key(3, 1));
+    last_outputs(&mut agent, [Input::Connected]);
+    let sent = last_outputs(&mut agent, [Input::RankReturned(key(2, 0))]);
     let started = v1::RankStarted {
         key: Some(key(2, 0)),
         pid: 77,
@@ -52,27 +52,36 @@ fn assignment_lost_with_a_daemon_is_resent() {
         "the coordinator must learn the process's actual key"
     );
     assert_eq!(
-        last(&mut agent, [assignment(key(3, 1))]),
-        [assigned(key(3, 1))]
+        last_outputs(&mut agent, [assignment(key(3, 1))]),
+        [assignment_output(key(3, 1))]
     );
 }
 
 #[test]
 fn process_that_reconnects_late_receives_queued_messages() {
-    let mut agent = adopting(key(2, 0));
-    last(&mut agent, [Input::Connected, assignment(key(3, 1))]);
-    assert_eq!(last(&mut agent, [order(key(3, 1), stop())]), []);
-    let sent = last(&mut agent, [Input::RankReturned(key(2, 0))]);
-    let stop = ToRank::Order(order_of(key(3, 1), stop()));
-    assert_eq!(sent, [assigned(key(3, 1)), Output::ToRank(key(3, 1), stop)]);
+    let mut agent = agent_with_adopted_process(key(2, 0));
+    last_outputs(&mut agent, [Input::Connected, assignment(key(3, 1))]);
+    assert_eq!(last_outputs(&mut agent, [order(key(3, 1), stop())]), []);
+    let sent = last_outputs(&mut agent, [Input::RankReturned(key(2, 0))]);
+    let stop = ToRank::Order(order_message(key(3, 1), stop()));
+    assert_eq!(
+        sent,
+        [
+            assignment_output(key(3, 1)),
+            Output::ToRank(key(3, 1), stop)
+        ]
+    );
 }
 
 #[test]
 fn process_that_lost_its_first_assignment_is_left_out_of_hello_and_reassigned() {
-    let mut agent = adopting(key(1, 2));
-    assert_eq!(last(&mut agent, [Input::RankConnected(key(1, 2))]), []);
+    let mut agent = agent_with_adopted_process(key(1, 2));
+    assert_eq!(
+        last_outputs(&mut agent, [Input::RankConnected(key(1, 2))]),
+        []
+    );
     assert_eq!(reconnect(&mut agent), (Vec::new(), Vec::new()));
-    let sent = last(&mut agent, [assignment(key(1, 2))]);
+    let sent = last_outputs(&mut agent, [assignment(key(1, 2))]);
     let started = v1::RankStarted {
         key: Some(key(1, 2)),
         pid: 77,
@@ -80,12 +89,12 @@ fn process_that_lost_its_first_assignment_is_left_out_of_hello_and_reassigned() 
     assert_eq!(
         sent,
         [
-            assigned(key(1, 2)),
+            assignment_output(key(1, 2)),
             Output::ToCoordinator(ToCoordinator::Started(started))
         ]
     );
     assert_eq!(
-        last(&mut agent, [assignment(key(1, 2))]),
+        last_outputs(&mut agent, [assignment(key(1, 2))]),
         [],
         "a repeated assignment is ignored"
     );
@@ -93,30 +102,30 @@ fn process_that_lost_its_first_assignment_is_left_out_of_hello_and_reassigned() 
 
 #[test]
 fn unassigned_process_already_reported_as_running_is_killed() {
-    let mut agent = adopting(key(1, 2));
-    last(&mut agent, [Input::Connected]);
+    let mut agent = agent_with_adopted_process(key(1, 2));
+    last_outputs(&mut agent, [Input::Connected]);
     assert_eq!(
-        last(&mut agent, [Input::RankConnected(key(1, 2))]),
+        last_outputs(&mut agent, [Input::RankConnected(key(1, 2))]),
         [Output::Kill(key(1, 2))]
     );
     assert_eq!(
-        last(&mut agent, [exited(key(1, 2))]),
-        [reported_exit(key(1, 2))]
+        last_outputs(&mut agent, [exited_input(key(1, 2))]),
+        [exit_output(key(1, 2))]
     );
 }
 
 #[test]
 fn exit_while_disconnected_is_reported_and_forgotten_on_request() {
-    let mut agent = adopting(key(1, 2));
-    assert_eq!(last(&mut agent, [exited(key(1, 2))]), []);
-    let (ranks, rest) = reconnect(&mut agent);
-    assert_eq!((ranks, rest), (Vec::new(), vec![reported_exit(key(1, 2))]));
+    let mut agent = agent_with_adopted_process(key(1, 2));
+    assert_eq!(last_outputs(&mut agent, [exited_input(key(1, 2))]), []);
+    let (ranks, resent) = reconnect(&mut agent);
+    assert_eq!((ranks, resent), (Vec::new(), vec![exit_output(key(1, 2))]));
     assert_eq!(
-        last(&mut agent, [assignment(key(2, 0))]),
+        last_outputs(&mut agent, [assignment(key(2, 0))]),
         [],
         "no replacement process is started"
     );
-    assert!(agent.knows(&place(&key(1, 2))));
-    last(&mut agent, [end(7)]);
-    assert!(!agent.knows(&place(&key(1, 2))));
+    assert!(agent.is_tracking(&place(&key(1, 2))));
+    last_outputs(&mut agent, [end_process(7)]);
+    assert!(!agent.is_tracking(&place(&key(1, 2))));
 }

@@ -4,7 +4,7 @@ use super::*;
 
 #[test]
 fn superseded_stream_does_not_stop_the_worker() {
-    let mut agent = running(key(1, 0));
+    let mut agent = running_agent(key(1, 0));
     let refused = |superseded| {
         let reason = "why".to_owned();
         Input::FromCoordinator(FromCoordinator::Refused(v1::Refused {
@@ -13,76 +13,80 @@ fn superseded_stream_does_not_stop_the_worker() {
             ..v1::Refused::default()
         }))
     };
-    assert_eq!(last(&mut agent, [refused(true)]), []);
+    assert_eq!(last_outputs(&mut agent, [refused(true)]), []);
     assert_eq!(
-        last(&mut agent, [refused(false)]),
+        last_outputs(&mut agent, [refused(false)]),
         [Output::Refused("why".to_owned())]
     );
 }
 
 #[test]
 fn closed_report_is_resent_until_the_process_enters_another_world() {
-    let mut agent = running(key(1, 2));
+    let mut agent = running_agent(key(1, 2));
     let outcome = closed();
     // An informational report does not replace the one that must be resent.
     let informational = Report::CheckpointUnwritten(v1::CheckpointUnwritten::default());
     let reports = [&outcome, &informational].map(|outcome| report(key(1, 2), outcome.clone()));
     let inputs = [Input::Disconnected].into_iter().chain(reports);
-    assert_eq!(last(&mut agent, inputs), [], "no coordinator is connected");
+    assert_eq!(
+        last_outputs(&mut agent, inputs),
+        [],
+        "no coordinator is connected"
+    );
     for _ in 0..2 {
-        let (ranks, rest) = reconnect(&mut agent);
-        assert_eq!(ranks, [runs(key(1, 2), "127.0.0.1:4000")]);
-        assert_eq!(rest, [reported(key(1, 2), outcome.clone())]);
+        let (ranks, resent) = reconnect(&mut agent);
+        assert_eq!(ranks, [running_rank(key(1, 2), "127.0.0.1:4000")]);
+        assert_eq!(resent, [report_output(key(1, 2), outcome.clone())]);
     }
-    last(&mut agent, [assignment(key(2, 0))]);
+    last_outputs(&mut agent, [assignment(key(2, 0))]);
     assert_eq!(reconnect(&mut agent).1, []);
 }
 
 #[test]
 fn holdings_of_an_exited_process_are_not_resent() {
-    let mut agent = running(key(1, 2));
-    let inputs = [report(key(1, 2), closed()), exited(key(1, 2))];
-    last(&mut agent, inputs);
+    let mut agent = running_agent(key(1, 2));
+    let inputs = [report(key(1, 2), closed()), exited_input(key(1, 2))];
+    last_outputs(&mut agent, inputs);
     assert_eq!(
         reconnect(&mut agent),
-        (vec![], vec![reported_exit(key(1, 2))])
+        (vec![], vec![exit_output(key(1, 2))])
     );
 }
 
 #[test]
 fn reports_from_an_older_world_are_forwarded_but_not_stored() {
-    let mut agent = running(key(1, 2));
-    last(&mut agent, [assignment(key(2, 0))]);
+    let mut agent = running_agent(key(1, 2));
+    last_outputs(&mut agent, [assignment(key(2, 0))]);
     for late in [
         closed(),
         done(4),
         Report::CheckpointDamaged(v1::CheckpointDamaged::default()),
     ] {
         assert_eq!(
-            last(&mut agent, [report(key(1, 2), late.clone())]),
-            [reported(key(1, 2), late)]
+            last_outputs(&mut agent, [report(key(1, 2), late.clone())]),
+            [report_output(key(1, 2), late)]
         );
     }
     assert_eq!(reconnect(&mut agent).1, []);
     // A failed process cannot take part in later worlds either.
     let failed = Report::Failed(v1::Failed::default());
-    last(&mut agent, [report(key(1, 2), failed.clone())]);
-    last(&mut agent, [assignment(key(3, 0))]);
-    assert_eq!(reconnect(&mut agent).1, [reported(key(3, 0), failed)]);
+    last_outputs(&mut agent, [report(key(1, 2), failed.clone())]);
+    last_outputs(&mut agent, [assignment(key(3, 0))]);
+    assert_eq!(reconnect(&mut agent).1, [report_output(key(3, 0), failed)]);
 }
 
 #[test]
 fn address_reported_in_an_earlier_world_is_kept() {
-    let mut agent = running(key(0, 0));
+    let mut agent = running_agent(key(0, 0));
     let late = report(key(0, 0), ready("127.0.0.1:4001"));
-    last(&mut agent, [assignment(key(2, 0)), late]);
+    last_outputs(&mut agent, [assignment(key(2, 0)), late]);
     let (ranks, _) = reconnect(&mut agent);
-    assert_eq!(ranks, [runs(key(2, 0), "127.0.0.1:4001")]);
+    assert_eq!(ranks, [running_rank(key(2, 0), "127.0.0.1:4001")]);
 }
 
 #[test]
 fn reports_that_may_have_been_lost_are_resent_on_a_new_stream() {
-    let mut agent = running(key(1, 0));
+    let mut agent = running_agent(key(1, 0));
     let inputs = [
         report(key(1, 0), part(1)),
         report(key(1, 0), part(2)),
@@ -90,25 +94,28 @@ fn reports_that_may_have_been_lost_are_resent_on_a_new_stream() {
         order(key(1, 0), committed(1)),
         Input::Disconnected,
     ];
-    last(&mut agent, inputs);
+    last_outputs(&mut agent, inputs);
     assert_eq!(
-        last(&mut agent, [report(key(1, 0), done(2))]),
+        last_outputs(&mut agent, [report(key(1, 0), done(2))]),
         [],
         "no coordinator is connected"
     );
-    let (ranks, rest) = reconnect(&mut agent);
-    assert_eq!(ranks, [runs(key(1, 0), "127.0.0.1:4000")]);
+    let (ranks, resent) = reconnect(&mut agent);
+    assert_eq!(ranks, [running_rank(key(1, 0), "127.0.0.1:4000")]);
     assert_eq!(
-        rest,
-        [reported(key(1, 0), part(2)), reported(key(1, 0), done(2))]
+        resent,
+        [
+            report_output(key(1, 0), part(2)),
+            report_output(key(1, 0), done(2))
+        ]
     );
 }
 
 #[test]
 fn checkpoint_parts_survive_a_new_world_but_not_a_new_history() {
-    let mut agent = running(key(1, 2));
+    let mut agent = running_agent(key(1, 2));
     let late = report(key(1, 2), part(8));
-    last(
+    last_outputs(
         &mut agent,
         [
             report(key(1, 2), part(4)),
@@ -116,16 +123,19 @@ fn checkpoint_parts_survive_a_new_world_but_not_a_new_history() {
             late.clone(),
         ],
     );
-    let (_, rest) = reconnect(&mut agent);
+    let (_, resent) = reconnect(&mut agent);
     assert_eq!(
-        rest,
-        [reported(key(2, 0), part(4)), reported(key(2, 0), part(8))]
+        resent,
+        [
+            report_output(key(2, 0), part(4)),
+            report_output(key(2, 0), part(8))
+        ]
     );
     // The order applies to the whole history, so it may name the older world.
-    last(&mut agent, [order(key(1, 2), committed(4))]);
-    let (_, rest) = reconnect(&mut agent);
-    assert_eq!(rest, [reported(key(2, 0), part(8))]);
-    let fallen_back = in_history(2, key(3, 0));
-    last(&mut agent, [assignment(fallen_back), late]);
+    last_outputs(&mut agent, [order(key(1, 2), committed(4))]);
+    let (_, resent) = reconnect(&mut agent);
+    assert_eq!(resent, [report_output(key(2, 0), part(8))]);
+    let rolled_back = with_history(2, key(3, 0));
+    last_outputs(&mut agent, [assignment(rolled_back), late]);
     assert_eq!(reconnect(&mut agent).1, []);
 }

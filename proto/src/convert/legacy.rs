@@ -8,13 +8,13 @@ use muster_cluster::job::{Decides, Error, JobSpec, Table, Work};
 use muster_cluster::state::LedgerEntry;
 
 use super::error::BadMessage;
-use super::spec::{check, checkpoint_from, workers_from};
+use super::spec::{checkpoint_from_proto, validate, workers_from_proto};
 use super::values::job_name;
 use crate::v1;
 
 /// Rebuilds a job from its text and its later changes. If this build cannot resolve the text, the
 /// job and the snapshot still load: the job keeps its name, worker settings, checkpoints and text.
-pub(super) fn job(
+pub(super) fn rebuild_job(
     submission: Option<v1::Submit>,
     stored: Option<v1::StoredJobSpec>,
     ledger: &[LedgerEntry],
@@ -22,15 +22,15 @@ pub(super) fn job(
 ) -> Result<JobSpec, BadMessage> {
     let submission = Submission::from(submission.ok_or(BadMessage::Missing("submission"))?);
     let stored = stored.ok_or(BadMessage::Missing("spec"))?;
-    let workers = workers_from(stored.workers)?;
-    let checkpoint = checkpoint_from(stored.checkpoint)?;
+    let workers = workers_from_proto(stored.workers)?;
+    let checkpoint = checkpoint_from_proto(stored.checkpoint)?;
     if let Ok(spec) = resolve_job(&submission) {
         let spec = JobSpec {
             workers,
             checkpoint: checkpoint.clone(),
             ..spec
         };
-        if check(&spec).is_ok() {
+        if validate(&spec).is_ok() {
             return Ok(spec);
         }
     }
@@ -51,7 +51,7 @@ pub(super) fn job(
             table,
         },
     };
-    check(&spec)?;
+    validate(&spec)?;
     Ok(spec)
 }
 
@@ -66,7 +66,7 @@ mod tests {
     use super::super::{LogEntry, job_of, job_state, job_to};
     use super::*;
 
-    const TEXT: &str = "name = \"a\"";
+    const JOB_TEXT: &str = "name = \"a\"";
 
     fn submit(submission: Submission, spec: Option<JobSpec>) -> Stamped {
         let spec = spec.map(Box::new);
@@ -79,7 +79,7 @@ mod tests {
 
     fn submission() -> Submission {
         Submission {
-            draft: TEXT.to_owned(),
+            draft: JOB_TEXT.to_owned(),
             owner: "ann".to_owned(),
             fresh: true,
             rules: RULES,
@@ -88,7 +88,7 @@ mod tests {
     }
 
     /// Returns the test job, scaled to three workers.
-    fn scaled() -> JobSpec {
+    fn scaled_spec() -> JobSpec {
         let workers = WorkersSpec {
             max: 3,
             ..spec().workers
@@ -97,7 +97,7 @@ mod tests {
     }
 
     /// Returns a job as an older build stored it, scaled after its submission.
-    fn stored() -> v1::JobState {
+    fn legacy_job_state() -> v1::JobState {
         let mut state = ClusterState::default();
         state.apply(submit(submission(), Some(spec()))).unwrap();
         let (name, job) = state.jobs.first_key_value().unwrap();
@@ -105,7 +105,7 @@ mod tests {
             workers,
             checkpoint,
             ..
-        } = job_to(&scaled());
+        } = job_to(&scaled_spec());
         v1::JobState {
             submission: Some((&submission()).into()),
             spec: Some(v1::StoredJobSpec {
@@ -121,23 +121,23 @@ mod tests {
     #[test]
     fn stored_text_is_resolved_and_later_changes_are_kept() {
         let resolve_job = |submission: &Submission| {
-            assert_eq!(submission.draft, TEXT);
+            assert_eq!(submission.draft, JOB_TEXT);
             Ok(spec())
         };
-        let (_, job) = job_of(stored(), &resolve_job).unwrap();
-        assert_eq!(job.spec, scaled());
+        let (_, job) = job_of(legacy_job_state(), &resolve_job).unwrap();
+        assert_eq!(job.spec, scaled_spec());
     }
 
     #[test]
     fn job_with_unresolvable_text_is_kept() {
-        let refuse = |_: &Submission| Err(Error::new("a", "the job has no model"));
-        let (name, job) = job_of(stored(), &refuse).unwrap();
+        let reject = |_: &Submission| Err(Error::new("a", "the job has no model"));
+        let (name, job) = job_of(legacy_job_state(), &reject).unwrap();
         assert_eq!(job.spec.name, name);
-        assert_eq!(job.spec.workers, scaled().workers);
-        assert_eq!(job.spec.checkpoint, scaled().checkpoint);
-        assert_eq!(job.spec.work.table.get("draft"), Some(TEXT));
-        let (_, again) = job_of(job_state(&name, &job), &refuse).unwrap();
-        assert_eq!(again.spec, job.spec);
+        assert_eq!(job.spec.workers, scaled_spec().workers);
+        assert_eq!(job.spec.checkpoint, scaled_spec().checkpoint);
+        assert_eq!(job.spec.work.table.get("draft"), Some(JOB_TEXT));
+        let (_, reloaded) = job_of(job_state(&name, &job), &reject).unwrap();
+        assert_eq!(reloaded.spec, job.spec);
     }
 
     #[test]
@@ -162,12 +162,12 @@ mod tests {
     #[test]
     fn submission_with_spec_omits_its_text() {
         let entry = LogEntry::Command(submit(submission(), Some(spec()))).encode();
-        let rest = Submission {
+        let stripped = Submission {
             fresh: true,
             rules: RULES,
             ..Submission::default()
         };
-        let expected = LogEntry::Command(submit(rest, Some(spec())));
+        let expected = LogEntry::Command(submit(stripped, Some(spec())));
         assert_eq!(LogEntry::decode(&entry), Ok(expected));
     }
 
