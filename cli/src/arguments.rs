@@ -9,13 +9,13 @@ use crate::failure::Failure;
 pub(crate) const DEFAULT_PORT: u16 = 4600;
 
 /// Parses a number whose type excludes zero.
-pub(crate) fn at_least_one<T: std::str::FromStr>(text: &str) -> Result<T, String> {
+pub(crate) fn parse_nonzero<T: std::str::FromStr>(text: &str) -> Result<T, String> {
     let number = text.parse().ok();
     number.ok_or_else(|| "expected an integer of at least 1".to_owned())
 }
 
 /// Parses the number of coordinators in a group.
-pub(crate) fn one_three_or_five(text: &str) -> Result<u32, String> {
+pub(crate) fn parse_group_size(text: &str) -> Result<u32, String> {
     match text.parse() {
         Ok(number @ (1 | 3 | 5)) => Ok(number),
         _ => Err("expected 1, 3 or 5 (a majority of the coordinators must be running)".to_owned()),
@@ -23,13 +23,13 @@ pub(crate) fn one_three_or_five(text: &str) -> Result<u32, String> {
 }
 
 /// Validates a `HOST:PORT` address to connect to or listen on.
-pub(crate) fn address(text: &str) -> Result<String, String> {
+pub(crate) fn parse_address(text: &str) -> Result<String, String> {
     muster_proto::address::endpoint(text)?;
     Ok(text.to_owned())
 }
 
 /// Parses one member of --peers.
-pub(crate) fn member(text: &str) -> Result<(u64, String), String> {
+pub(crate) fn parse_member(text: &str) -> Result<(u64, String), String> {
     let expected = "expected NUMBER=HOST:PORT, such as 1=10.0.0.1:4600";
     let (id, address) = text.split_once('=').ok_or(expected)?;
     let id = id.parse().ok().filter(|id| *id > 0);
@@ -40,9 +40,9 @@ pub(crate) fn member(text: &str) -> Result<(u64, String), String> {
 }
 
 /// Returns the addresses in --peers, keyed by member number.
-pub(crate) fn peers(given: Vec<(u64, String)>) -> Result<BTreeMap<u64, String>, Failure> {
+pub(crate) fn peer_map(members: Vec<(u64, String)>) -> Result<BTreeMap<u64, String>, Failure> {
     let mut peers = BTreeMap::new();
-    for (id, address) in given {
+    for (id, address) in members {
         if let Some(other) = peers.insert(id, address.clone()) {
             return Err(Failure::bad_input(format!(
                 "--peers: {other} and {address} are both member {id}; member numbers must \
@@ -55,9 +55,9 @@ pub(crate) fn peers(given: Vec<(u64, String)>) -> Result<BTreeMap<u64, String>, 
 
 /// Returns the user's persistent state directory: `--state` or `MUSTER_STATE`, or else `muster` in
 /// the XDG state directory.
-pub(crate) fn state_folder(given: Option<&Path>) -> Result<PathBuf, Failure> {
-    if let Some(given) = given {
-        return Ok(std::path::absolute(given)?);
+pub(crate) fn state_folder(explicit: Option<&Path>) -> Result<PathBuf, Failure> {
+    if let Some(explicit) = explicit {
+        return Ok(std::path::absolute(explicit)?);
     }
     muster_client::state_folder()?.ok_or_else(|| {
         Failure::bad_input(

@@ -12,7 +12,7 @@ use crate::arguments::DEFAULT_PORT;
 use crate::failure::Failure;
 use crate::render::output::eprint_line;
 
-const TIMEOUT_S: u64 = 10;
+const DEFAULT_TIMEOUT_S: u64 = 10;
 
 /// Returns the default address of a coordinator.
 fn default_address() -> String {
@@ -32,7 +32,7 @@ pub(crate) struct ClusterArguments {
     )]
     coordinator: Vec<String>,
     /// Seconds to keep retrying if no coordinator responds
-    #[arg(long, value_name = "SECONDS", default_value_t = TIMEOUT_S)]
+    #[arg(long, value_name = "SECONDS", default_value_t = DEFAULT_TIMEOUT_S)]
     timeout: u64,
 }
 
@@ -40,7 +40,7 @@ pub(crate) struct ClusterArguments {
 #[derive(Clone, Debug, Default, Args)]
 pub(crate) struct ReadArguments {
     #[command(flatten)]
-    to: ClusterArguments,
+    cluster: ClusterArguments,
     /// Read from the first coordinator that responds, even if it is not the leader; the result may
     /// be out of date
     #[arg(long)]
@@ -50,17 +50,20 @@ pub(crate) struct ReadArguments {
 /// The defaults for a command that does not take these options.
 impl Default for ClusterArguments {
     fn default() -> Self {
-        let named = std::env::var("MUSTER_COORDINATOR").unwrap_or_default();
+        let addresses = std::env::var("MUSTER_COORDINATOR").unwrap_or_default();
         Self {
-            coordinator: named.split_terminator(',').map(str::to_owned).collect(),
-            timeout: TIMEOUT_S,
+            coordinator: addresses.split_terminator(',').map(str::to_owned).collect(),
+            timeout: DEFAULT_TIMEOUT_S,
         }
     }
 }
 
 impl From<ClusterArguments> for ReadArguments {
-    fn from(to: ClusterArguments) -> Self {
-        Self { to, stale: false }
+    fn from(cluster: ClusterArguments) -> Self {
+        Self {
+            cluster,
+            stale: false,
+        }
     }
 }
 
@@ -76,7 +79,7 @@ impl ClusterArguments {
     }
 
     /// Like [`Self::client`], but skips temporary local clusters that exit with their job.
-    pub(crate) fn client_for_lasting_cluster(&self) -> Result<Client, Failure> {
+    pub(crate) fn client_for_persistent_cluster(&self) -> Result<Client, Failure> {
         self.client_for(Purpose::Lasting, false)
     }
 
@@ -91,8 +94,8 @@ impl ClusterArguments {
         if !self.coordinator.is_empty() {
             return Ok(Client::new(self.coordinator.clone(), options)?);
         }
-        let found = local_clusters::find(purpose);
-        let Some((first, others)) = found.split_first() else {
+        let clusters = local_clusters::find(purpose);
+        let Some((first, others)) = clusters.split_first() else {
             return Ok(Client::new(vec![default_address()], options)?);
         };
         // Print to stderr, because scripts read stdout. Print each line once, even if the command
@@ -113,37 +116,38 @@ impl ClusterArguments {
 
 impl ReadArguments {
     /// Whether coordinators are specified on the command line or in the environment.
-    pub(crate) fn is_named(&self) -> bool {
-        !self.to.coordinator.is_empty()
+    pub(crate) fn has_explicit_coordinator(&self) -> bool {
+        !self.cluster.coordinator.is_empty()
     }
 
     /// Whether no cluster can be found: no coordinator is specified, the user has no local cluster,
     /// and nothing listens on the default address.
-    pub(crate) fn finds_no_cluster(&self) -> bool {
-        !self.finds(Purpose::Any)
+    pub(crate) fn has_no_cluster(&self) -> bool {
+        !self.has_cluster(Purpose::Any)
     }
 
-    fn finds(&self, purpose: Purpose<'_>) -> bool {
-        self.is_named()
+    /// Whether a cluster is specified, registered on this machine, or on the default address.
+    fn has_cluster(&self, purpose: Purpose<'_>) -> bool {
+        self.has_explicit_coordinator()
             || !local_clusters::find(purpose).is_empty()
             || std::net::TcpStream::connect(default_address()).is_ok()
     }
 
     /// Returns a client for a long-running cluster, if there is one. Temporary single-job clusters
     /// are ignored.
-    pub(crate) fn lasting_client(&self) -> Result<Option<Client>, Failure> {
-        self.finds(Purpose::Lasting)
-            .then(|| self.to.client_for(Purpose::Lasting, self.stale))
+    pub(crate) fn persistent_client(&self) -> Result<Option<Client>, Failure> {
+        self.has_cluster(Purpose::Lasting)
+            .then(|| self.cluster.client_for(Purpose::Lasting, self.stale))
             .transpose()
     }
 
     /// Returns a client for the specified coordinators, or else for the user's local cluster.
     pub(crate) fn client(&self) -> Result<Client, Failure> {
-        self.to.client_for(Purpose::Any, self.stale)
+        self.cluster.client_for(Purpose::Any, self.stale)
     }
 
     /// Like [`Self::client`], but among several local clusters picks the one that runs `job`.
     pub(crate) fn client_for_job(&self, job: &str) -> Result<Client, Failure> {
-        self.to.client_for(Purpose::Job(job), self.stale)
+        self.cluster.client_for(Purpose::Job(job), self.stale)
     }
 }

@@ -22,7 +22,7 @@ pub(crate) type Outcome = Result<ExitCode, Failure>;
 pub(crate) const INTERRUPTED: u8 = 130;
 
 /// Returns the numeric exit code of an outcome.
-pub(crate) fn code_of(outcome: &Outcome) -> u8 {
+pub(crate) fn numeric_exit_code(outcome: &Outcome) -> u8 {
     match outcome {
         Ok(code) => (0..=u8::MAX)
             .find(|number| ExitCode::from(*number) == *code)
@@ -106,7 +106,7 @@ impl From<Error> for Failure {
 }
 
 /// Returns the exit code for a job's final state.
-pub(crate) fn exit_code_of(state: &str) -> ExitCode {
+pub(crate) fn exit_code_for_state(state: &str) -> ExitCode {
     match state {
         "completed" => ExitCode::SUCCESS,
         "interrupted" => ExitCode::from(INTERRUPTED),
@@ -132,15 +132,15 @@ mod tests {
 
     #[test]
     fn only_a_completed_job_is_a_success() {
-        assert_eq!(exit_code_of("completed"), ExitCode::SUCCESS);
-        assert_eq!(exit_code_of("interrupted"), ExitCode::from(130));
+        assert_eq!(exit_code_for_state("completed"), ExitCode::SUCCESS);
+        assert_eq!(exit_code_for_state("interrupted"), ExitCode::from(130));
         for state in [
             "failed",
             "cancelled",
             "",
             "a state added in a later version",
         ] {
-            assert_eq!(exit_code_of(state), ExitCode::from(1), "{state:?}");
+            assert_eq!(exit_code_for_state(state), ExitCode::from(1), "{state:?}");
         }
     }
 }

@@ -32,9 +32,9 @@ fn free_memory(is_on_gpu: bool) -> FreeMemory {
 )]
 fn release() {
     // Disable transparent huge pages, or touching one released byte would fault in 2 MiB again.
-    let [yes, unused]: [libc::c_ulong; 2] = [1, 0];
+    let [enable, unused]: [libc::c_ulong; 2] = [1, 0];
     // SAFETY: the call takes no pointers and only changes the page size that the kernel uses.
-    unsafe { libc::prctl(libc::PR_SET_THP_DISABLE, yes, unused, unused, unused) };
+    unsafe { libc::prctl(libc::PR_SET_THP_DISABLE, enable, unused, unused, unused) };
     // SAFETY: the call takes no pointers, touches only freed memory, and is thread-safe.
     unsafe { libmimalloc_sys::mi_collect(true) }
 }

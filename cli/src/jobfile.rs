@@ -14,11 +14,11 @@ use muster_job::{JobFile, PreparedJob, model_at_path, read_text};
 use muster_proto::v1;
 
 use crate::failure::Failure;
-use crate::places::Places;
 use crate::render::output::eprint_line;
-pub(crate) use name::unclaimed;
+use crate::run_locator::RunLocator;
+pub(crate) use name::first_unclaimed_name;
 
-/// The options about a job that both `train` and `submit` take.
+/// The job options that both `train` and `submit` take.
 #[derive(Clone, Debug, Default, Args)]
 pub(crate) struct JobArguments {
     /// The job file; `muster job-reference` lists its keys
@@ -33,7 +33,7 @@ pub(crate) struct JobArguments {
     pub(crate) fresh: bool,
     /// The locations searched for the job named in `model.from`.
     #[arg(skip)]
-    pub(crate) places: Places,
+    pub(crate) locator: RunLocator,
 }
 
 /// A prepared job, with the details of how the command line requested it.
@@ -50,10 +50,10 @@ impl JobRequest {
     /// Claims a state folder for this job file, so that an unnamed job from another file gets a
     /// different folder.
     pub(crate) fn claim_state_folder(&self, state: &Path) {
-        name::record(state, &self.origin);
+        name::claim(state, &self.origin);
     }
 
-    pub(crate) fn submit(&self) -> v1::Submit {
+    pub(crate) fn to_proto(&self) -> v1::Submit {
         self.job
             .submission(muster_client::user_name(), self.is_fresh)
     }
@@ -68,36 +68,45 @@ pub(crate) fn prepare(
     prepare_local(arguments, Path::new(""), workers)
 }
 
-/// Like [`prepare`], for a run on this machine. `runs` contains a state folder for each job. An
+/// Like [`prepare`], for a run on this machine. `runs_dir` contains a state folder for each job. An
 /// unnamed job is named after its file's folder, unless a job from another file has that name.
 pub(crate) fn prepare_local(
     arguments: &JobArguments,
-    runs: &Path,
+    runs_dir: &Path,
     workers: impl FnOnce(&WorkersSpec) -> Result<Option<u32>, Failure>,
 ) -> Result<JobRequest, Failure> {
-    let prepared = prepare_text(&read_text(&arguments.file)?, arguments, runs, workers)?;
-    for remark in &prepared.job.remarks {
+    let request = prepare_text(&read_text(&arguments.file)?, arguments, runs_dir, workers)?;
+    for remark in &request.job.remarks {
         eprint_line(remark);
     }
-    Ok(prepared)
+    Ok(request)
 }
 
 /// Like [`prepare_local`], for the text of a job file that need not exist. Prints no remarks.
 pub(crate) fn prepare_text(
     text: &str,
     arguments: &JobArguments,
-    runs: &Path,
+    runs_dir: &Path,
     workers: impl FnOnce(&WorkersSpec) -> Result<Option<u32>, Failure>,
 ) -> Result<JobRequest, Failure> {
     let origin = std::path::absolute(&arguments.file)?;
-    let (name, name_owner) = name::of_file(&origin, runs);
+    let (name, name_owner) = name::default_for_file(&origin, runs_dir);
     let base_dir = origin.parent().unwrap_or(Path::new("/"));
-    let shown = arguments.file.display().to_string();
-    let file = JobFile::parse(text, &shown, base_dir, &name, &overrides(&arguments.set)?)?;
+    let display_path = arguments.file.display().to_string();
+    let file = JobFile::parse(
+        text,
+        &display_path,
+        base_dir,
+        &name,
+        &overrides(&arguments.set)?,
+    )?;
     let name_owner = name_owner.filter(|_| file.name() == name);
-    let places = &arguments.places;
-    let mut checked =
-        file.check(|name, path| places.model(name, path).map_err(|failure| failure.text))?;
+    let locator = &arguments.locator;
+    let mut checked = file.check(|name, path| {
+        locator
+            .locate_model(name, path)
+            .map_err(|failure| failure.text)
+    })?;
     if let Some(max) = workers(checked.workers())? {
         checked.set_max_ranks(max)?;
     }
@@ -131,8 +140,12 @@ pub(crate) fn prepare_program(
 }
 
 /// Returns the name of the job in `file` with these `--set` values.
-pub(crate) fn name_in(file: &Path, set: &[String], runs: &Path) -> Result<String, Failure> {
-    let (name, _) = name::of_file(&std::path::absolute(file)?, runs);
+pub(crate) fn job_name_from_file(
+    file: &Path,
+    set: &[String],
+    runs_dir: &Path,
+) -> Result<String, Failure> {
+    let (name, _) = name::default_for_file(&std::path::absolute(file)?, runs_dir);
     Ok(JobFile::read(file, &name, &overrides(set)?)?
         .name()
         .to_owned())
@@ -146,13 +159,13 @@ fn overrides(set: &[String]) -> Result<Vec<Override>, Failure> {
 }
 
 /// The interval between progress lines while reading a large file, and the delay before the first.
-const PROGRESS_EVERY: Duration = Duration::from_secs(2);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Prints the progress of reading a large file.
 fn print_progress(file: &Path, done: u64, total: u64) {
-    static LAST: Mutex<Option<Instant>> = Mutex::new(None);
-    let mut last = LAST.lock().unwrap_or_else(PoisonError::into_inner);
-    if last.get_or_insert_with(Instant::now).elapsed() < PROGRESS_EVERY {
+    static LAST_PRINTED: Mutex<Option<Instant>> = Mutex::new(None);
+    let mut last = LAST_PRINTED.lock().unwrap_or_else(PoisonError::into_inner);
+    if last.get_or_insert_with(Instant::now).elapsed() < PROGRESS_INTERVAL {
         return;
     }
     *last = Some(Instant::now());

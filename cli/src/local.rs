@@ -23,7 +23,7 @@ use crate::failure::Failure;
 
 pub(crate) use lock::{is_in_use, lock};
 pub(crate) use signals::Signals;
-pub(crate) use supervisor::{ChildSpec, END_TIMEOUT, Supervisor, start_coordinator};
+pub(crate) use supervisor::{ChildSpec, SHUTDOWN_TIMEOUT, Supervisor, start_coordinator};
 
 /// The configuration of a local coordinator group.
 pub(crate) struct CoordinatorGroup {
@@ -101,27 +101,27 @@ impl CoordinatorGroup {
     /// Rejects a directory used by a group of a different size, because this group would start with
     /// an empty log and ignore the existing state.
     fn check_folders(&self) -> Result<(), Failure> {
-        let has = |id: u32| self.folder.join(folder_of(id, 2)).exists();
-        let is_alone = self.folder.join(folder_of(1, 1)).exists();
-        let before = if is_alone {
+        let member_exists = |id: u32| self.folder.join(member_folder_name(id, 2)).exists();
+        let is_single_member = self.folder.join(member_folder_name(1, 1)).exists();
+        let previous_size = if is_single_member {
             1
         } else {
-            (1..).take_while(|id| has(*id)).count()
+            (1..).take_while(|id| member_exists(*id)).count()
         };
-        if !is_alone && !matches!(before, 0 | 3 | 5) {
+        if !is_single_member && !matches!(previous_size, 0 | 3 | 5) {
             return Err(Failure::bad_input(format!(
-                "{}: the start of a coordinator group was interrupted, and only {before} \
-                 members have a directory; remove coordinator-1 to coordinator-{before} \
+                "{}: the start of a coordinator group was interrupted, and only {previous_size} \
+                 members have a directory; remove coordinator-1 to coordinator-{previous_size} \
                  there, or choose another directory with --state",
                 self.folder.display()
             )));
         }
-        if before == 0 || before == self.num_members as usize {
+        if previous_size == 0 || previous_size == self.num_members as usize {
             return Ok(());
         }
         Err(Failure::bad_input(format!(
-            "{}: this directory holds the state of {before} coordinators, but {} were \
-             requested; pass --coordinators {before}, or choose another directory with \
+            "{}: this directory holds the state of {previous_size} coordinators, but {} were \
+             requested; pass --coordinators {previous_size}, or choose another directory with \
              --state",
             self.folder.display(),
             self.num_members
@@ -151,7 +151,7 @@ impl CoordinatorGroup {
     }
 
     fn child_spec(&self, id: u32, port: u16, peers: &str) -> ChildSpec {
-        let name = folder_of(id, self.num_members);
+        let name = member_folder_name(id, self.num_members);
         let listen = SocketAddr::new(self.host, port).to_string();
         let data = self.folder.join(&name).display().to_string();
         let mut arguments: Vec<String> = [
@@ -179,7 +179,7 @@ impl CoordinatorGroup {
 }
 
 /// Returns the name of a member's directory in a group of this size.
-fn folder_of(id: u32, num_members: u32) -> String {
+fn member_folder_name(id: u32, num_members: u32) -> String {
     if num_members == 1 {
         "coordinator".to_owned()
     } else {
@@ -188,9 +188,9 @@ fn folder_of(id: u32, num_members: u32) -> String {
 }
 
 /// Returns the number of coordinators that last used this directory, or 1 if it is unused.
-pub(crate) fn num_before(folder: &Path) -> u32 {
-    let has = |id: &u32| folder.join(format!("coordinator-{id}")).exists();
-    let number = (1u32..).take_while(has).last();
+pub(crate) fn previous_group_size(folder: &Path) -> u32 {
+    let member_exists = |id: &u32| folder.join(format!("coordinator-{id}")).exists();
+    let number = (1u32..).take_while(member_exists).last();
     number.unwrap_or(1)
 }
 
@@ -202,8 +202,13 @@ pub(crate) fn addresses(members: &[Member]) -> Vec<String> {
         .collect()
 }
 
-/// Returns the command line of a local worker, with `more` as additional arguments.
-pub(crate) fn worker_spec(folder: &Path, name: &str, join: &[String], more: &[&str]) -> ChildSpec {
+/// Returns the command line of a local worker, with `extra_arguments` as additional arguments.
+pub(crate) fn worker_spec(
+    folder: &Path,
+    name: &str,
+    join: &[String],
+    extra_arguments: &[&str],
+) -> ChildSpec {
     let state = folder.join(name).display().to_string();
     let join = join.join(",");
     let arguments = [
@@ -212,7 +217,7 @@ pub(crate) fn worker_spec(folder: &Path, name: &str, join: &[String], more: &[&s
     ChildSpec {
         arguments: arguments
             .iter()
-            .chain(more)
+            .chain(extra_arguments)
             .map(|&text| text.to_owned())
             .collect(),
         log: folder.join(format!("{name}.log")),

@@ -13,23 +13,23 @@ use crate::failure::Failure;
 /// this with a filter such as `debug` or `muster_worker=trace`.
 pub(crate) fn log_to_stderr(is_daemon: bool) -> Result<(), Failure> {
     let default = if is_daemon { "info" } else { "warn" };
-    let asked = std::env::var_os("MUSTER_LOG").filter(|text| !text.is_empty());
-    let asked = asked.map(|text| text.to_string_lossy().into_owned());
-    let asked = asked.as_deref().unwrap_or(default);
-    let mut filter = log_filter(asked)?;
+    let directives = std::env::var_os("MUSTER_LOG").filter(|text| !text.is_empty());
+    let directives = directives.map(|text| text.to_string_lossy().into_owned());
+    let directives = directives.as_deref().unwrap_or(default);
+    let mut filter = log_filter(directives)?;
     // The compiler logs every kernel after each pass, which is tens of megabytes per GPU rank.
     if filter.max_level_hint() >= Some(LevelFilter::INFO)
-        && !asked.contains(KERNEL_COMPILER)
-        && let Ok(quiet) = format!("{KERNEL_COMPILER}=warn").parse()
+        && !directives.contains(KERNEL_COMPILER_TARGET)
+        && let Ok(directive) = format!("{KERNEL_COMPILER_TARGET}=warn").parse()
     {
-        filter = filter.add_directive(quiet);
+        filter = filter.add_directive(directive);
     }
     // The log store reports the torn tail left by a killed process as corruption. The coordinator
     // reports real corruption itself.
-    if !asked.contains(STORE)
-        && let Ok(quiet) = format!("{STORE}=off").parse()
+    if !directives.contains(RAFT_STORE_TARGET)
+        && let Ok(directive) = format!("{RAFT_STORE_TARGET}=off").parse()
     {
-        filter = filter.add_directive(quiet);
+        filter = filter.add_directive(directive);
     }
     let to_stderr = tracing_subscriber::fmt::layer()
         .with_writer(std::io::stderr)
@@ -46,18 +46,18 @@ pub(crate) fn log_to_stderr(is_daemon: bool) -> Result<(), Failure> {
 }
 
 /// The log target of the GPU kernel compiler.
-const KERNEL_COMPILER: &str = "pliron";
+const KERNEL_COMPILER_TARGET: &str = "pliron";
 
 /// The log target of the coordinator's Raft log store.
-const STORE: &str = "raft_engine";
+const RAFT_STORE_TARGET: &str = "raft_engine";
 
 /// Parses the filter in `MUSTER_LOG`. A bare word must be a level. Otherwise a misspelled level
 /// would be read as a module name and silence all other modules.
 fn log_filter(text: &str) -> Result<EnvFilter, Failure> {
     const LEVELS: [&str; 6] = ["off", "error", "warn", "info", "debug", "trace"];
-    let bad = |what: String| {
+    let invalid = |problem: String| {
         Failure::bad_input(format!(
-            "MUSTER_LOG: {what}; expected a level ({}), or per-module levels such as \
+            "MUSTER_LOG: {problem}; expected a level ({}), or per-module levels such as \
              `info,muster_worker=trace`",
             LEVELS.join(", ")
         ))
@@ -65,9 +65,9 @@ fn log_filter(text: &str) -> Result<EnvFilter, Failure> {
     let is_level = |word: &str| LEVELS.contains(&word.to_ascii_lowercase().as_str());
     let mut words = text.split(',').map(str::trim);
     if let Some(word) = words.find(|word| !word.contains(['=', '[']) && !is_level(word)) {
-        return Err(bad(format!("{word:?} is not a log level")));
+        return Err(invalid(format!("{word:?} is not a log level")));
     }
-    EnvFilter::try_new(text).map_err(|error| bad(format!("{text:?}: {error}")))
+    EnvFilter::try_new(text).map_err(|error| invalid(format!("{text:?}: {error}")))
 }
 
 #[cfg(test)]

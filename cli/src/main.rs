@@ -13,8 +13,8 @@ mod heap;
 mod jobfile;
 mod local;
 mod logging;
-mod places;
 mod render;
+mod run_locator;
 mod startup;
 mod steps;
 
@@ -39,10 +39,10 @@ fn main() -> ExitCode {
         arguments.command,
         Command::Coordinator(_) | Command::Worker(_) | Command::Rank(_)
     );
-    let logged = logging::log_to_stderr(is_daemon);
+    let log_setup = logging::log_to_stderr(is_daemon);
     if let Err(reason) = &telemetry {
         tracing::warn!("{reason}");
     }
-    let outcome = logged.and_then(|()| commands::run(arguments.command));
+    let outcome = log_setup.and_then(|()| commands::run(arguments.command));
     outcome.unwrap_or_else(Failure::exit)
 }

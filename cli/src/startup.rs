@@ -14,36 +14,36 @@ use crate::failure::{Failure, Outcome};
 /// The path of the running executable. It stays valid after an upgrade replaces or removes the
 /// file. This matters because children from another build could compute different results and would
 /// be rejected.
-pub(crate) const OWN_PROGRAM: &str = "/proc/self/exe";
+pub(crate) const CURRENT_EXE: &str = "/proc/self/exe";
 
 /// Raises the open file limit and sets the process name.
 pub(crate) fn prepare_process() {
-    raise_open_files();
+    raise_open_file_limit();
     set_process_name();
 }
 
 /// Raises the open file limit to the hard limit. Each connection uses a descriptor, and the usual
 /// soft limit of 1024 exists only for programs that use `select`.
-pub(crate) fn raise_open_files() {
+pub(crate) fn raise_open_file_limit() {
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
     if current == maximum {
         return;
     }
-    let highest = Rlimit {
+    let raised = Rlimit {
         current: maximum,
         maximum,
     };
-    if let Err(error) = setrlimit(Resource::Nofile, highest) {
-        let number = current.unwrap_or_default();
-        tracing::warn!("cannot raise the open file limit above {number}: {error}");
+    if let Err(error) = setrlimit(Resource::Nofile, raised) {
+        let soft_limit = current.unwrap_or_default();
+        tracing::warn!("cannot raise the open file limit above {soft_limit}: {error}");
     }
 }
 
 /// Sets the name that `ps`, `top` and `killall` see from `argv[0]`. A process started through
-/// [`OWN_PROGRAM`] would otherwise be called `exe`.
+/// [`CURRENT_EXE`] would otherwise be called `exe`.
 fn set_process_name() {
-    let called = std::env::args_os().next().unwrap_or_default();
-    let name = Path::new(&called)
+    let argv0 = std::env::args_os().next().unwrap_or_default();
+    let name = Path::new(&argv0)
         .file_name()
         .map_or(&b""[..], OsStr::as_bytes);
     if !name.is_empty() {
@@ -54,11 +54,13 @@ fn set_process_name() {
 
 /// Returns the Slurm node name, or else the host name. One machine may have several Slurm nodes.
 pub(crate) fn machine_name() -> String {
-    let by_slurm = std::env::var("SLURMD_NODENAME").ok();
-    by_slurm.filter(|name| !name.is_empty()).unwrap_or_else(|| {
-        let uname = rustix::system::uname();
-        uname.nodename().to_string_lossy().into_owned()
-    })
+    let slurm_name = std::env::var("SLURMD_NODENAME").ok();
+    slurm_name
+        .filter(|name| !name.is_empty())
+        .unwrap_or_else(|| {
+            let uname = rustix::system::uname();
+            uname.nodename().to_string_lossy().into_owned()
+        })
 }
 
 /// Resolves `host:port` to a listen address. The host may be a name.
@@ -70,29 +72,31 @@ pub(crate) async fn resolve_listen_address(address: &str) -> Result<SocketAddr, 
     if let Ok(address) = address.parse() {
         return Ok(address);
     }
-    let found = tokio::net::lookup_host(address).await;
-    let found = found.map_err(|error| {
+    let addresses = tokio::net::lookup_host(address).await;
+    let addresses = addresses.map_err(|error| {
         format!("cannot listen on {address}: {error}; specify an address with --listen")
     })?;
     let (host, port) = address.rsplit_once(':').unwrap_or((address, ""));
-    match (most_reachable(found), host) {
+    match (most_reachable(addresses), host) {
         (None, _) => Err(format!(
             "{address} does not resolve; specify an address with --listen"
         )),
         // Many systems resolve their own name to a loopback address.
-        (Some(own), host) if !is_reachable(own.ip()) && host != "localhost" => Err(format!(
-            "{host} resolves to {} on this machine, which other machines cannot reach; pass \
+        (Some(resolved), host) if !is_reachable(resolved.ip()) && host != "localhost" => {
+            Err(format!(
+                "{host} resolves to {} on this machine, which other machines cannot reach; pass \
              a network address to --listen, or --listen 0.0.0.0:{port} for all interfaces",
-            own.ip()
-        )),
-        (Some(own), _) => Ok(own),
+                resolved.ip()
+            ))
+        }
+        (Some(resolved), _) => Ok(resolved),
     }
 }
 
 /// Picks an externally reachable address if there is one. Systems that resolve their own name
 /// locally list unreachable addresses first.
-fn most_reachable(found: impl Iterator<Item = SocketAddr>) -> Option<SocketAddr> {
-    found.min_by_key(|address| !is_reachable(address.ip()))
+fn most_reachable(addresses: impl Iterator<Item = SocketAddr>) -> Option<SocketAddr> {
+    addresses.min_by_key(|address| !is_reachable(address.ip()))
 }
 
 /// Whether other machines can reach this address: it is neither loopback nor link-local.
@@ -127,23 +131,26 @@ mod tests {
             resolve_listen_address("10.0.0.1:4600").await,
             Ok(SocketAddr::from(([10, 0, 0, 1], 4600)))
         );
-        let named = resolve_listen_address("localhost:4600").await.unwrap();
-        assert!(named.ip().is_loopback() && named.port() == 4600, "{named}");
-        let unknown = resolve_listen_address("nowhere").await.unwrap_err();
+        let resolved = resolve_listen_address("localhost:4600").await.unwrap();
         assert!(
-            unknown.ends_with("specify an address with --listen"),
-            "{unknown}"
+            resolved.ip().is_loopback() && resolved.port() == 4600,
+            "{resolved}"
+        );
+        let error = resolve_listen_address("nowhere").await.unwrap_err();
+        assert!(
+            error.ends_with("specify an address with --listen"),
+            "{error}"
         );
     }
 
     #[test]
     fn externally_reachable_address_is_preferred() {
-        let best = |all: &[&str]| {
-            let best = most_reachable(all.iter().map(|one| one.parse().unwrap()));
+        let best = |addresses: &[&str]| {
+            let best = most_reachable(addresses.iter().map(|address| address.parse().unwrap()));
             best.map(|best| best.to_string())
         };
-        let by_itself = ["[fe80::1]:1", "127.0.1.1:1", "10.0.0.1:1"];
-        assert_eq!(best(&by_itself).as_deref(), Some("10.0.0.1:1"));
+        let own_addresses = ["[fe80::1]:1", "127.0.1.1:1", "10.0.0.1:1"];
+        assert_eq!(best(&own_addresses).as_deref(), Some("10.0.0.1:1"));
         assert_eq!(
             best(&["[::1]:1", "127.0.0.1:1"]).as_deref(),
             Some("[::1]:1")
@@ -153,7 +160,7 @@ mod tests {
 
     #[test]
     fn open_file_limit_is_raised_to_the_maximum() {
-        raise_open_files();
+        raise_open_file_limit();
         let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
         assert_eq!(current, maximum);
     }

@@ -14,7 +14,7 @@ use crate::local::past_runs;
 use crate::render::output::eprint_line;
 
 /// The fixed columns of an exported table. A program's metric with one of these names is renamed.
-const COLUMNS: [&str; 3] = ["job", "step", "time"];
+const FIXED_COLUMNS: [&str; 3] = ["job", "step", "time"];
 
 /// One step's metric values, indexed like [`Steps::names`].
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -27,8 +27,8 @@ pub(crate) struct Row {
 
 impl Row {
     /// Returns the value at this index, or NaN if the step has none.
-    pub(crate) fn value(&self, place: usize) -> f64 {
-        self.values.get(place).copied().unwrap_or(f64::NAN)
+    pub(crate) fn value(&self, index: usize) -> f64 {
+        self.values.get(index).copied().unwrap_or(f64::NAN)
     }
 }
 
@@ -50,23 +50,23 @@ impl Steps {
     }
 
     /// Loads the steps of a job.
-    pub(crate) async fn of(
+    pub(crate) async fn load(
         job: &str,
-        at: &ReadArguments,
+        cluster: &ReadArguments,
         state: Option<&Path>,
     ) -> Result<Self, Failure> {
-        let past = past_runs::events_of(job, state);
-        if at.finds_no_cluster() {
-            let path = past.ok_or_else(|| past_runs::unknown(job))?;
+        let local_events = past_runs::event_file(job, state);
+        if cluster.has_no_cluster() {
+            let path = local_events.ok_or_else(|| past_runs::unknown_job_error(job))?;
             return Self::read(job, &path);
         }
         let mut steps = Self::new(job);
-        let mut events = at.client_for_job(job)?.events(job, 0, false);
+        let mut events = cluster.client_for_job(job)?.events(job, 0, false);
         loop {
-            match (events.next().await, &past) {
+            match (events.next().await, &local_events) {
                 (Ok(Some(record)), _) => {
                     if let Some(event) = json::event(&record) {
-                        steps.take(&event);
+                        steps.record(&event);
                     }
                 }
                 (Ok(None), _) => return Ok(steps),
@@ -81,50 +81,50 @@ impl Steps {
     }
 
     fn read(job: &str, path: &Path) -> Result<Self, Failure> {
-        let unreadable =
+        let read_error =
             |error| Failure::failed(format!("cannot read {}: {error}", path.display()));
         let mut steps = Self::new(job);
-        for line in BufReader::new(File::open(path).map_err(unreadable)?).lines() {
+        for line in BufReader::new(File::open(path).map_err(read_error)?).lines() {
             // Skip lines that were truncated by a kill.
-            if let Ok(event) = serde_json::from_str(&line.map_err(unreadable)?) {
-                steps.take(&event);
+            if let Ok(event) = serde_json::from_str(&line.map_err(read_error)?) {
+                steps.record(&event);
             }
         }
         Ok(steps)
     }
 
-    pub(crate) fn place(&self, name: &str) -> Option<usize> {
-        self.names.iter().position(|known| known == name)
+    pub(crate) fn metric_index(&self, name: &str) -> Option<usize> {
+        self.names.iter().position(|other| other == name)
     }
 
     /// Returns the `(step, value)` points of a metric.
     pub(crate) fn curve(&self, name: &str) -> Vec<(f64, f64)> {
-        let place = self.place(name);
+        let index = self.metric_index(name);
         let points = self.rows.iter().filter_map(|row| {
-            let value = row.value(place?);
+            let value = row.value(index?);
             value.is_finite().then_some((row.step as f64, value))
         });
         points.collect()
     }
 
-    pub(crate) fn put(&mut self, step: u64, time: f64, name: &str, value: f64) {
-        let place = self.place(name).unwrap_or_else(|| {
+    pub(crate) fn insert(&mut self, step: u64, time: f64, name: &str, value: f64) {
+        let index = self.metric_index(name).unwrap_or_else(|| {
             self.names.push(name.to_owned());
             self.names.len() - 1
         });
-        let at = self.rows.partition_point(|row| row.step < step);
-        if self.rows.get(at).is_none_or(|row| row.step != step) {
+        let row_index = self.rows.partition_point(|row| row.step < step);
+        if self.rows.get(row_index).is_none_or(|row| row.step != step) {
             let values = Vec::new();
-            self.rows.insert(at, Row { step, time, values });
+            self.rows.insert(row_index, Row { step, time, values });
         }
-        let values = &mut self.rows[at].values;
-        if values.len() <= place {
-            values.resize(place + 1, f64::NAN);
+        let values = &mut self.rows[row_index].values;
+        if values.len() <= index {
+            values.resize(index + 1, f64::NAN);
         }
-        values[place] = value;
+        values[index] = value;
     }
 
-    fn take(&mut self, event: &Event) {
+    fn record(&mut self, event: &Event) {
         match &event.what {
             What::Submitted { from_step, .. } | What::Generation { from_step, .. }
                 if event.history > self.history =>
@@ -148,7 +148,7 @@ impl Steps {
                 update_ms,
                 ..
             } => {
-                let known = [
+                let builtin = [
                     ("loss", *loss),
                     ("learning_rate", *learning_rate),
                     ("grad_norm", *grad_norm),
@@ -159,23 +159,23 @@ impl Steps {
                     ("reduce_ms", *reduce_ms),
                     ("update_ms", *update_ms),
                 ];
-                for (name, value) in known {
-                    self.put(*step, event.time, name, value);
+                for (name, value) in builtin {
+                    self.insert(*step, event.time, name, value);
                 }
                 for (name, value) in metrics {
-                    let is_taken = COLUMNS.contains(&name.as_str())
-                        || known.iter().any(|(known, _)| known == name);
-                    let own = if is_taken {
+                    let is_reserved = FIXED_COLUMNS.contains(&name.as_str())
+                        || builtin.iter().any(|(key, _)| key == name);
+                    let column = if is_reserved {
                         &format!("own_{name}")
                     } else {
                         name
                     };
-                    self.put(*step, event.time, own, *value);
+                    self.insert(*step, event.time, column, *value);
                 }
             }
             What::Evaluated { step, metrics } => {
                 for (name, value) in metrics {
-                    self.put(*step, event.time, &format!("held_out_{name}"), *value);
+                    self.insert(*step, event.time, &format!("held_out_{name}"), *value);
                 }
             }
             _ => {}
@@ -190,9 +190,9 @@ mod tests {
     #[test]
     fn rolled_back_steps_are_excluded() {
         let mut steps = Steps::new("a");
-        let mut feed = |history: u64, what: String| {
-            let event = format!(r#"{{"time":1.5,"job":"a","history":{history},{what}}}"#);
-            steps.take(&serde_json::from_str(&event).unwrap());
+        let mut feed = |history: u64, fields: String| {
+            let event = format!(r#"{{"time":1.5,"job":"a","history":{history},{fields}}}"#);
+            steps.record(&serde_json::from_str(&event).unwrap());
         };
         let evaluated = |step: u64| {
             format!(r#""event":"evaluated","step":{step},"metrics":{{"loss":0.{step}}}"#)

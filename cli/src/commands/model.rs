@@ -16,11 +16,11 @@ use muster_inference::{Error, Model, Which};
 pub(crate) use self::evaluate::Evaluate;
 pub(crate) use self::predict::Predict;
 pub(crate) use self::sample::Sample;
-use crate::arguments::at_least_one;
+use crate::arguments::parse_nonzero;
 use crate::failure::{Failure, Outcome};
 use crate::jobfile;
-use crate::places::Places;
-use crate::render::output::{eprint_line, plain, print_lines};
+use crate::render::output::{eprint_line, escape_control_chars, print_lines};
+use crate::run_locator::RunLocator;
 
 /// The options that select a model.
 #[derive(Debug, Args)]
@@ -32,10 +32,10 @@ struct ModelArguments {
     #[arg(long)]
     newest: bool,
     /// Number of compute threads [default: one per core]
-    #[arg(long, value_name = "N", value_parser = at_least_one::<NonZero<u8>>)]
+    #[arg(long, value_name = "N", value_parser = parse_nonzero::<NonZero<u8>>)]
     threads: Option<NonZero<u8>>,
     #[command(flatten)]
-    places: Places,
+    locator: RunLocator,
 }
 
 impl ModelArguments {
@@ -45,14 +45,16 @@ impl ModelArguments {
             muster_inference::use_threads(threads.get().into());
         }
         let name = self.model.to_string_lossy();
-        let located = match name.ends_with(".toml") {
-            true => self
-                .places
-                .job(&jobfile::name_in(&self.model, &[], &self.places.runs()?)?)?,
-            false => self.places.model(&name, &self.model)?,
+        let location = match name.ends_with(".toml") {
+            true => self.locator.locate_job(&jobfile::job_name_from_file(
+                &self.model,
+                &[],
+                &self.locator.runs_dir()?,
+            )?)?,
+            false => self.locator.locate_model(&name, &self.model)?,
         };
         let model = Model::open(
-            &located.path,
+            &location.path,
             if self.newest {
                 Which::Newest
             } else {
@@ -72,7 +74,7 @@ impl ModelArguments {
                 score.loss
             )
         });
-        eprint_line(&plain(&format!(
+        eprint_line(&escape_control_chars(&format!(
             "{name}: {} at step {}{best}{}",
             card.family,
             card.step,
@@ -84,10 +86,10 @@ impl ModelArguments {
 
 /// Converts the result of writing output to an outcome. A closed pipe, as with `head`, is not a
 /// failure.
-fn ended(written: Result<(), Error>) -> Outcome {
-    match written {
+fn ignore_broken_pipe(result: Result<(), Error>) -> Outcome {
+    match result {
         Err(Error::Output(error)) if error.kind() == ErrorKind::BrokenPipe => {}
-        written => written?,
+        result => result?,
     }
     Ok(ExitCode::SUCCESS)
 }
@@ -108,7 +110,7 @@ pub(crate) struct Export {
 
 impl Export {
     pub(crate) fn run(self) -> Outcome {
-        let out = plain(&self.out.to_string_lossy());
+        let out = escape_control_chars(&self.out.to_string_lossy());
         if self.out.exists() && !(self.out.is_file() && out.ends_with(".safetensors")) {
             return Err(Failure::bad_input(format!(
                 "{out} exists, and only .safetensors files are overwritten; choose another name"

@@ -1,6 +1,7 @@
 //! Commands for monitoring jobs and analyzing their logs and metrics.
 
 pub(crate) mod compare;
+mod curve_poller;
 pub(crate) mod dashboard;
 pub(crate) mod logs;
 pub(crate) mod metrics;
@@ -8,4 +9,3 @@ pub(crate) mod plot;
 pub(crate) mod runs;
 pub(crate) mod stacks;
 pub(crate) mod top;
-mod watched;

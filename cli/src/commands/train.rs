@@ -15,14 +15,14 @@ use clap::Args;
 use muster_worker::devices::Inventory;
 use muster_worker::memory::Memory;
 
-use crate::arguments::{at_least_one, one_three_or_five};
+use crate::arguments::{parse_group_size, parse_nonzero};
 use crate::failure::{Failure, Outcome};
 use crate::jobfile::{JobArguments, prepare_local};
 use crate::local::allocation::{RankOptions, allocate};
 use crate::local::local_job::{LocalJob, LocalOptions};
 use crate::local::memory_limit::limit_by_memory;
-use crate::local::tasks::{Rendezvous, over_all_tasks};
-use crate::startup::raise_open_files;
+use crate::local::tasks::{Rendezvous, run_on_all_tasks};
+use crate::startup::raise_open_file_limit;
 
 /// Train or fine-tune a model on this machine, or run a hyperparameter sweep
 #[derive(Debug, Args)]
@@ -46,33 +46,33 @@ pub(crate) struct Train {
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     workers: Option<u32>,
     /// Ranks per GPU in a GPU job. For tests: ranks that share a GPU are no faster than one rank
-    #[arg(long, value_name = "N", default_value = "1", value_parser = at_least_one::<std::num::NonZero<u32>>)]
+    #[arg(long, value_name = "N", default_value = "1", value_parser = parse_nonzero::<std::num::NonZero<u32>>)]
     ranks_per_gpu: std::num::NonZero<u32>,
     /// Number of coordinators; 3 tolerate one failure [default: as in the last run, or 1]
-    #[arg(long, value_name = "N", value_parser = one_three_or_five)]
+    #[arg(long, value_name = "N", value_parser = parse_group_size)]
     coordinators: Option<u32>,
     /// Compute threads per rank [default: an equal share of the cores]
-    #[arg(long, value_name = "N", value_parser = at_least_one::<std::num::NonZero<usize>>)]
+    #[arg(long, value_name = "N", value_parser = parse_nonzero::<std::num::NonZero<usize>>)]
     threads: Option<std::num::NonZero<usize>>,
     #[command(flatten)]
-    here: LocalOptions,
+    local: LocalOptions,
 }
 
 impl Train {
     pub(crate) async fn run(mut self) -> Outcome {
-        raise_open_files();
-        self.job.places.state = self.here.state().map(Path::to_owned);
+        raise_open_file_limit();
+        self.job.locator.state = self.local.state().map(Path::to_owned);
         let (state, hosts) = (
-            self.here.state().map(Path::to_owned),
-            self.here.hosts().to_vec(),
+            self.local.state().map(Path::to_owned),
+            self.local.hosts().to_vec(),
         );
-        over_all_tasks(state.as_deref(), &hosts, async |rendezvous| {
-            self.run_here(rendezvous).await
+        run_on_all_tasks(state.as_deref(), &hosts, async |rendezvous| {
+            self.run_locally(rendezvous).await
         })
         .await
     }
 
-    async fn run_here(self, rendezvous: Option<&Rendezvous>) -> Outcome {
+    async fn run_locally(self, rendezvous: Option<&Rendezvous>) -> Outcome {
         let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
         let num_cores = u32::try_from(cores).unwrap_or(u32::MAX);
         if sweep::is_sweep(&self.job) {
@@ -85,41 +85,43 @@ impl Train {
             };
         }
         let mut allocation = None;
-        let runs = self.here.runs(true)?;
-        let mut prepared = prepare_local(&self.job, &runs, |workers| {
+        let runs_dir = self.local.runs_dir(true)?;
+        let mut request = prepare_local(&self.job, &runs_dir, |workers| {
             let file = self.job.file.display();
-            let refused = |why: String| Failure::bad_input(format!("{file}: {why}"));
+            let to_failure = |reason: String| Failure::bad_input(format!("{file}: {reason}"));
             let options = RankOptions {
                 ranks: self.workers,
                 per_gpu: self.ranks_per_gpu,
                 machines: rendezvous.map_or(1, |rendezvous| rendezvous.num_tasks),
             };
-            let found = allocate(workers, options, num_cores, Inventory::of_this_machine);
-            let found = allocation.insert(found.map_err(refused)?);
-            Ok(Some(found.ranks))
+            let allocated = allocate(workers, options, num_cores, Inventory::of_this_machine);
+            let allocated = allocation.insert(allocated.map_err(to_failure)?);
+            Ok(Some(allocated.ranks))
         })?;
-        let (gpus, remark) =
-            allocation.map_or_else(Default::default, |found| (found.gpus, found.remark));
-        let all = prepared.job.spec.workers.max + prepared.job.spec.workers.spares;
-        let (workers, memory_remark) = match gpus.len() {
+        let (gpus, warning) = allocation.map_or_else(Default::default, |allocated| {
+            (allocated.gpus, allocated.warning)
+        });
+        let num_processes = request.job.spec.workers.max + request.job.spec.workers.spares;
+        let (workers, memory_warning) = match gpus.len() {
             // An explicit --workers is used as given, regardless of memory.
-            0 if self.workers.is_some() => (all, None),
+            0 if self.workers.is_some() => (num_processes, None),
             // The memory needs of a program are unknown.
-            0 if prepared.job.is_program() => (all, None),
+            0 if request.job.is_program() => (num_processes, None),
             // With a partitioned model, fewer ranks need more memory each. The ranks report it if
             // the model does not fit.
-            0 if prepared.job.spec.workers.partition.is_partitioned() => (all, None),
-            0 => limit_by_memory(&prepared.job.spec, all, &Memory::of_this_process()),
-            number => (u32::try_from(number).unwrap_or(u32::MAX), None),
+            0 if request.job.spec.workers.partition.is_partitioned() => (num_processes, None),
+            0 => limit_by_memory(&request.job.spec, num_processes, &Memory::of_this_process()),
+            num_gpus => (u32::try_from(num_gpus).unwrap_or(u32::MAX), None),
         };
-        if memory_remark.is_some() {
-            prepared.job.limit_processes(workers)?;
+        if memory_warning.is_some() {
+            request.job.limit_processes(workers)?;
         }
-        let workers = rendezvous.map_or(workers, |rendezvous| rendezvous.share(workers));
-        let ranks = workers.min(prepared.job.spec.workers.max);
+        let workers =
+            rendezvous.map_or(workers, |rendezvous| rendezvous.processes_per_task(workers));
+        let ranks = workers.min(request.job.spec.workers.max);
         let job = LocalJob {
-            prepared,
-            options: self.here,
+            request,
+            options: self.local,
             name_option: "--set name=...",
             workers,
             gpus,
@@ -128,8 +130,8 @@ impl Train {
                 .threads
                 .map_or((cores / ranks as usize).max(1), std::num::NonZero::get),
             coordinators: self.coordinators,
-            shown_ranks: Vec::new(),
-            warnings: remark.into_iter().chain(memory_remark).collect(),
+            visible_ranks: Vec::new(),
+            warnings: warning.into_iter().chain(memory_warning).collect(),
             rendezvous,
         };
         job.run().await

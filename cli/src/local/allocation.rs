@@ -16,7 +16,7 @@ pub(crate) struct Allocation {
     /// The GPU index of each worker, or empty if the ranks run on the CPU.
     pub(crate) gpus: Vec<u32>,
     /// A warning for the user, in one sentence.
-    pub(crate) remark: Option<String>,
+    pub(crate) warning: Option<String>,
 }
 
 /// The command-line options that affect the number of ranks.
@@ -38,52 +38,55 @@ pub(crate) struct RankOptions {
 pub(crate) fn allocate(
     workers: &WorkersSpec,
     RankOptions {
-        ranks: asked,
+        ranks: requested,
         per_gpu,
         machines,
     }: RankOptions,
     cores: u32,
-    look: impl FnOnce() -> Inventory,
+    probe_gpus: impl FnOnce() -> Inventory,
 ) -> Result<Allocation, String> {
-    let within = |number: u32| number.clamp(workers.min, workers.max.max(workers.min));
-    let on_cpu = |remark| Allocation {
-        ranks: asked.unwrap_or(within(if machines > 1 { machines } else { cores })),
+    let clamp_to_job = |number: u32| number.clamp(workers.min, workers.max.max(workers.min));
+    let on_cpu = |warning| Allocation {
+        ranks: requested.unwrap_or(clamp_to_job(if machines > 1 { machines } else { cores })),
         gpus: Vec::new(),
-        remark,
+        warning,
     };
     let device = workers.device;
     if device.is_cpu() {
         return Ok(on_cpu(None));
     }
-    let inventory = look();
-    let number = u32::try_from(inventory.usable().len()).unwrap_or(u32::MAX);
-    let places = number
+    let inventory = probe_gpus();
+    let num_gpus = u32::try_from(inventory.usable().len()).unwrap_or(u32::MAX);
+    let num_slots = num_gpus
         .saturating_mul(per_gpu.get())
         .saturating_mul(machines);
     // The command line may ask for fewer ranks than the file's minimum.
-    let min = asked.map_or(workers.min, |asked| workers.min.min(asked));
+    let min = requested.map_or(workers.min, |requested| workers.min.min(requested));
     let unavailable_reason = inventory.unavailable_reason.as_deref();
     match device {
         DeviceSpec::Cpu => Ok(on_cpu(None)),
-        DeviceSpec::Auto if places < min.max(1) => {
-            let why = match unavailable_reason {
-                Some(why) => why.to_owned(),
-                None => format!("this machine has {}, but {min} are needed", gpus(number)),
+        DeviceSpec::Auto if num_slots < min.max(1) => {
+            let reason = match unavailable_reason {
+                Some(reason) => reason.to_owned(),
+                None => format!(
+                    "this machine has {}, but {min} are needed",
+                    format_gpu_count(num_gpus)
+                ),
             };
-            Ok(on_cpu(Some(format!("training on the CPU: {why}"))))
+            Ok(on_cpu(Some(format!("training on the CPU: {reason}"))))
         }
-        DeviceSpec::Cuda(only) if unavailable_reason.is_some() => Err(format!(
+        DeviceSpec::Cuda(index) if unavailable_reason.is_some() => Err(format!(
             "workers.device is \"{}\", but {}; set workers.device = \"cpu\" to train on the \
              CPU, or \"auto\" to use whatever is available",
-            DeviceSpec::Cuda(only),
+            DeviceSpec::Cuda(index),
             unavailable_reason.unwrap_or_default()
         )),
-        DeviceSpec::Cuda(Some(index)) if index >= number => Err(format!(
+        DeviceSpec::Cuda(Some(index)) if index >= num_gpus => Err(format!(
             "workers.device is \"{device}\", but this machine has {}, numbered from 0",
-            gpus(number)
+            format_gpu_count(num_gpus)
         )),
         DeviceSpec::Cuda(Some(index)) => {
-            let ranks = asked.unwrap_or(min);
+            let ranks = requested.unwrap_or(min);
             if ranks > 1 {
                 return Err(format!(
                     "workers.device is \"{device}\", which selects one GPU per machine, but \
@@ -94,37 +97,37 @@ pub(crate) fn allocate(
             Ok(Allocation {
                 ranks,
                 gpus: vec![index],
-                remark: None,
+                warning: None,
             })
         }
         DeviceSpec::Cuda(None) | DeviceSpec::Auto => {
-            let ranks = asked.unwrap_or(within(places));
-            if ranks > places {
-                let each = match per_gpu.get() {
+            let ranks = requested.unwrap_or(clamp_to_job(num_slots));
+            if ranks > num_slots {
+                let sharing = match per_gpu.get() {
                     1 => "one per GPU".to_owned(),
                     per_gpu => format!("{per_gpu} per GPU"),
                 };
                 return Err(format!(
-                    "{ranks} GPU ranks were requested, {each}, but this machine has {}; run \
+                    "{ranks} GPU ranks were requested, {sharing}, but this machine has {}; run \
                      fewer with --workers, or lower workers.min",
-                    gpus(number)
+                    format_gpu_count(num_gpus)
                 ));
             }
-            let spares = workers.spares.min(places - ranks);
+            let spares = workers.spares.min(num_slots - ranks);
             Ok(Allocation {
                 ranks,
-                gpus: (0..ranks + spares).map(|place| place % number).collect(),
-                remark: None,
+                gpus: (0..ranks + spares).map(|slot| slot % num_gpus).collect(),
+                warning: None,
             })
         }
     }
 }
 
 /// Formats a GPU count for messages.
-fn gpus(number: u32) -> String {
-    match number {
+fn format_gpu_count(num_gpus: u32) -> String {
+    match num_gpus {
         1 => "1 usable GPU".to_owned(),
-        number => format!("{number} usable GPUs"),
+        num_gpus => format!("{num_gpus} usable GPUs"),
     }
 }
 
@@ -146,20 +149,24 @@ mod tests {
         }
     }
 
-    fn machine(number: usize) -> Inventory {
-        let gpus = vec![Gpu::default(); number];
+    fn machine(num_gpus: usize) -> Inventory {
+        let gpus = vec![Gpu::default(); num_gpus];
         Inventory {
             driver: None,
             all: gpus.clone(),
             visible: gpus,
-            unavailable_reason: (number == 0)
+            unavailable_reason: (num_gpus == 0)
                 .then(|| "this machine has no NVIDIA driver".to_owned()),
         }
     }
 
     /// Returns the rank count and GPUs of a run, or the error, on an eight-core machine.
-    fn of(job: &WorkersSpec, asked: Option<u32>, number: usize) -> Result<(u32, Vec<u32>), String> {
-        let allocation = allocate(job, ranks(asked), 8, || machine(number))?;
+    fn allocate_on(
+        job: &WorkersSpec,
+        requested: Option<u32>,
+        num_gpus: usize,
+    ) -> Result<(u32, Vec<u32>), String> {
+        let allocation = allocate(job, ranks(requested), 8, || machine(num_gpus))?;
         Ok((allocation.ranks, allocation.gpus))
     }
 
@@ -173,14 +180,14 @@ mod tests {
 
     #[test]
     fn ranks_can_share_a_gpu() {
-        let shared = |job: &WorkersSpec, ranks, per_gpu, number| {
+        let shared = |job: &WorkersSpec, ranks, per_gpu, num_gpus| {
             let per_gpu = NonZero::new(per_gpu).unwrap();
             let options = RankOptions {
                 ranks,
                 per_gpu,
                 machines: 1,
             };
-            let allocation = allocate(job, options, 8, || machine(number))?;
+            let allocation = allocate(job, options, 8, || machine(num_gpus))?;
             Ok::<_, String>((allocation.ranks, allocation.gpus))
         };
         let cuda = job("cuda", 1, 8, 1);
@@ -190,76 +197,79 @@ mod tests {
             shared(&job("auto", 2, 8, 0), None, 2, 1),
             Ok((2, vec![0, 0]))
         );
-        let refused = shared(&cuda, Some(3), 2, 1).unwrap_err();
+        let error = shared(&cuda, Some(3), 2, 1).unwrap_err();
         assert!(
-            refused.contains("3 GPU ranks were requested, 2 per GPU"),
-            "{refused}"
+            error.contains("3 GPU ranks were requested, 2 per GPU"),
+            "{error}"
         );
     }
 
     #[test]
     fn cpu_job_does_not_probe_gpus() {
-        let look = || panic!("a CPU job must not probe GPUs");
-        let allocation = allocate(&job("cpu", 1, 4, 0), ranks(None), 8, look).unwrap();
+        let probe_gpus = || panic!("a CPU job must not probe GPUs");
+        let allocation = allocate(&job("cpu", 1, 4, 0), ranks(None), 8, probe_gpus).unwrap();
         assert_eq!((allocation.ranks, allocation.gpus), (4, Vec::new()));
     }
 
     #[test]
     fn gpu_job_gets_one_gpu_per_rank_and_the_rest_for_spares() {
         let cuda = job("cuda", 1, 8, 2);
-        assert_eq!(of(&cuda, None, 4), Ok((4, vec![0, 1, 2, 3])));
-        assert_eq!(of(&cuda, Some(2), 4), Ok((2, vec![0, 1, 2, 3])));
-        assert_eq!(of(&cuda, Some(3), 4), Ok((3, vec![0, 1, 2, 3])));
-        assert_eq!(of(&cuda, Some(1), 8), Ok((1, vec![0, 1, 2])));
-        assert_eq!(of(&job("cuda", 1, 2, 0), None, 4), Ok((2, vec![0, 1])));
-        let refused = of(&cuda, Some(5), 4).unwrap_err();
-        assert!(
-            refused.contains("this machine has 4 usable GPUs"),
-            "{refused}"
+        assert_eq!(allocate_on(&cuda, None, 4), Ok((4, vec![0, 1, 2, 3])));
+        assert_eq!(allocate_on(&cuda, Some(2), 4), Ok((2, vec![0, 1, 2, 3])));
+        assert_eq!(allocate_on(&cuda, Some(3), 4), Ok((3, vec![0, 1, 2, 3])));
+        assert_eq!(allocate_on(&cuda, Some(1), 8), Ok((1, vec![0, 1, 2])));
+        assert_eq!(
+            allocate_on(&job("cuda", 1, 2, 0), None, 4),
+            Ok((2, vec![0, 1]))
         );
-        let refused = of(&job("cuda", 2, 8, 0), None, 1).unwrap_err();
+        let error = allocate_on(&cuda, Some(5), 4).unwrap_err();
+        assert!(error.contains("this machine has 4 usable GPUs"), "{error}");
+        let error = allocate_on(&job("cuda", 2, 8, 0), None, 1).unwrap_err();
         assert!(
-            refused.contains("2 GPU ranks") && refused.contains("has 1 usable GPU;"),
-            "{refused}"
+            error.contains("2 GPU ranks") && error.contains("has 1 usable GPU;"),
+            "{error}"
         );
-        assert_eq!(of(&job("cuda", 2, 8, 0), Some(1), 1), Ok((1, vec![0])));
+        assert_eq!(
+            allocate_on(&job("cuda", 2, 8, 0), Some(1), 1),
+            Ok((1, vec![0]))
+        );
     }
 
     #[test]
     fn gpu_job_without_gpus_is_rejected_with_the_reason() {
         for device in ["cuda", "cuda:0"] {
-            let refused = of(&job(device, 1, 8, 0), None, 0).unwrap_err();
-            assert!(refused.contains("has no NVIDIA driver"), "{refused}");
-            assert!(refused.contains("workers.device = \"cpu\""), "{refused}");
+            let error = allocate_on(&job(device, 1, 8, 0), None, 0).unwrap_err();
+            assert!(error.contains("has no NVIDIA driver"), "{error}");
+            assert!(error.contains("workers.device = \"cpu\""), "{error}");
         }
     }
 
     #[test]
     fn job_pinned_to_a_gpu_index_gets_one_rank_per_machine() {
-        let second = job("cuda:1", 1, 8, 3);
-        assert_eq!(of(&second, None, 4), Ok((1, vec![1])));
-        let refused = of(&second, None, 1).unwrap_err();
-        assert!(refused.contains("numbered from 0"), "{refused}");
-        let refused = of(&second, Some(2), 4).unwrap_err();
-        assert!(refused.contains("one GPU per machine"), "{refused}");
-        assert!(of(&job("cuda:1", 2, 8, 0), None, 4).is_err());
+        let pinned = job("cuda:1", 1, 8, 3);
+        assert_eq!(allocate_on(&pinned, None, 4), Ok((1, vec![1])));
+        let error = allocate_on(&pinned, None, 1).unwrap_err();
+        assert!(error.contains("numbered from 0"), "{error}");
+        let error = allocate_on(&pinned, Some(2), 4).unwrap_err();
+        assert!(error.contains("one GPU per machine"), "{error}");
+        assert!(allocate_on(&job("cuda:1", 2, 8, 0), None, 4).is_err());
     }
 
     #[test]
     fn auto_prefers_gpus_and_explains_a_cpu_fallback() {
         let auto = job("auto", 2, 8, 0);
-        assert_eq!(of(&auto, None, 2), Ok((2, vec![0, 1])));
-        assert_eq!(of(&auto, None, 1), Ok((8, Vec::new())));
+        assert_eq!(allocate_on(&auto, None, 2), Ok((2, vec![0, 1])));
+        assert_eq!(allocate_on(&auto, None, 1), Ok((8, Vec::new())));
         let allocation = allocate(&auto, ranks(None), 8, || machine(0)).unwrap();
         assert_eq!(
-            allocation.remark.as_deref(),
+            allocation.warning.as_deref(),
             Some("training on the CPU: this machine has no NVIDIA driver")
         );
         let allocation = allocate(&auto, ranks(None), 8, || machine(1)).unwrap();
-        let remark = allocation.remark.unwrap();
+        let warning = allocation.warning.unwrap();
         assert!(
-            remark.contains("1 usable GPU, but 2 are needed"),
-            "{remark}"
+            warning.contains("1 usable GPU, but 2 are needed"),
+            "{warning}"
         );
     }
 }

@@ -32,8 +32,8 @@ impl ChildRun {
     }
 
     /// Waits for the run's result. When `stop` completes, asks the run to checkpoint and exit.
-    pub(crate) async fn end(mut self, stop: impl Future<Output = ()>) -> RunSummary {
-        let (_tree, stdout, stderr) = (
+    pub(crate) async fn wait(mut self, stop: impl Future<Output = ()>) -> RunSummary {
+        let (_lifeline, stdout, stderr) = (
             self.0.stdin.take(),
             self.0.stdout.take(),
             self.0.stderr.take(),
@@ -84,11 +84,11 @@ impl ChildRun {
     }
 }
 
-/// Reads a pipe to its end and returns the last line that contains `with`.
-async fn last_line(pipe: Option<impl AsyncRead + Unpin>, with: &str) -> Option<String> {
+/// Reads a pipe to its end and returns the last line that contains `pattern`.
+async fn last_line(pipe: Option<impl AsyncRead + Unpin>, pattern: &str) -> Option<String> {
     let (mut lines, mut last) = (BufReader::new(pipe?).lines(), None);
     while let Ok(Some(line)) = lines.next_line().await {
-        if line.contains(with) {
+        if line.contains(pattern) {
             last = Some(line);
         }
     }

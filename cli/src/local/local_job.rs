@@ -14,7 +14,7 @@ use crate::arguments::state_folder;
 use crate::failure::{Failure, Outcome};
 use crate::jobfile::JobRequest;
 use crate::local::tasks::Rendezvous;
-use crate::local::{END_TIMEOUT, Signals, Supervisor, lock, num_before};
+use crate::local::{SHUTDOWN_TIMEOUT, Signals, Supervisor, lock, previous_group_size};
 use crate::render::output::eprint_line;
 use crate::render::report::{EventFormatter, OutputFormat, Reporter};
 
@@ -67,7 +67,7 @@ impl LocalOptions {
     /// Returns the parent of all job state directories. Programs that manage their own state use a
     /// separate one. Their runs are discarded, which must not delete the steps of a job with the
     /// same name.
-    pub(crate) fn runs(&self, has_steps: bool) -> Result<PathBuf, Failure> {
+    pub(crate) fn runs_dir(&self, has_steps: bool) -> Result<PathBuf, Failure> {
         let folder = state_folder(self.state.as_deref())?;
         Ok(folder.join(if has_steps { "train" } else { "run" }))
     }
@@ -75,7 +75,7 @@ impl LocalOptions {
 
 /// A job and its local resource allocation.
 pub(crate) struct LocalJob<'a> {
-    pub(crate) prepared: JobRequest,
+    pub(crate) request: JobRequest,
     pub(crate) options: LocalOptions,
     /// The option that renames the job, for use in messages.
     pub(crate) name_option: &'static str,
@@ -89,7 +89,7 @@ pub(crate) struct LocalJob<'a> {
     /// The number of coordinators. `None` means as many as in the last run, or one.
     pub(crate) coordinators: Option<u32>,
     /// The ranks whose program output is shown. Empty means all.
-    pub(crate) shown_ranks: Vec<u32>,
+    pub(crate) visible_ranks: Vec<u32>,
     /// Warnings for the user, one line each.
     pub(crate) warnings: Vec<String>,
     /// The connection to the other machines of a multi-machine run.
@@ -102,32 +102,32 @@ impl LocalJob<'_> {
         if self.options.tree {
             muster_rank::exit_with_tree_root()?;
         }
-        let prepared = &self.prepared;
-        let has_steps = prepared.job.spec.restarts.is_none();
-        let folder = self.options.runs(has_steps)?;
-        let folder = folder.join(prepared.job.spec.name.to_string());
-        let checkpoints = prepared.job.spec.checkpoint.folder.clone();
+        let request = &self.request;
+        let has_steps = request.job.spec.restarts.is_none();
+        let folder = self.options.runs_dir(has_steps)?;
+        let folder = folder.join(request.job.spec.name.to_string());
+        let checkpoints = request.job.spec.checkpoint.folder.clone();
         let checkpoints = checkpoints.unwrap_or_else(|| folder.join("checkpoints"));
         muster_job::check_checkpoint_folder(&checkpoints)?;
-        let otherwise = format!(", or another name with {}", self.name_option);
-        let _lock = lock(&folder, &otherwise)?;
+        let extra_hint = format!(", or another name with {}", self.name_option);
+        let _lock = lock(&folder, &extra_hint)?;
 
         let mut signals = Signals::new()?;
         for warning in &self.warnings {
             eprint_line(&format!("warning: {warning}"));
         }
         let reporter = self.reporter();
-        let (num_coordinators, previous) = self.previous(&folder)?;
-        prepared.claim_state_folder(&folder);
-        if prepared.is_fresh && previous.is_some() {
+        let (num_coordinators, previous) = self.load_previous_run(&folder)?;
+        request.claim_state_folder(&folder);
+        if request.is_fresh && previous.is_some() {
             reporter.print_message(
                 "starting over; the previous run is kept until this one has a checkpoint",
             );
         }
-        let mut supervisor = Supervisor::new(END_TIMEOUT)?;
-        let shows_output = prepared.job.is_program() && !self.options.json;
+        let mut supervisor = Supervisor::new(SHUTDOWN_TIMEOUT)?;
+        let shows_output = request.job.is_program() && !self.options.json;
         let mut run = Run {
-            prepared,
+            request,
             folder: &folder,
             workers: self.workers,
             gpus: &self.gpus,
@@ -138,15 +138,15 @@ impl LocalJob<'_> {
             threads: self.threads,
             reporter,
             output: shows_output
-                .then(|| Output::new(prepared.job.spec.workers.max > 1, self.shown_ranks.clone())),
-            last: None,
+                .then(|| Output::new(request.job.spec.workers.max > 1, self.visible_ranks.clone())),
+            final_event: None,
             previous,
             removal: None,
             has_stepped: false,
-            ends_at_once: false,
+            is_force_stopped: false,
         };
         let outcome = run.run_to_completion(&mut supervisor, &mut signals).await;
-        if run.ends_at_once {
+        if run.is_force_stopped {
             // After a second stop request, do not wait. The children are killed when this process
             // exits.
             return outcome;
@@ -155,35 +155,35 @@ impl LocalJob<'_> {
             // Stop remote workers before the coordinators, so that their final reports are
             // recorded.
             tokio::select! {
-                () = rendezvous.end(&outcome) => {}
-                () = signals.immediate() => return outcome,
+                () = rendezvous.finish(&outcome) => {}
+                () = signals.wait_for_immediate() => return outcome,
             }
         }
         if let Some(output) = run.output.take() {
             let failure = run.failure();
             // Once all workers have exited, the coordinator has every line of rank output.
             tokio::select! {
-                () = supervisor.end_workers() => output.finish(failure).await,
-                () = signals.immediate() => return outcome,
+                () = supervisor.shutdown_workers() => output.finish(failure).await,
+                () = signals.wait_for_immediate() => return outcome,
             }
-            if let Some((event, json)) = run.last.take() {
+            if let Some((event, json)) = run.final_event.take() {
                 run.reporter.event(&event, &json);
             }
         }
         tokio::select! {
-            () = supervisor.end() => {}
-            () = signals.immediate() => return outcome,
+            () = supervisor.shutdown() => {}
+            () = signals.wait_for_immediate() => return outcome,
         }
         if let Some(removal) = run.removal.take() {
             // The removal logs its own errors, and the next run removes any leftovers.
             tokio::select! {
                 _ = removal => {}
-                () = signals.immediate() => {}
+                () = signals.wait_for_immediate() => {}
             }
         }
         if let Some(previous) = run
             .previous
-            .take_if(|_| prepared.is_fresh && !run.has_stepped)
+            .take_if(|_| request.is_fresh && !run.has_stepped)
         {
             previous.restore()?;
             run.reporter
@@ -196,34 +196,34 @@ impl LocalJob<'_> {
         let format = match self.options.json {
             true => OutputFormat::Json,
             // A progress bar would interfere with the program's own output.
-            false if self.prepared.job.is_program() => OutputFormat::Lines,
+            false if self.request.job.is_program() => OutputFormat::Lines,
             false => OutputFormat::for_stderr(),
         };
-        let data = DataSpec::of(&self.prepared.job.spec.work.table);
-        let formatter = match self.prepared.job.spec.restarts {
-            Some(_) => EventFormatter::of_program(),
+        let data = DataSpec::of(&self.request.job.spec.work.table);
+        let formatter = match self.request.job.spec.restarts {
+            Some(_) => EventFormatter::for_program(),
             None => EventFormatter::with_classes(data.map_or(0, |data| data.num_classes)),
         };
-        let has = |key| self.prepared.job.spec.work.table.get(key).is_some();
+        let has_key = |key| self.request.job.spec.work.table.get(key).is_some();
         Reporter::new(
             format,
-            formatter.throttled(has("train.best") || has("train.patience")),
+            formatter.throttled(has_key("train.best") || has_key("train.patience")),
         )
     }
 
     /// Returns the number of coordinators in the last run, and the run that this one replaces.
-    fn previous(&self, folder: &Path) -> Result<(u32, Option<PreviousRun>), Failure> {
-        if self.prepared.job.spec.restarts.is_some() {
-            let number = num_before(folder);
+    fn load_previous_run(&self, folder: &Path) -> Result<(u32, Option<PreviousRun>), Failure> {
+        if self.request.job.spec.restarts.is_some() {
+            let num_coordinators = previous_group_size(folder);
             // A program that manages its own state resumes nothing from here.
             PreviousRun::discard(folder)?;
-            return Ok((number, None));
+            return Ok((num_coordinators, None));
         }
-        if self.prepared.is_fresh {
-            return Ok((num_before(folder), PreviousRun::set_aside(folder)?));
+        if self.request.is_fresh {
+            return Ok((previous_group_size(folder), PreviousRun::back_up(folder)?));
         }
         // Restore first: the restored run may have had a different number of coordinators.
-        let previous = PreviousRun::still_kept(folder)?;
-        Ok((num_before(folder), previous))
+        let previous = PreviousRun::load_backup(folder)?;
+        Ok((previous_group_size(folder), previous))
     }
 }

@@ -11,34 +11,34 @@ use rustix::io::Errno;
 
 use crate::failure::Failure;
 
-/// Creates a job or cluster directory and locks it while the returned file is open. `otherwise` is
+/// Creates a job or cluster directory and locks it while the returned file is open. `extra_hint` is
 /// appended to the "in use" error as an additional remedy.
-pub(crate) fn lock(folder: &Path, otherwise: &str) -> Result<File, Failure> {
-    let unusable = |error: std::io::Error| {
+pub(crate) fn lock(folder: &Path, extra_hint: &str) -> Result<File, Failure> {
+    let to_failure = |error: std::io::Error| {
         Failure::bad_input(format!(
             "{}: {error}; specify a state directory with --state",
             folder.display()
         ))
     };
-    std::fs::create_dir_all(folder).map_err(unusable)?;
+    std::fs::create_dir_all(folder).map_err(to_failure)?;
     // Do not truncate: the file may hold the process id of the current lock holder.
     let mut options = OpenOptions::new();
     options.read(true).write(true).create(true).truncate(false);
-    let mut file = options.open(folder.join("lock")).map_err(unusable)?;
+    let mut file = options.open(folder.join("lock")).map_err(to_failure)?;
     match flock(&file, FlockOperation::NonBlockingLockExclusive) {
         Ok(()) => {}
         Err(Errno::WOULDBLOCK) => {
             return Err(Failure::bad_input(format!(
                 "{}: in use by another command{}; wait for it, or give this command another \
-                 directory with --state{otherwise}",
+                 directory with --state{extra_hint}",
                 folder.display(),
-                holder(&file)
+                describe_holder(&file)
             )));
         }
-        Err(error) => return Err(unusable(error.into())),
+        Err(error) => return Err(to_failure(error.into())),
     }
-    file.set_len(0).map_err(unusable)?;
-    writeln!(file, "{}", std::process::id()).map_err(unusable)?;
+    file.set_len(0).map_err(to_failure)?;
+    writeln!(file, "{}", std::process::id()).map_err(to_failure)?;
     Ok(file)
 }
 
@@ -52,7 +52,7 @@ pub(crate) fn is_in_use(folder: &Path) -> bool {
 }
 
 /// Describes the lock holder, or returns an empty string if the file has no process id.
-fn holder(file: &File) -> String {
+fn describe_holder(file: &File) -> String {
     // 20 bytes are enough for any process id.
     let mut text = String::new();
     let read = file.take(20).read_to_string(&mut text);
@@ -70,11 +70,11 @@ mod tests {
         let first = lock(folder.path(), "").unwrap();
         // Try twice: a rejected attempt must not erase the process id.
         for _ in 0..2 {
-            let refused = lock(folder.path(), "").unwrap_err().text;
+            let error = lock(folder.path(), "").unwrap_err().text;
             let pid = format!("(pid {})", std::process::id());
             assert!(
-                refused.contains("in use by another") && refused.contains(&pid),
-                "{refused}"
+                error.contains("in use by another") && error.contains(&pid),
+                "{error}"
             );
             assert!(is_in_use(folder.path()));
         }
@@ -88,8 +88,8 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let first = lock(folder.path(), "").unwrap();
         std::fs::write(folder.path().join("lock"), "\u{1F980} no number").unwrap();
-        let refused = lock(folder.path(), "").unwrap_err().text;
-        assert!(refused.contains("by another command; wait"), "{refused}");
+        let error = lock(folder.path(), "").unwrap_err().text;
+        assert!(error.contains("by another command; wait"), "{error}");
         drop(first);
     }
 
@@ -98,10 +98,10 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let taken = folder.path().join("taken");
         std::fs::write(&taken, "a file").unwrap();
-        let refused = lock(&taken.join("job"), "").unwrap_err().text;
+        let error = lock(&taken.join("job"), "").unwrap_err().text;
         assert!(
-            refused.contains("taken") && refused.contains("--state"),
-            "{refused}"
+            error.contains("taken") && error.contains("--state"),
+            "{error}"
         );
     }
 }

@@ -12,10 +12,10 @@ use tokio::task::JoinHandle;
 use crate::render::output::{eprint_line, print_lines};
 
 /// The maximum number of traceback lines that are repeated.
-const MAX_LINES: usize = 100;
+const MAX_TRACEBACK_LINES: usize = 100;
 
 /// The first line of a Python traceback.
-const TRACEBACK: &str = "Traceback (most recent call last)";
+const TRACEBACK_HEADER: &str = "Traceback (most recent call last)";
 
 /// A failed job. Both fields are set if its program caused the failure.
 #[derive(Clone, Copy, Debug)]
@@ -26,21 +26,21 @@ pub(super) struct JobFailure {
 
 /// The output of a job's ranks.
 pub(super) struct Output {
-    lines: Arc<Mutex<Lines>>,
+    lines: Arc<Mutex<OutputState>>,
     follower: Option<(JoinHandle<()>, Client, String)>,
 }
 
 #[derive(Debug, Default)]
-struct Lines {
+struct OutputState {
     has_many_ranks: bool,
     /// The ranks whose output is shown. Empty means all.
-    shown: Vec<u32>,
+    visible_ranks: Vec<u32>,
     /// The sequence number of the next line.
-    next: u64,
+    next_seq: u64,
     /// The newest generation in which a traceback occurred.
-    world: u64,
+    generation: u64,
     /// The first traceback of each rank in that generation.
-    errors: BTreeMap<u32, Traceback>,
+    tracebacks: BTreeMap<u32, Traceback>,
 }
 
 #[derive(Debug, Default)]
@@ -51,11 +51,11 @@ struct Traceback {
 }
 
 impl Output {
-    pub(super) fn new(has_many_ranks: bool, shown: Vec<u32>) -> Self {
-        let lines = Lines {
+    pub(super) fn new(has_many_ranks: bool, visible_ranks: Vec<u32>) -> Self {
+        let lines = OutputState {
             has_many_ranks,
-            shown,
-            ..Lines::default()
+            visible_ranks,
+            ..OutputState::default()
         };
         Self {
             lines: Arc::new(Mutex::new(lines)),
@@ -68,15 +68,15 @@ impl Output {
         if self.follower.is_some() {
             return;
         }
-        let mut known = client.logs(request(job, 0, false));
+        let mut existing = client.logs(request(job, 0, false));
         // A new job has no log yet.
-        while let Ok(Some(line)) = known.next().await {
-            lock(&self.lines).next = line.seq + 1;
+        while let Ok(Some(line)) = existing.next().await {
+            lock(&self.lines).next_seq = line.seq + 1;
         }
-        let mut coming = client.logs(request(job, lock(&self.lines).next, true));
+        let mut new_lines = client.logs(request(job, lock(&self.lines).next_seq, true));
         let lines = Arc::clone(&self.lines);
         let task = tokio::spawn(async move {
-            while let Ok(Some(line)) = coming.next().await {
+            while let Ok(Some(line)) = new_lines.next().await {
                 lock(&lines).print(&line);
             }
         });
@@ -92,20 +92,22 @@ impl Output {
         // The task is cancelled only at an await point, so no received line is lost.
         task.abort();
         let _ = task.await;
-        let mut rest = client.logs(request(&job, lock(&self.lines).next, false));
-        while let Ok(Some(line)) = rest.next().await {
+        let mut remaining = client.logs(request(&job, lock(&self.lines).next_seq, false));
+        while let Ok(Some(line)) = remaining.next().await {
             lock(&self.lines).print(&line);
         }
         let lines = lock(&self.lines);
         let Some(failure) = failure.filter(|_| lines.has_many_ranks) else {
             return;
         };
-        let named = failure
+        let failed_rank_traceback = failure
             .rank
-            .and_then(|rank| lines.errors.get_key_value(&rank));
-        if let Some((rank, error)) = named.or_else(|| lines.errors.first_key_value()) {
+            .and_then(|rank| lines.tracebacks.get_key_value(&rank));
+        if let Some((rank, traceback)) =
+            failed_rank_traceback.or_else(|| lines.tracebacks.first_key_value())
+        {
             eprint_line(&format!("traceback of rank {rank}:"));
-            error.lines.iter().for_each(|line| eprint_line(line));
+            traceback.lines.iter().for_each(|line| eprint_line(line));
         }
     }
 }
@@ -119,15 +121,15 @@ fn request(job: &str, from: u64, follow: bool) -> v1::LogsRequest {
     }
 }
 
-fn lock(lines: &Mutex<Lines>) -> MutexGuard<'_, Lines> {
+fn lock(lines: &Mutex<OutputState>) -> MutexGuard<'_, OutputState> {
     lines.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-impl Lines {
+impl OutputState {
     fn print(&mut self, line: &v1::LogRecord) {
-        self.next = line.seq + 1;
-        self.note_error(line);
-        if !self.shown.is_empty() && !self.shown.contains(&line.rank) {
+        self.next_seq = line.seq + 1;
+        self.record_traceback(line);
+        if !self.visible_ranks.is_empty() && !self.visible_ranks.contains(&line.rank) {
             return;
         }
         let text = match self.has_many_ranks {
@@ -137,25 +139,25 @@ impl Lines {
         print_lines([text]);
     }
 
-    fn note_error(&mut self, line: &v1::LogRecord) {
+    fn record_traceback(&mut self, line: &v1::LogRecord) {
         let text = without_rank(&line.text);
-        if line.generation > self.world && text.starts_with(TRACEBACK) {
-            self.world = line.generation;
-            self.errors.clear();
+        if line.generation > self.generation && text.starts_with(TRACEBACK_HEADER) {
+            self.generation = line.generation;
+            self.tracebacks.clear();
         }
-        if line.generation != self.world {
+        if line.generation != self.generation {
             return;
         }
-        if text.starts_with(TRACEBACK) {
-            self.errors.entry(line.rank).or_default();
+        if text.starts_with(TRACEBACK_HEADER) {
+            self.tracebacks.entry(line.rank).or_default();
         }
-        if let Some(error) = self.errors.get_mut(&line.rank)
-            && !error.is_complete
-            && error.lines.len() < MAX_LINES
+        if let Some(traceback) = self.tracebacks.get_mut(&line.rank)
+            && !traceback.is_complete
+            && traceback.lines.len() < MAX_TRACEBACK_LINES
         {
-            error.lines.push(text.to_owned());
+            traceback.lines.push(text.to_owned());
             let is_last = !text.is_empty() && !text.starts_with(' ');
-            error.is_complete = is_last && error.lines.len() > 1;
+            traceback.is_complete = is_last && traceback.lines.len() > 1;
         }
     }
 }

@@ -23,7 +23,7 @@ pub(crate) fn find(state: Option<&Path>) -> Vec<v1::JobView> {
 
 fn find_in(folder: &Path) -> Vec<v1::JobView> {
     let jobs = entries(folder);
-    let mut views: Vec<v1::JobView> = jobs.filter_map(|job| view(&job)).collect();
+    let mut views: Vec<v1::JobView> = jobs.filter_map(|job| summarize(&job)).collect();
     views.sort_by_key(|view| std::cmp::Reverse(view.submitted_ms));
     views
 }
@@ -34,7 +34,7 @@ fn entries(folder: &Path) -> impl Iterator<Item = PathBuf> {
 }
 
 /// Returns the error for an unknown job name when no cluster is running.
-pub(crate) fn unknown(job: &str) -> Failure {
+pub(crate) fn unknown_job_error(job: &str) -> Failure {
     Failure::bad_input(format!(
         "no cluster of yours is running on this machine, and no local run of `muster train` \
          is named {job:?}"
@@ -42,14 +42,14 @@ pub(crate) fn unknown(job: &str) -> Failure {
 }
 
 /// Returns the event file of the past run with this name, if any.
-pub(crate) fn events_of(job: &str, state: Option<&Path>) -> Option<PathBuf> {
+pub(crate) fn event_file(job: &str, state: Option<&Path>) -> Option<PathBuf> {
     let folder = state_folder(state).ok()?.join("train").join(job);
     newest_events(&folder, job).map(|(_, path)| path)
 }
 
 /// Returns the checkpoint directory recorded in this event file, if the run wrote checkpoints.
-pub(crate) fn checkpoints(events: &Path) -> Option<PathBuf> {
-    let folder_in = |line: &str| {
+pub(crate) fn checkpoint_folder(events: &Path) -> Option<PathBuf> {
+    let folder_from_event = |line: &str| {
         let event: Event =
             serde_json::from_str(Some(line).filter(|line| line.contains("\"path\""))?).ok()?;
         match event.what {
@@ -59,25 +59,29 @@ pub(crate) fn checkpoints(events: &Path) -> Option<PathBuf> {
             _ => None,
         }
     };
-    let written = tail(events)
+    let recorded = read_tail(events)
         .ok()?
         .lines()
         .rev()
-        .find_map(folder_in)
+        .find_map(folder_from_event)
         .or_else(|| {
             let lines = BufReader::new(File::open(events).ok()?).lines();
             lines
                 .map_while(Result::ok)
-                .filter_map(|line| folder_in(&line))
+                .filter_map(|line| folder_from_event(&line))
                 .last()
         })?;
     // The state directory may have been moved since the run.
-    let own = events
+    let relocated = events
         .ancestors()
         .nth(3)?
         .join("checkpoints")
-        .join(written.file_name()?);
-    Some(if written.is_dir() { written } else { own })
+        .join(recorded.file_name()?);
+    Some(if recorded.is_dir() {
+        recorded
+    } else {
+        relocated
+    })
 }
 
 /// Returns the most recently modified event file among the coordinators, with its modification
@@ -85,18 +89,18 @@ pub(crate) fn checkpoints(events: &Path) -> Option<PathBuf> {
 fn newest_events(folder: &Path, job: &str) -> Option<(SystemTime, PathBuf)> {
     let streams = entries(folder).filter_map(|coordinator| {
         let path = coordinator.join("events").join(format!("{job}.jsonl"));
-        let changed = fs::metadata(&path).ok()?.modified().ok()?;
-        Some((changed, path))
+        let modified = fs::metadata(&path).ok()?.modified().ok()?;
+        Some((modified, path))
     });
     streams.max()
 }
 
 /// Summarizes the run in one job directory.
-fn view(folder: &Path) -> Option<v1::JobView> {
+fn summarize(folder: &Path) -> Option<v1::JobView> {
     let name = folder.file_name()?.to_str()?;
-    let (changed, path) = newest_events(folder, name)?;
-    let changed = changed.duration_since(SystemTime::UNIX_EPOCH);
-    let changed_ms = changed.unwrap_or_default().as_millis();
+    let (modified, path) = newest_events(folder, name)?;
+    let modified = modified.duration_since(SystemTime::UNIX_EPOCH);
+    let modified_ms = modified.unwrap_or_default().as_millis();
     let interrupted = || {
         let reason = "not running; rerun its command to resume from its last checkpoint";
         ("interrupted".to_owned(), reason.to_owned())
@@ -106,11 +110,11 @@ fn view(folder: &Path) -> Option<v1::JobView> {
         job: name.to_owned(),
         state,
         reason,
-        submitted_ms: u64::try_from(changed_ms).unwrap_or(u64::MAX),
+        submitted_ms: u64::try_from(modified_ms).unwrap_or(u64::MAX),
         ..Default::default()
     };
     // Skip lines that were truncated by a kill.
-    let events = tail(&path).ok()?;
+    let events = read_tail(&path).ok()?;
     let events = events.lines();
     for event in events.filter_map(|line| serde_json::from_str::<Event>(line).ok()) {
         match event.what {
@@ -143,7 +147,7 @@ fn view(folder: &Path) -> Option<v1::JobView> {
     Some(view)
 }
 
-fn tail(path: &Path) -> std::io::Result<String> {
+fn read_tail(path: &Path) -> std::io::Result<String> {
     let mut file = File::open(path)?;
     let length = file.metadata()?.len();
     file.seek(SeekFrom::Start(length.saturating_sub(TAIL_BYTES)))?;
@@ -163,11 +167,12 @@ mod tests {
         fs::create_dir_all(&events).unwrap();
         fs::create_dir_all(folder.path().join("never-began")).unwrap();
         let step = r#"{"time":1.0,"job":"digits","history":1,"event":"step","step":50,"loss":0.5,"metrics":{},"samples_per_s":1.0,"learning_rate":0.1,"grad_norm":1.0,"generation":1,"total_steps":200,"wall_ms":1.0,"contribute_ms":1.0,"reduce_ms":1.0,"update_ms":1.0}"#;
-        let torn = r#"{"time":1.0,"job":"di"#;
+        let truncated = r#"{"time":1.0,"job":"di"#;
         // The run failed and was then restarted.
         let failed = r#"{"time":1.0,"job":"digits","history":1,"event":"finished","state":"failed","step":3,"steps_run":3,"arena_hash":"","optimizer_hash":"","trace":"","metrics":{},"goodput":1.0,"wall_s":1.0,"reason":"NaN","path":""}"#;
-        let again = r#"{"time":1.0,"job":"digits","history":1,"event":"submitted","from_step":3}"#;
-        let lines = [failed, again, step, torn].join("\n");
+        let resubmitted =
+            r#"{"time":1.0,"job":"digits","history":1,"event":"submitted","from_step":3}"#;
+        let lines = [failed, resubmitted, step, truncated].join("\n");
         fs::write(events.join("digits.jsonl"), lines).unwrap();
         let [run] = &find_in(folder.path())[..] else {
             panic!("expected exactly one run");

@@ -1,7 +1,7 @@
 //! Crash-safe replacement of a job's previous run for `--fresh`. A run is everything in the job's
-//! directory, in whatever state a power failure or kill left it. The previous run is moved aside
-//! before the new one starts. It is restored if the new run completes no step, and deleted once the
-//! new run has a checkpoint.
+//! directory, in whatever state a power failure or kill left it. The previous run is moved to a
+//! backup directory before the new one starts. It is restored if the new run completes no step, and
+//! deleted once the new run has a checkpoint.
 //!
 //! ```text
 //! JOB/*  --entry by entry-->  JOB/replacing/  --one rename-->  JOB/replaced/  --one rename-->  JOB/removed/
@@ -20,16 +20,16 @@ use muster_proto::event::{Event, What};
 use crate::failure::Failure;
 
 /// The subdirectory that holds the previous run.
-const ASIDE: &str = "replaced";
+const BACKUP_DIR: &str = "replaced";
 
 /// The subdirectory that holds the previous run while it is being moved aside or back.
-const MOVING: &str = "replacing";
+const STAGING_DIR: &str = "replacing";
 
 /// The subdirectory that holds a run while it is being deleted.
-const REMOVED: &str = "removed";
+const TRASH_DIR: &str = "removed";
 
 /// The entries of the job's directory that are not part of a run.
-const KEPT: [&str; 4] = ["lock", ASIDE, MOVING, REMOVED];
+const RESERVED_ENTRIES: [&str; 4] = ["lock", BACKUP_DIR, STAGING_DIR, TRASH_DIR];
 
 /// The run that a newer one replaces.
 #[derive(Debug)]
@@ -39,55 +39,57 @@ pub(super) struct PreviousRun {
 }
 
 impl PreviousRun {
-    /// Moves the last run aside, if there is one. If the last run has no checkpoint and itself
-    /// replaced an older run, the older run stays aside and the last run is deleted.
-    pub(super) fn set_aside(folder: &Path) -> Result<Option<Self>, Failure> {
-        let previous = Self::recovered(folder)?;
-        let exists = previous.move_aside();
-        let exists = exists.map_err(|error| previous.failure(&error))?;
+    /// Moves the last run to the backup directory, if there is one. If the last run has no
+    /// checkpoint and itself replaced an older run, the older run stays the backup and the last run
+    /// is deleted.
+    pub(super) fn back_up(folder: &Path) -> Result<Option<Self>, Failure> {
+        let previous = Self::open(folder)?;
+        let exists = previous.move_to_backup();
+        let exists = exists.map_err(|error| previous.to_failure(&error))?;
         Ok(exists.then_some(previous))
     }
 
     /// Deletes the last run, for jobs that never resume from it.
     pub(super) fn discard(folder: &Path) -> Result<(), Failure> {
-        let previous = Self::recovered(folder)?;
-        let removed = previous.remove_current();
-        removed.map_err(|error| previous.failure(&error))
+        let previous = Self::open(folder)?;
+        let result = previous.remove_current();
+        result.map_err(|error| previous.to_failure(&error))
     }
 
-    /// Implements `set_aside`. Returns whether a run is set aside afterwards.
-    fn move_aside(&self) -> io::Result<bool> {
-        let (aside, underway) = (self.aside(), self.folder.join(MOVING));
-        if aside.exists() {
-            let Some(own) = self.checkpoints_of(&self.folder).pop_last() else {
+    /// Implements `back_up`. Returns whether a backup exists afterwards.
+    fn move_to_backup(&self) -> io::Result<bool> {
+        let (backup_dir, staging_dir) = (self.backup_dir(), self.folder.join(STAGING_DIR));
+        if backup_dir.exists() {
+            let Some(latest_checkpoints) = self.checkpoint_folders(&self.folder).pop_last() else {
                 self.remove_current()?;
                 return Ok(true);
             };
             // The last run exited before it deleted the run that it replaced.
-            self.remove(&own);
+            self.remove(&latest_checkpoints);
         }
         let entries = self.entries()?;
         if !entries.iter().any(|entry| is_coordinator_folder(entry)) {
             return Ok(false);
         }
-        fs::create_dir(&underway)?;
-        let moved = move_all(&entries, &underway).and_then(|()| fs::rename(&underway, &aside));
-        if moved.is_err() {
+        fs::create_dir(&staging_dir)?;
+        let result =
+            move_all(&entries, &staging_dir).and_then(|()| fs::rename(&staging_dir, &backup_dir));
+        if result.is_err() {
             // An entry could not be moved, for example a mount point. Put the run back as it was.
             self.recover()?;
         }
-        moved.map(|()| true)
+        result.map(|()| true)
     }
 
-    /// Returns the run that the last run replaced, if it is still set aside. If the last run
+    /// Returns the run that the last run replaced, if its backup still exists. If the last run
     /// completed no step, restores the older run and returns `None`.
-    pub(super) fn still_kept(folder: &Path) -> Result<Option<Self>, Failure> {
-        let previous = Self::recovered(folder)?;
-        if !previous.aside().exists() {
+    pub(super) fn load_backup(folder: &Path) -> Result<Option<Self>, Failure> {
+        let previous = Self::open(folder)?;
+        if !previous.backup_dir().exists() {
             return Ok(None);
         }
         let is_step = |event: Event| matches!(event.what, What::Step { .. });
-        if previous.events_of(folder).any(is_step) {
+        if previous.read_events(folder).any(is_step) {
             return Ok(Some(previous));
         }
         previous.restore()?;
@@ -96,36 +98,36 @@ impl PreviousRun {
 
     /// Moves this run back in place of the newer one, which completed no step.
     pub(super) fn restore(self) -> Result<(), Failure> {
-        if !self.aside().exists() {
+        if !self.backup_dir().exists() {
             // The user deleted it to free disk space.
             return Ok(());
         }
-        let back = self.remove_current().and_then(|()| {
-            fs::rename(self.aside(), self.folder.join(MOVING))?;
+        let result = self.remove_current().and_then(|()| {
+            fs::rename(self.backup_dir(), self.folder.join(STAGING_DIR))?;
             self.recover()
         });
-        back.map_err(|error| self.failure(&error))
+        result.map_err(|error| self.to_failure(&error))
     }
 
     /// Opens a job's directory after cleaning up any interrupted move or deletion.
-    fn recovered(folder: &Path) -> Result<Self, Failure> {
+    fn open(folder: &Path) -> Result<Self, Failure> {
         let previous = Self {
             folder: folder.to_owned(),
         };
-        let recovered = previous.recover();
-        recovered.map_err(|error| previous.failure(&error))?;
+        let result = previous.recover();
+        result.map_err(|error| previous.to_failure(&error))?;
         Ok(previous)
     }
 
     /// Rolls back an interrupted move and completes an interrupted deletion.
     fn recover(&self) -> io::Result<()> {
-        let (underway, removed) = (self.folder.join(MOVING), self.folder.join(REMOVED));
-        if underway.exists() {
-            move_all(&list(&underway)?, &self.folder)?;
-            fs::remove_dir(&underway)?;
+        let (staging_dir, trash_dir) = (self.folder.join(STAGING_DIR), self.folder.join(TRASH_DIR));
+        if staging_dir.exists() {
+            move_all(&list(&staging_dir)?, &self.folder)?;
+            fs::remove_dir(&staging_dir)?;
         }
-        if removed.exists() {
-            warn(&removed, fs::remove_dir_all(&removed));
+        if trash_dir.exists() {
+            warn_if_not_removed(&trash_dir, fs::remove_dir_all(&trash_dir));
         }
         Ok(())
     }
@@ -133,32 +135,32 @@ impl PreviousRun {
     /// Permanently deletes the run and its checkpoints, wherever they are stored. `new` is the
     /// newer run's checkpoint directory, which is kept.
     pub(super) fn remove(&self, new: &Path) {
-        let (aside, removed) = (self.aside(), self.folder.join(REMOVED));
-        for old in self.checkpoints_of(&aside) {
+        let (backup_dir, trash_dir) = (self.backup_dir(), self.folder.join(TRASH_DIR));
+        for old in self.checkpoint_folders(&backup_dir) {
             if old != new && old.is_dir() {
-                warn(&old, fs::remove_dir_all(&old));
+                warn_if_not_removed(&old, fs::remove_dir_all(&old));
             }
         }
         // Rename first, so that a partly deleted run is never mistaken for a complete one.
-        match fs::rename(&aside, &removed) {
-            Ok(()) => warn(&removed, fs::remove_dir_all(&removed)),
-            Err(error) => warn(&aside, Err(error)),
+        match fs::rename(&backup_dir, &trash_dir) {
+            Ok(()) => warn_if_not_removed(&trash_dir, fs::remove_dir_all(&trash_dir)),
+            Err(error) => warn_if_not_removed(&backup_dir, Err(error)),
         }
     }
 
     /// Returns advice on freeing this run's disk space, for when the newer run's checkpoint fails
     /// on a full disk.
     pub(super) fn disk_space_hint(&self) -> Option<String> {
-        let aside = self.aside();
-        let checkpoints = self.checkpoints_of(&aside).into_iter();
-        let places = std::iter::once(aside).chain(checkpoints);
-        let places = places.filter(|place| place.is_dir());
-        let places: Vec<String> = places.map(|place| place.display().to_string()).collect();
-        (!places.is_empty()).then(|| {
+        let backup_dir = self.backup_dir();
+        let checkpoints = self.checkpoint_folders(&backup_dir).into_iter();
+        let paths = std::iter::once(backup_dir).chain(checkpoints);
+        let paths = paths.filter(|path| path.is_dir());
+        let paths: Vec<String> = paths.map(|path| path.display().to_string()).collect();
+        (!paths.is_empty()).then(|| {
             format!(
                 "the previous run still takes up disk space; to discard it and free the \
                  space, remove {}",
-                places.join(" and ")
+                paths.join(" and ")
             )
         })
     }
@@ -166,28 +168,32 @@ impl PreviousRun {
     /// Returns the checkpoint directories that the run's own coordinator assigned to the job.
     /// Checkpoints in history 0 are excluded: they belong to another cluster from which the run
     /// resumed.
-    fn checkpoints_of(&self, run: &Path) -> BTreeSet<PathBuf> {
-        let begins = format!("{}-", self.job());
-        let own = self.events_of(run).filter(|event| event.history > 0);
-        let folders = own.filter_map(|event| match event.what {
+    fn checkpoint_folders(&self, run: &Path) -> BTreeSet<PathBuf> {
+        let prefix = format!("{}-", self.job_name());
+        let local_events = self.read_events(run).filter(|event| event.history > 0);
+        let folders = local_events.filter_map(|event| match event.what {
             What::Checkpoint { path, .. } => Some(PathBuf::from(path)),
             _ => None,
         });
-        let is_of_job = |folder: &PathBuf| {
+        let belongs_to_job = |folder: &PathBuf| {
             let name = folder.file_name().unwrap_or_default();
-            name.to_string_lossy().starts_with(&begins)
+            name.to_string_lossy().starts_with(&prefix)
         };
-        folders.filter(is_of_job).collect()
+        folders.filter(belongs_to_job).collect()
     }
 
-    fn aside(&self) -> PathBuf {
-        self.folder.join(ASIDE)
+    fn backup_dir(&self) -> PathBuf {
+        self.folder.join(BACKUP_DIR)
     }
 
     /// Returns the directory entries that belong to the current run.
     fn entries(&self) -> io::Result<Vec<PathBuf>> {
         let mut entries = list(&self.folder)?;
-        entries.retain(|entry| !KEPT.iter().any(|kept| entry.ends_with(kept)));
+        entries.retain(|entry| {
+            !RESERVED_ENTRIES
+                .iter()
+                .any(|reserved| entry.ends_with(reserved))
+        });
         Ok(entries)
     }
 
@@ -202,14 +208,14 @@ impl PreviousRun {
         Ok(())
     }
 
-    fn job(&self) -> String {
+    fn job_name(&self) -> String {
         let name = self.folder.file_name().unwrap_or_default();
         name.to_string_lossy().into_owned()
     }
 
     /// Reads the events stored by a run's coordinators.
-    fn events_of(&self, run: &Path) -> impl Iterator<Item = Event> + use<> {
-        let file = format!("events/{}.jsonl", self.job());
+    fn read_events(&self, run: &Path) -> impl Iterator<Item = Event> + use<> {
+        let file = format!("events/{}.jsonl", self.job_name());
         let logs = list(run).unwrap_or_default().into_iter();
         let logs = logs.filter(|entry| is_coordinator_folder(entry));
         let files = logs.filter_map(move |log| fs::File::open(log.join(&file)).ok());
@@ -219,7 +225,7 @@ impl PreviousRun {
             .filter_map(|line| serde_json::from_str(&line).ok())
     }
 
-    fn failure(&self, error: &io::Error) -> Failure {
+    fn to_failure(&self, error: &io::Error) -> Failure {
         Failure::failed(format!(
             "{}: cannot move the previous run aside: {error}; remove that directory, or \
              choose another with --state",
@@ -240,10 +246,10 @@ fn list(folder: &Path) -> io::Result<Vec<PathBuf>> {
         .collect()
 }
 
-fn move_all(entries: &[PathBuf], to: &Path) -> io::Result<()> {
+fn move_all(entries: &[PathBuf], destination: &Path) -> io::Result<()> {
     for entry in entries {
         if let Some(name) = entry.file_name() {
-            fs::rename(entry, to.join(name))?;
+            fs::rename(entry, destination.join(name))?;
         }
     }
     Ok(())
@@ -251,8 +257,8 @@ fn move_all(entries: &[PathBuf], to: &Path) -> io::Result<()> {
 
 /// Logs a failed deletion as a warning, because leftovers are harmless. A missing path is not an
 /// error.
-fn warn(path: &Path, removed: io::Result<()>) {
-    if let Err(error) = removed
+fn warn_if_not_removed(path: &Path, result: io::Result<()>) {
+    if let Err(error) = result
         && error.kind() != io::ErrorKind::NotFound
     {
         tracing::warn!("cannot remove {}: {error}", path.display());
@@ -267,14 +273,14 @@ mod tests {
         "metrics":{},"samples_per_s":1.0,"learning_rate":1.0,"grad_norm":1.0,"generation":1,"total_steps":9,
         "wall_ms":1.0,"contribute_ms":1.0,"reduce_ms":1.0,"update_ms":1.0}"#;
 
-    struct Case {
+    struct Fixture {
         _root: tempfile::TempDir,
         folder: PathBuf,
         /// The job's checkpoint directory, outside of its state directory.
         checkpoints: PathBuf,
     }
 
-    impl Case {
+    impl Fixture {
         fn new() -> Self {
             let root = tempfile::tempdir().unwrap();
             let folder = root.path().join("digits");
@@ -288,15 +294,15 @@ mod tests {
         }
 
         /// Writes a run with this name and these events.
-        fn run(&self, name: &str, events: &[&str]) {
-            let events_of = self.folder.join("coordinator/events");
-            fs::create_dir_all(&events_of).unwrap();
+        fn write_run(&self, name: &str, events: &[&str]) {
+            let events_dir = self.folder.join("coordinator/events");
+            fs::create_dir_all(&events_dir).unwrap();
             let lines = events.iter().map(|event| event.replace('\n', "") + "\n");
-            fs::write(events_of.join("digits.jsonl"), lines.collect::<String>()).unwrap();
+            fs::write(events_dir.join("digits.jsonl"), lines.collect::<String>()).unwrap();
             fs::write(self.folder.join("coordinator.log"), name).unwrap();
         }
 
-        fn present(&self) -> String {
+        fn current_run_name(&self) -> String {
             fs::read_to_string(self.folder.join("coordinator.log")).unwrap_or_default()
         }
 
@@ -314,113 +320,116 @@ mod tests {
 
     #[test]
     fn previous_run_is_restored_if_the_new_run_completes_no_step() {
-        let case = Case::new();
-        assert!(PreviousRun::set_aside(&case.folder).unwrap().is_none());
-        case.run("first", &[STEP]);
-        let previous = PreviousRun::set_aside(&case.folder).unwrap().unwrap();
-        assert_eq!(case.present(), "");
-        case.run("second", &[]);
+        let fixture = Fixture::new();
+        assert!(PreviousRun::back_up(&fixture.folder).unwrap().is_none());
+        fixture.write_run("first", &[STEP]);
+        let previous = PreviousRun::back_up(&fixture.folder).unwrap().unwrap();
+        assert_eq!(fixture.current_run_name(), "");
+        fixture.write_run("second", &[]);
         previous.restore().unwrap();
-        assert_eq!(case.present(), "first");
+        assert_eq!(fixture.current_run_name(), "first");
         // The same holds if the second run was killed and the next command has no `--fresh`.
-        PreviousRun::set_aside(&case.folder).unwrap().unwrap();
-        case.run("second", &[]);
-        assert!(PreviousRun::still_kept(&case.folder).unwrap().is_none());
-        assert_eq!(case.present(), "first");
-        assert!(case.folder.join("lock").exists() && !case.folder.join(ASIDE).exists());
+        PreviousRun::back_up(&fixture.folder).unwrap().unwrap();
+        fixture.write_run("second", &[]);
+        assert!(PreviousRun::load_backup(&fixture.folder).unwrap().is_none());
+        assert_eq!(fixture.current_run_name(), "first");
+        assert!(fixture.folder.join("lock").exists() && !fixture.folder.join(BACKUP_DIR).exists());
     }
 
     #[test]
     fn previous_run_and_its_checkpoints_are_deleted_after_a_new_checkpoint() {
-        let case = Case::new();
-        let (old, event) = case.checkpoint("0000000a", 1);
-        let (new, _) = case.checkpoint("0000000b", 1);
-        case.run("first", &[STEP, &event]);
-        PreviousRun::set_aside(&case.folder).unwrap().unwrap();
+        let fixture = Fixture::new();
+        let (old, event) = fixture.checkpoint("0000000a", 1);
+        let (new, _) = fixture.checkpoint("0000000b", 1);
+        fixture.write_run("first", &[STEP, &event]);
+        PreviousRun::back_up(&fixture.folder).unwrap().unwrap();
         // After two fresh starts without a checkpoint, the first run is still the one kept.
-        case.run("second", &[STEP]);
-        PreviousRun::set_aside(&case.folder).unwrap().unwrap();
-        case.run("third", &[STEP]);
-        let previous = PreviousRun::still_kept(&case.folder).unwrap().unwrap();
+        fixture.write_run("second", &[STEP]);
+        PreviousRun::back_up(&fixture.folder).unwrap().unwrap();
+        fixture.write_run("third", &[STEP]);
+        let previous = PreviousRun::load_backup(&fixture.folder).unwrap().unwrap();
         assert!(old.exists());
         previous.remove(&new);
         assert!(!old.exists() && new.exists());
-        assert_eq!(case.present(), "third");
-        assert!(!case.folder.join(ASIDE).exists());
+        assert_eq!(fixture.current_run_name(), "third");
+        assert!(!fixture.folder.join(BACKUP_DIR).exists());
     }
 
     /// The command may be killed at any point of a move. The next command must find the run intact.
     #[test]
     fn interrupted_move_is_rolled_back_and_deletion_is_completed() {
-        let case = Case::new();
-        case.run("first", &[STEP]);
-        fs::create_dir(case.folder.join("checkpoints")).unwrap();
+        let fixture = Fixture::new();
+        fixture.write_run("first", &[STEP]);
+        fs::create_dir(fixture.folder.join("checkpoints")).unwrap();
         let entries = ["checkpoints", "coordinator", "coordinator.log"];
         for num_moved in 1..=entries.len() {
-            let underway = case.folder.join(MOVING);
-            fs::create_dir(&underway).unwrap();
+            let staging_dir = fixture.folder.join(STAGING_DIR);
+            fs::create_dir(&staging_dir).unwrap();
             for entry in &entries[..num_moved] {
-                fs::rename(case.folder.join(entry), underway.join(entry)).unwrap();
+                fs::rename(fixture.folder.join(entry), staging_dir.join(entry)).unwrap();
             }
-            assert!(PreviousRun::still_kept(&case.folder).unwrap().is_none());
-            let exists = |entry: &&str| case.folder.join(entry).exists();
+            assert!(PreviousRun::load_backup(&fixture.folder).unwrap().is_none());
+            let exists = |entry: &&str| fixture.folder.join(entry).exists();
             assert!(entries.iter().all(exists), "{num_moved} were moved");
-            assert!(!underway.exists());
+            assert!(!staging_dir.exists());
         }
 
-        fs::create_dir_all(case.folder.join(REMOVED).join("coordinator")).unwrap();
-        assert!(PreviousRun::still_kept(&case.folder).unwrap().is_none());
-        assert!(!case.folder.join(REMOVED).exists());
-        assert_eq!(case.present(), "first");
+        fs::create_dir_all(fixture.folder.join(TRASH_DIR).join("coordinator")).unwrap();
+        assert!(PreviousRun::load_backup(&fixture.folder).unwrap().is_none());
+        assert!(!fixture.folder.join(TRASH_DIR).exists());
+        assert_eq!(fixture.current_run_name(), "first");
     }
 
     /// The second run was killed after its first checkpoint but before deleting the first run.
     #[test]
     fn fresh_start_keeps_the_newest_run_with_a_checkpoint() {
-        let case = Case::new();
-        let (old, of_first) = case.checkpoint("0000000a", 1);
-        let (new, of_second) = case.checkpoint("0000000b", 1);
-        case.run("first", &[STEP, &of_first]);
-        PreviousRun::set_aside(&case.folder).unwrap().unwrap();
-        case.run("second", &[STEP, &of_second]);
-        let previous = PreviousRun::set_aside(&case.folder).unwrap().unwrap();
+        let fixture = Fixture::new();
+        let (old, first_event) = fixture.checkpoint("0000000a", 1);
+        let (new, second_event) = fixture.checkpoint("0000000b", 1);
+        fixture.write_run("first", &[STEP, &first_event]);
+        PreviousRun::back_up(&fixture.folder).unwrap().unwrap();
+        fixture.write_run("second", &[STEP, &second_event]);
+        let previous = PreviousRun::back_up(&fixture.folder).unwrap().unwrap();
         assert!(!old.exists() && new.exists());
         previous.restore().unwrap();
-        assert_eq!(case.present(), "second");
+        assert_eq!(fixture.current_run_name(), "second");
     }
 
     #[test]
     fn disk_space_hint_lists_the_previous_runs_directories() {
-        let case = Case::new();
-        let (old, event) = case.checkpoint("0000000a", 1);
-        case.run("first", &[STEP, &event]);
-        let previous = PreviousRun::set_aside(&case.folder).unwrap().unwrap();
+        let fixture = Fixture::new();
+        let (old, event) = fixture.checkpoint("0000000a", 1);
+        fixture.write_run("first", &[STEP, &event]);
+        let previous = PreviousRun::back_up(&fixture.folder).unwrap().unwrap();
         let hint = previous.disk_space_hint().unwrap();
-        let places = [&case.folder.join(ASIDE), &old].map(|place| place.display().to_string());
+        let paths = [&fixture.folder.join(BACKUP_DIR), &old].map(|path| path.display().to_string());
         assert!(
-            hint.ends_with(&format!("remove {}", places.join(" and "))),
+            hint.ends_with(&format!("remove {}", paths.join(" and "))),
             "{hint}"
         );
         // After the user follows the hint, there is nothing left to delete or restore.
-        fs::remove_dir_all(case.folder.join(ASIDE)).unwrap();
+        fs::remove_dir_all(fixture.folder.join(BACKUP_DIR)).unwrap();
         assert_eq!(previous.disk_space_hint(), None);
-        case.run("second", &[STEP]);
+        fixture.write_run("second", &[STEP]);
         previous.restore().unwrap();
-        assert_eq!(case.present(), "second");
+        assert_eq!(fixture.current_run_name(), "second");
     }
 
     #[test]
     fn checkpoints_adopted_from_another_cluster_are_not_deleted() {
-        let case = Case::new();
-        let (theirs, taken) = case.checkpoint("0000000a", 0);
-        let (own, first) = case.checkpoint("0000000b", 1);
-        let (moved, second) = case.checkpoint("0000000c", 2);
-        case.run("first", &[&taken, STEP, &first, &second]);
-        let previous = PreviousRun::set_aside(&case.folder).unwrap().unwrap();
-        previous.remove(&case.checkpoints.join("digits-0000000d"));
-        assert!(theirs.exists(), "the other run may depend on them");
+        let fixture = Fixture::new();
+        let (foreign_checkpoints, adopted) = fixture.checkpoint("0000000a", 0);
+        let (own_checkpoints, first) = fixture.checkpoint("0000000b", 1);
+        let (later_checkpoints, second) = fixture.checkpoint("0000000c", 2);
+        fixture.write_run("first", &[&adopted, STEP, &first, &second]);
+        let previous = PreviousRun::back_up(&fixture.folder).unwrap().unwrap();
+        previous.remove(&fixture.checkpoints.join("digits-0000000d"));
         assert!(
-            !own.exists() && !moved.exists(),
+            foreign_checkpoints.exists(),
+            "the other run may depend on them"
+        );
+        assert!(
+            !own_checkpoints.exists() && !later_checkpoints.exists(),
             "the run's own checkpoints are deleted"
         );
     }

@@ -3,20 +3,20 @@
 use std::time::Duration;
 
 /// A child that exits sooner than this after starting counts as a fast failure.
-const FAST: Duration = Duration::from_secs(2);
+const FAST_FAILURE_THRESHOLD: Duration = Duration::from_secs(2);
 
 /// The number of consecutive fast failures after which a child is not restarted.
 const MAX_FAST_FAILURES: u32 = 5;
 
 /// The initial delay. Each further fast failure doubles it.
-const MIN_WAIT: Duration = Duration::from_millis(100);
+const INITIAL_DELAY: Duration = Duration::from_millis(100);
 
 /// Explains why a child is not restarted. Follows the description of its last exit.
-pub(super) fn why_given_up() -> String {
+pub(super) fn restart_limit_message() -> String {
     format!(
         "it exited within {} s of starting {MAX_FAST_FAILURES} times in a row and will not \
          be restarted",
-        FAST.as_secs()
+        FAST_FAILURE_THRESHOLD.as_secs()
     )
 }
 
@@ -24,16 +24,20 @@ pub(super) fn why_given_up() -> String {
 #[derive(Debug, Default)]
 pub(super) struct RestartBackoff {
     /// The number of consecutive fast failures.
-    num_fast: u32,
+    num_fast_failures: u32,
 }
 
 impl RestartBackoff {
-    /// Returns the delay before restarting a child that ran for `ran`, or `None` after too many
+    /// Returns the delay before restarting a child that ran for `uptime`, or `None` after too many
     /// fast failures.
-    pub(super) fn wait_after(&mut self, ran: Duration) -> Option<Duration> {
-        self.num_fast = if ran < FAST { self.num_fast + 1 } else { 0 };
-        (self.num_fast < MAX_FAST_FAILURES)
-            .then(|| MIN_WAIT * 2u32.pow(self.num_fast.saturating_sub(1)))
+    pub(super) fn next_delay(&mut self, uptime: Duration) -> Option<Duration> {
+        self.num_fast_failures = if uptime < FAST_FAILURE_THRESHOLD {
+            self.num_fast_failures + 1
+        } else {
+            0
+        };
+        (self.num_fast_failures < MAX_FAST_FAILURES)
+            .then(|| INITIAL_DELAY * 2u32.pow(self.num_fast_failures.saturating_sub(1)))
     }
 }
 
@@ -44,16 +48,19 @@ mod tests {
     #[test]
     fn gives_up_after_five_fast_failures() {
         let mut backoff = RestartBackoff::default();
-        let waits: Vec<_> = (0..5).map(|_| backoff.wait_after(Duration::ZERO)).collect();
+        let delays: Vec<_> = (0..5).map(|_| backoff.next_delay(Duration::ZERO)).collect();
         let ms = |ms| Some(Duration::from_millis(ms));
-        assert_eq!(waits, [ms(100), ms(200), ms(400), ms(800), None]);
+        assert_eq!(delays, [ms(100), ms(200), ms(400), ms(800), None]);
     }
 
     #[test]
     fn long_running_child_is_always_restarted() {
         let mut backoff = RestartBackoff::default();
         for _ in 0..100 {
-            assert_eq!(backoff.wait_after(FAST), Some(MIN_WAIT));
+            assert_eq!(
+                backoff.next_delay(FAST_FAILURE_THRESHOLD),
+                Some(INITIAL_DELAY)
+            );
         }
     }
 
@@ -61,9 +68,12 @@ mod tests {
     fn long_run_resets_the_backoff() {
         let mut backoff = RestartBackoff::default();
         for _ in 0..4 {
-            assert!(backoff.wait_after(Duration::ZERO).is_some());
+            assert!(backoff.next_delay(Duration::ZERO).is_some());
         }
-        assert_eq!(backoff.wait_after(FAST), Some(MIN_WAIT));
-        assert_eq!(backoff.wait_after(Duration::ZERO), Some(MIN_WAIT));
+        assert_eq!(
+            backoff.next_delay(FAST_FAILURE_THRESHOLD),
+            Some(INITIAL_DELAY)
+        );
+        assert_eq!(backoff.next_delay(Duration::ZERO), Some(INITIAL_DELAY));
     }
 }

@@ -14,7 +14,7 @@ use tokio::task::JoinHandle;
 
 use super::output::{JobFailure, Output};
 use super::previous_run::PreviousRun;
-use crate::failure::{Failure, INTERRUPTED, Outcome, exit_code_of};
+use crate::failure::{Failure, INTERRUPTED, Outcome, exit_code_for_state};
 use crate::jobfile::JobRequest;
 use crate::local::signals::{Signals, StopRequest};
 use crate::local::tasks::{Rendezvous, WorkerSettings};
@@ -27,7 +27,7 @@ const COORDINATOR_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The state of one local run of a job.
 pub(super) struct Run<'a> {
-    pub(super) prepared: &'a JobRequest,
+    pub(super) request: &'a JobRequest,
     pub(super) folder: &'a Path,
     pub(super) workers: u32,
     /// The GPU of each worker, or empty if the ranks run on the CPU.
@@ -45,7 +45,7 @@ pub(super) struct Run<'a> {
     /// The output of a program's ranks, if it is shown.
     pub(super) output: Option<Output>,
     /// The job's final event, held back until the program's last line of output is printed.
-    pub(super) last: Option<(Event, String)>,
+    pub(super) final_event: Option<(Event, String)>,
     /// The run that this one replaces, until this one has a checkpoint.
     pub(super) previous: Option<PreviousRun>,
     /// The task that deletes the previous run once this one has a checkpoint.
@@ -53,7 +53,7 @@ pub(super) struct Run<'a> {
     /// Whether this run has completed a step.
     pub(super) has_stepped: bool,
     /// Whether this run received a second stop request.
-    pub(super) ends_at_once: bool,
+    pub(super) is_force_stopped: bool,
 }
 
 impl Run<'_> {
@@ -72,11 +72,11 @@ impl Run<'_> {
         };
         let members = tokio::select! {
             members = start => members?,
-            _ = signals.next() => return Ok(self.interrupted_before_start()),
+            _ = signals.next() => return Ok(self.report_early_interrupt()),
         };
         let join = addresses(&members);
-        let what = format!("train {}", self.prepared.job.spec.name);
-        let _announcement = announce(&what, &join);
+        let description = format!("train {}", self.request.job.spec.name);
+        let _announcement = announce(&description, &join);
         let options = Options {
             timeout: COORDINATOR_TIMEOUT,
             advice: format!(
@@ -86,24 +86,24 @@ impl Run<'_> {
             ..Options::default()
         };
         let client = Client::new(join.clone(), options)?;
-        let job = self.prepared.job.spec.name.to_string();
+        let job = self.request.job.spec.name.to_string();
         let mut has_workers = false;
         loop {
             let submit = v1::Submit {
                 // This run holds the directory lock, so the job has no processes until it starts
                 // workers.
                 alone: !has_workers,
-                ..self.prepared.submit()
+                ..self.request.to_proto()
             };
             let reply = tokio::select! {
                 reply = client.submit(submit) => reply?,
-                Some(failure) = supervisor.failed.recv() => return Err(failure),
-                _ = signals.next() => return Ok(self.interrupted_before_start()),
+                Some(failure) = supervisor.failure_rx.recv() => return Err(failure),
+                _ = signals.next() => return Ok(self.report_early_interrupt()),
             };
-            let from = match reply.status() {
+            let first_event = match reply.status() {
                 v1::SubmitStatus::AlreadyFinished => {
                     return self
-                        .already_finished(&client, &job, reply.first_event)
+                        .report_already_finished(&client, &job, reply.first_event)
                         .await;
                 }
                 v1::SubmitStatus::AlreadyRunning => {
@@ -121,34 +121,39 @@ impl Run<'_> {
             }
             if !has_workers {
                 if let Some(rendezvous) = self.rendezvous {
-                    rendezvous.ask(self.wanted(&join));
+                    rendezvous.send_worker_settings(self.worker_settings(&join));
                 }
-                for number in 0..self.workers {
+                for index in 0..self.workers {
                     let threads = self.threads.to_string();
-                    let gpu = self.gpus.get(number as usize).map(u32::to_string);
+                    let gpu = self.gpus.get(index as usize).map(u32::to_string);
                     let gpus = gpu.as_deref().unwrap_or("none");
-                    let mut more = vec!["--threads", &threads, "--gpus", gpus];
+                    let mut extra_arguments = vec!["--threads", &threads, "--gpus", gpus];
                     if self.shares_gpus {
-                        more.push("--share-gpus");
+                        extra_arguments.push("--share-gpus");
                     }
-                    let spec = worker_spec(self.folder, &format!("worker-{number}"), &join, &more);
+                    let spec = worker_spec(
+                        self.folder,
+                        &format!("worker-{index}"),
+                        &join,
+                        &extra_arguments,
+                    );
                     supervisor.start_worker(spec)?;
                 }
                 has_workers = true;
             }
             let followed = FollowedJob {
                 job: &job,
-                events: client.events(&job, from, true),
+                events: client.events(&job, first_event, true),
                 client: &client,
-                asked_to_stop: false,
+                stop_requested: false,
             };
-            let end = self.follow(followed, supervisor, signals).await?;
-            let Some((state, was_asked)) = end else {
+            let outcome = self.follow(followed, supervisor, signals).await?;
+            let Some((state, stop_requested)) = outcome else {
                 return Ok(ExitCode::from(INTERRUPTED));
             };
             // An earlier run requested a stop and was killed before the job stopped. This run did
             // not request it, so resubmit the job.
-            if state == "interrupted" && !was_asked {
+            if state == "interrupted" && !stop_requested {
                 continue;
             }
             return Ok(self.exit_code(&state));
@@ -171,28 +176,28 @@ impl Run<'_> {
                         .map_err(|error| Failure::failed(format!("invalid event: {error}")))?;
                     let is_last = self.output.is_some() && matches!(event.what, What::Finished { .. });
                     if is_last {
-                        self.last = Some((event.clone(), record.json));
+                        self.final_event = Some((event.clone(), record.json));
                     } else {
                         self.reporter.event(&event, &record.json);
                     }
                     match event.what {
                         What::Step { .. } => self.has_stepped = true,
                         What::Checkpoint { path, .. } => self.remove_previous(path),
-                        What::Unwritten { out_of_space: true, .. } => self.hint_at_disk_space(),
+                        What::Unwritten { out_of_space: true, .. } => self.print_disk_space_hint(),
                         What::Finished { state, path, .. } => {
                             self.remove_previous(path);
-                            return Ok(Some((state, followed.asked_to_stop)));
+                            return Ok(Some((state, followed.stop_requested)));
                         }
                         _ => {}
                     }
                 }
-                Some(failure) = supervisor.failed.recv() => return Err(failure),
+                Some(failure) = supervisor.failure_rx.recv() => return Err(failure),
                 request = signals.next() => {
                     if request == StopRequest::Immediate {
-                        self.ends_at_once = true;
+                        self.is_force_stopped = true;
                         return Ok(None);
                     }
-                    followed.asked_to_stop = true;
+                    followed.stop_requested = true;
                     self.reporter.print_message(match self.output {
                         Some(_) => "stopping the program; press Ctrl-C again to stop immediately",
                         None => "saving a checkpoint and stopping at the next step; press Ctrl-C \
@@ -221,14 +226,14 @@ impl Run<'_> {
 
     /// Prints how to free disk space after a checkpoint failed on a full disk. The previous run
     /// takes up space and is deleted only after a checkpoint succeeds.
-    fn hint_at_disk_space(&self) {
+    fn print_disk_space_hint(&self) {
         let previous = self.previous.as_ref().filter(|_| self.has_stepped);
         if let Some(text) = previous.and_then(PreviousRun::disk_space_hint) {
             self.reporter.print_message(&text);
         }
     }
 
-    fn interrupted_before_start(&self) -> ExitCode {
+    fn report_early_interrupt(&self) -> ExitCode {
         self.reporter
             .print_message("stopped before the first step; nothing was lost");
         ExitCode::from(INTERRUPTED)
@@ -236,7 +241,7 @@ impl Run<'_> {
 
     /// Returns the failure of the job, if its last event is still to be reported.
     pub(super) fn failure(&self) -> Option<JobFailure> {
-        let (event, _) = self.last.as_ref()?;
+        let (event, _) = self.final_event.as_ref()?;
         match &event.what {
             What::Finished {
                 state,
@@ -253,13 +258,18 @@ impl Run<'_> {
 
     /// Returns the exit code of the program that failed, or else the code for the job's state.
     fn exit_code(&self, state: &str) -> ExitCode {
-        let of_program = self.failure().and_then(|failure| failure.exit_code);
+        let program_code = self.failure().and_then(|failure| failure.exit_code);
         // A batch script would mistake this code for an interruption and requeue the run.
-        let of_program = of_program.filter(|code| *code != INTERRUPTED);
-        of_program.map_or_else(|| exit_code_of(state), ExitCode::from)
+        let program_code = program_code.filter(|code| *code != INTERRUPTED);
+        program_code.map_or_else(|| exit_code_for_state(state), ExitCode::from)
     }
 
-    async fn already_finished(&mut self, client: &Client, job: &str, first_event: u64) -> Outcome {
+    async fn report_already_finished(
+        &mut self,
+        client: &Client,
+        job: &str,
+        first_event: u64,
+    ) -> Outcome {
         let mut events = client.events(job, first_event, false);
         let mut keys = "train.epochs or train.steps";
         while let Some(record) = events.next().await? {
@@ -290,7 +300,7 @@ impl Run<'_> {
     }
 
     /// Returns the worker settings for the other tasks, which match this task's.
-    fn wanted(&self, join: &[String]) -> WorkerSettings {
+    fn worker_settings(&self, join: &[String]) -> WorkerSettings {
         let gpus = if self.gpus.is_empty() { "none" } else { "all" };
         WorkerSettings {
             join: join.to_vec(),
@@ -339,5 +349,5 @@ struct FollowedJob<'a> {
     events: Events,
     client: &'a Client,
     /// Whether this run has asked the coordinator to stop the job.
-    asked_to_stop: bool,
+    stop_requested: bool,
 }

@@ -30,7 +30,7 @@ enum Kind {
     Warning,
 }
 
-const KINDS: [(Signal, Kind); 5] = [
+const STOP_SIGNALS: [(Signal, Kind); 5] = [
     (Signal::INT, Kind::Interrupt),
     (Signal::TERM, Kind::Terminate),
     (Signal::HUP, Kind::HangUp),
@@ -50,48 +50,48 @@ pub(crate) enum StopRequest {
 /// The signals received so far.
 #[derive(Debug, Default)]
 struct RequestHistory {
-    was_asked: bool,
+    has_request: bool,
     /// The time of the last SIGINT. Repeating SIGINT or SIGTERM forces an immediate stop.
-    interrupted: Option<Instant>,
+    last_sigint: Option<Instant>,
     /// The time of the last SIGTERM.
-    terminated: Option<Instant>,
+    last_sigterm: Option<Instant>,
 }
 
 /// A second SIGINT within this time is a forwarded copy of the first, because users do not press
 /// Ctrl-C this fast.
-const CTRL_C_ECHO: Duration = Duration::from_millis(150);
+const SIGINT_DEDUP_WINDOW: Duration = Duration::from_millis(150);
 
 /// A SIGINT within this time after a SIGTERM is the same request, forwarded by a launcher.
-const FORWARDED_SIGTERM: Duration = Duration::from_secs(1);
+const FORWARDED_SIGTERM_WINDOW: Duration = Duration::from_secs(1);
 
 /// A SIGTERM within this time after another request is a duplicate. `timeout` sends SIGTERM to its
 /// child and then to its group. Slurm sends it to all processes of a job, and again a moment later.
 /// A launcher that receives the same Ctrl-C as this process sends SIGTERM to its child, sometimes
 /// after a delay.
-const SIGTERM_ECHO: Duration = Duration::from_secs(5);
+const SIGTERM_DEDUP_WINDOW: Duration = Duration::from_secs(5);
 
 impl RequestHistory {
     /// Records a signal and returns its request, or `None` if it duplicates an earlier one.
-    fn take(&mut self, kind: Kind, now: Instant) -> Option<StopRequest> {
-        let is_first = !std::mem::replace(&mut self.was_asked, true);
-        let is_over = |at: Instant, echo: Duration| now.duration_since(at) > echo;
-        let insists = match kind {
-            Kind::Interrupt => match (self.interrupted.replace(now), self.terminated) {
-                (Some(at), _) => is_over(at, CTRL_C_ECHO),
-                (None, Some(at)) => is_over(at, FORWARDED_SIGTERM),
+    fn record(&mut self, kind: Kind, now: Instant) -> Option<StopRequest> {
+        let is_first = !std::mem::replace(&mut self.has_request, true);
+        let is_outside_window = |time: Instant, window: Duration| now.duration_since(time) > window;
+        let is_forced = match kind {
+            Kind::Interrupt => match (self.last_sigint.replace(now), self.last_sigterm) {
+                (Some(time), _) => is_outside_window(time, SIGINT_DEDUP_WINDOW),
+                (None, Some(time)) => is_outside_window(time, FORWARDED_SIGTERM_WINDOW),
                 // After any other signal, the user knows that the run is stopping and wants to
                 // force it.
                 (None, None) => !is_first,
             },
             Kind::Terminate => {
-                let last = self.interrupted.max(self.terminated.replace(now));
-                last.is_some_and(|at| is_over(at, SIGTERM_ECHO))
+                let last = self.last_sigint.max(self.last_sigterm.replace(now));
+                last.is_some_and(|time| is_outside_window(time, SIGTERM_DEDUP_WINDOW))
             }
             // These never force a stop: both the kernel and the shell report a closed terminal, and
             // a warning is not urgent.
             Kind::HangUp | Kind::Warning => false,
         };
-        match insists {
+        match is_forced {
             true => Some(StopRequest::Immediate),
             false => is_first.then_some(StopRequest::Graceful),
         }
@@ -108,13 +108,13 @@ pub(crate) struct Signals {
 impl Signals {
     /// Installs handlers for all stop signals except those inherited as ignored, as under `nohup`.
     pub(crate) fn new() -> Result<Self, Failure> {
-        let ignored = Ignored::by_this_process();
+        let ignored = IgnoredSignals::current();
         let (sender, received) = mpsc::unbounded_channel();
-        for (number, kind) in KINDS {
-            if ignored.has(number) {
+        for (os_signal, kind) in STOP_SIGNALS {
+            if ignored.contains(os_signal) {
                 continue;
             }
-            let mut signals = signal(kind_of(number))?;
+            let mut signals = signal(to_signal_kind(os_signal))?;
             let sender = sender.clone();
             tokio::spawn(async move {
                 while signals.recv().await.is_some() && sender.send(kind).is_ok() {}
@@ -129,7 +129,7 @@ impl Signals {
     /// Waits for the next new request: first a graceful one, and then an immediate one.
     pub(crate) async fn next(&mut self) -> StopRequest {
         while let Some(kind) = self.received.recv().await {
-            if let Some(request) = self.requests.take(kind, Instant::now()) {
+            if let Some(request) = self.requests.record(kind, Instant::now()) {
                 return request;
             }
         }
@@ -138,14 +138,14 @@ impl Signals {
     }
 
     /// Waits for an immediate stop request.
-    pub(crate) async fn immediate(&mut self) {
+    pub(crate) async fn wait_for_immediate(&mut self) {
         while self.next().await != StopRequest::Immediate {}
     }
 }
 
 /// Makes a rank, which has no async runtime, ignore all stop signals except its worker's. That
-/// signal calls `leave`.
-pub(crate) fn listen_in_rank(leave: fn()) -> Result<(), Failure> {
+/// signal calls `on_stop`.
+pub(crate) fn listen_in_rank(on_stop: fn()) -> Result<(), Failure> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_io()
         .build()?;
@@ -154,7 +154,7 @@ pub(crate) fn listen_in_rank(leave: fn()) -> Result<(), Failure> {
         .name("signals".to_owned())
         .spawn(move || {
             if runtime.block_on(from_parent.recv()).is_some() {
-                leave();
+                on_stop();
             }
         })?;
     Ok(())
@@ -177,7 +177,7 @@ pub(crate) fn shutdown(is_child: bool) -> Result<Shutdown, Failure> {
     tokio::spawn(async move {
         signals.next().await;
         asked.cancel();
-        signals.immediate().await;
+        signals.wait_for_immediate().await;
         at_once.cancel();
     });
     Ok(shutdown)
@@ -185,23 +185,23 @@ pub(crate) fn shutdown(is_child: bool) -> Result<Shutdown, Failure> {
 
 /// Ignores the stop signals that the parent handles, and listens for [`PARENT_SIGNAL`].
 fn listen_to_parent_only() -> Result<tokio::signal::unix::Signal, Failure> {
-    for (number, _) in KINDS {
+    for (os_signal, _) in STOP_SIGNALS {
         // Tokio never uninstalls a handler, so registering one disables the default action.
-        drop(signal(kind_of(number))?);
+        drop(signal(to_signal_kind(os_signal))?);
     }
-    Ok(signal(kind_of(PARENT_SIGNAL))?)
+    Ok(signal(to_signal_kind(PARENT_SIGNAL))?)
 }
 
-fn kind_of(signal: Signal) -> SignalKind {
+fn to_signal_kind(signal: Signal) -> SignalKind {
     SignalKind::from_raw(signal.as_raw())
 }
 
 /// The bit mask of the signals that this process ignores.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Ignored(u64);
+struct IgnoredSignals(u64);
 
-impl Ignored {
-    fn by_this_process() -> Self {
+impl IgnoredSignals {
+    fn current() -> Self {
         let status = std::fs::read("/proc/self/status").unwrap_or_default();
         Self::parse(&String::from_utf8_lossy(&status))
     }
@@ -215,7 +215,7 @@ impl Ignored {
     }
 
     /// Whether this process inherited a signal as deliberately ignored.
-    fn has(self, signal: Signal) -> bool {
+    fn contains(self, signal: Signal) -> bool {
         let is_ignored = |signal: Signal| self.0 >> (signal.as_raw() - 1) & 1 == 1;
         // Shell scripts start background (`&`) commands with SIGINT and SIGQUIT ignored, but may
         // still send SIGINT to interrupt them.
@@ -230,55 +230,62 @@ mod tests {
 
     /// Returns the requests produced by these signals, each given with its arrival time in
     /// milliseconds.
-    fn asked(signals: &[(Kind, u64)]) -> Vec<Option<StopRequest>> {
-        let (begun, mut requests) = (Instant::now(), RequestHistory::default());
-        let take =
-            |(kind, ms): &(Kind, u64)| requests.take(*kind, begun + Duration::from_millis(*ms));
-        signals.iter().map(take).collect()
+    fn requests_for(signals: &[(Kind, u64)]) -> Vec<Option<StopRequest>> {
+        let (start, mut requests) = (Instant::now(), RequestHistory::default());
+        let record =
+            |(kind, ms): &(Kind, u64)| requests.record(*kind, start + Duration::from_millis(*ms));
+        signals.iter().map(record).collect()
     }
 
-    const END: Option<StopRequest> = Some(StopRequest::Graceful);
-    const NOW: Option<StopRequest> = Some(StopRequest::Immediate);
+    const GRACEFUL: Option<StopRequest> = Some(StopRequest::Graceful);
+    const IMMEDIATE: Option<StopRequest> = Some(StopRequest::Immediate);
 
     #[test]
     fn second_request_is_immediate_but_a_duplicate_is_not() {
         use Kind::{HangUp, Interrupt, Terminate, Warning};
         for (signals, expected) in [
-            (&[(Interrupt, 0), (Interrupt, 400)][..], [END, NOW]),
-            (&[(Interrupt, 0), (Terminate, 9_000)], [END, NOW]),
-            (&[(Terminate, 0), (Terminate, 9_000)], [END, NOW]),
-            (&[(Terminate, 0), (Interrupt, 2_000)], [END, NOW]),
+            (
+                &[(Interrupt, 0), (Interrupt, 400)][..],
+                [GRACEFUL, IMMEDIATE],
+            ),
+            (&[(Interrupt, 0), (Terminate, 9_000)], [GRACEFUL, IMMEDIATE]),
+            (&[(Terminate, 0), (Terminate, 9_000)], [GRACEFUL, IMMEDIATE]),
+            (&[(Terminate, 0), (Interrupt, 2_000)], [GRACEFUL, IMMEDIATE]),
             // Duplicates from a forwarding wrapper, `timeout` or Slurm.
-            (&[(Interrupt, 0), (Interrupt, 5)], [END, None]),
-            (&[(Terminate, 0), (Terminate, 1_500)], [END, None]),
+            (&[(Interrupt, 0), (Interrupt, 5)], [GRACEFUL, None]),
+            (&[(Terminate, 0), (Terminate, 1_500)], [GRACEFUL, None]),
             // A launcher that gets the same signal and terminates its child, immediately or after a
             // delay.
-            (&[(Interrupt, 0), (Terminate, 1)], [END, None]),
-            (&[(Interrupt, 0), (Terminate, 3_000)], [END, None]),
-            (&[(Terminate, 0), (Interrupt, 30)], [END, None]),
+            (&[(Interrupt, 0), (Terminate, 1)], [GRACEFUL, None]),
+            (&[(Interrupt, 0), (Terminate, 3_000)], [GRACEFUL, None]),
+            (&[(Terminate, 0), (Interrupt, 30)], [GRACEFUL, None]),
             // A closed session, and a time limit that follows its warning.
-            (&[(Terminate, 0), (HangUp, 1)], [END, None]),
-            (&[(HangUp, 0), (HangUp, 9_000)], [END, None]),
-            (&[(Warning, 0), (Terminate, 60_000)], [END, None]),
-            (&[(Warning, 0), (Interrupt, 2_000)], [END, NOW]),
+            (&[(Terminate, 0), (HangUp, 1)], [GRACEFUL, None]),
+            (&[(HangUp, 0), (HangUp, 9_000)], [GRACEFUL, None]),
+            (&[(Warning, 0), (Terminate, 60_000)], [GRACEFUL, None]),
+            (&[(Warning, 0), (Interrupt, 2_000)], [GRACEFUL, IMMEDIATE]),
         ] {
-            assert_eq!(asked(signals), expected, "{signals:?}");
+            assert_eq!(requests_for(signals), expected, "{signals:?}");
         }
         let third = [(Warning, 0), (Terminate, 60_000), (Terminate, 70_000)];
-        assert_eq!(asked(&third), [END, None, NOW]);
+        assert_eq!(requests_for(&third), [GRACEFUL, None, IMMEDIATE]);
         // A second Ctrl-C counts, however a launcher forwarded the first.
         let through_a_launcher = [(Interrupt, 0), (Terminate, 1), (Interrupt, 600)];
-        assert_eq!(asked(&through_a_launcher), [END, None, NOW]);
+        assert_eq!(
+            requests_for(&through_a_launcher),
+            [GRACEFUL, None, IMMEDIATE]
+        );
     }
 
     #[test]
     fn ignored_signals_are_read_from_proc_status() {
-        let ignored = |mask: &str| Ignored::parse(&format!("Name:\tmuster\nSigIgn:\t{mask}\n"));
+        let ignored =
+            |mask: &str| IgnoredSignals::parse(&format!("Name:\tmuster\nSigIgn:\t{mask}\n"));
         let nohup = ignored("0000000000000001");
-        assert!(nohup.has(Signal::HUP) && !nohup.has(Signal::TERM));
+        assert!(nohup.contains(Signal::HUP) && !nohup.contains(Signal::TERM));
         // `trap "" INT`, and a background command in a script.
-        assert!(ignored("0000000000000002").has(Signal::INT));
-        assert!(!ignored("0000000000000006").has(Signal::INT));
-        assert_eq!(ignored("nonsense"), Ignored::default());
+        assert!(ignored("0000000000000002").contains(Signal::INT));
+        assert!(!ignored("0000000000000006").contains(Signal::INT));
+        assert_eq!(ignored("nonsense"), IgnoredSignals::default());
     }
 }

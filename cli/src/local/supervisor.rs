@@ -17,13 +17,13 @@ use tokio::process::{Child, Command};
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
-use super::restart_backoff::{RestartBackoff, why_given_up};
+use super::restart_backoff::{RestartBackoff, restart_limit_message};
 use super::signals::PARENT_SIGNAL;
 use crate::failure::Failure;
-use crate::startup::OWN_PROGRAM;
+use crate::startup::CURRENT_EXE;
 
 /// The shutdown timeout for children that have nothing to save.
-pub(crate) const END_TIMEOUT: Duration = Duration::from_secs(5);
+pub(crate) const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The command line and log file of a child.
 #[derive(Clone, Debug)]
@@ -37,20 +37,20 @@ pub(crate) struct ChildSpec {
 
 struct RunningChild {
     child: Child,
-    started: Instant,
+    started_at: Instant,
     /// The length of the log at startup. Earlier content was written by a previous process.
     log_start: u64,
 }
 
 fn spawn(spec: &ChildSpec, lifeline: &PipeReader) -> Result<RunningChild, Failure> {
-    let about_log = |error| Failure::failed(format!("{}: {error}", spec.log.display()));
+    let log_error = |error| Failure::failed(format!("{}: {error}", spec.log.display()));
     let log = std::fs::OpenOptions::new()
         .create(true)
         .append(true)
         .open(&spec.log)
-        .map_err(about_log)?;
-    let log_start = log.metadata().map_err(about_log)?.len();
-    let child = Command::new(OWN_PROGRAM)
+        .map_err(log_error)?;
+    let log_start = log.metadata().map_err(log_error)?.len();
+    let child = Command::new(CURRENT_EXE)
         .arg0("muster")
         .args(&spec.arguments)
         .stdin(lifeline.try_clone()?)
@@ -64,22 +64,22 @@ fn spawn(spec: &ChildSpec, lifeline: &PipeReader) -> Result<RunningChild, Failur
         .map_err(|error| Failure::failed(format!("cannot start {}: {error}", spec.name)))?;
     Ok(RunningChild {
         child,
-        started: Instant::now(),
+        started_at: Instant::now(),
         log_start,
     })
 }
 
 /// Describes a child's exit, including its last log line.
-fn describe_end(spec: &ChildSpec, status: Option<ExitStatus>, log_start: u64) -> String {
-    let how = status.map_or_else(
+fn describe_exit(spec: &ChildSpec, status: Option<ExitStatus>, log_start: u64) -> String {
+    let status_text = status.map_or_else(
         || "exit status unknown".to_owned(),
         |status| status.to_string(),
     );
-    let last = last_line(&spec.log, log_start)
+    let last_log_line = last_line(&spec.log, log_start)
         .map(|line| format!(": {line}"))
         .unwrap_or_default();
     format!(
-        "{} exited ({how}){last}; its log is {}",
+        "{} exited ({status_text}){last_log_line}; its log is {}",
         spec.name,
         spec.log.display()
     )
@@ -87,8 +87,8 @@ fn describe_end(spec: &ChildSpec, status: Option<ExitStatus>, log_start: u64) ->
 
 fn last_line(log: &Path, start: u64) -> Option<String> {
     let text = std::fs::read(log).ok()?;
-    let own = text.get(usize::try_from(start).ok()?..)?;
-    let text = String::from_utf8_lossy(own);
+    let new_bytes = text.get(usize::try_from(start).ok()?..)?;
+    let text = String::from_utf8_lossy(new_bytes);
     text.lines()
         .rev()
         .find(|line| !line.trim().is_empty())
@@ -111,12 +111,12 @@ pub(crate) async fn start_coordinator(
         // again.
         let was_killed = status.is_some_and(|status| status.signal().is_some());
         // The coordinator never became ready, which counts as a fast failure however long it ran.
-        let wait = backoff.wait_after(Duration::ZERO).filter(|_| was_killed);
-        let Some(wait) = wait else {
-            let end = describe_end(spec, status, running.log_start);
-            return Err(Failure::failed(end));
+        let delay = backoff.next_delay(Duration::ZERO).filter(|_| was_killed);
+        let Some(delay) = delay else {
+            let message = describe_exit(spec, status, running.log_start);
+            return Err(Failure::failed(message));
         };
-        tokio::time::sleep(wait).await;
+        tokio::time::sleep(delay).await;
     };
     // Pin the port, so that workers find a restarted coordinator at the same address.
     for argument in &mut spec.arguments {
@@ -163,7 +163,7 @@ struct ChildGroup {
 }
 
 impl ChildGroup {
-    async fn end(self) {
+    async fn shutdown(self) {
         self.stop.cancel();
         for task in self.tasks {
             // A task that panicked has dropped, and therefore killed, its child.
@@ -177,27 +177,27 @@ impl ChildGroup {
 pub(crate) struct Supervisor {
     workers: ChildGroup,
     coordinators: ChildGroup,
-    worker_end_timeout: Duration,
-    failures: mpsc::UnboundedSender<Failure>,
+    worker_shutdown_timeout: Duration,
+    failure_tx: mpsc::UnboundedSender<Failure>,
     /// Failures of children that will not be restarted. These are fatal for the command.
-    pub(crate) failed: mpsc::UnboundedReceiver<Failure>,
+    pub(crate) failure_rx: mpsc::UnboundedReceiver<Failure>,
     /// The standard input of all children, which exit when it is closed. Nothing is written to it.
     lifeline: Arc<PipeReader>,
     _lifeline_writer: PipeWriter,
 }
 
 impl Supervisor {
-    /// Creates a supervisor. `worker_end_timeout` limits a worker's shutdown, during which its
+    /// Creates a supervisor. `worker_shutdown_timeout` limits a worker's shutdown, during which its
     /// ranks may write checkpoints.
-    pub(crate) fn new(worker_end_timeout: Duration) -> Result<Self, Failure> {
-        let (failures, failed) = mpsc::unbounded_channel();
+    pub(crate) fn new(worker_shutdown_timeout: Duration) -> Result<Self, Failure> {
+        let (failure_tx, failure_rx) = mpsc::unbounded_channel();
         let (lifeline, writer) = pipe()?;
         Ok(Self {
             workers: ChildGroup::default(),
             coordinators: ChildGroup::default(),
-            worker_end_timeout,
-            failures,
-            failed,
+            worker_shutdown_timeout,
+            failure_tx,
+            failure_rx,
             lifeline: Arc::new(lifeline),
             _lifeline_writer: writer,
         })
@@ -208,14 +208,14 @@ impl Supervisor {
         let running = spawn(&spec, &self.lifeline)?;
         let pid = running.child.id().unwrap_or_default();
         let stop = self.workers.stop.clone();
-        let task = self.supervise(spec, running, stop, self.worker_end_timeout);
+        let task = self.supervise(spec, running, stop, self.worker_shutdown_timeout);
         self.workers.tasks.push(task);
         Ok(pid)
     }
 
     fn supervise_coordinator(&mut self, spec: ChildSpec, running: RunningChild) {
         let stop = self.coordinators.stop.clone();
-        let task = self.supervise(spec, running, stop, END_TIMEOUT);
+        let task = self.supervise(spec, running, stop, SHUTDOWN_TIMEOUT);
         self.coordinators.tasks.push(task);
     }
 
@@ -224,65 +224,68 @@ impl Supervisor {
         spec: ChildSpec,
         running: RunningChild,
         stop: CancellationToken,
-        end_timeout: Duration,
+        shutdown_timeout: Duration,
     ) -> tokio::task::JoinHandle<()> {
-        let (failures, lifeline) = (self.failures.clone(), Arc::clone(&self.lifeline));
+        let (failure_tx, lifeline) = (self.failure_tx.clone(), Arc::clone(&self.lifeline));
         tokio::spawn(async move {
-            let kept = restart_whenever_ended(spec, running, &lifeline, &stop, end_timeout);
-            if let Err(failure) = kept.await {
+            let restart_loop = restart_on_exit(spec, running, &lifeline, &stop, shutdown_timeout);
+            if let Err(failure) = restart_loop.await {
                 // The receiver is gone if the command is exiting.
-                let _ = failures.send(failure);
+                let _ = failure_tx.send(failure);
             }
         })
     }
 
     /// Asks the workers to exit and waits for them.
-    pub(crate) async fn end_workers(&mut self) {
-        std::mem::take(&mut self.workers).end().await;
+    pub(crate) async fn shutdown_workers(&mut self) {
+        std::mem::take(&mut self.workers).shutdown().await;
     }
 
     /// Asks all children to exit and waits for them, killing any that time out. Workers stop first,
     /// because their ranks' final state counts only once a coordinator has recorded it.
-    pub(crate) async fn end(self) {
-        self.workers.end().await;
-        self.coordinators.end().await;
+    pub(crate) async fn shutdown(self) {
+        self.workers.shutdown().await;
+        self.coordinators.shutdown().await;
     }
 }
 
 /// Restarts a child whenever it exits, until it has too many fast failures.
-async fn restart_whenever_ended(
+async fn restart_on_exit(
     spec: ChildSpec,
     mut running: RunningChild,
     lifeline: &PipeReader,
     stop: &CancellationToken,
-    end_timeout: Duration,
+    shutdown_timeout: Duration,
 ) -> Result<(), Failure> {
     let mut backoff = RestartBackoff::default();
     loop {
         let status = tokio::select! {
             () = stop.cancelled() => {
-                end(&mut running.child, end_timeout).await;
+                terminate(&mut running.child, shutdown_timeout).await;
                 return Ok(());
             }
             status = running.child.wait() => status.ok(),
         };
-        let Some(wait) = backoff.wait_after(running.started.elapsed()) else {
-            let last = describe_end(&spec, status, running.log_start);
-            return Err(Failure::failed(format!("{last}; {}", why_given_up())));
+        let Some(delay) = backoff.next_delay(running.started_at.elapsed()) else {
+            let message = describe_exit(&spec, status, running.log_start);
+            return Err(Failure::failed(format!(
+                "{message}; {}",
+                restart_limit_message()
+            )));
         };
         tracing::warn!(
             "{}; restarting it",
-            describe_end(&spec, status, running.log_start)
+            describe_exit(&spec, status, running.log_start)
         );
         tokio::select! {
             () = stop.cancelled() => return Ok(()),
-            () = tokio::time::sleep(wait) => {}
+            () = tokio::time::sleep(delay) => {}
         }
         running = spawn(&spec, lifeline)?;
     }
 }
 
-async fn end(child: &mut Child, timeout: Duration) {
+async fn terminate(child: &mut Child, timeout: Duration) {
     let pid = child.id().and_then(|pid| Pid::from_raw(pid.cast_signed()));
     if let Some(pid) = pid {
         // The child may have just exited.

@@ -20,22 +20,22 @@ use tokio::time::timeout;
 
 use crate::arguments::state_folder;
 use crate::failure::{Failure, INTERRUPTED, Outcome};
-use crate::local::{END_TIMEOUT, Signals, Supervisor, worker_spec};
+use crate::local::{SHUTDOWN_TIMEOUT, Signals, Supervisor, worker_spec};
 use crate::startup::machine_name;
-use rendezvous::FirstMessage;
+use rendezvous::SetupMessage;
 use task::Task;
 
 pub(crate) use rendezvous::{Rendezvous, WorkerSettings};
 
 /// Calls `run` in the first task, and makes the other tasks provide workers for it. The tasks are
 /// those of the Slurm step, or are started on `hosts`. In a single-task run, `run` receives `None`.
-pub(crate) async fn over_all_tasks(
+pub(crate) async fn run_on_all_tasks(
     state: Option<&Path>,
     hosts: &[String],
     run: impl AsyncFnOnce(Option<&Rendezvous>) -> Outcome,
 ) -> Outcome {
     if !hosts.is_empty() {
-        return over_hosts(hosts, run).await;
+        return run_on_hosts(hosts, run).await;
     }
     let task = match hosts::task_from_env().map_err(Failure::bad_input)? {
         Some(task) => Some(task),
@@ -49,33 +49,33 @@ pub(crate) async fn over_all_tasks(
     }
     let rendezvous = Rendezvous::open(&task).await?;
     let outcome = run(Some(&rendezvous)).await;
-    rendezvous.end(&outcome).await;
+    rendezvous.finish(&outcome).await;
     outcome
 }
 
-async fn over_hosts(
+async fn run_on_hosts(
     hosts: &[String],
     run: impl AsyncFnOnce(Option<&Rendezvous>) -> Outcome,
 ) -> Outcome {
     let task = hosts::first_task(hosts)?;
     let rendezvous = Rendezvous::open(&task).await?;
-    let mut others = hosts::start(hosts, &task)?;
+    let mut remote_tasks = hosts::start(hosts, &task)?;
     let mut signals = Signals::new()?;
-    let missing = tokio::select! {
+    let early_outcome = tokio::select! {
         biased;
         // A task that exits after this point is handled like any worker failure.
         () = rendezvous.wait_for_all() => None,
-        Some(Ok(failure)) = others.join_next() => Some(Err(failure)),
+        Some(Ok(failure)) = remote_tasks.join_next() => Some(Err(failure)),
         _ = signals.next() => Some(Ok(ExitCode::from(INTERRUPTED))),
     };
     drop(signals);
-    if let Some(outcome) = missing {
+    if let Some(outcome) = early_outcome {
         // Notify the connected tasks, but do not wait for one that never connects.
-        let _ = timeout(Duration::from_secs(1), rendezvous.end(&outcome)).await;
+        let _ = timeout(Duration::from_secs(1), rendezvous.finish(&outcome)).await;
         return outcome;
     }
     let outcome = run(Some(&rendezvous)).await;
-    rendezvous.end(&outcome).await;
+    rendezvous.finish(&outcome).await;
     outcome
 }
 
@@ -83,42 +83,47 @@ async fn over_hosts(
 async fn provide_worker(task: &Task, state: &Path) -> Outcome {
     // The first task also receives every signal, and handles it once the run has started.
     let mut signals = Signals::new()?;
-    let mut first = tokio::select! {
-        first = rendezvous::find(task) => first?,
+    let mut connection = tokio::select! {
+        connection = rendezvous::connect(task) => connection?,
         _ = signals.next() => return Ok(ExitCode::from(INTERRUPTED)),
     };
-    let wanted = match first.wanted().await? {
-        FirstMessage::WorkerSettings(wanted) => wanted,
-        FirstMessage::End(code) => return Ok(ExitCode::from(code)),
+    let settings = match connection.receive_message().await? {
+        SetupMessage::WorkerSettings(settings) => settings,
+        SetupMessage::Exit(code) => return Ok(ExitCode::from(code)),
     };
     let machine = machine_name();
-    let name = match task.number_here {
+    let name = match task.local_index {
         0 => machine,
         number => format!("{machine}-{number}"),
     };
     // Use one directory per step, because another run may also have a worker on this machine.
     let workers_dir = state.join("lent");
-    remove_old(&workers_dir);
+    remove_expired_folders(&workers_dir);
     let folder = workers_dir.join(&task.step);
     std::fs::create_dir_all(&folder)
         .map_err(|error| Failure::failed(format!("{}: {error}", folder.display())))?;
-    let (slots, threads) = (wanted.slots.to_string(), wanted.threads.to_string());
-    let more = [
+    let (slots, threads) = (settings.slots.to_string(), settings.threads.to_string());
+    let extra_arguments = [
         "--devices",
         &slots,
         "--threads",
         &threads,
         "--gpus",
-        &wanted.gpus,
+        &settings.gpus,
     ];
-    let mut supervisor = Supervisor::new(END_TIMEOUT)?;
-    supervisor.start_worker(worker_spec(&folder, &name, &wanted.join, &more))?;
+    let mut supervisor = Supervisor::new(SHUTDOWN_TIMEOUT)?;
+    supervisor.start_worker(worker_spec(
+        &folder,
+        &name,
+        &settings.join,
+        &extra_arguments,
+    ))?;
     let outcome = tokio::select! {
-        code = first.end() => code,
-        Some(failure) = supervisor.failed.recv() => Err(failure),
-        () = signals.immediate() => return Ok(ExitCode::from(INTERRUPTED)),
+        code = connection.wait_for_exit_code() => code,
+        Some(failure) = supervisor.failure_rx.recv() => Err(failure),
+        () = signals.wait_for_immediate() => return Ok(ExitCode::from(INTERRUPTED)),
     };
-    supervisor.end().await;
+    supervisor.shutdown().await;
     if let Ok(0) = outcome {
         // The logs of a successful run are not needed.
         let _ = std::fs::remove_dir_all(folder.join(&name));
@@ -129,15 +134,15 @@ async fn provide_worker(task: &Task, state: &Path) -> Outcome {
 }
 
 /// Deletes the directories of failed runs after a week.
-fn remove_old(workers_dir: &Path) {
-    const KEPT: Duration = Duration::from_secs(7 * 24 * 3600);
+fn remove_expired_folders(workers_dir: &Path) {
+    const RETENTION: Duration = Duration::from_secs(7 * 24 * 3600);
     for entry in std::fs::read_dir(workers_dir)
         .into_iter()
         .flatten()
         .flatten()
     {
-        let changed = entry.metadata().and_then(|metadata| metadata.modified());
-        if changed.is_ok_and(|changed| changed.elapsed().is_ok_and(|age| age > KEPT)) {
+        let modified = entry.metadata().and_then(|metadata| metadata.modified());
+        if modified.is_ok_and(|modified| modified.elapsed().is_ok_and(|age| age > RETENTION)) {
             let _ = std::fs::remove_dir_all(entry.path());
         }
     }

@@ -18,36 +18,36 @@ pub(crate) fn print_lines(lines: impl IntoIterator<Item = String>) -> bool {
 }
 
 /// Escapes the control characters in untrusted text, so that it is safe to print to a terminal.
-pub(crate) fn plain(text: &str) -> String {
-    let shown = |letter: char| match letter.is_control() {
-        true => letter.escape_debug().to_string(),
-        false => letter.to_string(),
+pub(crate) fn escape_control_chars(text: &str) -> String {
+    let escaped = |c: char| match c.is_control() {
+        true => c.escape_debug().to_string(),
+        false => c.to_string(),
     };
-    text.chars().map(shown).collect()
+    text.chars().map(escaped).collect()
 }
 
-/// A stdout writer for model output. Writes raw bytes to files and pipes, and [`plain`] lines to a
-/// terminal.
-pub(crate) struct Results {
+/// A stdout writer for model output. Writes raw bytes to files and pipes, and escapes control
+/// characters on a terminal.
+pub(crate) struct ModelOutput {
     /// The bytes of an incomplete UTF-8 character, or `None` if stdout is not a terminal.
-    begun: Option<Vec<u8>>,
+    pending: Option<Vec<u8>>,
 }
 
-impl Results {
+impl ModelOutput {
     pub(crate) fn new() -> Self {
         Self {
-            begun: io::stdout().is_terminal().then(Vec::new),
+            pending: io::stdout().is_terminal().then(Vec::new),
         }
     }
 }
 
-impl Write for Results {
+impl Write for ModelOutput {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let Some(begun) = &mut self.begun else {
+        let Some(pending) = &mut self.pending else {
             return io::stdout().write(bytes);
         };
-        begun.extend(bytes);
-        io::stdout().write_all(take_text(begun).as_bytes())?;
+        pending.extend(bytes);
+        io::stdout().write_all(drain_text(pending).as_bytes())?;
         Ok(bytes.len())
     }
 
@@ -57,16 +57,19 @@ impl Write for Results {
 }
 
 /// Drains and escapes all bytes except a trailing incomplete UTF-8 character.
-fn take_text(bytes: &mut Vec<u8>) -> String {
-    let open = bytes
+fn drain_text(bytes: &mut Vec<u8>) -> String {
+    let incomplete_len = bytes
         .utf8_chunks()
         .last()
         .map_or(0, |chunk| chunk.invalid().len());
-    let whole: Vec<u8> = bytes.drain(..bytes.len() - open).collect();
-    let text = String::from_utf8_lossy(&whole)
+    let complete: Vec<u8> = bytes.drain(..bytes.len() - incomplete_len).collect();
+    let text = String::from_utf8_lossy(&complete)
         .replace('\r', "")
         .replace('\t', "    ");
-    text.split('\n').map(plain).collect::<Vec<_>>().join("\n")
+    text.split('\n')
+        .map(escape_control_chars)
+        .collect::<Vec<_>>()
+        .join("\n")
 }
 
 #[cfg(test)]
@@ -75,11 +78,11 @@ mod tests {
 
     #[test]
     fn terminal_output_has_complete_characters_and_no_escape_codes() {
-        let mut begun = Vec::new();
-        let shown = b"\xc3\xa9\x1b[2J\xff\n".map(|byte| {
-            begun.push(byte);
-            take_text(&mut begun)
+        let mut pending = Vec::new();
+        let escaped = b"\xc3\xa9\x1b[2J\xff\n".map(|byte| {
+            pending.push(byte);
+            drain_text(&mut pending)
         });
-        assert_eq!(shown.concat(), "\u{e9}\\u{1b}[2J\u{fffd}\n");
+        assert_eq!(escaped.concat(), "\u{e9}\\u{1b}[2J\u{fffd}\n");
     }
 }

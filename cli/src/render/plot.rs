@@ -11,7 +11,7 @@ use ratatui::symbols::Marker;
 use ratatui::widgets::{Axis, Chart, Dataset, GraphType, Widget as _};
 
 /// The default plot size in columns and rows.
-const SIZE: (u16, u16) = (80, 18);
+const DEFAULT_SIZE: (u16, u16) = (80, 18);
 
 /// The style of each curve. The markers distinguish curves if colors are disabled.
 const STYLES: [(Color, Marker); 5] = [
@@ -31,32 +31,33 @@ pub(crate) fn plot(curves: &[Curve]) -> String {
     let size = is_terminal
         .then(|| ratatui::crossterm::terminal::size().ok())
         .flatten();
-    let width = size.map_or(SIZE.0, |(width, _)| width.clamp(40, 160));
+    let width = size.map_or(DEFAULT_SIZE.0, |(width, _)| width.clamp(40, 160));
     let is_colored = is_terminal && std::env::var_os("NO_COLOR").is_none();
-    draw(curves, (width, SIZE.1), is_colored)
+    draw(curves, (width, DEFAULT_SIZE.1), is_colored)
 }
 
 fn draw(curves: &[Curve], (width, height): (u16, u16), is_colored: bool) -> String {
-    let looks = STYLES.iter().cycle();
-    let sets = curves
+    let styles = STYLES.iter().cycle();
+    let datasets = curves
         .iter()
-        .zip(looks)
+        .zip(styles)
         .map(|((name, points), (color, marker))| {
             let (marker, name) = match (is_colored, marker) {
                 (true, _) | (_, Marker::Braille) => (Marker::Braille, name.clone()),
                 (false, Marker::Custom(symbol)) => (*marker, format!("{symbol} {name}")),
                 (false, _) => (*marker, format!("• {name}")),
             };
-            let set = Dataset::default().name(name).data(points).marker(marker);
-            set.graph_type(GraphType::Line)
+            let dataset = Dataset::default().name(name).data(points).marker(marker);
+            dataset
+                .graph_type(GraphType::Line)
                 .style(Style::new().fg(*color))
         });
-    let Some([[first, last], [least, most]]) = bounds(curves) else {
+    let Some([[first, last], [min, max]]) = bounds(curves) else {
         return "no steps completed yet".to_owned();
     };
     let area = Rect::new(0, 0, width, height);
     let mut buffer = Buffer::empty(area);
-    Chart::new(sets.collect())
+    Chart::new(datasets.collect())
         .x_axis(
             Axis::default()
                 .bounds([first, last])
@@ -64,26 +65,26 @@ fn draw(curves: &[Curve], (width, height): (u16, u16), is_colored: bool) -> Stri
         )
         .y_axis(
             Axis::default()
-                .bounds([least, most])
-                .labels([number(least), number(most)]),
+                .bounds([min, max])
+                .labels([number(min), number(max)]),
         )
         .hidden_legend_constraints((Constraint::Ratio(2, 3), Constraint::Ratio(2, 3)))
         .render(area, &mut buffer);
-    text(&buffer, is_colored)
+    buffer_to_text(&buffer, is_colored)
 }
 
 /// Returns the ranges of the steps and values, or `None` if there are no points.
 fn bounds(curves: &[Curve]) -> Option<[[f64; 2]; 2]> {
-    let range = |of: fn(&(f64, f64)) -> f64| {
-        let values = || curves.iter().flat_map(|(_, points)| points).map(of);
-        let (least, most) = (values().reduce(f64::min)?, values().reduce(f64::max)?);
+    let range = |coordinate: fn(&(f64, f64)) -> f64| {
+        let values = || curves.iter().flat_map(|(_, points)| points).map(coordinate);
+        let (min, max) = (values().reduce(f64::min)?, values().reduce(f64::max)?);
         // Add a margin if all values are equal.
-        let margin = if least < most {
+        let margin = if min < max {
             0.0
         } else {
-            0.1 * least.abs().max(0.1)
+            0.1 * min.abs().max(0.1)
         };
-        Some([least - margin, most + margin])
+        Some([min - margin, max + margin])
     };
     Some([range(|point| point.0)?, range(|point| point.1)?])
 }
@@ -97,7 +98,7 @@ pub(crate) fn number(value: f64) -> String {
     }
 }
 
-fn text(buffer: &Buffer, is_colored: bool) -> String {
+fn buffer_to_text(buffer: &Buffer, is_colored: bool) -> String {
     let code = |color: Color| match color {
         Color::Red => 31,
         Color::Green => 32,
@@ -108,18 +109,18 @@ fn text(buffer: &Buffer, is_colored: bool) -> String {
     };
     let mut lines = Vec::new();
     for y in 0..buffer.area.height {
-        let (mut line, mut last) = (String::new(), 0);
+        let (mut line, mut last_code) = (String::new(), 0);
         for x in 0..buffer.area.width {
             let cell = &buffer[(x, y)];
-            let now = code(cell.fg);
-            if is_colored && now != last {
-                line.push_str(&format!("\x1b[{now}m"));
-                last = now;
+            let color_code = code(cell.fg);
+            if is_colored && color_code != last_code {
+                line.push_str(&format!("\x1b[{color_code}m"));
+                last_code = color_code;
             }
             line.push_str(cell.symbol());
         }
-        let end = if last == 0 { "" } else { "\x1b[0m" };
-        lines.push(line.trim_end().to_owned() + end);
+        let reset = if last_code == 0 { "" } else { "\x1b[0m" };
+        lines.push(line.trim_end().to_owned() + reset);
     }
     lines.join("\n")
 }
@@ -130,23 +131,26 @@ mod tests {
 
     #[test]
     fn plot_fits_its_area_and_works_without_colors() {
-        let falls = (0..100).map(|step| (f64::from(step), 1.0 / f64::from(step + 1)));
+        let decay = (0..100).map(|step| (f64::from(step), 1.0 / f64::from(step + 1)));
         let curves = [
-            ("a".to_owned(), falls.collect::<Vec<_>>()),
+            ("a".to_owned(), decay.collect::<Vec<_>>()),
             ("b".to_owned(), vec![(0.0, 0.5), (99.0, 0.5)]),
         ];
-        let drawn = draw(&curves, (60, 12), false);
-        let lines: Vec<&str> = drawn.lines().collect();
+        let rendered = draw(&curves, (60, 12), false);
+        let lines: Vec<&str> = rendered.lines().collect();
         assert_eq!(lines.len(), 12);
         assert!(
             lines.iter().all(|line| line.chars().count() <= 60),
-            "{drawn}"
+            "{rendered}"
         );
-        assert!(drawn.contains('•') && drawn.contains("1.0000"), "{drawn}");
-        assert!(!drawn.contains('\x1b'));
+        assert!(
+            rendered.contains('•') && rendered.contains("1.0000"),
+            "{rendered}"
+        );
+        assert!(!rendered.contains('\x1b'));
         assert!(draw(&curves, (60, 12), true).contains("\x1b[36m"));
         assert_eq!(draw(&[], (60, 12), true), "no steps completed yet");
-        let one = [("a".to_owned(), vec![(1.0, 2.0)])];
-        assert!(draw(&one, (60, 12), false).contains("2.2"));
+        let single_point = [("a".to_owned(), vec![(1.0, 2.0)])];
+        assert!(draw(&single_point, (60, 12), false).contains("2.2"));
     }
 }

@@ -30,8 +30,8 @@ impl OutputFormat {
     /// as a file.
     pub(crate) fn for_stderr() -> Self {
         let name = std::env::var_os("TERM").unwrap_or_default();
-        let has_cursor = !name.is_empty() && name != "dumb";
-        match has_cursor && std::io::stderr().is_terminal() {
+        let has_cursor_control = !name.is_empty() && name != "dumb";
+        match has_cursor_control && std::io::stderr().is_terminal() {
             true => Self::Terminal,
             false => Self::Lines,
         }
@@ -46,7 +46,7 @@ pub(crate) struct EventFormatter {
     /// The number of ranks lost since the job was submitted.
     num_lost: u64,
     /// The step of the newest evaluation.
-    evaluated: Option<u64>,
+    last_evaluated_step: Option<u64>,
     /// Whether the job runs a program.
     is_program: bool,
     /// The time in seconds at which an evaluation was last printed, if evaluations are throttled.
@@ -64,7 +64,7 @@ impl EventFormatter {
     }
 
     /// Creates a formatter for a program whose steps are not visible to Muster.
-    pub(crate) fn of_program() -> Self {
+    pub(crate) fn for_program() -> Self {
         Self {
             is_program: true,
             ..Self::default()
@@ -81,8 +81,8 @@ impl EventFormatter {
 
     /// Returns the lines for an event, including a progress line if one is due.
     pub(crate) fn lines(&mut self, event: &Event) -> Vec<String> {
-        let is_due = self.progress.take(event);
-        let mut lines = self.remarks(event);
+        let is_due = self.progress.record(event);
+        let mut lines = self.message_lines(event);
         if is_due {
             lines.push(self.progress.line());
         }
@@ -90,8 +90,8 @@ impl EventFormatter {
     }
 
     /// Returns the lines for an event, without progress lines.
-    fn remarks(&mut self, event: &Event) -> Vec<String> {
-        self.learning.take(&event.what);
+    fn message_lines(&mut self, event: &Event) -> Vec<String> {
+        self.learning.record(&event.what);
         if let What::Submitted { .. } = event.what {
             // Earlier progress belongs to another submission, which may have reached a later step.
             self.progress = Progress::default();
@@ -100,22 +100,22 @@ impl EventFormatter {
         match &event.what {
             What::Step {
                 step,
-                skipped: Some(why),
+                skipped: Some(reason),
                 ..
-            } => vec![format!("skipped the update of step {step}: {why}")],
+            } => vec![format!("skipped the update of step {step}: {reason}")],
             What::Finished { state, reason, .. } if self.is_program => {
-                let why = if reason.is_empty() { "" } else { ": " };
-                vec![format!("{} {state}{why}{reason}", event.job)]
+                let separator = if reason.is_empty() { "" } else { ": " };
+                vec![format!("{} {state}{separator}{reason}", event.job)]
             }
             What::Finished { .. } => self.summary(event),
             // The first start of a program needs no message.
             What::Generation { generation: 1, .. } if self.is_program => Vec::new(),
-            what => {
-                self.num_lost += u64::from(matches!(what, What::Lost { .. }));
-                if let What::Evaluated { step, .. } = what {
-                    self.evaluated = Some(*step);
+            kind => {
+                self.num_lost += u64::from(matches!(kind, What::Lost { .. }));
+                if let What::Evaluated { step, .. } = kind {
+                    self.last_evaluated_step = Some(*step);
                 }
-                match (what, &mut self.last_evaluation_s) {
+                match (kind, &mut self.last_evaluation_s) {
                     (What::Evaluated { .. }, Some(last_printed))
                         if event.time >= *last_printed + 1.0 =>
                     {
@@ -126,7 +126,7 @@ impl EventFormatter {
                     }
                     _ => {}
                 }
-                describe(what).into_iter().collect()
+                describe(kind).into_iter().collect()
             }
         }
     }
@@ -175,7 +175,7 @@ impl Reporter {
                 return;
             }
             OutputFormat::Lines => self.formatter.lines(event),
-            OutputFormat::Terminal => self.formatter.remarks(event),
+            OutputFormat::Terminal => self.formatter.message_lines(event),
         };
         if let What::Finished { .. } = event.what {
             self.bar.finish_and_clear();
@@ -190,7 +190,7 @@ impl Reporter {
         lines.iter().for_each(|line| self.print_message(line));
         if self.format == OutputFormat::Terminal && matches!(event.what, What::Step { .. }) {
             let progress = &mut self.formatter.progress;
-            progress.take(event);
+            progress.record(event);
             self.bar.set_length(progress.total);
             self.bar.set_position(progress.step);
             self.bar.set_message(progress.text());
@@ -199,8 +199,8 @@ impl Reporter {
 }
 
 /// Describes an event in one line, or returns `None` if it is not shown.
-fn describe(what: &What) -> Option<String> {
-    match what {
+fn describe(kind: &What) -> Option<String> {
+    match kind {
         What::Submitted { from_step: 0, .. }
         | What::Step { .. }
         | What::Rank { .. }
@@ -221,9 +221,10 @@ fn describe(what: &What) -> Option<String> {
         What::Partition { name, reason, .. } => Some(format!("partition: {name} ({reason})")),
         // A program runs its own evaluation.
         What::Evaluated { metrics, .. } if metrics.is_empty() => None,
-        What::Evaluated { step, metrics } => {
-            Some(format!("step {step}: validation {}", numbers(metrics)))
-        }
+        What::Evaluated { step, metrics } => Some(format!(
+            "step {step}: validation {}",
+            format_metrics(metrics)
+        )),
         What::Checkpoint { step, .. } => Some(format!("step {step}: checkpoint saved")),
         What::Damaged { step, reason } => Some(format!(
             "the checkpoint of step {step} is corrupt: {reason}"
@@ -249,7 +250,7 @@ fn describe(what: &What) -> Option<String> {
     }
 }
 
-fn numbers(metrics: &BTreeMap<String, f64>) -> String {
+fn format_metrics(metrics: &BTreeMap<String, f64>) -> String {
     let number = |(name, value): (&String, &f64)| match name.as_str() {
         "accuracy" => format!("{name} {:.2} %", value * 100.0),
         _ => format!("{name} {value:.4}"),
@@ -279,14 +280,14 @@ impl EventFormatter {
         else {
             return Vec::new();
         };
-        let why = if reason.is_empty() {
+        let detail = if reason.is_empty() {
             String::new()
         } else {
             format!(": {reason}")
         };
         // A failed run usually got a few steps past its last saved state.
         let reached = self.progress.step.max(*step);
-        let mut lines = vec![format!("{} {state} at step {reached}{why}", event.job)];
+        let mut lines = vec![format!("{} {state} at step {reached}{detail}", event.job)];
         let (mut metrics, mut best) = (metrics.clone(), BTreeMap::new());
         let best_step = metrics.remove("best_step");
         for name in ["accuracy", "loss"]
@@ -301,16 +302,25 @@ impl EventFormatter {
         }
         if !metrics.is_empty() {
             // An interrupted run was usually last evaluated at an earlier step.
-            let of = self.evaluated.filter(|evaluated| *evaluated != reached);
-            let of = of.map_or_else(String::new, |step| format!(", at step {step}"));
-            lines.push(format!("validation  {}{of}", numbers(&metrics)));
+            let step_suffix = self
+                .last_evaluated_step
+                .filter(|evaluated| *evaluated != reached);
+            let step_suffix =
+                step_suffix.map_or_else(String::new, |step| format!(", at step {step}"));
+            lines.push(format!(
+                "validation  {}{step_suffix}",
+                format_metrics(&metrics)
+            ));
         }
         if let Some(step) = best_step {
-            lines.push(format!("best        {}, at step {step}", numbers(&best)));
+            lines.push(format!(
+                "best        {}, at step {step}",
+                format_metrics(&best)
+            ));
             metrics = best;
         }
         if state == "completed"
-            && let Some(problem) = self.learning.problem(&metrics)
+            && let Some(problem) = self.learning.diagnose(&metrics)
         {
             lines.push(format!("warning     {problem}"));
         }
@@ -357,16 +367,16 @@ impl EventFormatter {
 
 /// Formats the peak memory of each rank, or its range if there are many ranks.
 fn peak_memory(bytes: &[u64]) -> String {
-    const MAX_NAMED: usize = 8;
+    const MAX_LISTED_RANKS: usize = 8;
     let mib = |bytes: &u64| (bytes >> 20).to_string();
     match (bytes.iter().min(), bytes.iter().max()) {
-        (Some(least), Some(most)) if bytes.len() > MAX_NAMED => {
-            let (num, least, most) = (bytes.len(), mib(least), mib(most));
-            format!("peak {least} to {most} MiB across {num} ranks")
+        (Some(min), Some(max)) if bytes.len() > MAX_LISTED_RANKS => {
+            let (num, min, max) = (bytes.len(), mib(min), mib(max));
+            format!("peak {min} to {max} MiB across {num} ranks")
         }
         _ => {
-            let all: Vec<String> = bytes.iter().map(mib).collect();
-            format!("peak {} MiB per rank", all.join(", "))
+            let per_rank: Vec<String> = bytes.iter().map(mib).collect();
+            format!("peak {} MiB per rank", per_rank.join(", "))
         }
     }
 }

@@ -5,20 +5,21 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Serialize;
 
-use crate::places::Settings;
-use crate::render::output::plain;
+use crate::render::output::escape_control_chars;
 use crate::render::{plot, show};
+use crate::run_locator::Settings;
 
 /// The maximum number of setting columns, and the maximum length of a value.
 const MAX_COLUMNS: usize = 4;
-const MAX_VALUE: usize = 20;
+const MAX_VALUE_LEN: usize = 20;
 
 /// One row of the table.
 #[derive(Clone, Debug, Default, Serialize)]
 pub(crate) struct RunSummary {
     pub(crate) job: String,
     /// `local` or `cluster`.
-    pub(crate) place: &'static str,
+    #[serde(rename = "place")]
+    pub(crate) location: &'static str,
     pub(crate) state: String,
     pub(crate) reason: String,
     pub(crate) step: u64,
@@ -38,11 +39,11 @@ impl RunSummary {
     }
 
     /// Orders completed runs first, and then by quality, best first.
-    pub(crate) fn rank(&self, other: &Self, is_by_accuracy: bool) -> Ordering {
+    pub(crate) fn compare_quality(&self, other: &Self, by_accuracy: bool) -> Ordering {
         let key = |run: &Self| {
             (
                 run.state == "completed",
-                run.metric("accuracy").filter(|_| is_by_accuracy),
+                run.metric("accuracy").filter(|_| by_accuracy),
                 run.metric("loss").map(|loss| -loss),
             )
         };
@@ -53,26 +54,32 @@ impl RunSummary {
 }
 
 /// Returns the keys that differ between runs, ignoring runs whose settings are unknown.
-pub(crate) fn differing<'a>(settings: impl Iterator<Item = &'a Settings>) -> BTreeSet<&'a str> {
-    let known: Vec<&Settings> = settings.filter(|one| !one.is_empty()).collect();
-    let mut keys: BTreeSet<&str> = known
+pub(crate) fn differing_keys<'a>(
+    settings: impl Iterator<Item = &'a Settings>,
+) -> BTreeSet<&'a str> {
+    let nonempty: Vec<&Settings> = settings.filter(|run| !run.is_empty()).collect();
+    let mut keys: BTreeSet<&str> = nonempty
         .iter()
-        .flat_map(|one| one.keys())
+        .flat_map(|settings| settings.keys())
         .map(String::as_str)
         .collect();
-    keys.retain(|key| known.iter().any(|one| one.get(*key) != known[0].get(*key)));
+    keys.retain(|key| {
+        nonempty
+            .iter()
+            .any(|settings| settings.get(*key) != nonempty[0].get(*key))
+    });
     keys
 }
 
 /// Returns a setting's value, shortened to fit a cell.
 pub(crate) fn cell(settings: &Settings, key: &str) -> String {
-    let value = plain(settings.get(key).map_or("", String::as_str));
-    match value.chars().count() > MAX_VALUE {
+    let value = escape_control_chars(settings.get(key).map_or("", String::as_str));
+    match value.chars().count() > MAX_VALUE_LEN {
         // `data.reading` values share a long prefix, so show a hash instead.
         true if key == "data.reading" => format!("#{:08x}", crc32c::crc32c(value.as_bytes())),
         true => value
             .chars()
-            .take(MAX_VALUE - 3)
+            .take(MAX_VALUE_LEN - 3)
             .chain("...".chars())
             .collect(),
         false => value,
@@ -80,7 +87,7 @@ pub(crate) fn cell(settings: &Settings, key: &str) -> String {
 }
 
 pub(crate) fn table(runs: &[RunSummary]) -> String {
-    let mut keys: Vec<&str> = differing(runs.iter().map(|run| &run.settings))
+    let mut keys: Vec<&str> = differing_keys(runs.iter().map(|run| &run.settings))
         .into_iter()
         .collect();
     // Put the user's choices before data-derived keys, and keys that all runs have before the
@@ -93,12 +100,12 @@ pub(crate) fn table(runs: &[RunSummary]) -> String {
                 .count(),
         )
     });
-    let others = keys.split_off(keys.len().min(MAX_COLUMNS));
-    let is_mixed = runs.iter().any(|run| run.place != runs[0].place);
+    let hidden_keys = keys.split_off(keys.len().min(MAX_COLUMNS));
+    let is_mixed = runs.iter().any(|run| run.location != runs[0].location);
     let row = |run: &RunSummary| {
-        let own = [
+        let fixed_cells = [
             if is_mixed {
-                format!("{} ({})", run.job, run.place)
+                format!("{} ({})", run.job, run.location)
             } else {
                 run.job.clone()
             },
@@ -110,20 +117,21 @@ pub(crate) fn table(runs: &[RunSummary]) -> String {
                 .unwrap_or_default(),
             run.metric("loss").map(plot::number).unwrap_or_default(),
             run.metric("accuracy")
-                .map(|share| format!("{:.2} %", 100.0 * share))
+                .map(|accuracy| format!("{:.2} %", 100.0 * accuracy))
                 .unwrap_or_default(),
         ];
-        own.into_iter()
+        fixed_cells
+            .into_iter()
             .chain(keys.iter().map(|key| cell(&run.settings, key)))
             .collect()
     };
-    let head = [
+    let header = [
         &["JOB", "STATE", "STEPS", "BEST", "LOSS", "ACCURACY"],
         &keys[..],
     ]
     .concat();
-    let text = show::table(&head, &runs.iter().map(row).collect::<Vec<_>>());
-    match others.len() {
+    let text = show::table(&header, &runs.iter().map(row).collect::<Vec<_>>());
+    match hidden_keys.len() {
         0 => text,
         number => format!("{text}\nother settings that differ: {number}; see `muster compare A B`"),
     }

@@ -5,8 +5,8 @@ use muster_proto::event::RankTime;
 use muster_proto::v1;
 
 /// Formats rows as a table whose columns are as wide as their widest cell.
-pub(crate) fn table(head: &[&str], rows: &[Vec<String>]) -> String {
-    let width_of = |column: usize, title: &str| {
+pub(crate) fn table(header: &[&str], rows: &[Vec<String>]) -> String {
+    let column_width = |column: usize, title: &str| {
         let cells = rows
             .iter()
             .filter_map(|row| row.get(column))
@@ -16,10 +16,10 @@ pub(crate) fn table(head: &[&str], rows: &[Vec<String>]) -> String {
             .max()
             .unwrap_or_default()
     };
-    let widths: Vec<usize> = head
+    let widths: Vec<usize> = header
         .iter()
         .enumerate()
-        .map(|(column, title)| width_of(column, title))
+        .map(|(column, title)| column_width(column, title))
         .collect();
     let line = |cells: &mut dyn Iterator<Item = &str>| {
         let padded: Vec<String> = cells
@@ -28,7 +28,7 @@ pub(crate) fn table(head: &[&str], rows: &[Vec<String>]) -> String {
             .collect();
         padded.join("  ").trim_end().to_owned()
     };
-    let mut lines = vec![line(&mut head.iter().copied())];
+    let mut lines = vec![line(&mut header.iter().copied())];
     lines.extend(
         rows.iter()
             .map(|row| line(&mut row.iter().map(String::as_str))),
@@ -39,19 +39,19 @@ pub(crate) fn table(head: &[&str], rows: &[Vec<String>]) -> String {
 /// Sorts running jobs first, then queued jobs in scheduling order, then finished jobs, newest
 /// first.
 pub(crate) fn sort(jobs: &mut [v1::JobView]) {
-    jobs.sort_by(|one, other| {
-        let place = |job: &v1::JobView| match job.state.as_str() {
+    jobs.sort_by(|a, b| {
+        let priority = |job: &v1::JobView| match job.state.as_str() {
             "running" | "stopping" => 0,
             "queued" => 1,
             _ => 2,
         };
         let age = |job: &v1::JobView| (job.submitted_ms, job.job.clone());
-        let by_age = if place(one) == 2 {
-            other.submitted_ms.cmp(&one.submitted_ms)
+        let by_age = if priority(a) == 2 {
+            b.submitted_ms.cmp(&a.submitted_ms)
         } else {
-            age(one).cmp(&age(other))
+            age(a).cmp(&age(b))
         };
-        place(one).cmp(&place(other)).then(by_age)
+        priority(a).cmp(&priority(b)).then(by_age)
     });
 }
 
@@ -138,7 +138,7 @@ pub(crate) fn job(job: &v1::JobView) -> String {
         let row = |rank: &v1::RankView| {
             vec![
                 rank.rank.to_string(),
-                place(&rank.worker, &rank.device),
+                worker_with_device(&rank.worker, &rank.device),
                 rank.pid.to_string(),
                 rank.state.clone(),
                 format!("{}..{}", rank.shards_start, rank.shards_end),
@@ -154,21 +154,27 @@ pub(crate) fn job(job: &v1::JobView) -> String {
             "\n\n{}",
             table(
                 &[
-                    "RANK", "WORKER", "PID", "STATE", "SHARDS", "COMPUTE", "AWAITED"
+                    "RANK",
+                    "WORKER",
+                    "PID",
+                    "STATE",
+                    "SHARDS",
+                    "COMPUTE",
+                    "BLOCKING OTHERS"
                 ],
                 &rows
             )
         );
-        text.extend(job.ranks.iter().filter_map(slow));
+        text.extend(job.ranks.iter().filter_map(straggler_line));
     }
-    if let Some(arranged) = &job.arrangement {
-        text += &format!("\n\n{}", arrangement(arranged));
+    if let Some(partition) = &job.arrangement {
+        text += &format!("\n\n{}", arrangement(partition));
     }
     if !job.standbys.is_empty() {
         let row = |standby: &v1::StandbyView| {
             vec![
                 standby.process.to_string(),
-                place(&standby.worker, &standby.device),
+                worker_with_device(&standby.worker, &standby.device),
                 standby.pid.to_string(),
                 standby_state(standby),
                 standby.reason.clone(),
@@ -230,8 +236,9 @@ fn arrangement(arrangement: &v1::Arrangement) -> String {
     };
     let rows: Vec<Vec<String>> = arrangement.fields.iter().enumerate().map(row).collect();
     let mut text = format!("partition: {} ({})\n", arrangement.name, arrangement.reason);
-    if let fewest @ 2.. = arrangement.fewest_ranks {
-        text += &format!("the job needs at least {fewest} ranks for the model to fit in memory\n");
+    if let min_ranks @ 2.. = arrangement.fewest_ranks {
+        text +=
+            &format!("the job needs at least {min_ranks} ranks for the model to fit in memory\n");
     }
     text + &table(&["RANK", "SECTIONS", "MEMORY NEEDED", "AVAILABLE"], &rows)
 }
@@ -239,16 +246,16 @@ fn arrangement(arrangement: &v1::Arrangement) -> String {
 /// Formats the total time of a job's ranks and its breakdown.
 pub(crate) fn rank_time(time: &RankTime) -> String {
     let total_s = time.total_s();
-    let share = |seconds: f64| 100.0 * seconds / total_s.max(f64::MIN_POSITIVE);
+    let to_percent = |seconds: f64| 100.0 * seconds / total_s.max(f64::MIN_POSITIVE);
     let parts = time.parts().map(|(name, seconds)| {
-        let percent = share(seconds);
+        let percent = to_percent(seconds);
         format!("{name} {percent:.1} % ({seconds:.1} s)")
     });
     format!("{total_s:.1} s: {}", parts.join(", "))
 }
 
 /// Returns a line for a straggler, which names the phase in which it is slow.
-fn slow(rank: &v1::RankView) -> Option<String> {
+fn straggler_line(rank: &v1::RankView) -> Option<String> {
     let v1::RankView {
         rank,
         worker,
@@ -256,10 +263,10 @@ fn slow(rank: &v1::RankView) -> Option<String> {
         slow_percent,
         ..
     } = rank;
-    let times = f64::from(*slow_percent) / 100.0;
+    let slowdown = f64::from(*slow_percent) / 100.0;
     (!slow_in.is_empty()).then(|| {
         format!(
-            "\nrank {rank} on {worker} is a straggler: {slow_in} takes {times:.1} times as long \
+            "\nrank {rank} on {worker} is a straggler: {slow_in} takes {slowdown:.1} times as long \
              as on the other ranks"
         )
     })
@@ -271,8 +278,8 @@ fn standby_state(standby: &v1::StandbyView) -> String {
         0 => standby.state.clone(),
         total => {
             let megabytes = |bytes: u64| bytes.div_ceil(1_000_000);
-            let taken = megabytes(standby.bytes_taken);
-            format!("{}: {taken} of {} MB", standby.state, megabytes(total))
+            let received = megabytes(standby.bytes_taken);
+            format!("{}: {received} of {} MB", standby.state, megabytes(total))
         }
     }
 }
@@ -347,7 +354,7 @@ fn gpus(node: &v1::NodeView) -> impl Iterator<Item = Vec<String>> {
 }
 
 /// Formats a worker's name, followed by the device if that is a GPU.
-fn place(worker: &str, device: &str) -> String {
+fn worker_with_device(worker: &str, device: &str) -> String {
     if device.starts_with("cuda") {
         format!("{worker}/{device}")
     } else {

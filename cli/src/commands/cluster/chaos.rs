@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use muster_client::Client;
+use muster_cluster::text::counted;
 use muster_proto::v1;
 use serde_json::json;
 use tokio::signal::unix::{SignalKind, signal};
@@ -43,7 +44,7 @@ pub(crate) struct Chaos {
     /// The job's name
     job: String,
     /// Mean time between faults, such as 500ms, 2s or 1m; intervals are exponentially distributed
-    #[arg(long, value_name = "TIME", value_parser = duration)]
+    #[arg(long, value_name = "TIME", value_parser = parse_duration)]
     kill_every: Duration,
     /// Kinds of processes to target
     #[arg(long, value_delimiter = ',', default_value = "rank")]
@@ -57,7 +58,7 @@ pub(crate) struct Chaos {
     #[arg(long, conflicts_with_all = ["pause", "what"])]
     partition: bool,
     /// Stop after this long [default: 60s, unless --kills is given]
-    #[arg(long = "for", value_name = "TIME", value_parser = duration)]
+    #[arg(long = "for", value_name = "TIME", value_parser = parse_duration)]
     max_duration: Option<Duration>,
     /// Stop after this many faults
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
@@ -66,14 +67,14 @@ pub(crate) struct Chaos {
     #[arg(long, default_value_t = 0)]
     seed: u64,
     #[command(flatten)]
-    to: ClusterArguments,
+    cluster: ClusterArguments,
     /// Print one JSON object per line
     #[arg(long)]
     json: bool,
 }
 
 /// The run time if neither --for nor --kills is given.
-const DEFAULT_BOUND: Duration = Duration::from_secs(60);
+const DEFAULT_TIME_LIMIT: Duration = Duration::from_secs(60);
 
 /// The maximum duration of a pause or partition.
 const MAX_PAUSE: Duration = Duration::from_secs(3);
@@ -82,8 +83,8 @@ const MAX_PAUSE: Duration = Duration::from_secs(3);
 const CUT_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The reason that the command stops.
-enum EndReason {
-    JobEnded(String),
+enum StopReason {
+    JobFinished(String),
     TimeLimitReached,
     Interrupted,
     FaultLimitReached,
@@ -91,7 +92,7 @@ enum EndReason {
 
 impl Chaos {
     pub(crate) async fn run(self) -> Outcome {
-        let client = self.to.client_for_job(&self.job)?;
+        let client = self.cluster.client_for_job(&self.job)?;
         let job = client.job(&self.job).await?;
         if job.outcome.is_some() {
             return Err(Failure::bad_input(format!(
@@ -99,17 +100,17 @@ impl Chaos {
                 self.job, job.state
             )));
         }
-        self.warn();
+        self.print_warning();
         let run = RunState {
             start: Instant::now(),
             num_faults: Cell::new(0),
         };
-        let end = self.inject_faults(&client, &run).await;
-        let (reason, code) = match &end {
-            Ok(EndReason::JobEnded(state)) => (format!("the job has finished ({state})"), 0),
-            Ok(EndReason::TimeLimitReached) => ("the time limit was reached".to_owned(), 0),
-            Ok(EndReason::FaultLimitReached) => ("the fault limit was reached".to_owned(), 0),
-            Ok(EndReason::Interrupted) => ("it was interrupted".to_owned(), INTERRUPTED),
+        let result = self.inject_faults(&client, &run).await;
+        let (reason, code) = match &result {
+            Ok(StopReason::JobFinished(state)) => (format!("the job has finished ({state})"), 0),
+            Ok(StopReason::TimeLimitReached) => ("the time limit was reached".to_owned(), 0),
+            Ok(StopReason::FaultLimitReached) => ("the fault limit was reached".to_owned(), 0),
+            Ok(StopReason::Interrupted) => ("it was interrupted".to_owned(), INTERRUPTED),
             Err(failure) => (failure.text.clone(), 1),
         };
         let (seconds, num_faults) = (run.start.elapsed().as_secs_f64(), run.num_faults.get());
@@ -122,41 +123,43 @@ impl Chaos {
                 (_, true) => "cut",
                 _ => "killed",
             };
-            format!("{seconds:.1} s: stopping because {reason}; {verb} {num_faults} times")
+            let times = counted(num_faults.into(), "time");
+            format!("{seconds:.1} s: stopping because {reason}; {verb} {times}")
         }]);
-        match end {
+        match result {
             Ok(_) => Ok(ExitCode::from(code)),
             Err(failure) => Err(Failure::failed(failure.text)),
         }
     }
 
     /// Prints a warning that describes the faults to be injected.
-    fn warn(&self) {
-        let names: Vec<&str> = self.what.iter().map(|what| what.as_str()).collect();
-        let (verb, whose) = match (self.pause, self.partition) {
+    fn print_warning(&self) {
+        let names: Vec<&str> = self.what.iter().map(|kind| kind.as_str()).collect();
+        let (verb, targets) = match (self.pause, self.partition) {
             (true, _) => ("PAUSES (SIGSTOP) processes", names.join(", ")),
             (_, true) => ("CUTS the links", "a worker with its ranks".to_owned()),
             _ => ("KILLS (SIGKILL) processes", names.join(", ")),
         };
-        let bound = match (self.bound(), self.kills) {
-            (Some(bound), Some(kills)) => format!("for {bound:?} or {kills} times"),
-            (Some(bound), None) => format!("for {bound:?}"),
-            (None, kills) => format!("{} times", kills.unwrap_or_default()),
+        let times = counted(self.kills.unwrap_or_default().into(), "time");
+        let limit = match (self.time_limit(), self.kills) {
+            (Some(time_limit), Some(_)) => format!("for {time_limit:?} or {times}"),
+            (Some(time_limit), None) => format!("for {time_limit:?}"),
+            (None, _) => times,
         };
         eprint_line(&format!(
-            "{verb} of job {} on this machine ({whose}), every {:?} on average, {bound}; \
+            "{verb} of job {} on this machine ({targets}), every {:?} on average, {limit}; \
              press Ctrl-C to stop",
             self.job, self.kill_every
         ));
     }
 
-    fn bound(&self) -> Option<Duration> {
+    fn time_limit(&self) -> Option<Duration> {
         self.max_duration
-            .or_else(|| self.kills.is_none().then_some(DEFAULT_BOUND))
+            .or_else(|| self.kills.is_none().then_some(DEFAULT_TIME_LIMIT))
     }
 
     /// Injects faults until a stop condition is met.
-    async fn inject_faults(&self, client: &Client, run: &RunState) -> Result<EndReason, Failure> {
+    async fn inject_faults(&self, client: &Client, run: &RunState) -> Result<StopReason, Failure> {
         let mut rng = Rng::new(self.seed);
         let mut signals = [
             signal(SignalKind::interrupt())?,
@@ -164,42 +167,42 @@ impl Chaos {
             signal(SignalKind::hangup())?,
         ];
         let [interrupt, terminate, hangup] = &mut signals;
-        let bound = self.bound();
+        let time_limit = self.time_limit();
         let faults = async {
             loop {
-                tokio::time::sleep(rng.wait(self.kill_every)).await;
+                tokio::time::sleep(rng.exponential_delay(self.kill_every)).await;
                 let job = client.job(&self.job).await?;
                 let coordinator = client.nodes().await?.coordinator_pid;
-                let is_here = client.is_on_this_machine().await;
-                let coordinator = is_here.then_some(coordinator);
+                let is_local = client.is_on_this_machine().await;
+                let coordinator = is_local.then_some(coordinator);
                 let injected = if self.partition {
-                    let worker = rng.one_of(victims::workers(&job, coordinator));
+                    let worker = rng.choose(victims::workers(&job, coordinator));
                     self.partition(worker, &job, run, &mut rng).await?
                 } else {
-                    let victim = rng.victim(victims::victims(&self.what, &job, coordinator));
-                    self.act(victim, &job, run, &mut rng).await?
+                    let victim = rng.choose_victim(victims::victims(&self.what, &job, coordinator));
+                    self.kill_or_pause(victim, &job, run, &mut rng).await?
                 };
                 if !injected {
                     eprint_line("the job currently has no process on this machine");
                 }
                 if Some(run.num_faults.get()) == self.kills {
-                    return Ok(EndReason::FaultLimitReached);
+                    return Ok(StopReason::FaultLimitReached);
                 }
             }
         };
         tokio::select! {
-            end = faults => end,
-            end = client.wait_for_end(&self.job) => Ok(EndReason::JobEnded(end?.state)),
-            () = time_is_over(bound) => Ok(EndReason::TimeLimitReached),
-            _ = interrupt.recv() => Ok(EndReason::Interrupted),
-            _ = terminate.recv() => Ok(EndReason::Interrupted),
-            _ = hangup.recv() => Ok(EndReason::Interrupted),
+            result = faults => result,
+            result = client.wait_for_end(&self.job) => Ok(StopReason::JobFinished(result?.state)),
+            () = wait_for_time_limit(time_limit) => Ok(StopReason::TimeLimitReached),
+            _ = interrupt.recv() => Ok(StopReason::Interrupted),
+            _ = terminate.recv() => Ok(StopReason::Interrupted),
+            _ = hangup.recv() => Ok(StopReason::Interrupted),
         }
     }
 
     /// Kills or pauses one process, or returns false if there is none. A paused process is always
     /// resumed, even if this future is dropped.
-    async fn act(
+    async fn kill_or_pause(
         &self,
         victim: Option<Victim>,
         job: &v1::JobView,
@@ -219,10 +222,10 @@ impl Chaos {
             self.report_fault(event, &target, job, run, None);
             return Ok(true);
         }
-        let length = rng.up_to(MAX_PAUSE);
+        let duration = rng.uniform_duration(MAX_PAUSE);
         let stopped = victim.stop()?;
-        self.report_fault("paused", &target, job, run, Some(length));
-        tokio::time::sleep(length).await;
+        self.report_fault("paused", &target, job, run, Some(duration));
+        tokio::time::sleep(duration).await;
         drop(stopped);
         Ok(true)
     }
@@ -239,11 +242,11 @@ impl Chaos {
         let Some(worker) = worker else {
             return Ok(false);
         };
-        let length = rng.up_to(MAX_PAUSE);
-        let end = tokio::time::Instant::now() + length;
+        let duration = rng.uniform_duration(MAX_PAUSE);
+        let deadline = tokio::time::Instant::now() + duration;
         let mut partition = Partition::default();
         partition
-            .extend(&worker.inside, &worker.others)
+            .extend(&worker.isolated, &worker.others)
             .map_err(Failure::failed)?;
         let name = format!("{} ({} sockets)", worker.name, partition.len());
         let target = FaultTarget {
@@ -251,11 +254,11 @@ impl Chaos {
             name: if self.json { &worker.name } else { &name },
             pid: worker.pid,
         };
-        self.report_fault("cut", &target, job, run, Some(length));
-        while tokio::time::Instant::now() < end {
+        self.report_fault("cut", &target, job, run, Some(duration));
+        while tokio::time::Instant::now() < deadline {
             tokio::time::sleep(CUT_INTERVAL).await;
             partition
-                .extend(&worker.inside, &worker.others)
+                .extend(&worker.isolated, &worker.others)
                 .map_err(Failure::failed)?;
         }
         Ok(true)
@@ -268,11 +271,11 @@ impl Chaos {
         target: &FaultTarget<'_>,
         job: &v1::JobView,
         run: &RunState,
-        length: Option<Duration>,
+        duration: Option<Duration>,
     ) {
         run.num_faults.set(run.num_faults.get() + 1);
         let after_s = run.start.elapsed().as_secs_f64();
-        let for_s = length.map(|length| length.as_secs_f64());
+        let for_s = duration.map(|duration| duration.as_secs_f64());
         let FaultTarget { kind, name, pid } = target;
         print_lines([if self.json {
             json!({
@@ -281,9 +284,9 @@ impl Chaos {
             })
             .to_string()
         } else {
-            let length = for_s.map_or(String::new(), |for_s| format!(" for {for_s:.1} s"));
+            let duration = for_s.map_or(String::new(), |for_s| format!(" for {for_s:.1} s"));
             format!(
-                "{after_s:.1} s: {event} {name} (pid {pid}) at step {}{length}",
+                "{after_s:.1} s: {event} {name} (pid {pid}) at step {}{duration}",
                 job.step
             )
         }]);
@@ -303,20 +306,20 @@ struct FaultTarget<'a> {
     pid: u32,
 }
 
-async fn time_is_over(bound: Option<Duration>) {
-    match bound {
-        Some(bound) => tokio::time::sleep(bound).await,
+async fn wait_for_time_limit(time_limit: Option<Duration>) {
+    match time_limit {
+        Some(time_limit) => tokio::time::sleep(time_limit).await,
         None => std::future::pending().await,
     }
 }
 
 /// Parses a time such as `500ms`, `2s` or `1m`.
-fn duration(text: &str) -> Result<Duration, String> {
+fn parse_duration(text: &str) -> Result<Duration, String> {
     let expected = || "expected a positive duration, such as 500ms, 2s or 1m".to_owned();
-    let digits = text
+    let unit_start = text
         .find(|c: char| c.is_ascii_alphabetic())
         .unwrap_or(text.len());
-    let (number, unit) = text.split_at(digits);
+    let (number, unit) = text.split_at(unit_start);
     let factor = match unit {
         "ms" => 0.001,
         "s" => 1.0,
@@ -338,12 +341,15 @@ mod tests {
     #[test]
     fn parses_durations_with_units() {
         for (text, milliseconds) in [("500ms", 500), ("2s", 2_000), ("0.5s", 500), ("1m", 60_000)] {
-            assert_eq!(duration(text), Ok(Duration::from_millis(milliseconds)));
+            assert_eq!(
+                parse_duration(text),
+                Ok(Duration::from_millis(milliseconds))
+            );
         }
         for text in [
             "", "2", "s", "-1s", "0s", "2 days", "NaNs", "infs", "1e400s",
         ] {
-            assert!(duration(text).is_err(), "{text:?}");
+            assert!(parse_duration(text).is_err(), "{text:?}");
         }
     }
 }

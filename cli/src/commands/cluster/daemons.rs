@@ -11,13 +11,15 @@ use muster_cluster::error_chain;
 use muster_cluster::plan::Timeouts;
 use muster_coordinator::{Hook, Users};
 
-use crate::arguments::{DEFAULT_PORT, address, at_least_one, member, peers, state_folder};
+use crate::arguments::{
+    DEFAULT_PORT, parse_address, parse_member, parse_nonzero, peer_map, state_folder,
+};
 use crate::commands::cluster::group::GroupCommand;
 use crate::commands::observe::dashboard::{self, Dashboard};
 use crate::failure::{Failure, Outcome};
 use crate::local::signals;
 use crate::render::output::print_lines;
-use crate::startup::{self, OWN_PROGRAM, prepare_process};
+use crate::startup::{self, CURRENT_EXE, prepare_process};
 
 /// Run a coordinator (the replicated control plane), or manage a group of them
 #[derive(Debug, Args)]
@@ -57,13 +59,13 @@ struct Coordinator {
     data: PathBuf,
     /// Address to listen on; port 0 picks a free port [default: this member's address in the group,
     /// or 127.0.0.1:4600]
-    #[arg(long, value_name = "HOST:PORT", value_parser = address)]
+    #[arg(long, value_name = "HOST:PORT", value_parser = parse_address)]
     listen: Option<String>,
     /// Member number in the group [default: the number stored in --data, or 1]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     id: Option<u64>,
     /// All initial members of the group, including this one
-    #[arg(long, value_name = "N=HOST:PORT", value_delimiter = ',', value_parser = member)]
+    #[arg(long, value_name = "N=HOST:PORT", value_delimiter = ',', value_parser = parse_member)]
     peers: Vec<(u64, String)>,
     /// Join an existing group through these members, after `muster coordinator add`
     #[arg(
@@ -116,18 +118,18 @@ impl Coordinator {
             muster_rank::exit_with_tree_root()?;
         }
         if self.fallback_after_ms < 2 * self.detect_ms {
-            let (after, detect) = (self.fallback_after_ms, self.detect_ms);
+            let (fallback_ms, detect_ms) = (self.fallback_after_ms, self.detect_ms);
             return Err(Failure::bad_input(format!(
-                "--fallback-after-ms {after}: expected at least twice --detect-ms {detect}, \
+                "--fallback-after-ms {fallback_ms}: expected at least twice --detect-ms {detect_ms}, \
                  because a machine must miss its heartbeats before it is considered dead"
             )));
         }
         let ready_json = self.ready_json;
         let users = if self.open { Users::All } else { Users::Own };
-        let peers = peers(self.peers)?;
-        let own = self.id.and_then(|id| peers.get(&id).cloned());
-        let before = || muster_coordinator::listens_on(&self.data);
-        let listen = match self.listen.or(own).or_else(before) {
+        let peers = peer_map(self.peers)?;
+        let peer_address = self.id.and_then(|id| peers.get(&id).cloned());
+        let stored_address = || muster_coordinator::listens_on(&self.data);
+        let listen = match self.listen.or(peer_address).or_else(stored_address) {
             Some(address) => startup::resolve_listen_address(&address)
                 .await
                 .map_err(Failure::bad_input)?,
@@ -154,7 +156,7 @@ impl Coordinator {
         let dashboard = Dashboard::listen(self.dashboard.as_deref(), self.tree).await?;
         // While the coordinator runs, commands can find it without an address.
         let mut announcement = None;
-        let ready = |address: SocketAddr| {
+        let on_ready = |address: SocketAddr| {
             if !self.tree {
                 announcement = announce("coordinator", &[address.to_string()]);
             }
@@ -173,13 +175,13 @@ impl Coordinator {
             print_lines([line]);
         };
         let shutdown = signals::shutdown(self.tree)?;
-        let served = tokio::select! {
-            served = muster_coordinator::serve_users(users, options, shutdown.asked, ready) => served,
+        let result = tokio::select! {
+            result = muster_coordinator::serve_users(users, options, shutdown.asked, on_ready) => result,
             // No data is lost: every acknowledged write is already on disk.
             () = shutdown.at_once.cancelled() => Ok(()),
         };
         drop(announcement);
-        served
+        result
             .map(|()| ExitCode::SUCCESS)
             .map_err(|error| match error {
                 muster_coordinator::Error::Server(_) | muster_coordinator::Error::Driver(_) => {
@@ -233,11 +235,11 @@ pub(crate) struct Worker {
     #[arg(long, value_name = "FOLDER")]
     state: Option<PathBuf>,
     /// Compute threads per rank [default: an equal share of the cores]
-    #[arg(long, value_name = "N", value_parser = at_least_one::<std::num::NonZero<usize>>)]
+    #[arg(long, value_name = "N", value_parser = parse_nonzero::<std::num::NonZero<usize>>)]
     threads: Option<std::num::NonZero<usize>>,
     /// Serve this machine's Prometheus metrics at /metrics on this address; coordinators serve
     /// those of all workers
-    #[arg(long, value_name = "HOST:PORT", value_parser = address)]
+    #[arg(long, value_name = "HOST:PORT", value_parser = parse_address)]
     metrics: Option<String>,
     /// Time that ranks keep running after they lose their worker
     #[arg(long, value_name = "MS", default_value_t = 30_000, hide = true)]
@@ -276,13 +278,14 @@ impl Worker {
             interface: self.interface.filter(|name| !name.is_empty()),
             state,
             threads: self.threads.map(std::num::NonZero::get),
-            program: OWN_PROGRAM.into(),
+            program: CURRENT_EXE.into(),
             tree: self.tree,
             orphan: Duration::from_millis(self.orphan_ms),
             machine,
         };
-        let ran = muster_worker::run(options, signals::shutdown(self.tree)?).await;
-        ran.map(|()| ExitCode::SUCCESS)
+        let result = muster_worker::run(options, signals::shutdown(self.tree)?).await;
+        result
+            .map(|()| ExitCode::SUCCESS)
             .map_err(|error| match error {
                 muster_worker::Error::BadAddress(_)
                 | muster_worker::Error::Host(_)

@@ -1,12 +1,12 @@
 //! `muster doctor`: checks this machine and suggests a fix for each problem. [`gather`] collects
-//! the [`facts`], and [`mod@judge`] evaluates them without any IO. On request, [`compute`] verifies
-//! the results that GPUs compute.
+//! the [`machine_info`], and [`checks`] evaluates it without any IO. On request, [`compute`]
+//! verifies the results that GPUs compute.
 
+mod checks;
 mod compute;
-mod facts;
 mod finding;
 mod gather;
-mod judge;
+mod machine_info;
 #[cfg(feature = "cuda")]
 pub(crate) mod nccl;
 
@@ -20,9 +20,10 @@ use crate::arguments::state_folder;
 use crate::failure::Outcome;
 use crate::render::output::print_lines;
 use crate::render::show::table;
-use facts::Facts;
+use checks::run_checks;
 use finding::{Finding, Status};
-use judge::judge;
+
+use machine_info::MachineInfo;
 use muster_cluster::Device;
 
 /// Check this machine's CPUs, GPUs, disk, clock and network, and suggest fixes
@@ -62,44 +63,46 @@ pub(crate) struct Doctor {
 impl Doctor {
     pub(crate) async fn run(self) -> Outcome {
         let folder = state_folder(self.state.as_deref())?;
-        let facts = gather::gather(&folder, &self.coordinator, &self.peer).await?;
-        let mut findings = judge(&facts);
-        findings.extend(self.test_gpus(&facts));
-        let fails = findings.iter().any(|one| one.status == Status::Fail);
+        let info = gather::gather(&folder, &self.coordinator, &self.peer).await?;
+        let mut findings = run_checks(&info);
+        findings.extend(self.test_gpus(&info));
+        let has_failure = findings
+            .iter()
+            .any(|finding| finding.status == Status::Fail);
         print_lines([if self.json {
-            as_json(&findings).to_string()
+            to_json(&findings).to_string()
         } else {
-            as_text(&findings)
+            to_text(&findings)
         }]);
-        Ok(ExitCode::from(u8::from(fails)))
+        Ok(ExitCode::from(u8::from(has_failure)))
     }
 }
 
 impl Doctor {
     /// Runs the GPU checks that the user requested.
-    fn test_gpus(&self, facts: &Facts) -> Vec<Finding> {
+    fn test_gpus(&self, info: &MachineInfo) -> Vec<Finding> {
         if !self.compute && self.nccl.is_none() {
             return Vec::new();
         }
-        if !facts.gpus.has_cuda {
+        if !info.gpus.has_cuda {
             return vec![Finding {
                 check: "compute",
                 status: Status::Fail,
-                found: "this build of muster has no CUDA support".to_owned(),
-                advice: "build it with `cargo build --release --features cuda`".to_owned(),
+                summary: "this build of muster has no CUDA support".to_owned(),
+                suggestion: "build it with `cargo build --release --features cuda`".to_owned(),
             }];
         }
         // CUDA counts only the visible GPUs.
         let devices: Vec<u32> = (0u32..)
-            .zip(&facts.gpus.inventory.visible)
+            .zip(&info.gpus.inventory.visible)
             .map(|(index, _)| index)
             .collect();
         if devices.is_empty() {
             return vec![Finding {
                 check: "compute",
                 status: Status::Fail,
-                found: "no GPU is available".to_owned(),
-                advice: "see the GPU checks above".to_owned(),
+                summary: "no GPU is available".to_owned(),
+                suggestion: "see the GPU checks above".to_owned(),
             }];
         }
         let mut findings = Vec::new();
@@ -115,42 +118,51 @@ impl Doctor {
     }
 }
 
-/// Formats the findings as a table, followed by their advice in the same order.
-fn as_text(findings: &[Finding]) -> String {
-    let row = |one: &Finding| {
+/// Formats the findings as a table, followed by their suggestions in the same order.
+fn to_text(findings: &[Finding]) -> String {
+    let row = |finding: &Finding| {
         vec![
-            one.status.as_str().to_owned(),
-            one.check.to_owned(),
-            one.found.clone(),
+            finding.status.as_str().to_owned(),
+            finding.display_name().to_owned(),
+            finding.summary.clone(),
         ]
     };
     let rows: Vec<Vec<String>> = findings.iter().map(row).collect();
     let mut text = table(&["", "CHECK", "RESULT"], &rows);
-    let advised = findings.iter().filter(|one| !one.advice.is_empty());
-    let advice: Vec<String> = advised
-        .map(|one| format!("{} {}: {}", one.status.as_str(), one.check, one.advice))
+    let with_suggestion = findings
+        .iter()
+        .filter(|finding| !finding.suggestion.is_empty());
+    let suggestions: Vec<String> = with_suggestion
+        .map(|finding| {
+            format!(
+                "{} {}: {}",
+                finding.status.as_str(),
+                finding.display_name(),
+                finding.suggestion
+            )
+        })
         .collect();
-    if advice.is_empty() {
+    if suggestions.is_empty() {
         text += "\n\nno problems found";
     } else {
         text += "\n\n";
-        text += &advice.join("\n");
+        text += &suggestions.join("\n");
     }
     text
 }
 
-fn as_json(findings: &[Finding]) -> Value {
-    let finding = |one: &Finding| {
+fn to_json(findings: &[Finding]) -> Value {
+    let finding_to_json = |finding: &Finding| {
         json!({
-            "check": one.check,
-            "status": one.status.as_str(),
-            "found": one.found,
-            "advice": (!one.advice.is_empty()).then_some(&one.advice),
+            "check": finding.check,
+            "status": finding.status.as_str(),
+            "found": finding.summary,
+            "advice": (!finding.suggestion.is_empty()).then_some(&finding.suggestion),
         })
     };
     json!({
-        "ok": findings.iter().all(|one| one.status != Status::Fail),
-        "findings": findings.iter().map(finding).collect::<Vec<_>>(),
+        "ok": findings.iter().all(|finding| finding.status != Status::Fail),
+        "findings": findings.iter().map(finding_to_json).collect::<Vec<_>>(),
     })
 }
 

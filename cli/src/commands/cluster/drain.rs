@@ -29,18 +29,18 @@ pub(crate) struct Drain {
     #[arg(long, conflicts_with = "undo")]
     wait: bool,
     #[command(flatten)]
-    to: ClusterArguments,
+    cluster: ClusterArguments,
     /// Print the response as JSON
     #[arg(long)]
     json: bool,
 }
 
 /// The polling interval while waiting for a worker to drain.
-const CHECK_EVERY: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 impl Drain {
     pub(crate) async fn run(self) -> Outcome {
-        let client = self.to.client_for_lasting_cluster()?;
+        let client = self.cluster.client_for_persistent_cluster()?;
         let reply = client.drain(&self.worker, !self.undo).await?;
         let mut jobs = reply.jobs;
         if !self.json {
@@ -49,7 +49,7 @@ impl Drain {
         let has_waited = self.wait && !jobs.is_empty();
         let mut last_reason = String::new();
         while self.wait && !jobs.is_empty() {
-            tokio::time::sleep(CHECK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
             let node = self.node(&client).await?;
             if node.drains != last_reason && !node.jobs.is_empty() && !self.json {
                 eprint_line(&format!("still waiting: {}", node.drains));

@@ -13,13 +13,13 @@ use muster_cluster::error_chain;
 use muster_proto::v1;
 use v1::change_group_request::Change;
 
-use crate::arguments::{DEFAULT_PORT, member, peers};
+use crate::arguments::{DEFAULT_PORT, parse_member, peer_map};
 use crate::connect::ClusterArguments;
 use crate::failure::{Failure, Outcome};
 use crate::render::output::print_lines;
 
 /// The exit code of `status` if a member is unreachable or there is no leader.
-const UNHEALTHY: u8 = 3;
+const UNHEALTHY_EXIT_CODE: u8 = 3;
 
 /// The commands that manage a group of coordinators.
 #[derive(Debug, Subcommand)]
@@ -56,7 +56,7 @@ impl GroupCommand {
 )]
 pub(crate) struct Status {
     #[command(flatten)]
-    to: ClusterArguments,
+    cluster: ClusterArguments,
     /// Print one JSON object
     #[arg(long)]
     json: bool,
@@ -74,7 +74,7 @@ pub(crate) struct Add {
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     id: Option<u64>,
     #[command(flatten)]
-    to: ClusterArguments,
+    cluster: ClusterArguments,
 }
 
 /// Remove a member from the group, for example after its disk is lost
@@ -85,7 +85,7 @@ pub(crate) struct Remove {
     #[arg(value_name = "N")]
     id: u64,
     #[command(flatten)]
-    to: ClusterArguments,
+    cluster: ClusterArguments,
 }
 
 /// Send a test event to each hook or webhook and print the results
@@ -93,20 +93,24 @@ pub(crate) struct Remove {
 #[command(after_help = "Exit code: 0 if all hooks succeed, 1 otherwise.")]
 pub(crate) struct TestHooks {
     #[command(flatten)]
-    to: ClusterArguments,
+    cluster: ClusterArguments,
 }
 
 impl TestHooks {
     async fn run(self) -> Outcome {
-        let failures = self.to.client_for_lasting_cluster()?.test_hooks().await?;
+        let failures = self
+            .cluster
+            .client_for_persistent_cluster()?
+            .test_hooks()
+            .await?;
         if failures.is_empty() {
-            let what =
+            let message =
                 "the leading coordinator has no hooks; add them with `muster coordinator --hook`";
-            return Err(Failure::bad_input(what));
+            return Err(Failure::bad_input(message));
         }
-        print_lines(failures.iter().map(|(hook, why)| match why.as_str() {
+        print_lines(failures.iter().map(|(hook, reason)| match reason.as_str() {
             "" => format!("ok    {hook}"),
-            why => format!("FAIL  {hook}: {why}"),
+            reason => format!("FAIL  {hook}: {reason}"),
         }));
         match failures.values().all(String::is_empty) {
             true => Ok(ExitCode::SUCCESS),
@@ -123,7 +127,7 @@ pub(crate) struct Transfer {
     #[arg(value_name = "N")]
     id: Option<u64>,
     #[command(flatten)]
-    to: ClusterArguments,
+    cluster: ClusterArguments,
 }
 
 /// Back up the group's state: jobs, worlds, checkpoint manifests and events
@@ -137,7 +141,7 @@ pub(crate) struct Backup {
     #[arg(value_name = "DIR")]
     folder: PathBuf,
     #[command(flatten)]
-    to: ClusterArguments,
+    cluster: ClusterArguments,
 }
 
 /// Create a coordinator's data directory from a backup
@@ -160,16 +164,16 @@ pub(crate) struct Restore {
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     id: Option<u64>,
     /// All members of the group, including this one
-    #[arg(long, value_name = "N=HOST:PORT", value_delimiter = ',', value_parser = member)]
+    #[arg(long, value_name = "N=HOST:PORT", value_delimiter = ',', value_parser = parse_member)]
     peers: Vec<(u64, String)>,
 }
 
 impl Backup {
     async fn run(self) -> Outcome {
-        let pieces = self.to.client()?.backup().await?;
+        let chunks = self.cluster.client()?.backup().await?;
         let resolver = muster_job::resolver();
-        let written = muster_coordinator::receive_backup(pieces, &self.folder, &resolver).await;
-        let index = written.map_err(|error| failure(&error))?;
+        let result = muster_coordinator::receive_backup(chunks, &self.folder, &resolver).await;
+        let index = result.map_err(|error| backup_failure(&error))?;
         let folder = self.folder.display();
         print_message(format!(
             "backed up the log through entry {index} to {folder}"
@@ -181,15 +185,20 @@ impl Restore {
     fn run(self) -> Outcome {
         let group = muster_coordinator::Group {
             id: self.id,
-            peers: peers(self.peers)?,
+            peers: peer_map(self.peers)?,
             join: Vec::new(),
             have_moved: false,
         };
-        let listens = SocketAddr::from((Ipv4Addr::LOCALHOST, DEFAULT_PORT));
+        let listen_address = SocketAddr::from((Ipv4Addr::LOCALHOST, DEFAULT_PORT));
         let (backup, data) = (&self.backup, &self.data);
-        let restored =
-            muster_coordinator::restore(backup, data, &group, listens, &muster_job::resolver());
-        let num_jobs = restored.map_err(|error| failure(&error))?;
+        let result = muster_coordinator::restore(
+            backup,
+            data,
+            &group,
+            listen_address,
+            &muster_job::resolver(),
+        );
+        let num_jobs = result.map_err(|error| backup_failure(&error))?;
         let data = self.data.display();
         print_message(format!(
             "restored {num_jobs} jobs to {data}; start the coordinator with: muster \
@@ -198,7 +207,7 @@ impl Restore {
     }
 }
 
-fn failure(error: &muster_coordinator::BackupError) -> Failure {
+fn backup_failure(error: &muster_coordinator::BackupError) -> Failure {
     let text = error_chain(error);
     match error.is_bad_input() {
         true => Failure::bad_input(text),
@@ -208,15 +217,20 @@ fn failure(error: &muster_coordinator::BackupError) -> Failure {
 
 impl Status {
     async fn run(self) -> Outcome {
-        let status = GroupStatus::ask(&self.to.client()?).await?;
-        let code = if status.is_healthy() { 0 } else { UNHEALTHY }.into();
+        let status = GroupStatus::ask(&self.cluster.client()?).await?;
+        let code = if status.is_healthy() {
+            0
+        } else {
+            UNHEALTHY_EXIT_CODE
+        }
+        .into();
         if self.json {
             print_lines([json::group(&status).to_string()]);
             return Ok(code);
         }
         let mut lines = vec![headline(&status)];
-        for (member, answer) in &status.members {
-            lines.extend(member_lines(&status, member, answer.as_ref()));
+        for (member, reply) in &status.members {
+            lines.extend(member_lines(&status, member, reply.as_ref()));
         }
         print_lines(lines);
         Ok(code)
@@ -242,60 +256,60 @@ fn headline(status: &GroupStatus) -> String {
 fn member_lines(
     status: &GroupStatus,
     member: &v1::MemberView,
-    answer: Option<&v1::GroupReply>,
+    reply: Option<&v1::GroupReply>,
 ) -> Vec<String> {
     let v1::MemberView {
         id, address, kind, ..
     } = member;
     let lag = status
-        .lag(*id, answer)
+        .lag(*id, reply)
         .map_or_else(|| "lag unknown".to_owned(), |lag| format!("lag {lag}"));
-    let Some(answer) = answer else {
+    let Some(reply) = reply else {
         return vec![format!(
             "member {id}  {address}  {kind}  not responding  {lag}"
         )];
     };
-    let seen = status.seen_by_leader(*id);
-    let state = if seen.and_then(|member| member.needs_snapshot) == Some(true) {
+    let leader_view = status.seen_by_leader(*id);
+    let state = if leader_view.and_then(|member| member.needs_snapshot) == Some(true) {
         "  receiving a snapshot"
     } else {
         ""
     };
-    let snapshot = match answer.snapshot_bytes {
+    let snapshot = match reply.snapshot_bytes {
         0 => "no snapshot yet".to_owned(),
         bytes => format!(
             "snapshot of entry {}, {} s old, {}",
-            answer.snapshot_index,
-            answer.snapshot_age_ms / 1000,
-            size(bytes)
+            reply.snapshot_index,
+            reply.snapshot_age_ms / 1000,
+            format_size(bytes)
         ),
     };
     let mut lines = vec![
         format!(
             "member {id}  {address}  {}  term {}  {lag}{state}",
-            answer.role, answer.term
+            reply.role, reply.term
         ),
         format!(
             "    log {}..{}, committed {}, applied {}; {snapshot}",
-            answer.first_index, answer.last_index, answer.committed, answer.applied
+            reply.first_index, reply.last_index, reply.committed, reply.applied
         ),
         format!(
             "    disk {} used, {} free; {} syncs of {} us; pid {}, version {}",
-            size(answer.disk_used_bytes),
-            size(answer.disk_free_bytes),
-            answer.num_syncs,
-            answer.sync_us,
-            answer.pid,
-            answer.version
+            format_size(reply.disk_used_bytes),
+            format_size(reply.disk_free_bytes),
+            reply.num_syncs,
+            reply.sync_us,
+            reply.pid,
+            reply.version
         ),
     ];
-    if !answer.elected_why.is_empty() {
-        let since = Duration::from_millis(answer.elected_ms);
-        let at = SystemTime::UNIX_EPOCH + since;
-        let ago = at.elapsed().unwrap_or_default().as_secs();
+    if !reply.elected_why.is_empty() {
+        let since = Duration::from_millis(reply.elected_ms);
+        let elected_at = SystemTime::UNIX_EPOCH + since;
+        let ago = elected_at.elapsed().unwrap_or_default().as_secs();
         lines.push(format!(
             "    last election {ago} s ago: {}",
-            answer.elected_why
+            reply.elected_why
         ));
     }
     lines
@@ -303,7 +317,7 @@ fn member_lines(
 
 impl Add {
     async fn run(self) -> Outcome {
-        let client = self.to.client()?;
+        let client = self.cluster.client()?;
         // The client chooses the number, so that a repeated call does not add another member.
         let id = match self.id {
             Some(id) => id,
@@ -317,7 +331,7 @@ impl Add {
 
 impl Remove {
     async fn run(self) -> Outcome {
-        let client = self.to.client()?;
+        let client = self.cluster.client()?;
         let before = client.group().await?;
         let error = match client.change_group(Change::Remove(self.id)).await {
             Ok(message) => return print_message(message),
@@ -329,9 +343,9 @@ impl Remove {
         let others: Vec<_> = others
             .map(|member| tokio::spawn(ask_member(member.address.clone())))
             .collect();
-        for answer in others {
-            let answer = answer.await.unwrap_or_default();
-            if answer.is_some_and(|group| is_removed(self.id, &before, &group)) {
+        for reply in others {
+            let reply = reply.await.unwrap_or_default();
+            if reply.is_some_and(|group| is_removed(self.id, &before, &group)) {
                 return print_message(format!("member {} was removed from the group", self.id));
             }
         }
@@ -340,16 +354,16 @@ impl Remove {
 }
 
 /// Whether this member number was assigned at some point and is absent from the current group.
-fn is_removed(id: u64, before: &v1::GroupReply, now: &v1::GroupReply) -> bool {
-    let was_one = id <= before.newest_member;
-    let is_newer = now.committed >= before.committed;
-    was_one && is_newer && now.members.iter().all(|member| member.id != id)
+fn is_removed(id: u64, before: &v1::GroupReply, after: &v1::GroupReply) -> bool {
+    let was_assigned = id <= before.newest_member;
+    let is_newer = after.committed >= before.committed;
+    was_assigned && is_newer && after.members.iter().all(|member| member.id != id)
 }
 
 impl Transfer {
     async fn run(self) -> Outcome {
-        let to = self.id.unwrap_or_default();
-        print_message(self.to.client()?.transfer(to).await?)
+        let target_id = self.id.unwrap_or_default();
+        print_message(self.cluster.client()?.transfer(target_id).await?)
     }
 }
 
@@ -359,7 +373,7 @@ fn print_message(message: String) -> Outcome {
 }
 
 /// Formats a size in binary units.
-fn size(bytes: u64) -> String {
+fn format_size(bytes: u64) -> String {
     match bytes {
         0..0x400 => format!("{bytes} B"),
         0x400..0x10_0000 => format!("{} KiB", bytes >> 10),

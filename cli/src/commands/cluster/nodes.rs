@@ -15,7 +15,7 @@ use crate::render::show;
 #[command(after_help = "Example: muster nodes --json")]
 pub(crate) struct Nodes {
     #[command(flatten)]
-    at: ReadArguments,
+    cluster: ReadArguments,
     /// Print one JSON object per line
     #[arg(long)]
     json: bool,
@@ -23,7 +23,7 @@ pub(crate) struct Nodes {
 
 impl Nodes {
     pub(crate) async fn run(self) -> Outcome {
-        let nodes = self.at.client()?.nodes().await?.nodes;
+        let nodes = self.cluster.client()?.nodes().await?.nodes;
         if self.json {
             print_lines(nodes.iter().map(|node| json::node(node).to_string()));
         } else {

@@ -10,23 +10,24 @@ use muster_client::local_clusters::announce;
 use muster_client::{Client, Options};
 use muster_worker::devices::Inventory;
 
-use crate::arguments::{at_least_one, one_three_or_five, state_folder};
+use crate::arguments::{parse_group_size, parse_nonzero, state_folder};
 use crate::failure::{Failure, Outcome};
 use crate::local::{
-    CoordinatorGroup, Member, Signals, Supervisor, addresses, lock, num_before, worker_spec,
+    CoordinatorGroup, Member, Signals, Supervisor, addresses, lock, previous_group_size,
+    worker_spec,
 };
 use crate::render::output::{eprint_line, print_lines};
-use crate::startup::raise_open_files;
+use crate::startup::raise_open_file_limit;
 
 /// The time limit for the cluster to become ready.
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The polling interval while waiting for the cluster to become ready.
-const READY_WAIT: Duration = Duration::from_millis(50);
+const READY_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The time that ranks get to write their final checkpoints at shutdown. A second stop request
 /// skips this wait.
-const LEAVE_TIMEOUT: Duration = Duration::from_secs(600);
+const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Run a local cluster until it is stopped
 #[derive(Debug, Args)]
@@ -41,13 +42,13 @@ pub(crate) struct Up {
     #[arg(long, value_name = "N", default_value_t = 1)]
     workers: u32,
     /// Number of coordinators; 3 tolerate one failure [default: as in the last run, or 1]
-    #[arg(long, value_name = "N", value_parser = one_three_or_five)]
+    #[arg(long, value_name = "N", value_parser = parse_group_size)]
     coordinators: Option<u32>,
     /// Port of the first coordinator; the others use the following ports. 0 picks free ports
     #[arg(long, value_name = "PORT", default_value_t = 4600)]
     port: u16,
     /// Compute threads per rank [default: an equal share of the cores]
-    #[arg(long, value_name = "N", value_parser = at_least_one::<std::num::NonZero<usize>>)]
+    #[arg(long, value_name = "N", value_parser = parse_nonzero::<std::num::NonZero<usize>>)]
     threads: Option<std::num::NonZero<usize>>,
     /// Directory for the cluster's state and, by default, job checkpoints [default: muster in the
     /// XDG state directory]
@@ -59,9 +60,9 @@ pub(crate) struct Up {
 }
 
 /// Returns the `--gpus` value for one worker. GPUs are assigned to workers round-robin.
-fn gpus_of_worker(num_gpus: usize, number: u32, workers: u32) -> String {
+fn gpus_for_worker(num_gpus: usize, index: u32, workers: u32) -> String {
     let step = workers.max(1) as usize;
-    let gpus = (number as usize..num_gpus).step_by(step);
+    let gpus = (index as usize..num_gpus).step_by(step);
     let gpus: Vec<String> = gpus.map(|gpu| gpu.to_string()).collect();
     if gpus.is_empty() {
         "none".to_owned()
@@ -72,11 +73,11 @@ fn gpus_of_worker(num_gpus: usize, number: u32, workers: u32) -> String {
 
 impl Up {
     pub(crate) async fn run(self) -> Outcome {
-        raise_open_files();
+        raise_open_file_limit();
         let folder = state_folder(self.state.as_deref())?.join("up");
         let _lock = lock(&folder, "")?;
         let mut signals = Signals::new()?;
-        let mut supervisor = Supervisor::new(LEAVE_TIMEOUT)?;
+        let mut supervisor = Supervisor::new(CHECKPOINT_TIMEOUT)?;
         let outcome = tokio::select! {
             outcome = self.run_cluster(&folder, &mut supervisor) => outcome,
             _ = signals.next() => {
@@ -88,8 +89,8 @@ impl Up {
             }
         };
         tokio::select! {
-            () = supervisor.end() => {}
-            () = signals.immediate() => {}
+            () = supervisor.shutdown() => {}
+            () = signals.wait_for_immediate() => {}
         }
         outcome
     }
@@ -99,7 +100,9 @@ impl Up {
         let coordinators = CoordinatorGroup {
             folder: folder.to_owned(),
             host: Ipv4Addr::LOCALHOST.into(),
-            num_members: self.coordinators.unwrap_or_else(|| num_before(folder)),
+            num_members: self
+                .coordinators
+                .unwrap_or_else(|| previous_group_size(folder)),
             port: self.port,
             arguments: vec![
                 "--checkpoints".to_owned(),
@@ -110,18 +113,18 @@ impl Up {
         let join = addresses(&members);
         let _announcement = announce("up", &join);
         let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
-        let share = (cores / self.workers.max(1) as usize).max(1);
+        let cores_per_worker = (cores / self.workers.max(1) as usize).max(1);
         let threads = self
             .threads
-            .map_or(share, std::num::NonZero::get)
+            .map_or(cores_per_worker, std::num::NonZero::get)
             .to_string();
         let num_gpus = Inventory::of_this_machine().usable().len();
         let mut workers = Vec::new();
-        for number in 0..self.workers {
-            let gpus = gpus_of_worker(num_gpus, number, self.workers);
+        for index in 0..self.workers {
+            let gpus = gpus_for_worker(num_gpus, index, self.workers);
             let spec = worker_spec(
                 folder,
-                &format!("worker-{number}"),
+                &format!("worker-{index}"),
                 &join,
                 &["--threads", &threads, "--gpus", &gpus],
             );
@@ -129,19 +132,19 @@ impl Up {
             workers.push((name, supervisor.start_worker(spec)?));
         }
         let ready = tokio::select! {
-            ready = self.until_ready(folder, &join) => ready,
-            Some(failure) = supervisor.failed.recv() => Err(failure),
+            ready = self.wait_until_ready(folder, &join) => ready,
+            Some(failure) = supervisor.failure_rx.recv() => Err(failure),
         };
         ready?;
         self.print_ready(&members, &workers);
-        match supervisor.failed.recv().await {
+        match supervisor.failure_rx.recv().await {
             Some(failure) => Err(failure),
             None => Ok(ExitCode::SUCCESS),
         }
     }
 
     /// Waits until a leader is elected and all workers are connected.
-    async fn until_ready(&self, folder: &Path, join: &[String]) -> Result<(), Failure> {
+    async fn wait_until_ready(&self, folder: &Path, join: &[String]) -> Result<(), Failure> {
         let options = Options {
             timeout: READY_TIMEOUT,
             advice: format!("the coordinators' logs are in {}", folder.display()),
@@ -162,7 +165,7 @@ impl Up {
                     self.workers
                 )));
             }
-            tokio::time::sleep(READY_WAIT).await;
+            tokio::time::sleep(READY_POLL_INTERVAL).await;
         }
     }
 
@@ -203,12 +206,12 @@ impl Up {
                 .map(|(name, pid)| format!("{name}  pid {pid}")),
         );
         lines.extend(dashboard_url.map(|dashboard_url| format!("dashboard    {dashboard_url}")));
-        let all = addresses(members).join(",");
-        lines.push(if all == "127.0.0.1:4600" {
+        let address_list = addresses(members).join(",");
+        lines.push(if address_list == "127.0.0.1:4600" {
             "ready: muster submit JOB.toml; Ctrl-C stops the cluster".to_owned()
         } else {
             format!(
-                "ready: export MUSTER_COORDINATOR={all}, then muster submit JOB.toml; Ctrl-C \
+                "ready: export MUSTER_COORDINATOR={address_list}, then muster submit JOB.toml; Ctrl-C \
                  stops the cluster"
             )
         });
@@ -222,14 +225,14 @@ mod tests {
 
     #[test]
     fn each_gpu_is_assigned_to_one_worker() {
-        let deal = |num_gpus, workers| -> Vec<String> {
-            let numbers = 0..workers;
-            numbers
-                .map(|number| gpus_of_worker(num_gpus, number, workers))
+        let assign = |num_gpus, workers| -> Vec<String> {
+            let indices = 0..workers;
+            indices
+                .map(|index| gpus_for_worker(num_gpus, index, workers))
                 .collect()
         };
-        assert_eq!(deal(0, 2), ["none", "none"]);
-        assert_eq!(deal(1, 2), ["0", "none"]);
-        assert_eq!(deal(5, 2), ["0,2,4", "1,3"]);
+        assert_eq!(assign(0, 2), ["none", "none"]);
+        assert_eq!(assign(1, 2), ["0", "none"]);
+        assert_eq!(assign(5, 2), ["0,2,4", "1,3"]);
     }
 }

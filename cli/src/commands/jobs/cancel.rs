@@ -18,7 +18,7 @@ pub(crate) struct Cancel {
     /// The job's name
     job: String,
     #[command(flatten)]
-    to: ClusterArguments,
+    cluster: ClusterArguments,
     /// Print the response as JSON
     #[arg(long)]
     json: bool,
@@ -26,7 +26,7 @@ pub(crate) struct Cancel {
 
 impl Cancel {
     pub(crate) async fn run(self) -> Outcome {
-        let client = self.to.client_for_job(&self.job)?;
+        let client = self.cluster.client_for_job(&self.job)?;
         let reply = client.stop(&self.job, v1::StopWhy::Cancelled).await?;
         print_lines([if self.json {
             serde_json::json!({ "job": self.job, "message": reply.message }).to_string()

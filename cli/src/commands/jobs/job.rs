@@ -33,7 +33,7 @@ struct AbandonState {
     /// The job's name
     job: String,
     #[command(flatten)]
-    to: ClusterArguments,
+    cluster: ClusterArguments,
     /// Print the response as JSON
     #[arg(long)]
     json: bool,
@@ -41,8 +41,8 @@ struct AbandonState {
 
 impl Job {
     pub(crate) async fn run(self) -> Outcome {
-        let JobCommand::AbandonState(AbandonState { job, to, json }) = self.command;
-        let reply = to.client_for_job(&job)?.abandon_state(&job).await?;
+        let JobCommand::AbandonState(AbandonState { job, cluster, json }) = self.command;
+        let reply = cluster.client_for_job(&job)?.abandon_state(&job).await?;
         print_lines([if json {
             serde_json::json!({
                 "job": job,

@@ -35,7 +35,7 @@ pub(crate) struct Ledger {
     #[arg(long)]
     verify: bool,
     #[command(flatten)]
-    at: ReadArguments,
+    cluster: ReadArguments,
     /// Print one JSON object per line
     #[arg(long)]
     json: bool,
@@ -43,43 +43,43 @@ pub(crate) struct Ledger {
 
 /// A running job may delete an old checkpoint during verification, which is then retried with the
 /// newer ledger.
-const MAX_TRIES: u32 = 5;
+const MAX_ATTEMPTS: u32 = 5;
 
 impl Ledger {
     pub(crate) async fn run(self) -> Outcome {
-        let client = self.at.client_for_job(&self.job)?;
+        let client = self.cluster.client_for_job(&self.job)?;
         let mut ledger = client.ledger(&self.job).await?;
         self.print(&ledger);
         if !self.verify {
             return Ok(ExitCode::SUCCESS);
         }
-        let mut tries = 1;
-        let faults = loop {
-            let mut faults = faults(&ledger);
-            let read = muster_rank::verify(&ledger, muster_models::build);
-            match read {
-                Ok(verified) if faults.is_empty() => {
+        let mut attempts = 1;
+        let problems = loop {
+            let mut problems = faults(&ledger);
+            let result = muster_rank::verify(&ledger, muster_models::build);
+            match result {
+                Ok(verified) if problems.is_empty() => {
                     print_lines([if self.json {
-                        as_json(&verified).to_string()
+                        to_json(&verified).to_string()
                     } else {
-                        as_text(&verified)
+                        to_text(&verified)
                     }]);
                     return Ok(ExitCode::SUCCESS);
                 }
                 Ok(_) => {}
-                Err(others) => faults.extend(others),
+                Err(others) => problems.extend(others),
             }
             let newer = client.ledger(&self.job).await?;
-            if newer.manifests == ledger.manifests || tries == MAX_TRIES {
-                break faults;
+            if newer.manifests == ledger.manifests || attempts == MAX_ATTEMPTS {
+                break problems;
             }
             ledger = newer;
-            tries += 1;
+            attempts += 1;
         };
         if self.json {
-            print_lines([json!({ "verified": false, "faults": faults }).to_string()]);
+            print_lines([json!({ "verified": false, "faults": problems }).to_string()]);
         }
-        Err(Failure::failed(faults.join("\n")))
+        Err(Failure::failed(problems.join("\n")))
     }
 
     fn print(&self, ledger: &v1::LedgerReply) {
@@ -91,8 +91,8 @@ impl Ledger {
         } else {
             let worlds = ledger.worlds.iter().zip(spans(ledger));
             let rows: Vec<Vec<String>> = worlds.map(|(world, span)| row(world, span)).collect();
-            let head = ["HISTORY", "GENERATION", "STEPS", "RANKS", "REASON"];
-            print_lines([show::table(&head, &rows)]);
+            let header = ["HISTORY", "GENERATION", "STEPS", "RANKS", "REASON"];
+            print_lines([show::table(&header, &rows)]);
         }
     }
 }
@@ -103,11 +103,11 @@ fn row(world: &v1::WorldRecord, span: Span) -> Vec<String> {
     };
     let ranks: Vec<String> = world.ranks.iter().map(rank).collect();
     let mut steps = format!("{}..{}", span.first, span.counts_to);
-    let beyond = format!("{}..{}", span.counts_to, span.last);
+    let excess_steps = format!("{}..{}", span.counts_to, span.last);
     if span.last > span.counts_to && span.is_void {
-        steps += &format!(" ({beyond} void)");
+        steps += &format!(" ({excess_steps} void)");
     } else if span.last > span.counts_to {
-        steps += &format!(" ({beyond} reapplied)");
+        steps += &format!(" ({excess_steps} reapplied)");
     }
     vec![
         world.history.to_string(),
@@ -118,7 +118,7 @@ fn row(world: &v1::WorldRecord, span: Span) -> Vec<String> {
     ]
 }
 
-fn as_json(verified: &Verified) -> Value {
+fn to_json(verified: &Verified) -> Value {
     json!({
         "verified": true,
         "step": verified.step,
@@ -130,7 +130,7 @@ fn as_json(verified: &Verified) -> Value {
     })
 }
 
-fn as_text(verified: &Verified) -> String {
+fn to_text(verified: &Verified) -> String {
     if verified.checkpoints.is_empty() && verified.step == 0 {
         return "verified: the data matches the job; no checkpoint is committed yet, so no step was \
              verified"
@@ -203,7 +203,7 @@ mod tests {
             num_of_next_epoch: 60,
             checkpoints: vec![20, 40],
         };
-        let text = as_text(&verified);
+        let text = to_text(&verified);
         assert!(
             text.starts_with("verified up to step 40: trace 0123456789ab\n")
                 && text
@@ -211,6 +211,6 @@ mod tests {
                 && text.ends_with("the files of step 20, 40 are intact"),
             "{text}"
         );
-        assert!(as_text(&Verified::default()).contains("no step was verified"));
+        assert!(to_text(&Verified::default()).contains("no step was verified"));
     }
 }

@@ -20,7 +20,7 @@ use crate::render::show;
 )]
 pub(crate) struct Ps {
     #[command(flatten)]
-    at: ReadArguments,
+    cluster: ReadArguments,
     /// Print one JSON object per line
     #[arg(long)]
     json: bool,
@@ -28,7 +28,7 @@ pub(crate) struct Ps {
 
 impl Ps {
     pub(crate) async fn run(self) -> Outcome {
-        if self.at.finds_no_cluster() {
+        if self.cluster.has_no_cluster() {
             let runs = past_runs::find(None);
             if !runs.is_empty() {
                 eprint_line(
@@ -39,7 +39,7 @@ impl Ps {
                 return Ok(ExitCode::SUCCESS);
             }
         }
-        let client = self.at.client()?;
+        let client = self.cluster.client()?;
         let mut jobs = if self.json {
             client.jobs_with_details().await?
         } else {

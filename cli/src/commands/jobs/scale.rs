@@ -21,7 +21,7 @@ pub(crate) struct Scale {
     #[arg(value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     max: u32,
     #[command(flatten)]
-    to: ClusterArguments,
+    cluster: ClusterArguments,
     /// Print the response as JSON
     #[arg(long)]
     json: bool,
@@ -29,7 +29,7 @@ pub(crate) struct Scale {
 
 impl Scale {
     pub(crate) async fn run(self) -> Outcome {
-        let client = self.to.client_for_job(&self.job)?;
+        let client = self.cluster.client_for_job(&self.job)?;
         let reply = client.scale(&self.job, self.max).await?;
         print_lines([if self.json {
             serde_json::json!({

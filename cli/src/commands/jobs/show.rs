@@ -19,7 +19,7 @@ pub(crate) struct Show {
     /// The job's name
     job: String,
     #[command(flatten)]
-    at: ReadArguments,
+    cluster: ReadArguments,
     /// Print one JSON object
     #[arg(long)]
     json: bool,
@@ -31,22 +31,22 @@ pub(crate) struct Show {
 impl Show {
     pub(crate) async fn run(self) -> Outcome {
         if self.plot {
-            let steps = Steps::of(&self.job, &self.at, None).await?;
+            let steps = Steps::load(&self.job, &self.cluster, None).await?;
             let curves = ["loss", "held_out_loss"].map(|name| (name.to_owned(), steps.curve(name)));
-            let drawn = curves.into_iter().filter(|(_, points)| !points.is_empty());
-            print_lines([plot::plot(&drawn.collect::<Vec<_>>())]);
+            let nonempty = curves.into_iter().filter(|(_, points)| !points.is_empty());
+            print_lines([plot::plot(&nonempty.collect::<Vec<_>>())]);
             return Ok(ExitCode::SUCCESS);
         }
-        let past = || {
+        let find_past_run = || {
             past_runs::find(None)
                 .into_iter()
                 .find(|run| run.job == self.job)
         };
-        let found = match self.at.finds_no_cluster() {
+        let cluster_job = match self.cluster.has_no_cluster() {
             true => None,
-            false => Some(self.at.client_for_job(&self.job)?.job(&self.job).await),
+            false => Some(self.cluster.client_for_job(&self.job)?.job(&self.job).await),
         };
-        let job = match (found, past()) {
+        let job = match (cluster_job, find_past_run()) {
             (Some(Ok(job)), _) => job,
             (_, Some(run)) => {
                 eprint_line(
@@ -60,7 +60,7 @@ impl Show {
                 return Ok(ExitCode::SUCCESS);
             }
             (Some(Err(error)), None) => return Err(error.into()),
-            (None, None) => return Err(past_runs::unknown(&self.job)),
+            (None, None) => return Err(past_runs::unknown_job_error(&self.job)),
         };
         print_lines([if self.json {
             json::job(&job).to_string()

@@ -22,7 +22,7 @@ pub(crate) struct Submit {
     #[command(flatten)]
     job: JobArguments,
     #[command(flatten)]
-    to: ClusterArguments,
+    cluster: ClusterArguments,
     /// Print the response as JSON
     #[arg(long)]
     json: bool,
@@ -30,15 +30,15 @@ pub(crate) struct Submit {
 
 impl Submit {
     pub(crate) async fn run(mut self) -> Outcome {
-        self.job.places.at = self.to.clone().into();
+        self.job.locator.cluster = self.cluster.clone().into();
         if !sweep::is_sweep(&self.job) {
             return self.submit(&prepare(&self.job, |_| Ok(None))?).await;
         }
         let (_, jobs) = sweep::variants(&self.job, Path::new(""))?;
-        for (number, job) in jobs.iter().enumerate() {
+        for (index, job) in jobs.iter().enumerate() {
             // Exit code 2 would wrongly imply that nothing was changed.
-            self.submit(&job.prepared).await.map_err(|failure| {
-                if number > 0 {
+            self.submit(&job.request).await.map_err(|failure| {
+                if index > 0 {
                     Failure::failed(failure.text)
                 } else {
                     failure
@@ -48,9 +48,9 @@ impl Submit {
         Ok(ExitCode::SUCCESS)
     }
 
-    async fn submit(&self, prepared: &JobRequest) -> Outcome {
-        let client = self.to.client_for_lasting_cluster()?;
-        let reply = client.submit(prepared.submit()).await?;
+    async fn submit(&self, request: &JobRequest) -> Outcome {
+        let client = self.cluster.client_for_persistent_cluster()?;
+        let reply = client.submit(request.to_proto()).await?;
         let status = json::submitted(reply.status());
         let (job, step) = (&reply.job, reply.step);
         if self.json {

@@ -3,7 +3,7 @@
 use clap::Args;
 
 use crate::connect::ClusterArguments;
-use crate::failure::{Outcome, exit_code_of};
+use crate::failure::{Outcome, exit_code_for_state};
 use crate::render::output::print_lines;
 
 /// Wait for a job to finish
@@ -13,7 +13,7 @@ pub(crate) struct Wait {
     /// The job's name
     job: String,
     #[command(flatten)]
-    to: ClusterArguments,
+    cluster: ClusterArguments,
     /// Print the `finished` event as JSON
     #[arg(long)]
     json: bool,
@@ -21,15 +21,15 @@ pub(crate) struct Wait {
 
 impl Wait {
     pub(crate) async fn run(self) -> Outcome {
-        let client = self.to.client_for_job(&self.job)?;
-        let end = client.wait_for_end(&self.job).await?;
+        let client = self.cluster.client_for_job(&self.job)?;
+        let outcome = client.wait_for_end(&self.job).await?;
         print_lines([if self.json {
-            end.json
-        } else if end.reason.is_empty() {
-            format!("job {}: {}", self.job, end.state)
+            outcome.json
+        } else if outcome.reason.is_empty() {
+            format!("job {}: {}", self.job, outcome.state)
         } else {
-            format!("job {}: {}: {}", self.job, end.state, end.reason)
+            format!("job {}: {}: {}", self.job, outcome.state, outcome.reason)
         }]);
-        Ok(exit_code_of(&end.state))
+        Ok(exit_code_for_state(&outcome.state))
     }
 }

@@ -13,7 +13,7 @@ use muster_inference::Model;
 use muster_inference::evaluate::{Evaluation, Samples, Share, evaluate};
 
 use super::ModelArguments;
-use crate::arguments::{at_least_one, state_folder};
+use crate::arguments::{parse_nonzero, state_folder};
 use crate::failure::{Failure, INTERRUPTED, Outcome};
 use crate::local::Signals;
 use crate::local::child_run::ChildRun;
@@ -37,7 +37,7 @@ pub(crate) struct Evaluate {
     worst: usize,
     /// Distribute the samples over this many ranks; results are identical [default: use threads in
     /// this process]
-    #[arg(long, value_name = "N", value_parser = at_least_one::<NonZero<u16>>)]
+    #[arg(long, value_name = "N", value_parser = parse_nonzero::<NonZero<u16>>)]
     workers: Option<NonZero<u16>>,
     /// Additional machines for the ranks, as in `muster train`
     #[arg(long, value_name = "HOST", value_delimiter = ',', requires = "workers")]
@@ -65,7 +65,7 @@ impl Evaluate {
             }
         };
         let num_ranks = self.workers.map_or(1, |number| number.get().into());
-        let of_rank = |rank| {
+        let evaluate_rank = |rank| {
             evaluate(&model, samples, Share { rank, num_ranks }, self.worst).map_err(Failure::from)
         };
         if let Some(folder) = &self.share_in {
@@ -74,7 +74,7 @@ impl Evaluate {
                 .and_then(|rank| rank.parse().ok())
                 .unwrap_or(0);
             // Report a data error as a result, because a restart would not fix it.
-            let share = of_rank(rank).map_err(|failure| failure.text);
+            let share = evaluate_rank(rank).map_err(|failure| failure.text);
             fs::write(
                 folder.join(rank.to_string()),
                 serde_json::json!(share).to_string(),
@@ -82,15 +82,15 @@ impl Evaluate {
             return Ok(ExitCode::SUCCESS);
         }
         match num_ranks {
-            1 => self.report(&model, samples, vec![of_rank(0)?]),
-            _ => crate::startup::block_on(self.on_ranks(&model, samples, num_ranks)),
+            1 => self.report(&model, samples, vec![evaluate_rank(0)?]),
+            _ => crate::startup::block_on(self.run_on_ranks(&model, samples, num_ranks)),
         }
     }
 
-    async fn on_ranks(&self, model: &Model, samples: Samples<'_>, num_ranks: usize) -> Outcome {
+    async fn run_on_ranks(&self, model: &Model, samples: Samples<'_>, num_ranks: usize) -> Outcome {
         let (mut signals, state) = (
             Signals::new()?,
-            state_folder(self.model.places.state.as_deref())?,
+            state_folder(self.model.locator.state.as_deref())?,
         );
         fs::create_dir_all(&state)?;
         let folder = tempfile::Builder::new()
@@ -124,15 +124,20 @@ impl Evaluate {
             self.model.threads.map_or(1, NonZero::get)
         ));
         command.arg("--share-in").arg(folder.path());
-        let end = ChildRun::start(command)?
-            .end(async {
+        let summary = ChildRun::start(command)?
+            .wait(async {
                 signals.next().await;
             })
             .await;
-        match end.state.as_str() {
+        match summary.state.as_str() {
             "completed" => {}
             "interrupted" => return Ok(ExitCode::from(INTERRUPTED)),
-            _ => return Err(Failure::failed(format!("the ranks failed: {}", end.reason))),
+            _ => {
+                return Err(Failure::failed(format!(
+                    "the ranks failed: {}",
+                    summary.reason
+                )));
+            }
         }
         let read = |rank: usize| {
             let bytes = fs::read(folder.path().join(rank.to_string()))?;

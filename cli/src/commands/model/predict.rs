@@ -6,9 +6,9 @@ use std::path::PathBuf;
 use clap::Args;
 use muster_inference::predict::{Form, predict};
 
-use super::{ModelArguments, ended};
+use super::{ModelArguments, ignore_broken_pipe};
 use crate::failure::Outcome;
-use crate::render::output::{Results, eprint_line};
+use crate::render::output::{ModelOutput, eprint_line};
 
 /// Predict the class of each row of a table
 #[derive(Debug, Args)]
@@ -32,12 +32,12 @@ pub(crate) struct Predict {
 
 impl Predict {
     pub(crate) fn run(self) -> Outcome {
-        let (model, mut out) = (self.model.open()?, Results::new());
+        let (model, mut out) = (self.model.open()?, ModelOutput::new());
         let form = Form {
             is_json: self.json,
             has_all: self.probabilities,
         };
-        ended(
+        ignore_broken_pipe(
             predict(&model, &self.data, form, &mut out).and_then(|remarks| {
                 remarks
                     .iter()

@@ -8,10 +8,10 @@ use clap::Args;
 use muster_inference::Error;
 use muster_inference::sample::{SamplingOptions, Writer};
 
-use super::{ModelArguments, ended};
-use crate::arguments::at_least_one;
+use super::{ModelArguments, ignore_broken_pipe};
+use crate::arguments::parse_nonzero;
 use crate::failure::{Failure, Outcome};
-use crate::render::output::Results;
+use crate::render::output::ModelOutput;
 
 /// Generate text from a prompt
 #[derive(Debug, Args)]
@@ -36,13 +36,13 @@ pub(crate) struct Sample {
     #[arg(long, short = 'n', value_name = "N", default_value_t = 200)]
     tokens: u64,
     /// Sampling temperature: values below 1 favor likely tokens, and 0 is greedy decoding
-    #[arg(long, value_name = "T", default_value_t = 1.0, value_parser = temperature, allow_negative_numbers = true)]
+    #[arg(long, value_name = "T", default_value_t = 1.0, value_parser = parse_temperature, allow_negative_numbers = true)]
     temperature: f64,
     /// Sample only from the K most likely tokens
-    #[arg(long, value_name = "K", value_parser = at_least_one::<NonZero<usize>>)]
+    #[arg(long, value_name = "K", value_parser = parse_nonzero::<NonZero<usize>>)]
     top_k: Option<NonZero<usize>>,
     /// Sample only from the most likely tokens whose probabilities add up to P (nucleus sampling)
-    #[arg(long, value_name = "P", default_value_t = 1.0, value_parser = share)]
+    #[arg(long, value_name = "P", default_value_t = 1.0, value_parser = parse_probability)]
     top_p: f64,
     /// Random seed; the same seed generates the same text
     #[arg(long, value_name = "N", default_value_t = 0)]
@@ -52,14 +52,14 @@ pub(crate) struct Sample {
     json: bool,
 }
 
-fn temperature(text: &str) -> Result<f64, &'static str> {
+fn parse_temperature(text: &str) -> Result<f64, &'static str> {
     text.parse()
         .ok()
         .filter(|value| (0.0..f64::INFINITY).contains(value))
         .ok_or("expected a number of at least 0")
 }
 
-fn share(text: &str) -> Result<f64, &'static str> {
+fn parse_probability(text: &str) -> Result<f64, &'static str> {
     text.parse()
         .ok()
         .filter(|value| *value > 0.0 && *value <= 1.0)
@@ -89,17 +89,17 @@ impl Sample {
                     .map(u32::from),
             );
         }
-        let drawing = SamplingOptions {
+        let options = SamplingOptions {
             temperature: self.temperature,
             top_k: self.top_k.map_or(usize::MAX, NonZero::get),
             top_p: self.top_p,
             seed: self.seed,
         };
-        ended(self.write(text, Writer::new(&model, &prompt, drawing)?))
+        ignore_broken_pipe(self.write(text, Writer::new(&model, &prompt, options)?))
     }
 
     fn write(&self, text: &[u8], mut writer: Writer<'_>) -> Result<(), Error> {
-        let mut out = Results::new();
+        let mut out = ModelOutput::new();
         if !self.json {
             out.write_all(text)?;
             write!(

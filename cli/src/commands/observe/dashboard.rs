@@ -42,7 +42,7 @@ const FIRST_EPHEMERAL_PORT: u16 = 32_768;
 )]
 pub(crate) struct DashboardCommand {
     #[command(flatten)]
-    to: ClusterArguments,
+    cluster: ClusterArguments,
     /// Port to listen on at 127.0.0.1; 0 picks a free port
     #[arg(long, value_name = "PORT", default_value_t = 0)]
     port: u16,
@@ -50,7 +50,7 @@ pub(crate) struct DashboardCommand {
 
 impl DashboardCommand {
     pub(crate) async fn run(self) -> Outcome {
-        let client = self.to.client()?;
+        let client = self.cluster.client()?;
         // Report an unreachable cluster here rather than in the browser.
         client.nodes().await?;
         let listener = tokio::net::TcpListener::bind((Ipv4Addr::LOCALHOST, self.port)).await;
@@ -69,7 +69,7 @@ impl DashboardCommand {
         let admits = Arc::new(|stream: &_| muster_coordinator::admits(Users::Own, stream));
         let mut signals = Signals::new()?;
         tokio::select! {
-            served = muster_dashboard::serve(listener, client, admits, Some(write_access)) => served?,
+            result = muster_dashboard::serve(listener, client, admits, Some(write_access)) => result?,
             _ = signals.next() => {}
         }
         Ok(ExitCode::SUCCESS)
@@ -83,9 +83,9 @@ fn resolve_job(text: &str) -> Result<ParsedJob, String> {
         file: "job.toml".into(),
         ..JobArguments::default()
     };
-    let prepared = prepare_text(text, &arguments, Path::new(""), |_| Ok(None));
-    let prepared = prepared.map_err(|failure| failure.text)?;
-    let spec = &prepared.job.spec;
+    let request = prepare_text(text, &arguments, Path::new(""), |_| Ok(None));
+    let request = request.map_err(|failure| failure.text)?;
+    let spec = &request.job.spec;
     let workers = match (spec.workers.min, spec.workers.max) {
         (1, 1) => "1 rank".to_owned(),
         (min, max) if min == max => format!("{max} ranks"),
@@ -98,35 +98,38 @@ fn resolve_job(text: &str) -> Result<ParsedJob, String> {
         job: spec.name.to_string(),
         facts: [workers]
             .into_iter()
-            .chain(prepared.job.remarks.clone())
+            .chain(request.job.remarks.clone())
             .chain(settings)
             .collect(),
-        submit: prepared.submit(),
+        submit: request.to_proto(),
     })
 }
 
 /// The location at which a coordinator serves its dashboard.
 #[derive(Debug)]
 pub(crate) enum Dashboard {
-    Nowhere,
+    Disabled,
     /// A loopback address with a port derived from the coordinator's.
-    Nearby,
-    At(TcpListener),
+    DefaultPort,
+    Bound(TcpListener),
 }
 
 impl Dashboard {
     /// Binds the `--dashboard` address. If it is taken, a supervised coordinator falls back to
-    /// [`Self::Nearby`] so that it can still restart.
-    pub(crate) async fn listen(at: Option<&str>, is_supervised: bool) -> Result<Self, Failure> {
-        let address = match at {
-            None => return Ok(Self::Nearby),
-            Some("none") => return Ok(Self::Nowhere),
+    /// [`Self::DefaultPort`] so that it can still restart.
+    pub(crate) async fn listen(
+        address: Option<&str>,
+        is_supervised: bool,
+    ) -> Result<Self, Failure> {
+        let address = match address {
+            None => return Ok(Self::DefaultPort),
+            Some("none") => return Ok(Self::Disabled),
             Some(address) => resolve_listen_address(address).await,
         };
         let address = address.map_err(Failure::bad_input)?;
         match TcpListener::bind(address) {
-            Ok(listener) => Ok(Self::At(listener)),
-            Err(_) if is_supervised => Ok(Self::Nearby),
+            Ok(listener) => Ok(Self::Bound(listener)),
+            Err(_) if is_supervised => Ok(Self::DefaultPort),
             Err(error) => Err(Failure::bad_input(format!(
                 "--dashboard {address}: cannot listen on this address: {error}"
             ))),
@@ -136,22 +139,26 @@ impl Dashboard {
     /// Starts serving the dashboard in the background and returns its address.
     pub(crate) fn serve(self, coordinator: SocketAddr, users: Users) -> Option<SocketAddr> {
         let listener = match self {
-            Self::Nowhere => return None,
-            Self::At(listener) => Ok(listener),
-            Self::Nearby => {
-                let near = coordinator.port().saturating_add(PORT_OFFSET);
-                let near = if near < FIRST_EPHEMERAL_PORT { near } else { 0 };
+            Self::Disabled => return None,
+            Self::Bound(listener) => Ok(listener),
+            Self::DefaultPort => {
+                let preferred_port = coordinator.port().saturating_add(PORT_OFFSET);
+                let preferred_port = if preferred_port < FIRST_EPHEMERAL_PORT {
+                    preferred_port
+                } else {
+                    0
+                };
                 let bind = |port| TcpListener::bind((Ipv4Addr::LOCALHOST, port));
-                bind(near).or_else(|_| bind(0))
+                bind(preferred_port).or_else(|_| bind(0))
             }
         };
-        let served = listener.and_then(|listener| {
+        let result = listener.and_then(|listener| {
             let address = listener.local_addr()?;
             listener.set_nonblocking(true)?;
             Ok((tokio::net::TcpListener::from_std(listener)?, address))
         });
-        let (listener, address) = match served {
-            Ok(served) => served,
+        let (listener, address) = match result {
+            Ok(bound) => bound,
             Err(error) => {
                 tracing::warn!("cannot serve the dashboard: {error}");
                 return None;
@@ -162,15 +169,15 @@ impl Dashboard {
             true => users,
             false => Users::All,
         };
-        let mut own = coordinator;
-        if own.ip().is_unspecified() {
-            own.set_ip(Ipv4Addr::LOCALHOST.into());
+        let mut connect_address = coordinator;
+        if connect_address.ip().is_unspecified() {
+            connect_address.set_ip(Ipv4Addr::LOCALHOST.into());
         }
         let options = Options {
             timeout: LEADER_TIMEOUT,
             ..Options::default()
         };
-        let client = Client::new(vec![own.to_string()], options).ok()?;
+        let client = Client::new(vec![connect_address.to_string()], options).ok()?;
         let admits = Arc::new(move |stream: &_| muster_coordinator::admits(users, stream));
         tokio::spawn(async move {
             if let Err(error) = muster_dashboard::serve(listener, client, admits, None).await {
@@ -198,10 +205,11 @@ pub(crate) async fn serve_metrics(
     })?;
     let worker = worker.to_owned();
     // The metric names are fixed and valid, so encoding is not expected to fail.
-    let numbers = move || metrics::of_worker(&worker, &machine.borrow()).unwrap_or_default();
+    let encode_metrics = move || metrics::of_worker(&worker, &machine.borrow()).unwrap_or_default();
     let admits = Arc::new(|stream: &_| muster_coordinator::admits(Users::All, stream));
     tokio::spawn(async move {
-        if let Err(error) = muster_dashboard::serve_metrics(listener, admits, numbers).await {
+        if let Err(error) = muster_dashboard::serve_metrics(listener, admits, encode_metrics).await
+        {
             tracing::warn!("the metrics server stopped: {error}");
         }
     });

@@ -24,7 +24,7 @@ pub(crate) struct Logs {
     /// The job's name
     job: String,
     #[command(flatten)]
-    to: ClusterArguments,
+    cluster: ClusterArguments,
     /// Keep printing new lines as they arrive
     #[arg(long, short)]
     follow: bool,
@@ -41,7 +41,7 @@ pub(crate) struct Logs {
 
 impl Logs {
     pub(crate) async fn run(self) -> Outcome {
-        let client = self.to.client_for_job(&self.job)?;
+        let client = self.cluster.client_for_job(&self.job)?;
         if self.rank.is_none() && !self.events && !self.json {
             let print = |line| print_lines([line]);
             merged_log::print_log(&client, &self.job, self.follow, print).await?;

@@ -29,7 +29,7 @@ pub(crate) struct Metrics {
     #[arg(value_name = "JOB", required = true)]
     jobs: Vec<String>,
     #[command(flatten)]
-    at: ReadArguments,
+    cluster: ReadArguments,
     /// Write a Parquet file instead of printing CSV
     #[arg(long, value_name = "FILE", conflicts_with = "tensorboard")]
     parquet: Option<PathBuf>,
@@ -42,26 +42,26 @@ impl Metrics {
     pub(crate) async fn run(self) -> Outcome {
         let mut jobs = Vec::new();
         for job in &self.jobs {
-            jobs.push(Steps::of(job, &self.at, None).await?);
+            jobs.push(Steps::load(job, &self.cluster, None).await?);
         }
-        let unwritten = |path: &Path| {
+        let write_error = |path: &Path| {
             let path = path.display().to_string();
             move |error: io::Error| Failure::failed(format!("cannot write {path}: {error}"))
         };
         if let Some(folder) = &self.tensorboard {
             for steps in &jobs {
                 let path = folder.join(&steps.job);
-                tensorboard::write(&path, steps).map_err(unwritten(&path))?;
+                tensorboard::write(&path, steps).map_err(write_error(&path))?;
             }
             eprint_line(&format!("tensorboard --logdir {}", folder.display()));
         } else if let Some(path) = &self.parquet {
-            let file = File::create(path).map_err(unwritten(path))?;
-            parquet::write(BufWriter::new(file), &jobs).map_err(unwritten(path))?;
+            let file = File::create(path).map_err(write_error(path))?;
+            parquet::write(BufWriter::new(file), &jobs).map_err(write_error(path))?;
         } else {
             match write_csv(BufWriter::new(io::stdout().lock()), &jobs) {
                 // A closed pipe, as with `head`, is not an error.
                 Err(error) if error.kind() != io::ErrorKind::BrokenPipe => {
-                    return Err(unwritten(Path::new("standard output"))(error));
+                    return Err(write_error(Path::new("standard output"))(error));
                 }
                 _ => {}
             }
@@ -81,28 +81,29 @@ pub(crate) fn names(jobs: &[Steps]) -> Vec<&str> {
     names
 }
 
-fn write_csv(mut to: impl Write, jobs: &[Steps]) -> io::Result<()> {
+fn write_csv(mut writer: impl Write, jobs: &[Steps]) -> io::Result<()> {
     let names = names(jobs);
-    let head: Vec<String> = names.iter().map(|name| csv_cell(name)).collect();
+    let header: Vec<String> = names.iter().map(|name| csv_cell(name)).collect();
     let fixed = ["job", "step", "time"].map(str::to_owned);
-    writeln!(to, "{}", [&fixed[..], &head].concat().join(","))?;
+    writeln!(writer, "{}", [&fixed[..], &header].concat().join(","))?;
     for steps in jobs {
-        let places: Vec<Option<usize>> = names.iter().map(|name| steps.place(name)).collect();
+        let indices: Vec<Option<usize>> =
+            names.iter().map(|name| steps.metric_index(name)).collect();
         for row in &steps.rows {
-            write!(to, "{},{},{}", steps.job, row.step, row.time)?;
-            for place in &places {
-                match place
-                    .map(|place| row.value(place))
+            write!(writer, "{},{},{}", steps.job, row.step, row.time)?;
+            for index in &indices {
+                match index
+                    .map(|index| row.value(index))
                     .filter(|value| !value.is_nan())
                 {
-                    Some(value) => write!(to, ",{value}")?,
-                    None => write!(to, ",")?,
+                    Some(value) => write!(writer, ",{value}")?,
+                    None => write!(writer, ",")?,
                 }
             }
-            writeln!(to)?;
+            writeln!(writer)?;
         }
     }
-    to.flush()
+    writer.flush()
 }
 
 #[cfg(test)]
@@ -112,10 +113,10 @@ mod tests {
     #[test]
     fn jobs_with_different_metrics_share_a_table() {
         let mut digits = Steps::new("digits");
-        digits.put(1, 10.5, "loss", 0.5);
-        digits.put(2, 11.5, "loss", f64::NAN);
+        digits.insert(1, 10.5, "loss", 0.5);
+        digits.insert(2, 11.5, "loss", f64::NAN);
         let mut other = Steps::new("other");
-        other.put(1, 1.0, "a, \"b\"", 2.0);
+        other.insert(1, 1.0, "a, \"b\"", 2.0);
         let mut text = Vec::new();
         write_csv(&mut text, &[digits, other]).unwrap();
         let expected = "job,step,time,loss,\"a, \"\"b\"\"\"\ndigits,1,10.5,0.5,\ndigits,2,11.5,,\nother,1,1,,2\n";

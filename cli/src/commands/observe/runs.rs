@@ -7,9 +7,9 @@ use muster_proto::v1;
 
 use crate::failure::{Failure, Outcome};
 use crate::local::past_runs;
-use crate::places::{Places, Settings, settings_at};
 use crate::render::output::{eprint_line, print_lines};
 use crate::render::run_table::{RunSummary, table};
+use crate::run_locator::{RunLocator, Settings, fetch_settings};
 
 /// List local and cluster runs with their validation metrics and settings
 #[derive(Debug, Args)]
@@ -28,32 +28,36 @@ pub(crate) struct Runs {
     #[arg(long)]
     json: bool,
     #[command(flatten)]
-    places: Places,
+    locator: RunLocator,
 }
 
 impl Runs {
     pub(crate) async fn run(self) -> Outcome {
-        let mut runs = match self.of_cluster().await {
+        let mut runs = match self.cluster_runs().await {
             Ok(runs) => runs,
-            Err(failure) if self.places.at.is_named() => return Err(failure),
+            Err(failure) if self.locator.cluster.has_explicit_coordinator() => return Err(failure),
             Err(failure) => {
                 eprint_line(&format!("warning: {}", failure.text));
                 Vec::new()
             }
         };
-        for mut view in past_runs::find(self.places.state.as_deref())
+        for mut view in past_runs::find(self.locator.state.as_deref())
             .into_iter()
-            .filter(|view| self.wants(view))
+            .filter(|view| self.matches_prefix(view))
         {
-            if self.places.runs_here(&view.job) {
+            if self.locator.is_running_locally(&view.job) {
                 (view.state, view.reason) = ("running".to_owned(), String::new());
             }
-            runs.push(listed("local", self.places.settings_here(&view.job), view));
+            runs.push(summarize(
+                "local",
+                self.locator.local_settings(&view.job),
+                view,
+            ));
         }
         runs.sort_by_key(|(time_ms, _)| std::cmp::Reverse(*time_ms));
         let mut runs: Vec<RunSummary> = runs.into_iter().map(|(_, run)| run).collect();
         if let Some(metric) = &self.sort {
-            runs.sort_by(|one, other| one.rank(other, metric == "accuracy"));
+            runs.sort_by(|a, b| a.compare_quality(b, metric == "accuracy"));
         }
         if runs.is_empty() {
             eprint_line("no matching runs; start one with `muster train JOB.toml`");
@@ -63,23 +67,23 @@ impl Runs {
         Ok(ExitCode::SUCCESS)
     }
 
-    fn wants(&self, view: &v1::JobView) -> bool {
+    fn matches_prefix(&self, view: &v1::JobView) -> bool {
         view.job
             .starts_with(self.prefix.as_deref().unwrap_or_default())
     }
 
-    async fn of_cluster(&self) -> Result<Vec<(u64, RunSummary)>, Failure> {
+    async fn cluster_runs(&self) -> Result<Vec<(u64, RunSummary)>, Failure> {
         let mut runs = Vec::new();
-        if let Some(client) = self.places.at.lasting_client()? {
+        if let Some(client) = self.locator.cluster.persistent_client()? {
             for view in client
                 .jobs_with_details()
                 .await?
                 .into_iter()
-                .filter(|view| self.wants(view))
+                .filter(|view| self.matches_prefix(view))
             {
-                runs.push(listed(
+                runs.push(summarize(
                     "cluster",
-                    settings_at(&client, &view.job).await,
+                    fetch_settings(&client, &view.job).await,
                     view,
                 ));
             }
@@ -89,7 +93,11 @@ impl Runs {
 }
 
 /// Returns a run's table entry together with its submission time.
-fn listed(place: &'static str, settings: Option<Settings>, view: v1::JobView) -> (u64, RunSummary) {
+fn summarize(
+    location: &'static str,
+    settings: Option<Settings>,
+    view: v1::JobView,
+) -> (u64, RunSummary) {
     let v1::JobView {
         job,
         state,
@@ -107,7 +115,7 @@ fn listed(place: &'static str, settings: Option<Settings>, view: v1::JobView) ->
         submitted_ms,
         RunSummary {
             job,
-            place,
+            location,
             state,
             reason,
             step,

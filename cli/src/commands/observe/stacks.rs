@@ -26,19 +26,19 @@ pub(crate) struct Stacks {
     /// The job's name
     job: String,
     #[command(flatten)]
-    to: ClusterArguments,
+    cluster: ClusterArguments,
 }
 
 impl Stacks {
     pub(crate) async fn run(self) -> Outcome {
-        let client = self.to.client_for_job(&self.job)?;
+        let client = self.cluster.client_for_job(&self.job)?;
         let request = v1::LogsRequest {
             job: self.job.clone(),
             ..v1::LogsRequest::default()
         };
         // Skip the existing log lines.
-        let (mut known, mut from) = (client.logs(request.clone()), 0);
-        while let Some(line) = known.next().await? {
+        let (mut existing, mut from) = (client.logs(request.clone()), 0);
+        while let Some(line) = existing.next().await? {
             from = line.seq + 1;
         }
         let reply = client.dump_stacks(&self.job).await?;
@@ -47,24 +47,24 @@ impl Stacks {
         }
         // The lines received so far from each rank that has not finished.
         let ranks = reply.ranks.into_iter().map(|rank| (rank, Vec::new()));
-        let mut missing: BTreeMap<u32, Vec<String>> = ranks.collect();
+        let mut pending: BTreeMap<u32, Vec<String>> = ranks.collect();
         let mut lines = client.logs(v1::LogsRequest {
             from,
             follow: true,
             ..request
         });
         let received = timeout(TIMEOUT, async {
-            while !missing.is_empty() {
+            while !pending.is_empty() {
                 let Some(line) = lines.next().await? else {
                     break;
                 };
                 let rank = line.rank;
                 match line.text.strip_prefix("stack: ") {
                     Some("end") => {
-                        print_lines(missing.remove(&rank).into_iter().flatten());
+                        print_lines(pending.remove(&rank).into_iter().flatten());
                     }
                     Some(text) => {
-                        let lines = missing.entry(rank).or_default();
+                        let lines = pending.entry(rank).or_default();
                         lines.push(format!("[rank {rank}] {text}"));
                     }
                     None => {}
@@ -75,8 +75,8 @@ impl Stacks {
         match received.await {
             Ok(received) => received?,
             Err(_) => {
-                let ranks: Vec<String> = missing.keys().map(ToString::to_string).collect();
-                print_lines(missing.into_values().flatten());
+                let ranks: Vec<String> = pending.keys().map(ToString::to_string).collect();
+                print_lines(pending.into_values().flatten());
                 return Err(Failure::failed(format!(
                     "did not receive the complete stacks of rank {} within {} s",
                     ranks.join(", "),

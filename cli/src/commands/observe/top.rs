@@ -17,7 +17,7 @@ use ratatui::widgets::{Axis, Cell, Chart, Dataset, GraphType, Paragraph, Row, Ta
 use serde_json::Value;
 use tokio::sync::mpsc;
 
-use crate::commands::observe::watched::Watched;
+use crate::commands::observe::curve_poller::CurvePoller;
 use crate::connect::ClusterArguments;
 use crate::failure::{Failure, Outcome};
 
@@ -29,27 +29,27 @@ use crate::failure::{Failure, Outcome};
 )]
 pub(crate) struct Top {
     #[command(flatten)]
-    to: ClusterArguments,
+    cluster: ClusterArguments,
 }
 
 impl Top {
     pub(crate) async fn run(self) -> Outcome {
         if !std::io::stdout().is_terminal() {
-            let what = "top needs a terminal; in scripts, use `muster ps` and `muster nodes`";
-            return Err(Failure::bad_input(what));
+            let message = "top needs a terminal; in scripts, use `muster ps` and `muster nodes`";
+            return Err(Failure::bad_input(message));
         }
-        let client = self.to.client()?;
+        let client = self.cluster.client()?;
         // Report an unreachable cluster before taking over the screen.
         client.nodes().await?;
         let mut terminal = ratatui::try_init()?;
-        let outcome = show(&mut terminal, &client).await;
+        let outcome = run_event_loop(&mut terminal, &client).await;
         ratatui::restore();
         outcome
     }
 }
 
 /// Reads terminal events on a dedicated thread.
-fn keys() -> mpsc::Receiver<Event> {
+fn spawn_event_reader() -> mpsc::Receiver<Event> {
     let (sender, receiver) = mpsc::channel(16);
     std::thread::spawn(move || {
         while let Ok(event) = event::read() {
@@ -61,9 +61,9 @@ fn keys() -> mpsc::Receiver<Event> {
     receiver
 }
 
-async fn show(terminal: &mut ratatui::DefaultTerminal, client: &Client) -> Outcome {
+async fn run_event_loop(terminal: &mut ratatui::DefaultTerminal, client: &Client) -> Outcome {
     let overview = Overview::of(client.clone());
-    let (mut newest, mut keys) = (overview.subscribe(), keys());
+    let (mut updates, mut keys) = (overview.subscribe(), spawn_event_reader());
     let mut screen = Screen::default();
     let mut ticks = tokio::time::interval(Duration::from_millis(500));
     loop {
@@ -72,16 +72,16 @@ async fn show(terminal: &mut ratatui::DefaultTerminal, client: &Client) -> Outco
             event = keys.recv() => match event {
                 Some(Event::Key(key)) if key.is_press() => {
                     let is_interrupt = key.code == KeyCode::Char('c') && key.modifiers.contains(KeyModifiers::CONTROL);
-                    if is_interrupt || screen.press(key.code, client) {
+                    if is_interrupt || screen.handle_key(key.code, client) {
                         return Ok(ExitCode::SUCCESS);
                     }
                 }
                 Some(_) => {}
                 None => return Ok(ExitCode::SUCCESS),
             },
-            Ok(()) = newest.changed() => {
-                let now = serde_json::from_str(&newest.borrow_and_update().whole).unwrap_or_default();
-                screen.update(now);
+            Ok(()) = updates.changed() => {
+                let snapshot = serde_json::from_str(&updates.borrow_and_update().whole).unwrap_or_default();
+                screen.update(snapshot);
             }
             // Redraw to update the curves.
             _ = ticks.tick() => {}
@@ -95,20 +95,20 @@ struct Screen {
     cluster: Value,
     /// Running jobs, then queued jobs, then the rest, each newest first.
     jobs: Vec<Value>,
-    chosen: TableState,
+    selection: TableState,
     /// The name and curves of the job whose details are open.
-    open: Option<(String, Watched)>,
+    open_job: Option<(String, CurvePoller)>,
 }
 
-fn text(value: &Value) -> String {
+fn json_string(value: &Value) -> String {
     value.as_str().unwrap_or_default().to_owned()
 }
 
-fn whole(value: &Value) -> u64 {
+fn json_u64(value: &Value) -> u64 {
     value.as_u64().unwrap_or_default()
 }
 
-fn rows<'a>(value: &'a Value, name: &str) -> &'a [Value] {
+fn json_array<'a>(value: &'a Value, name: &str) -> &'a [Value] {
     value[name]
         .as_array()
         .map(Vec::as_slice)
@@ -116,7 +116,7 @@ fn rows<'a>(value: &'a Value, name: &str) -> &'a [Value] {
 }
 
 /// Returns a cell with the state in its standard color.
-fn state(state: &str) -> Cell<'static> {
+fn state_cell(state: &str) -> Cell<'static> {
     let color = match state {
         "running" | "completed" | "connected" | "leader" | "follower" => Color::Green,
         "failed" | "gone" => Color::Red,
@@ -135,36 +135,43 @@ impl Screen {
             }
             return;
         }
-        self.jobs = rows(&cluster, "jobs").to_vec();
-        let place = |job: &Value| {
+        self.jobs = json_array(&cluster, "jobs").to_vec();
+        let priority = |job: &Value| {
             ["running", "queued"]
                 .iter()
                 .position(|state| job["state"] == **state)
                 .unwrap_or(2)
         };
-        self.jobs
-            .sort_by_key(|job| (place(job), std::cmp::Reverse(whole(&job["submitted_ms"]))));
+        self.jobs.sort_by_key(|job| {
+            (
+                priority(job),
+                std::cmp::Reverse(json_u64(&job["submitted_ms"])),
+            )
+        });
         self.cluster = cluster;
-        if self.chosen.selected().is_none() && !self.jobs.is_empty() {
-            self.chosen.select(Some(0));
+        if self.selection.selected().is_none() && !self.jobs.is_empty() {
+            self.selection.select(Some(0));
         }
     }
 
     /// Handles a key press. Returns `true` to quit.
-    fn press(&mut self, key: KeyCode, client: &Client) -> bool {
+    fn handle_key(&mut self, key: KeyCode, client: &Client) -> bool {
         match key {
             KeyCode::Char('q') => return true,
-            KeyCode::Esc | KeyCode::Left | KeyCode::Backspace if self.open.is_some() => {
-                self.open = None;
+            KeyCode::Esc | KeyCode::Left | KeyCode::Backspace if self.open_job.is_some() => {
+                self.open_job = None;
             }
             KeyCode::Esc => return true,
-            KeyCode::Down | KeyCode::Char('j') => self.chosen.select_next(),
-            KeyCode::Up | KeyCode::Char('k') => self.chosen.select_previous(),
+            KeyCode::Down | KeyCode::Char('j') => self.selection.select_next(),
+            KeyCode::Up | KeyCode::Char('k') => self.selection.select_previous(),
             KeyCode::Enter | KeyCode::Right => {
-                let chosen = self.chosen.selected().and_then(|at| self.jobs.get(at));
-                self.open = chosen.map(|job| {
-                    let name = text(&job["job"]);
-                    (name.clone(), Watched::of(client.clone(), name))
+                let selected = self
+                    .selection
+                    .selected()
+                    .and_then(|index| self.jobs.get(index));
+                self.open_job = selected.map(|job| {
+                    let name = json_string(&job["job"]);
+                    (name.clone(), CurvePoller::spawn(client.clone(), name))
                 });
             }
             _ => {}
@@ -180,14 +187,14 @@ impl Screen {
         ];
         let [top, middle, bottom] = Layout::vertical(parts).areas(frame.area());
         frame.render_widget(Paragraph::new(self.headline()), top);
-        let keys = if self.open.is_some() {
+        let key_hints = if self.open_job.is_some() {
             self.draw_job(frame, middle);
             "Esc back  q quit"
         } else {
             self.draw_cluster(frame, middle);
             "↑↓ select  Enter open  q quit"
         };
-        frame.render_widget(Line::from(keys).dim(), bottom);
+        frame.render_widget(Line::from(key_hints).dim(), bottom);
     }
 
     fn headline(&self) -> Line<'static> {
@@ -195,27 +202,27 @@ impl Screen {
             return Line::from(error.to_owned()).red();
         }
         let (workers, members) = (
-            rows(&self.cluster, "workers"),
-            rows(&self.cluster["group"], "members"),
+            json_array(&self.cluster, "workers"),
+            json_array(&self.cluster["group"], "members"),
         );
         let count = |state: &str| self.jobs.iter().filter(|job| job["state"] == state).count();
         let sum = |name: &str| {
             workers
                 .iter()
-                .map(|worker| whole(&worker[name]))
+                .map(|worker| json_u64(&worker[name]))
                 .sum::<u64>()
         };
         let connected = workers
             .iter()
             .filter(|worker| worker["connected"] == true)
             .count();
-        let answering = members
+        let responding = members
             .iter()
             .filter(|member| member["answers"] == true)
             .count();
-        let part = |name: &str, number: usize, all: usize| {
-            let text = format!("  {name} {number}/{all}");
-            if number < all {
+        let part = |name: &str, number: usize, total: usize| {
+            let text = format!("  {name} {number}/{total}");
+            if number < total {
                 Span::from(text).red()
             } else {
                 Span::from(text)
@@ -230,32 +237,33 @@ impl Screen {
             )),
             Span::from(format!("  devices {}/{}", sum("busy"), sum("devices"))),
             part("workers", connected, workers.len()),
-            part("coordinators", answering, members.len()),
+            part("coordinators", responding, members.len()),
         ])
     }
 
     fn draw_cluster(&mut self, frame: &mut Frame<'_>, area: Rect) {
-        let num_workers = u16::try_from(rows(&self.cluster, "workers").len()).unwrap_or(u16::MAX);
-        let for_workers = num_workers.saturating_add(1).min(area.height / 2);
-        let [above, below] =
-            Layout::vertical([Constraint::Min(3), Constraint::Length(for_workers)]).areas(area);
+        let num_workers =
+            u16::try_from(json_array(&self.cluster, "workers").len()).unwrap_or(u16::MAX);
+        let workers_height = num_workers.saturating_add(1).min(area.height / 2);
+        let [jobs_area, workers_area] =
+            Layout::vertical([Constraint::Min(3), Constraint::Length(workers_height)]).areas(area);
         let lines = self.jobs.iter().map(|job| {
-            let steps = match whole(&job["total_steps"]) {
+            let steps = match json_u64(&job["total_steps"]) {
                 0 => String::new(),
-                total => format!("{}/{total}", whole(&job["step"])),
+                total => format!("{}/{total}", json_u64(&job["step"])),
             };
             let loss = job["loss"].as_f64().filter(|loss| *loss != 0.0);
             Row::new(vec![
-                Cell::from(text(&job["job"])),
-                state(&text(&job["state"])),
+                Cell::from(json_string(&job["job"])),
+                state_cell(&json_string(&job["state"])),
                 Cell::from(steps),
                 Cell::from(format!(
                     "{}/{}",
-                    whole(&job["world_size"]),
-                    whole(&job["workers"]["max"])
+                    json_u64(&job["world_size"]),
+                    json_u64(&job["workers"]["max"])
                 )),
                 Cell::from(loss.map(|loss| format!("{loss:.4}")).unwrap_or_default()),
-                Cell::from(text(&job["reason"])),
+                Cell::from(json_string(&job["reason"])),
             ])
         });
         let widths = [
@@ -269,21 +277,21 @@ impl Screen {
         let table = Table::new(lines, widths)
             .header(Row::new(["JOB", "STATE", "STEPS", "RANKS", "LOSS", "REASON"]).dim())
             .row_highlight_style(Style::new().reversed());
-        frame.render_stateful_widget(table, above, &mut self.chosen);
-        let workers = rows(&self.cluster, "workers").iter().map(|worker| {
+        frame.render_stateful_widget(table, jobs_area, &mut self.selection);
+        let workers = json_array(&self.cluster, "workers").iter().map(|worker| {
             let status = match (worker["connected"] == true, worker["draining"] == true) {
                 (false, _) => "gone",
                 (true, true) => "draining",
                 (true, false) => "connected",
             };
-            let jobs: Vec<String> = rows(worker, "jobs").iter().map(text).collect();
+            let jobs: Vec<String> = json_array(worker, "jobs").iter().map(json_string).collect();
             Row::new(vec![
-                Cell::from(text(&worker["worker"])),
-                state(status),
+                Cell::from(json_string(&worker["worker"])),
+                state_cell(status),
                 Cell::from(format!(
                     "{}/{}",
-                    whole(&worker["busy"]),
-                    whole(&worker["devices"])
+                    json_u64(&worker["busy"]),
+                    json_u64(&worker["devices"])
                 )),
                 Cell::from(jobs.join(", ")),
             ])
@@ -296,11 +304,11 @@ impl Screen {
         ];
         let table = Table::new(workers, widths)
             .header(Row::new(["WORKER", "STATE", "IN USE", "JOBS"]).dim());
-        frame.render_widget(table, below);
+        frame.render_widget(table, workers_area);
     }
 
     fn draw_job(&self, frame: &mut Frame<'_>, area: Rect) {
-        let Some((name, watched)) = &self.open else {
+        let Some((name, poller)) = &self.open_job else {
             return;
         };
         let job = self
@@ -309,7 +317,7 @@ impl Screen {
             .find(|job| job["job"] == **name)
             .cloned()
             .unwrap_or_default();
-        let curves = watched.curves();
+        let curves = poller.curves();
         let points = |name: &str| -> Vec<(f64, f64)> {
             let points = curves.points(name).iter();
             points
@@ -321,45 +329,50 @@ impl Screen {
             Constraint::Min(6),
             Constraint::Length(6.min(area.height / 3)),
         ];
-        let [facts, chart, events] = Layout::vertical(parts).areas(area);
+        let [status_area, chart, events] = Layout::vertical(parts).areas(area);
         let speed = curves
             .points("samples/s")
             .last()
             .map_or(0.0, |(_, speed)| *speed);
-        let (step, total) = (whole(&job["step"]), whole(&job["total_steps"]));
-        let of_job = format!(
+        let (step, total) = (json_u64(&job["step"]), json_u64(&job["total_steps"]));
+        let status = format!(
             "{name}   {}   step {step} of {total}   {} ranks   {speed:.0} samples/s",
-            text(&job["state"]),
-            whole(&job["world_size"])
+            json_string(&job["state"]),
+            json_u64(&job["world_size"])
         );
-        frame.render_widget(Line::from(of_job).bold(), facts);
+        frame.render_widget(Line::from(status).bold(), status_area);
 
-        let both = [
+        let series = [
             ("loss", Color::Cyan, points("loss")),
             ("validation loss", Color::Yellow, points("held-out loss")),
         ];
-        let all = || both.iter().flat_map(|(.., points)| points);
-        let most = all().map(|(_, loss)| *loss).fold(0.0, f64::max);
-        let last = all().map(|(step, _)| *step).fold(1.0, f64::max);
-        let sets =
-            both.iter()
+        let all_points = || series.iter().flat_map(|(.., points)| points);
+        let max_loss = all_points().map(|(_, loss)| *loss).fold(0.0, f64::max);
+        let last_step = all_points().map(|(step, _)| *step).fold(1.0, f64::max);
+        let datasets =
+            series
+                .iter()
                 .filter(|(.., points)| !points.is_empty())
                 .map(|(name, color, points)| {
-                    let set = Dataset::default().name(*name).marker(Marker::Braille);
-                    set.graph_type(GraphType::Line)
+                    let dataset = Dataset::default().name(*name).marker(Marker::Braille);
+                    dataset
+                        .graph_type(GraphType::Line)
                         .style(Style::new().fg(*color))
                         .data(points)
                 });
-        let axis = |end: f64, label: String| {
+        let axis = |max: f64, label: String| {
             let labels = ["0".to_owned(), label];
             Axis::default()
-                .bounds([0.0, end])
+                .bounds([0.0, max])
                 .labels(labels)
                 .style(Style::new().dim())
         };
-        let plot = Chart::new(sets.collect())
-            .x_axis(axis(last, format!("{last:.0}")))
-            .y_axis(axis(most.max(f64::MIN_POSITIVE), format!("{most:.3}")));
+        let plot = Chart::new(datasets.collect())
+            .x_axis(axis(last_step, format!("{last_step:.0}")))
+            .y_axis(axis(
+                max_loss.max(f64::MIN_POSITIVE),
+                format!("{max_loss:.3}"),
+            ));
         frame.render_widget(plot, chart);
 
         let marks = curves.marks().iter().rev().take(usize::from(events.height));
@@ -394,17 +407,17 @@ mod tests {
             })
         };
         let worker = json!({ "worker": "worker-0", "connected": true, "busy": 2, "devices": 2, "jobs": ["digits"] });
-        let gone = json!({ "worker": "worker-1", "connected": false, "busy": 0, "devices": 2, "jobs": [] });
+        let disconnected = json!({ "worker": "worker-1", "connected": false, "busy": 0, "devices": 2, "jobs": [] });
         let mut screen = Screen::default();
         screen.update(json!({
             "jobs": [job("old", "completed", 1), job("waits", "queued", 2), job("digits", "running", 1)],
-            "workers": [worker, gone],
+            "workers": [worker, disconnected],
             "group": { "members": [{ "answers": true }] },
         }));
         let mut terminal = Terminal::new(TestBackend::new(80, 24)).unwrap();
         terminal.draw(|frame| screen.draw(frame)).unwrap();
-        let shown = terminal.backend().to_string();
-        let lines: Vec<&str> = shown
+        let rendered = terminal.backend().to_string();
+        let lines: Vec<&str> = rendered
             .lines()
             .map(|line| line.trim_matches('"').trim_end())
             .collect();
@@ -416,7 +429,7 @@ mod tests {
             lines[3],
             "digits               running     40/100        2/2     0.2500    [31m needs 8 de"
         );
-        assert!(lines[4].starts_with("waits"), "{shown}");
+        assert!(lines[4].starts_with("waits"), "{rendered}");
         assert_eq!(lines[22], "worker-1             gone        0/2");
         assert_eq!(lines[23], "↑↓ select  Enter open  q quit");
     }

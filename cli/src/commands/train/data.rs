@@ -24,7 +24,7 @@ pub(crate) struct Data {
     /// A table, text or token file; may be compressed with gzip, zstd, bzip2 or zip
     file: PathBuf,
     /// The file's format [default: detected from the file]
-    #[arg(long, value_name = "FORMAT", value_parser = PossibleValuesParser::new(FORMATS.map(|one| one.name)))]
+    #[arg(long, value_name = "FORMAT", value_parser = PossibleValuesParser::new(FORMATS.map(|format| format.name)))]
     format: Option<String>,
     /// Set a key of the job file's data section, such as data.label=species; may be repeated
     #[arg(long, value_name = "KEY=VALUE")]
@@ -48,14 +48,14 @@ impl Data {
         let hints = muster_data::spec::hints(&draft)?;
         // --set can override the format.
         let format = hints.format;
-        let found = look::find(&self.file, &hints)?;
-        let section = section(&self.file, format, &self.set, &found);
+        let report = look::find(&self.file, &hints)?;
+        let section = section(&self.file, format, &self.set, &report);
         if self.json {
-            print_lines([as_json(&found, format, &section).to_string()]);
+            print_lines([to_json(&report, format, &section).to_string()]);
         } else {
-            print_lines([as_text(&self.file, &found, &section)]);
+            print_lines([to_text(&self.file, &report, &section)]);
         }
-        Ok(if found.fault.is_some() {
+        Ok(if report.fault.is_some() {
             ExitCode::from(2)
         } else {
             ExitCode::SUCCESS
@@ -64,18 +64,18 @@ impl Data {
 }
 
 /// Returns the shortest `[data]` section that reads this file.
-fn section(file: &Path, format: &Format, set: &[String], found: &Found) -> String {
+fn section(file: &Path, format: &Format, set: &[String], report: &Found) -> String {
     let name = file.file_name().unwrap_or_default().to_string_lossy();
     let text = |text: &str| serde_json::Value::from(text).to_string();
-    let given = set
+    let overrides = set
         .iter()
         .filter_map(|text| text.trim().strip_prefix("data.")?.split_once('='));
-    let given = given.map(|(key, value)| (key.trim(), value.trim()));
+    let overrides = overrides.map(|(key, value)| (key.trim(), value.trim()));
     // These two keys are written first, and TOML forbids duplicate keys.
-    let given: Vec<(&str, &str)> = given
+    let overrides: Vec<(&str, &str)> = overrides
         .filter(|(key, _)| !matches!(*key, "source" | "format"))
         .collect();
-    let is_given = |key: &str| given.iter().any(|(other, _)| *other == key);
+    let is_overridden = |key: &str| overrides.iter().any(|(other, _)| *other == key);
     let mut lines = vec!["[data]".to_owned(), format!("source = {}", text(&name))];
     // The first format is the default.
     if format != FORMATS[0] {
@@ -85,13 +85,13 @@ fn section(file: &Path, format: &Format, set: &[String], found: &Found) -> Strin
         .keys
         .iter()
         .any(|key| key.name == "vocabulary" && matches!(key.default, KeyDefault::Required(_)));
-    if needs_vocabulary && !is_given("vocabulary") {
-        lines.push(format!("vocabulary = {}", found.num_classes));
+    if needs_vocabulary && !is_overridden("vocabulary") {
+        lines.push(format!("vocabulary = {}", report.num_classes));
     }
-    if let (Some(label), false) = (label_of(found), is_given("label")) {
+    if let (Some(label), false) = (label_value(report), is_overridden("label")) {
         lines.push(format!("label = {label}"));
     }
-    for (key, value) in given {
+    for (key, value) in overrides {
         let is_toml = value.starts_with(['"', '['])
             || value.parse::<f64>().is_ok()
             || ["true", "false"].contains(&value);
@@ -106,25 +106,32 @@ fn section(file: &Path, format: &Format, set: &[String], found: &Found) -> Strin
 }
 
 /// Returns the label column as a TOML value for `data.label`.
-pub(crate) fn label_of(found: &Found) -> Option<String> {
+pub(crate) fn label_value(report: &Found) -> Option<String> {
     let (number, label) = (1..)
-        .zip(&found.columns)
+        .zip(&report.columns)
         .find(|(_, column)| column.role == Role::Label)?;
     // A job file treats numbers, `first` and `last` as positions, not as names.
     let name = label.name.as_str();
-    let is_place = name.parse::<f64>().is_ok() || ["first", "last"].contains(&name);
-    Some(if is_place { json!(number) } else { json!(name) }.to_string())
+    let is_position = name.parse::<f64>().is_ok() || ["first", "last"].contains(&name);
+    Some(
+        if is_position {
+            json!(number)
+        } else {
+            json!(name)
+        }
+        .to_string(),
+    )
 }
 
-fn as_text(file: &Path, found: &Found, section: &str) -> String {
+fn to_text(file: &Path, report: &Found, section: &str) -> String {
     let mut parts = vec![format!(
         "{}: {}",
         file.display().to_string().escape_debug(),
-        found.summary
+        report.summary
     )];
-    if !found.columns.is_empty() {
-        const MOST: usize = 60;
-        let rows = found.columns.iter().take(MOST).map(|column| {
+    if !report.columns.is_empty() {
+        const MAX_ROWS: usize = 60;
+        let rows = report.columns.iter().take(MAX_ROWS).map(|column| {
             let missing = if column.missing == 0 {
                 String::new()
             } else {
@@ -142,40 +149,40 @@ fn as_text(file: &Path, found: &Found, section: &str) -> String {
         let mut table = show::table(&["COLUMN", "USE", "MISSING", "VALUES"], &rows)
             .trim_end()
             .to_owned();
-        if found.columns.len() > MOST {
+        if report.columns.len() > MAX_ROWS {
             table.push_str(&format!(
                 "\n... and {} more columns",
-                found.columns.len() - MOST
+                report.columns.len() - MAX_ROWS
             ));
         }
         parts.push(table);
-        let rows = found.classes.iter().take(MOST);
+        let rows = report.classes.iter().take(MAX_ROWS);
         let rows: Vec<Vec<String>> = rows
             .map(|(name, rows)| vec![name.escape_debug().to_string(), rows.to_string()])
             .collect();
         let mut table = show::table(&["CLASS", "ROWS"], &rows).trim_end().to_owned();
-        if found.classes.len() > MOST {
+        if report.classes.len() > MAX_ROWS {
             table.push_str(&format!(
                 "\n... and {} more classes",
-                found.classes.len() - MOST
+                report.classes.len() - MAX_ROWS
             ));
         }
         parts.push(table);
     }
     parts.extend(
-        found
+        report
             .warnings
             .iter()
             .map(|warning| format!("warning: {warning}")),
     );
-    if let Some((line, fault)) = &found.fault {
-        let place = if *line == 0 {
+    if let Some((line, problem)) = &report.fault {
+        let location = if *line == 0 {
             String::new()
         } else {
             format!("line {line}: ")
         };
         parts.push(format!(
-            "Cannot train on this file with these settings: {place}{fault}"
+            "Cannot train on this file with these settings: {location}{problem}"
         ));
     } else {
         parts.push(format!("In a job file:\n\n{section}"));
@@ -183,17 +190,17 @@ fn as_text(file: &Path, found: &Found, section: &str) -> String {
     parts.join("\n\n")
 }
 
-fn as_json(found: &Found, format: &Format, section: &str) -> serde_json::Value {
+fn to_json(report: &Found, format: &Format, section: &str) -> serde_json::Value {
     json!({
         "format": format.name,
-        "summary": found.summary,
-        "number": found.number,
-        "num_features": found.num_features,
-        "num_classes": found.num_classes,
-        "columns": found.columns,
-        "classes": found.classes.iter().map(|(name, rows)| json!({"name": name, "rows": rows})).collect::<Vec<_>>(),
-        "warnings": found.warnings,
-        "fault": found.fault.as_ref().map(|(line, fault)| json!({"line": line, "text": fault})),
+        "summary": report.summary,
+        "number": report.number,
+        "num_features": report.num_features,
+        "num_classes": report.num_classes,
+        "columns": report.columns,
+        "classes": report.classes.iter().map(|(name, rows)| json!({"name": name, "rows": rows})).collect::<Vec<_>>(),
+        "warnings": report.warnings,
+        "fault": report.fault.as_ref().map(|(line, problem)| json!({"line": line, "text": problem})),
         "job": section,
     })
 }

@@ -14,7 +14,7 @@ use muster_models::FAMILIES;
 
 use crate::failure::{Failure, Outcome};
 use crate::jobfile::{JobArguments, prepare_text};
-use crate::render::output::{eprint_line, plain, print_lines};
+use crate::render::output::{eprint_line, escape_control_chars, print_lines};
 
 /// Generate a job file for a data file
 #[derive(Debug, Args)]
@@ -38,7 +38,7 @@ pub(crate) struct Init {
 
 impl Init {
     pub(crate) fn run(self) -> Outcome {
-        let name = name_of(self.output.as_ref().unwrap_or(&self.data));
+        let name = derive_job_name(self.output.as_ref().unwrap_or(&self.data));
         let file = self
             .output
             .clone()
@@ -55,45 +55,48 @@ impl Init {
             family: self.family.as_deref(),
         };
         let (text, usage) = match format_of(&self.data)? {
-            format if format.is_tokens() => (options.of_tokens(format)?, format!("sample {name}")),
-            format => (options.of_table(format)?, format!("predict {name} NEW.csv")),
+            format if format.is_tokens() => (options.for_tokens(format)?, format!("sample {name}")),
+            format => (
+                options.for_table(format)?,
+                format!("predict {name} NEW.csv"),
+            ),
         };
         let job = JobArguments {
             file,
             ..JobArguments::default()
         };
-        let prepared = prepare_text(&text, &job, Path::new(""), |_| Ok(None))?;
-        let shown = plain(&job.file.to_string_lossy());
+        let request = prepare_text(&text, &job, Path::new(""), |_| Ok(None))?;
+        let display_path = escape_control_chars(&job.file.to_string_lossy());
         match File::create_new(&job.file).and_then(|mut file| file.write_all(text.as_bytes())) {
             Ok(()) => {}
             Err(error) if error.kind() == ErrorKind::AlreadyExists => {
                 return Err(Failure::bad_input(format!(
-                    "{shown} already exists; remove it, or choose another file with --output"
+                    "{display_path} already exists; remove it, or choose another file with --output"
                 )));
             }
             Err(error) => {
                 return Err(Failure::bad_input(format!(
-                    "{shown}: {error}; choose another file with --output"
+                    "{display_path}: {error}; choose another file with --output"
                 )));
             }
         }
-        prepared
+        request
             .job
             .remarks
             .iter()
             .for_each(|remark| eprint_line(remark));
         print_lines([format!(
-            "wrote {shown}; its comments explain each setting. Next:\n  muster train \
-             {shown}\n  muster {usage}"
+            "wrote {display_path}; its comments explain each setting. Next:\n  muster train \
+             {display_path}\n  muster {usage}"
         )]);
         Ok(ExitCode::SUCCESS)
     }
 }
 
 /// Derives a valid job name from a file name, up to its first dot.
-fn name_of(file: &Path) -> String {
+fn derive_job_name(file: &Path) -> String {
     let name = file.file_prefix().unwrap_or_default().to_string_lossy();
-    let words = name.split(|letter: char| !letter.is_ascii_alphanumeric() && letter != '_');
+    let words = name.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
     match words
         .filter(|word| !word.is_empty())
         .collect::<Vec<_>>()

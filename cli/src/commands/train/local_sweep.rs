@@ -17,27 +17,27 @@ use crate::failure::{Failure, INTERRUPTED, Outcome};
 use crate::local::child_run::ChildRun;
 use crate::local::memory_limit::limit_by_memory;
 use crate::local::signals::{Signals, StopRequest};
-use crate::places::Settings;
-use crate::render::output::{eprint_line, plain};
-use crate::render::run_table::{RunSummary, differing};
+use crate::render::output::{eprint_line, escape_control_chars};
+use crate::render::run_table::{RunSummary, differing_keys};
+use crate::run_locator::Settings;
 
 impl Train {
     pub(super) async fn run_sweep(&self, num_cores: u32) -> Outcome {
-        let folder = self.here.runs(true)?;
+        let folder = self.local.runs_dir(true)?;
         let (base, jobs) = variants(&self.job, &folder)?;
         jobs.iter()
             .try_for_each(|job| self.check_earlier_run(job))?;
         // Claim the base name, or an unnamed job from another file in this directory would get the
         // same run names.
         std::fs::create_dir_all(folder.join(&base))?;
-        jobs[0].prepared.claim_state_folder(&folder.join(&base));
-        let at_once = jobs
+        jobs[0].request.claim_state_folder(&folder.join(&base));
+        let concurrency = jobs
             .iter()
-            .map(|job| self.num_at_once(job, num_cores))
+            .map(|job| self.max_concurrency(job, num_cores))
             .fold(jobs.len(), usize::min);
-        eprint_line(&format!("{} runs, {at_once} at a time", jobs.len()));
+        eprint_line(&format!("{} runs, {concurrency} at a time", jobs.len()));
         let (mut signals, stop) = (Signals::new()?, CancellationToken::new());
-        let mut ends = vec![
+        let mut summaries = vec![
             RunSummary {
                 state: "waiting".to_owned(),
                 ..RunSummary::default()
@@ -46,20 +46,23 @@ impl Train {
         ];
         let (mut waiting, mut running) = (jobs.iter().enumerate(), JoinSet::new());
         loop {
-            while running.len() < at_once
+            while running.len() < concurrency
                 && !stop.is_cancelled()
-                && let Some((number, job)) = waiting.next()
+                && let Some((index, job)) = waiting.next()
             {
-                let (run, stop) = (self.start(job, num_cores / at_once as u32)?, stop.clone());
-                running.spawn(async move { (number, run.end(stop.cancelled()).await) });
+                let (run, stop) = (
+                    self.start(job, num_cores / concurrency as u32)?,
+                    stop.clone(),
+                );
+                running.spawn(async move { (index, run.wait(stop.cancelled()).await) });
             }
             tokio::select! {
-                ended = running.join_next() => {
-                    let Some(ended) = ended else { break };
-                    let (number, end) = ended.map_err(std::io::Error::from)?;
-                    let why = if end.state == "failed" { format!(": {}", plain(&end.reason)) } else { String::new() };
-                    eprint_line(&format!("{} {}{why}", jobs[number].prepared.job.spec.name, end.state));
-                    ends[number] = end;
+                joined = running.join_next() => {
+                    let Some(joined) = joined else { break };
+                    let (index, summary) = joined.map_err(std::io::Error::from)?;
+                    let detail = if summary.state == "failed" { format!(": {}", escape_control_chars(&summary.reason)) } else { String::new() };
+                    eprint_line(&format!("{} {}{detail}", jobs[index].request.job.spec.name, summary.state));
+                    summaries[index] = summary;
                 }
                 request = signals.next() => {
                     if request == StopRequest::Immediate {
@@ -71,17 +74,17 @@ impl Train {
                 }
             }
         }
-        self.conclude(&jobs, ends)
+        self.report_results(&jobs, summaries)
     }
 
     /// Rejects a job if an earlier run with its name used different settings, because its results
     /// would be ranked under the wrong settings. Extending the training duration is allowed.
     fn check_earlier_run(&self, job: &Variant) -> Result<(), Failure> {
-        let spec = &job.prepared.job.spec;
+        let spec = &job.request.job.spec;
         let old = self
             .job
-            .places
-            .settings_here(spec.name.as_str())
+            .locator
+            .local_settings(spec.name.as_str())
             .filter(|_| !self.job.fresh)
             .unwrap_or_default();
         let new: Settings = spec
@@ -91,16 +94,16 @@ impl Train {
             .iter()
             .map(|(key, entry)| (key.to_owned(), entry.text.clone()))
             .collect();
-        let is_later = |key: &str| {
-            let [old, new] =
-                [&old, &new].map(|all| all.get(key).and_then(|text| text.parse::<u64>().ok()));
+        let is_extension = |key: &str| {
+            let [old, new] = [&old, &new]
+                .map(|settings| settings.get(key).and_then(|text| text.parse::<u64>().ok()));
             ["train.epochs", "train.steps", "train.patience"].contains(&key)
                 && old.is_some()
                 && new > old
         };
-        match differing([&old, &new].into_iter())
+        match differing_keys([&old, &new].into_iter())
             .into_iter()
-            .find(|key| !is_later(key))
+            .find(|key| !is_extension(key))
         {
             Some(key) => Err(Failure::bad_input(format!(
                 "the existing run {} used a different {key}; start over with --fresh, or \
@@ -114,15 +117,16 @@ impl Train {
     /// Returns the number of ranks of a CPU job, or `None` for a GPU job, which gets its usual
     /// allocation.
     fn num_ranks(&self, job: &Variant) -> Option<u32> {
-        let workers = &job.prepared.job.spec.workers;
+        let workers = &job.request.job.spec.workers;
         (workers.device == DeviceSpec::Cpu).then(|| self.workers.unwrap_or(workers.min))
     }
 
     /// Returns the number of such jobs that fit in this machine's cores and memory.
-    fn num_at_once(&self, job: &Variant, num_cores: u32) -> usize {
-        let spec = &job.prepared.job.spec;
-        let wanted = num_cores as usize / self.threads.map_or(1, NonZero::get);
-        let (processes, _) = limit_by_memory(spec, wanted as u32, &Memory::of_this_process());
+    fn max_concurrency(&self, job: &Variant, num_cores: u32) -> usize {
+        let spec = &job.request.job.spec;
+        let max_processes = num_cores as usize / self.threads.map_or(1, NonZero::get);
+        let (processes, _) =
+            limit_by_memory(spec, max_processes as u32, &Memory::of_this_process());
         self.num_ranks(job).map_or(1, |ranks| {
             (processes / ranks.saturating_add(spec.workers.spares)).max(1) as usize
         })
@@ -148,25 +152,25 @@ impl Train {
         );
         command.arg(format!("--ranks-per-gpu={}", self.ranks_per_gpu));
         command.args(self.job.fresh.then_some("--fresh"));
-        self.here.forward_to(&mut command);
+        self.local.forward_to(&mut command);
         command.arg("--").arg(&self.job.file);
         ChildRun::start(command)
     }
 
     /// Prints the runs, best first, and returns the sweep's outcome.
-    fn conclude(&self, jobs: &[Variant], mut ends: Vec<RunSummary>) -> Outcome {
-        for (end, job) in ends.iter_mut().zip(jobs) {
-            (end.job, end.place) = (job.prepared.job.spec.name.to_string(), "local");
-            end.settings = job.values.iter().cloned().collect();
+    fn report_results(&self, jobs: &[Variant], mut summaries: Vec<RunSummary>) -> Outcome {
+        for (summary, job) in summaries.iter_mut().zip(jobs) {
+            (summary.job, summary.location) = (job.request.job.spec.name.to_string(), "local");
+            summary.settings = job.values.iter().cloned().collect();
         }
-        let is_by_accuracy = jobs
+        let by_accuracy = jobs
             .iter()
-            .all(|job| job.prepared.job.spec.work.table.get("train.best") == Some("accuracy"));
-        ends.sort_by(|one, other| one.rank(other, is_by_accuracy));
-        runs::print(&ends, self.here.is_json());
-        if ends
+            .all(|job| job.request.job.spec.work.table.get("train.best") == Some("accuracy"));
+        summaries.sort_by(|a, b| a.compare_quality(b, by_accuracy));
+        runs::print(&summaries, self.local.is_json());
+        if summaries
             .iter()
-            .any(|end| matches!(end.state.as_str(), "waiting" | "interrupted"))
+            .any(|summary| matches!(summary.state.as_str(), "waiting" | "interrupted"))
         {
             eprint_line(if self.job.fresh {
                 "run the same command without --fresh to resume"
@@ -175,13 +179,13 @@ impl Train {
             });
             return Ok(ExitCode::from(INTERRUPTED));
         }
-        match &ends[0] {
+        match &summaries[0] {
             best if best.state == "completed" => Ok(ExitCode::SUCCESS),
             first => Err(Failure::failed(format!(
                 "all {} runs failed; {}: {}",
-                ends.len(),
+                summaries.len(),
                 first.job,
-                plain(&first.reason)
+                escape_control_chars(&first.reason)
             ))),
         }
     }

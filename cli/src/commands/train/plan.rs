@@ -12,7 +12,7 @@ use muster_cluster::partition::{
 use muster_worker::memory::Memory;
 use serde_json::{Value, json};
 
-use crate::arguments::at_least_one;
+use crate::arguments::parse_nonzero;
 use crate::failure::{Failure, Outcome};
 use crate::jobfile::{JobArguments, prepare};
 use crate::render::output::{eprint_line, print_lines};
@@ -38,19 +38,19 @@ pub(crate) struct Plan {
     #[arg(long, value_name = "KEY=VALUE")]
     set: Vec<String>,
     /// Number of ranks [default: one per core, within the job's range]
-    #[arg(long, value_name = "N", value_parser = at_least_one::<NonZero<u32>>)]
+    #[arg(long, value_name = "N", value_parser = parse_nonzero::<NonZero<u32>>)]
     workers: Option<NonZero<u32>>,
     /// Memory of each rank's machine, such as 16GB
-    #[arg(long, value_name = "SIZE", value_parser = size)]
+    #[arg(long, value_name = "SIZE", value_parser = parse_size)]
     memory: Option<u64>,
     /// Memory of each rank's GPU, for GPU ranks
-    #[arg(long, value_name = "SIZE", value_parser = size)]
+    #[arg(long, value_name = "SIZE", value_parser = parse_size)]
     gpu_memory: Option<u64>,
     /// Bandwidth per second between two ranks, such as 1Gbit or 125MB
-    #[arg(long, value_name = "SIZE", value_parser = size, default_value = "10Gbit")]
+    #[arg(long, value_name = "SIZE", value_parser = parse_size, default_value = "10Gbit")]
     link: u64,
     /// Compute threads per rank [default: an equal share of the cores]
-    #[arg(long, value_name = "N", value_parser = at_least_one::<NonZero<u16>>)]
+    #[arg(long, value_name = "N", value_parser = parse_nonzero::<NonZero<u16>>)]
     threads: Option<NonZero<u16>>,
     /// Print one JSON line per partition, best first
     #[arg(long)]
@@ -65,23 +65,26 @@ impl Plan {
             set: self.set,
             ..JobArguments::default()
         };
-        let prepared = prepare(&job, |workers| {
+        let request = prepare(&job, |workers| {
             Ok(Some(self.workers.map_or(
                 cores.clamp(workers.min, workers.max),
                 NonZero::get,
             )))
         })?;
-        let refused = |why: &str| Err(Failure::bad_input(format!("{}: {why}", job.file.display())));
-        let spec = &prepared.job.spec;
-        if prepared.job.is_program() {
-            return refused(
+        let reject = |reason: &str| {
+            Err(Failure::bad_input(format!(
+                "{}: {reason}",
+                job.file.display()
+            )))
+        };
+        let spec = &request.job.spec;
+        if request.job.is_program() {
+            return reject(
                 "every rank of a program holds the full state, so there is nothing to plan",
             );
         }
         if matches!(spec.workers.device, DeviceSpec::Cuda(_)) && self.gpu_memory.is_none() {
-            return refused(
-                "the job runs on GPUs; specify their memory, such as --gpu-memory 24GB",
-            );
+            return reject("the job runs on GPUs; specify their memory, such as --gpu-memory 24GB");
         }
         let workers = with_partitioning(spec.workers);
         if workers != spec.workers {
@@ -92,7 +95,7 @@ impl Plan {
             ));
         }
 
-        let free = Memory::of_this_process()
+        let free_bytes = Memory::of_this_process()
             .available_bytes
             .unwrap_or(u64::MAX);
         let num_sharing = if self.memory.is_some() {
@@ -103,14 +106,20 @@ impl Plan {
         let threads = self
             .threads
             .map_or((cores / num_sharing).max(1), |threads| threads.get().into());
-        let is_timed = |model: &Model| self.gpu_memory.is_none() && can_be_profiled(model, free);
+        let is_timed =
+            |model: &Model| self.gpu_memory.is_none() && can_be_profiled(model, free_bytes);
         let (model, timings) = muster_job::costs(spec, threads as usize, is_timed)?;
-        let room = MemoryLimit {
-            host_bytes: self.memory.unwrap_or(free / u64::from(num_sharing)),
+        let memory_limit = MemoryLimit {
+            host_bytes: self.memory.unwrap_or(free_bytes / u64::from(num_sharing)),
             device_bytes: self.gpu_memory,
         };
-        let mut setting = Setting::uniform(workers.max, room, spec.num_shards, workers.redundancy)
-            .expect("invariant: a job has a shard for each rank");
+        let mut setting = Setting::uniform(
+            workers.max,
+            memory_limit,
+            spec.num_shards,
+            workers.redundancy,
+        )
+        .expect("invariant: a job has a shard for each rank");
         setting.link = Link {
             latency_s: LATENCY_S,
             bytes_per_s: self.link as f64,
@@ -121,7 +130,7 @@ impl Plan {
         let is_timed = timings.is_some();
         let timings = timings.unwrap_or_else(|| Timings::by_size(&model));
         let choice = partition::choose(&model, &timings, &setting, workers.partition);
-        let planned = Planned {
+        let report = PlanReport {
             model: &model,
             setting: &setting,
             choice,
@@ -129,14 +138,14 @@ impl Plan {
         };
         match self.json {
             true => print_lines(
-                planned
+                report
                     .candidates()
-                    .map(|one| planned.json(one).to_string()),
+                    .map(|candidate| report.json(candidate).to_string()),
             ),
-            false => print_lines([planned.text()]),
+            false => print_lines([report.text()]),
         };
         partition::shortage(&model, &setting, &workers)
-            .map_or(Ok(ExitCode::SUCCESS), |why| Err(Failure::failed(why)))
+            .map_or(Ok(ExitCode::SUCCESS), |reason| Err(Failure::failed(reason)))
     }
 }
 
@@ -160,14 +169,14 @@ fn can_be_profiled(model: &Model, free_bytes: u64) -> bool {
     })
 }
 
-struct Planned<'a> {
+struct PlanReport<'a> {
     model: &'a Model,
     setting: &'a Setting,
     choice: Choice,
     is_timed: bool,
 }
 
-impl Planned<'_> {
+impl PlanReport<'_> {
     fn candidates(&self) -> impl Iterator<Item = &Candidate> {
         std::iter::once(&self.choice.best).chain(&self.choice.others)
     }
@@ -177,27 +186,31 @@ impl Planned<'_> {
             0 => bytes(host),
             _ => format!("{} host, {} GPU", bytes(host), bytes(device)),
         };
-        let (model, best, room) = (self.model, &self.choice.best, self.setting.min_memory());
+        let (model, best, memory_limit) =
+            (self.model, &self.choice.best, self.setting.min_memory());
         let mut text = format!(
             "parameters: {}; ranks: {}, each with {}; links: {}/s\n\n",
             bytes(model.parameter_bytes()),
             self.setting.ranks.len(),
-            memory(room.host_bytes, room.device_bytes.unwrap_or_default()),
+            memory(
+                memory_limit.host_bytes,
+                memory_limit.device_bytes.unwrap_or_default()
+            ),
             bytes(self.setting.link.bytes_per_s as u64),
         );
-        let candidates = self.candidates().map(|one| {
-            let most = |part: fn(&partition::Need) -> u64| {
-                one.needs.iter().map(part).max().unwrap_or_default()
+        let candidates = self.candidates().map(|candidate| {
+            let peak = |part: fn(&partition::Need) -> u64| {
+                candidate.needs.iter().map(part).max().unwrap_or_default()
             };
             vec![
-                one.arrangement.to_string(),
+                candidate.arrangement.to_string(),
                 if self.is_timed {
-                    seconds(one.step_s)
+                    seconds(candidate.step_s)
                 } else {
                     "not measured".to_owned()
                 },
-                memory(most(|need| need.host_bytes), most(|need| need.device_bytes)),
-                format!("{:.0} %", 100.0 * one.fill),
+                memory(peak(|need| need.host_bytes), peak(|need| need.device_bytes)),
+                format!("{:.0} %", 100.0 * candidate.fill),
             ]
         });
         text += &table(
@@ -244,7 +257,7 @@ impl Planned<'_> {
 }
 
 /// Parses a size such as `16GB`, `1.5 GiB` or `10Gbit/s` into bytes.
-fn size(text: &str) -> Result<u64, String> {
+fn parse_size(text: &str) -> Result<u64, String> {
     let text = text.trim().trim_end_matches("/s");
     let (number, unit) = text.split_at(text.find(char::is_alphabetic).unwrap_or(text.len()));
     let factor = unit.split_at_checked(1).and_then(|(prefix, rest)| {
@@ -283,10 +296,10 @@ mod tests {
             ("1Gbit/s", 125_000_000),
             ("2m", 2_000_000),
         ] {
-            assert_eq!(size(text), Ok(bytes), "{text}");
+            assert_eq!(parse_size(text), Ok(bytes), "{text}");
         }
         for text in ["", "16", "GB", "-1GB", "0GB", "1Gb", "NaN", "1é", "9999TB"] {
-            assert!(size(text).is_err(), "{text}");
+            assert!(parse_size(text).is_err(), "{text}");
         }
     }
 }

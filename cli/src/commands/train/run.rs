@@ -9,14 +9,14 @@ use muster_program::environment::Framework;
 use muster_program::jobs::{draft, quoted};
 use muster_worker::devices::Inventory;
 
-use crate::arguments::at_least_one;
+use crate::arguments::parse_nonzero;
 use crate::failure::{Failure, Outcome};
-use crate::jobfile::{prepare_program, unclaimed};
+use crate::jobfile::{first_unclaimed_name, prepare_program};
 use crate::local::is_in_use;
 use crate::local::local_job::{LocalJob, LocalOptions};
-use crate::local::tasks::{Rendezvous, over_all_tasks};
+use crate::local::tasks::{Rendezvous, run_on_all_tasks};
 use crate::render::output::eprint_line;
-use crate::startup::raise_open_files;
+use crate::startup::raise_open_file_limit;
 
 /// Launch a program on several ranks, as a fault-tolerant torchrun replacement
 #[derive(Debug, Args)]
@@ -59,7 +59,7 @@ pub(crate) struct Run {
     #[arg(long, requires = "shards")]
     fresh: bool,
     /// OMP_NUM_THREADS for each rank [default: its current value, or 1]
-    #[arg(long, value_name = "N", value_parser = at_least_one::<std::num::NonZero<u32>>)]
+    #[arg(long, value_name = "N", value_parser = parse_nonzero::<std::num::NonZero<u32>>)]
     threads: Option<std::num::NonZero<u32>>,
     /// Python modules to import once instead of at every restart [default: torch, if the script
     /// mentions it]
@@ -72,7 +72,7 @@ pub(crate) struct Run {
     #[arg(long, value_name = "RANK", value_delimiter = ',')]
     ranks: Vec<u32>,
     #[command(flatten)]
-    here: LocalOptions,
+    local: LocalOptions,
     /// The program and its arguments
     #[arg(required = true, trailing_var_arg = true, allow_hyphen_values = true)]
     command: Vec<String>,
@@ -82,7 +82,7 @@ pub(crate) struct Run {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum NumRanks {
     Number(u32),
-    Between(u32, u32),
+    Range(u32, u32),
     /// One per GPU.
     Gpus,
     /// One per GPU, or one per core without GPUs.
@@ -94,43 +94,46 @@ impl FromStr for NumRanks {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let number = |text: &str| text.parse::<u32>().ok().filter(|number| *number > 0);
-        let found = match text {
+        let parsed = match text {
             "gpu" => Some(Self::Gpus),
             "auto" => Some(Self::Auto),
             text => match text.split_once(':') {
                 Some((min, max)) => {
                     let bounds = number(min).zip(number(max));
                     let bounds = bounds.filter(|(min, max)| min <= max);
-                    bounds.map(|(min, max)| Self::Between(min, max))
+                    bounds.map(|(min, max)| Self::Range(min, max))
                 }
                 None => number(text).map(Self::Number),
             },
         };
-        Ok(found.ok_or("expected a number such as 4, MIN:MAX, gpu or auto")?)
+        Ok(parsed.ok_or("expected a number such as 4, MIN:MAX, gpu or auto")?)
     }
 }
 
 impl Run {
     pub(crate) async fn run(self) -> Outcome {
-        raise_open_files();
+        raise_open_file_limit();
         let (state, hosts) = (
-            self.here.state().map(Path::to_owned),
-            self.here.hosts().to_vec(),
+            self.local.state().map(Path::to_owned),
+            self.local.hosts().to_vec(),
         );
-        over_all_tasks(state.as_deref(), &hosts, async |rendezvous| {
-            self.run_here(rendezvous).await
+        run_on_all_tasks(state.as_deref(), &hosts, async |rendezvous| {
+            self.run_locally(rendezvous).await
         })
         .await
     }
 
-    async fn run_here(self, rendezvous: Option<&Rendezvous>) -> Outcome {
+    async fn run_locally(self, rendezvous: Option<&Rendezvous>) -> Outcome {
         let folder = std::env::current_dir()?;
         check_program(&self.command[0], &folder)?;
         let num_tasks = rendezvous.map_or(1, |rendezvous| rendezvous.num_tasks);
         let (min, max, num_gpus) = self.num_ranks(num_tasks)?;
-        let here = std::env::var("OMP_NUM_THREADS").ok();
-        let here = here.and_then(|threads| threads.parse().ok());
-        let threads = self.threads.or(here).map_or(1, std::num::NonZero::get);
+        let env_threads = std::env::var("OMP_NUM_THREADS").ok();
+        let env_threads = env_threads.and_then(|threads| threads.parse().ok());
+        let threads = self
+            .threads
+            .or(env_threads)
+            .map_or(1, std::num::NonZero::get);
         let mut keys = vec![
             ("workers.min", min.to_string()),
             ("workers.max", max.to_string()),
@@ -156,15 +159,15 @@ impl Run {
             None => self.unclaimed_name(&folder)?,
         };
         let job = LocalJob {
-            prepared: prepare_program(&text, &name, folder, self.fresh)?,
-            options: self.here,
+            request: prepare_program(&text, &name, folder, self.fresh)?,
+            options: self.local,
             name_option: "--name",
-            workers: rendezvous.map_or(max, |rendezvous| rendezvous.share(max)),
+            workers: rendezvous.map_or(max, |rendezvous| rendezvous.processes_per_task(max)),
             gpus: (0..num_gpus).collect(),
             shares_gpus: false,
             threads: threads as usize,
             coordinators: None,
-            shown_ranks: self.ranks,
+            visible_ranks: self.ranks,
             warnings: Vec::new(),
             rendezvous,
         };
@@ -174,34 +177,34 @@ impl Run {
     /// Chooses the default job name. A program with the same name started in another directory is a
     /// different job, whose saved steps must not be reused.
     fn unclaimed_name(&self, folder: &Path) -> Result<String, Failure> {
-        let first = name_of(&self.command);
-        let in_folder = folder.file_name().unwrap_or_default().to_string_lossy();
-        let second = as_name(&format!("{first}-{in_folder}"));
-        let runs = self.here.runs(self.shards.is_some())?;
-        let (name, other) = unclaimed(first, &second, folder, &runs);
-        if let Some(other) = other {
-            let other = other.display();
-            let what = format!(
-                "{name}: the name includes this directory, because a program in {other} has \
+        let preferred = derive_job_name(&self.command);
+        let folder_name = folder.file_name().unwrap_or_default().to_string_lossy();
+        let fallback = sanitize_job_name(&format!("{preferred}-{folder_name}"));
+        let runs_dir = self.local.runs_dir(self.shards.is_some())?;
+        let (name, owner) = first_unclaimed_name(preferred, &fallback, folder, &runs_dir);
+        if let Some(owner) = owner {
+            let owner = owner.display();
+            let message = format!(
+                "{name}: the name includes this directory, because a program in {owner} has \
                  the shorter name"
             );
-            eprint_line(&what);
+            eprint_line(&message);
         }
-        if self.shards.is_some() || !is_in_use(&runs.join(&name)) {
+        if self.shards.is_some() || !is_in_use(&runs_dir.join(&name)) {
             return Ok(name);
         }
         // A program without shards keeps no state, so several copies may run at once.
         let mut numbered = (2..).map(|number| format!("{name}-{number}"));
-        let free = numbered.find(|name| !is_in_use(&runs.join(name)));
+        let free = numbered.find(|name| !is_in_use(&runs_dir.join(name)));
         Ok(free.unwrap_or(name))
     }
 
     /// Returns the minimum and maximum number of ranks over all machines, and the number of GPUs
     /// used per machine.
     fn num_ranks(&self, num_machines: u32) -> Result<(u32, u32, u32), Failure> {
-        let (min, max, num_gpus) = self.asked_ranks(num_machines)?;
-        let asked = self.nproc.or(self.nproc_per_node);
-        let has_explicit_min = matches!(asked, Some(NumRanks::Between(..)));
+        let (min, max, num_gpus) = self.requested_ranks(num_machines)?;
+        let requested = self.nproc.or(self.nproc_per_node);
+        let has_explicit_min = matches!(requested, Some(NumRanks::Range(..)));
         // muster.Run steps do not depend on any particular rank, so survivors need not wait for a
         // replacement.
         let min = if self.shards.is_some() && !has_explicit_min {
@@ -212,38 +215,38 @@ impl Run {
         Ok((min, max, num_gpus))
     }
 
-    fn asked_ranks(&self, num_machines: u32) -> Result<(u32, u32, u32), Failure> {
+    fn requested_ranks(&self, num_machines: u32) -> Result<(u32, u32, u32), Failure> {
         let gpus = || {
             let inventory = Inventory::of_this_machine();
             let number = u32::try_from(inventory.usable().len()).unwrap_or(u32::MAX);
             (number, inventory.unavailable_reason)
         };
-        let on_all = |number: u32| number.saturating_mul(num_machines);
+        let total = |number: u32| number.saturating_mul(num_machines);
         match self.nproc_per_node {
-            Some(NumRanks::Between(min, max)) => return Ok((on_all(min), on_all(max), 0)),
-            Some(NumRanks::Number(number)) => return Ok((on_all(number), on_all(number), 0)),
+            Some(NumRanks::Range(min, max)) => return Ok((total(min), total(max), 0)),
+            Some(NumRanks::Number(number)) => return Ok((total(number), total(number), 0)),
             _ => {}
         }
         match self.nproc.or(self.nproc_per_node) {
             None => Ok((num_machines, num_machines, 0)),
             Some(NumRanks::Number(number)) => Ok((number, number, 0)),
-            Some(NumRanks::Between(min, max)) => Ok((min, max, 0)),
+            Some(NumRanks::Range(min, max)) => Ok((min, max, 0)),
             Some(NumRanks::Gpus) => match gpus() {
-                (0, why) => {
-                    let why = why.unwrap_or_else(|| "this machine has no GPU".to_owned());
-                    let what = format!("--nproc gpu: {why}; specify a number of ranks");
-                    Err(Failure::bad_input(what))
+                (0, reason) => {
+                    let reason = reason.unwrap_or_else(|| "this machine has no GPU".to_owned());
+                    let message = format!("--nproc gpu: {reason}; specify a number of ranks");
+                    Err(Failure::bad_input(message))
                 }
-                (number, _) => Ok((on_all(number), on_all(number), number)),
+                (number, _) => Ok((total(number), total(number), number)),
             },
             Some(NumRanks::Auto) => match gpus() {
                 (0, _) => {
                     let cores = std::thread::available_parallelism();
                     let number = cores.map_or(1, std::num::NonZero::get);
                     let number = u32::try_from(number).unwrap_or(u32::MAX);
-                    Ok((on_all(number), on_all(number), 0))
+                    Ok((total(number), total(number), 0))
                 }
-                (number, _) => Ok((on_all(number), on_all(number), number)),
+                (number, _) => Ok((total(number), total(number), number)),
             },
         }
     }
@@ -277,28 +280,28 @@ fn check_program(program: &str, folder: &Path) -> Result<(), Failure> {
 }
 
 /// Derives a job name from the script, module or executable.
-fn name_of(command: &[String]) -> String {
+fn derive_job_name(command: &[String]) -> String {
     let is_python = Path::new(&command[0])
         .file_name()
         .is_some_and(|name| name.to_string_lossy().starts_with("python"));
     let mut arguments = command.iter().skip(1);
-    let named = arguments.find(|one| !one.starts_with('-'));
-    let named = named.filter(|_| is_python).unwrap_or(&command[0]);
-    let named = Path::new(named);
+    let target = arguments.find(|argument| !argument.starts_with('-'));
+    let target = target.filter(|_| is_python).unwrap_or(&command[0]);
+    let target = Path::new(target);
     let stem = match command.get(1).is_some_and(|option| option == "-m") {
-        true => named.as_os_str(),
-        false => named.file_stem().unwrap_or_default(),
+        true => target.as_os_str(),
+        false => target.file_stem().unwrap_or_default(),
     };
-    as_name(&stem.to_string_lossy())
+    sanitize_job_name(&stem.to_string_lossy())
 }
 
 /// Replaces all characters that are invalid in a job name.
-fn as_name(text: &str) -> String {
-    let plain = |one: char| match one.is_ascii_alphanumeric() || "-_.".contains(one) {
-        true => one,
+fn sanitize_job_name(text: &str) -> String {
+    let sanitize = |c: char| match c.is_ascii_alphanumeric() || "-_.".contains(c) {
+        true => c,
         false => '-',
     };
-    let name: String = text.chars().map(plain).take(63).collect();
+    let name: String = text.chars().map(sanitize).take(63).collect();
     match name.trim_start_matches(['-', '_', '.']) {
         "" => "program".to_owned(),
         name => name.to_owned(),
@@ -317,8 +320,11 @@ mod tests {
             (&["./bin/solve", "a.txt"], "solve"),
             (&["python", "_.py"], "program"),
         ] {
-            let command: Vec<String> = command.iter().map(|&one| one.to_owned()).collect();
-            assert_eq!(name_of(&command), name);
+            let command: Vec<String> = command
+                .iter()
+                .map(|&argument| argument.to_owned())
+                .collect();
+            assert_eq!(derive_job_name(&command), name);
         }
     }
 }

@@ -8,10 +8,10 @@ use muster_cluster::job::Kind;
 
 use crate::failure::Failure;
 use crate::jobfile::{self, JobArguments, JobRequest};
-use crate::render::output::{eprint_line, plain};
+use crate::render::output::{eprint_line, escape_control_chars};
 
 const MAX_RUNS: usize = 1000;
-const MAX_NAME: usize = 63;
+const MAX_NAME_LEN: usize = 63;
 
 /// Keys with one value each.
 type Values = Vec<(String, String)>;
@@ -22,7 +22,7 @@ pub(crate) struct Variant {
     pub(crate) values: Values,
     /// All overrides, including the job's name.
     pub(crate) set: Vec<String>,
-    pub(crate) prepared: JobRequest,
+    pub(crate) request: JobRequest,
 }
 
 /// Whether any setting has several values.
@@ -33,7 +33,10 @@ pub(crate) fn is_sweep(job: &JobArguments) -> bool {
 }
 
 /// Returns the common name prefix and the validated jobs of a sweep.
-pub(crate) fn variants(job: &JobArguments, runs: &Path) -> Result<(String, Vec<Variant>), Failure> {
+pub(crate) fn variants(
+    job: &JobArguments,
+    runs_dir: &Path,
+) -> Result<(String, Vec<Variant>), Failure> {
     let (text, mut printed) = (muster_job::read_text(&job.file)?, BTreeSet::new());
     let fixed: Vec<String> = job
         .set
@@ -41,18 +44,18 @@ pub(crate) fn variants(job: &JobArguments, runs: &Path) -> Result<(String, Vec<V
         .filter(|setting| swept_values(setting).is_none())
         .cloned()
         .collect();
-    let base = jobfile::name_in(&job.file, &fixed, runs)?;
+    let base = jobfile::job_name_from_file(&job.file, &fixed, runs_dir)?;
     let variant = |values: Values| {
-        let own = values.iter().map(|(key, value)| format!("{key}={value}"));
+        let swept = values.iter().map(|(key, value)| format!("{key}={value}"));
         let set = fixed
             .iter()
             .cloned()
-            .chain(own)
-            .chain([format!("name={}", name(&base, &values))])
+            .chain(swept)
+            .chain([format!("name={}", variant_name(&base, &values))])
             .collect();
         let job = JobArguments { set, ..job.clone() };
-        let prepared = jobfile::prepare_text(&text, &job, runs, |_| Ok(None))?;
-        prepared
+        let request = jobfile::prepare_text(&text, &job, runs_dir, |_| Ok(None))?;
+        request
             .job
             .remarks
             .iter()
@@ -61,15 +64,16 @@ pub(crate) fn variants(job: &JobArguments, runs: &Path) -> Result<(String, Vec<V
         Ok(Variant {
             values,
             set: job.set,
-            prepared,
+            request,
         })
     };
-    let all = combinations(&job.set).map_err(|error| Failure::bad_input(plain(&error)))?;
-    let all = all
+    let grid =
+        combinations(&job.set).map_err(|error| Failure::bad_input(escape_control_chars(&error)))?;
+    let grid = grid
         .into_iter()
         .map(variant)
         .collect::<Result<_, Failure>>()?;
-    Ok((base, all))
+    Ok((base, grid))
 }
 
 /// Splits a setting with several values into its key and values. Keys that take strings are never
@@ -78,9 +82,9 @@ fn swept_values(setting: &str) -> Option<(&str, Vec<&str>)> {
     let (key, text) = setting.split_once('=')?;
     let kind = muster_models::schema().find(key.trim()).first()?.kind;
     let mut depth = 0_i64;
-    let values = text.split(|letter| {
-        depth += i64::from(letter == '[') - i64::from(letter == ']');
-        letter == ',' && depth == 0
+    let values = text.split(|c| {
+        depth += i64::from(c == '[') - i64::from(c == ']');
+        c == ',' && depth == 0
     });
     let values: Vec<&str> = values.map(str::trim).collect();
     let is_text = matches!(
@@ -91,7 +95,7 @@ fn swept_values(setting: &str) -> Option<(&str, Vec<&str>)> {
 }
 
 fn combinations(set: &[String]) -> Result<Vec<Values>, String> {
-    let mut all = vec![Values::new()];
+    let mut grid = vec![Values::new()];
     for (key, values) in set.iter().filter_map(|setting| swept_values(setting)) {
         if set
             .iter()
@@ -104,35 +108,34 @@ fn combinations(set: &[String]) -> Result<Vec<Values>, String> {
             ));
         }
         let mut seen = BTreeSet::new();
-        if let Some(twice) = values.iter().find(|value| !seen.insert(**value)) {
+        if let Some(duplicate) = values.iter().find(|value| !seen.insert(**value)) {
             return Err(format!(
-                "--set {key} lists {twice:?} twice, which would repeat a run; remove one"
+                "--set {key} lists {duplicate:?} twice, which would repeat a run; remove one"
             ));
         }
-        if all.len() * values.len() > MAX_RUNS {
+        if grid.len() * values.len() > MAX_RUNS {
             return Err(format!(
                 "--set {key} would create {} runs; expected at most {MAX_RUNS}",
-                all.len() * values.len()
+                grid.len() * values.len()
             ));
         }
-        let with = |before: &Values, value: &str| {
-            [&before[..], &[(key.to_owned(), value.to_owned())]].concat()
+        let extend = |prefix: &Values, value: &str| {
+            [&prefix[..], &[(key.to_owned(), value.to_owned())]].concat()
         };
-        all = all
+        grid = grid
             .iter()
-            .flat_map(|before| values.iter().map(|value| with(before, value)))
+            .flat_map(|prefix| values.iter().map(|value| extend(prefix, value)))
             .collect();
     }
-    Ok(all)
+    Ok(grid)
 }
 
 /// Names a job after its own values only, so that a sweep extended with more values reuses existing
 /// runs.
-fn name(base: &str, values: &Values) -> String {
+fn variant_name(base: &str, values: &Values) -> String {
     let mut name = base.to_owned();
     for (key, value) in values {
-        let words =
-            value.split(|letter: char| !letter.is_ascii_alphanumeric() && !"-.".contains(letter));
+        let words = value.split(|c: char| !c.is_ascii_alphanumeric() && !"-.".contains(c));
         let words: Vec<&str> = words.filter(|word| !word.is_empty()).collect();
         name += &format!(
             "-{}-{}",
@@ -140,11 +143,11 @@ fn name(base: &str, values: &Values) -> String {
             words.join("x")
         );
     }
-    match name.len() > MAX_NAME {
+    match name.len() > MAX_NAME_LEN {
         true => format!(
-            "{name:.kept$}-{:08x}",
+            "{name:.prefix_len$}-{:08x}",
             crc32c::crc32c(name.as_bytes()),
-            kept = MAX_NAME - 9
+            prefix_len = MAX_NAME_LEN - 9
         ),
         false => name,
     }
@@ -158,7 +161,7 @@ mod tests {
         let set: Vec<String> = set.split(' ').map(str::to_owned).collect();
         Ok(combinations(&set)?
             .iter()
-            .map(|values| name(base, values))
+            .map(|values| variant_name(base, values))
             .collect())
     }
 
@@ -175,7 +178,10 @@ mod tests {
             expected
         );
         let long = names(&"a".repeat(60), "train.seed=1,2").unwrap();
-        assert!(long[0] != long[1] && long[0].len() == MAX_NAME, "{long:?}");
+        assert!(
+            long[0] != long[1] && long[0].len() == MAX_NAME_LEN,
+            "{long:?}"
+        );
     }
 
     #[test]

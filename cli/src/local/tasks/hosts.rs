@@ -19,10 +19,10 @@ const FORWARDED_VARIABLES: [&str; 5] = [
 ];
 
 /// The variable that passes a remote process its task description.
-const TASK: &str = "MUSTER_TASK";
+const TASK_ENV_VAR: &str = "MUSTER_TASK";
 
 /// The variable in which sshd provides the client's address.
-const CONNECTION: &str = "SSH_CONNECTION";
+const SSH_CONNECTION_ENV_VAR: &str = "SSH_CONNECTION";
 
 /// Returns the first task of a run with these additional hosts.
 pub(super) fn first_task(hosts: &[String]) -> Result<Task, Failure> {
@@ -39,7 +39,7 @@ pub(super) fn first_task(hosts: &[String]) -> Result<Task, Failure> {
     Ok(Task {
         number: 0,
         num_tasks: u32::try_from(hosts.len()).map_or(u32::MAX, |number| number.saturating_add(1)),
-        number_here: 0,
+        local_index: 0,
         ports: ports(u64::from(std::process::id())),
         step,
         // Remote tasks also try the ssh client's address, but that may belong to a jump host.
@@ -49,41 +49,41 @@ pub(super) fn first_task(hosts: &[String]) -> Result<Task, Failure> {
 
 /// Returns the task passed to this process in its environment, if any.
 pub(super) fn task_from_env() -> Result<Option<Task>, String> {
-    let Ok(text) = std::env::var(TASK) else {
+    let Ok(text) = std::env::var(TASK_ENV_VAR) else {
         return Ok(None);
     };
     let task = serde_json::from_str(&text);
-    let mut task: Task = task.map_err(|error| format!("{TASK} is {text:?}: {error}"))?;
-    let connection = std::env::var(CONNECTION).unwrap_or_default();
+    let mut task: Task = task.map_err(|error| format!("{TASK_ENV_VAR} is {text:?}: {error}"))?;
+    let connection = std::env::var(SSH_CONNECTION_ENV_VAR).unwrap_or_default();
     task.hosts
         .extend(connection.split(' ').next().map(str::to_owned));
     Ok(Some(task))
 }
 
 /// Quotes a string as a single shell word.
-fn word(text: &str) -> String {
+fn shell_quote(text: &str) -> String {
     format!("'{}'", text.replace('\'', r"'\''"))
 }
 
 /// Starts one task on each host.
 pub(super) fn start(hosts: &[String], first: &Task) -> Result<JoinSet<Failure>, Failure> {
     let program = std::env::current_exe()?;
-    let program = word(&program.display().to_string());
+    let program = shell_quote(&program.display().to_string());
     let variables = FORWARDED_VARIABLES.iter().filter_map(|name| {
         let value = std::env::var(name).ok()?;
-        Some(format!("{name}={}", word(&value)))
+        Some(format!("{name}={}", shell_quote(&value)))
     });
     let variables = variables.collect::<Vec<_>>().join(" ");
-    let mut others = JoinSet::new();
+    let mut remote_tasks = JoinSet::new();
     for (host, number) in hosts.iter().zip(1..) {
         let task = Task {
             number,
             // Two host names may refer to the same machine, so keep the worker names distinct.
-            number_here: number - 1,
+            local_index: number - 1,
             ..first.clone()
         };
-        let task = word(&serde_json::json!(task).to_string());
-        let command = format!("{variables} {TASK}={task} exec {program} run -- true");
+        let task = shell_quote(&serde_json::json!(task).to_string());
+        let command = format!("{variables} {TASK_ENV_VAR}={task} exec {program} run -- true");
         let ssh = Command::new("ssh")
             // The rendezvous uses IPv4.
             .args([
@@ -108,19 +108,19 @@ pub(super) fn start(hosts: &[String], first: &Task) -> Result<JoinSet<Failure>, 
                 "--hosts requires ssh, which cannot be started: {error}"
             ))
         })?;
-        others.spawn(ended(host.clone(), ssh));
+        remote_tasks.spawn(wait_for_ssh_exit(host.clone(), ssh));
     }
-    Ok(others)
+    Ok(remote_tasks)
 }
 
 /// Waits for a host's ssh session to exit, and describes that as a failure.
-async fn ended(host: String, mut ssh: Child) -> Failure {
-    let how = match ssh.wait().await {
+async fn wait_for_ssh_exit(host: String, mut ssh: Child) -> Failure {
+    let status = match ssh.wait().await {
         Ok(status) => status.to_string(),
         Err(error) => error.to_string(),
     };
     Failure::failed(format!(
-        "--hosts: {host} did not join (ssh: {how}); `ssh {host}` must work without a \
+        "--hosts: {host} did not join (ssh: {status}); `ssh {host}` must work without a \
          prompt, and {} must exist on that host",
         std::env::current_exe().unwrap_or_default().display()
     ))

@@ -14,7 +14,7 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use super::task::Task;
-use crate::failure::{Failure, Outcome, code_of};
+use crate::failure::{Failure, Outcome, numeric_exit_code};
 
 /// The rendezvous timeout. Slurm starts all tasks together, but a machine may be slow.
 const RENDEZVOUS_TIMEOUT: Duration = Duration::from_secs(120);
@@ -45,7 +45,7 @@ pub(crate) struct Rendezvous {
     pub(crate) num_tasks: u32,
     /// The address at which the other tasks reach this machine, known once one has connected.
     host: watch::Receiver<Option<IpAddr>>,
-    wanted: watch::Sender<Option<WorkerSettings>>,
+    settings: watch::Sender<Option<WorkerSettings>>,
     code: watch::Sender<Option<u8>>,
     /// Whether all other tasks have connected, and whether all have disconnected.
     all_connected: watch::Receiver<bool>,
@@ -53,43 +53,43 @@ pub(crate) struct Rendezvous {
 }
 
 /// Returns the handshake line.
-fn greeting(task: &Task) -> String {
+fn handshake_line(task: &Task) -> String {
     format!("muster {}", task.step)
 }
 
 async fn listen(task: &Task) -> Result<TcpListener, Failure> {
-    let mut last = io::Error::from(io::ErrorKind::AddrInUse);
+    let mut last_error = io::Error::from(io::ErrorKind::AddrInUse);
     for port in &task.ports {
         match TcpListener::bind(("0.0.0.0", *port)).await {
             Ok(listener) => return Ok(listener),
-            Err(error) => last = error,
+            Err(error) => last_error = error,
         }
     }
     Err(Failure::failed(format!(
-        "cannot listen for the other tasks of step {}: {last}; tried ports {:?}",
+        "cannot listen for the other tasks of step {}: {last_error}; tried ports {:?}",
         task.step, task.ports
     )))
 }
 
 /// Returns the connection if the peer sends this step's handshake line.
-async fn greeted(stream: TcpStream, greeting: &str) -> Option<BufReader<TcpStream>> {
+async fn accept_handshake(stream: TcpStream, handshake: &str) -> Option<BufReader<TcpStream>> {
     let mut stream = BufReader::new(stream);
     let mut line = String::new();
     // The peer is not authenticated yet, so limit the line length.
     let read = (&mut stream).take(200).read_line(&mut line).await;
-    (read.is_ok() && line.trim_end() == greeting).then_some(stream)
+    (read.is_ok() && line.trim_end() == handshake).then_some(stream)
 }
 
 impl Rendezvous {
     /// Listens for the other tasks.
     pub(super) async fn open(task: &Task) -> Result<Self, Failure> {
         let listener = listen(task).await?;
-        let (wanted, to_others) = watch::channel(None);
-        let (code, end) = watch::channel(None);
-        let (found, host) = watch::channel(None);
-        let (here, all_connected) = watch::channel(false);
-        let (gone, all_disconnected) = watch::channel(false);
-        let (greeting, num_others) = (greeting(task), task.num_tasks as usize - 1);
+        let (settings, settings_rx) = watch::channel(None);
+        let (code, code_rx) = watch::channel(None);
+        let (host_tx, host) = watch::channel(None);
+        let (connected, all_connected) = watch::channel(false);
+        let (disconnected, all_disconnected) = watch::channel(false);
+        let (handshake, num_others) = (handshake_line(task), task.num_tasks as usize - 1);
         tokio::spawn(async move {
             let mut others = JoinSet::new();
             while others.len() < num_others {
@@ -100,21 +100,27 @@ impl Rendezvous {
                     continue;
                 };
                 let host = stream.local_addr().ok().map(|address| address.ip());
-                if let Ok(Some(stream)) = timeout(CONNECT_TIMEOUT, greeted(stream, &greeting)).await
+                if let Ok(Some(stream)) =
+                    timeout(CONNECT_TIMEOUT, accept_handshake(stream, &handshake)).await
                 {
-                    found.send_replace(host);
-                    let greeting = greeting.clone();
-                    others.spawn(serve(stream, greeting, to_others.clone(), end.clone()));
+                    host_tx.send_replace(host);
+                    let handshake = handshake.clone();
+                    others.spawn(serve(
+                        stream,
+                        handshake,
+                        settings_rx.clone(),
+                        code_rx.clone(),
+                    ));
                 }
             }
-            here.send_replace(true);
+            connected.send_replace(true);
             while others.join_next().await.is_some() {}
-            gone.send_replace(true);
+            disconnected.send_replace(true);
         });
         Ok(Self {
             num_tasks: task.num_tasks,
             host,
-            wanted,
+            settings,
             code,
             all_connected,
             all_disconnected,
@@ -124,9 +130,9 @@ impl Rendezvous {
     /// Returns the address at which the other tasks reach this machine.
     pub(crate) async fn host(&self) -> Result<IpAddr, Failure> {
         let mut host = self.host.clone();
-        let found = timeout(RENDEZVOUS_TIMEOUT, host.wait_for(Option::is_some)).await;
-        let found = found.ok().and_then(|found| *found.ok()?);
-        found.ok_or_else(|| {
+        let result = timeout(RENDEZVOUS_TIMEOUT, host.wait_for(Option::is_some)).await;
+        let address = result.ok().and_then(|changed| *changed.ok()?);
+        address.ok_or_else(|| {
             let seconds = RENDEZVOUS_TIMEOUT.as_secs();
             Failure::failed(format!(
                 "no other machine connected within {seconds} s; under srun, check that \
@@ -139,33 +145,35 @@ impl Rendezvous {
     pub(super) fn wait_for_all(&self) -> impl Future<Output = ()> + use<> {
         let mut all_connected = self.all_connected.clone();
         async move {
-            let _ = all_connected.wait_for(|here| *here).await;
+            let _ = all_connected.wait_for(|connected| *connected).await;
         }
     }
 
     /// Returns one task's share of `number` processes.
-    pub(crate) fn share(&self, number: u32) -> u32 {
+    pub(crate) fn processes_per_task(&self, number: u32) -> u32 {
         number.div_ceil(self.num_tasks)
     }
 
     /// Sends the worker settings to the other tasks.
-    pub(crate) fn ask(&self, wanted: WorkerSettings) {
-        self.wanted.send_replace(Some(wanted));
+    pub(crate) fn send_worker_settings(&self, settings: WorkerSettings) {
+        self.settings.send_replace(Some(settings));
     }
 
     /// Sends the run's exit code to the other tasks and waits until their workers have exited.
     /// Later calls do nothing.
-    pub(crate) async fn end(&self, outcome: &Outcome) {
+    pub(crate) async fn finish(&self, outcome: &Outcome) {
         let is_first_call = self.code.send_if_modified(|sent| {
             let is_first = sent.is_none();
-            sent.get_or_insert_with(|| code_of(outcome));
+            sent.get_or_insert_with(|| numeric_exit_code(outcome));
             is_first
         });
         if is_first_call {
             // A task whose machine has failed never disconnects.
             let _ = timeout(
                 SHUTDOWN_TIMEOUT,
-                self.all_disconnected.clone().wait_for(|gone| *gone),
+                self.all_disconnected
+                    .clone()
+                    .wait_for(|disconnected| *disconnected),
             )
             .await;
         }
@@ -175,20 +183,20 @@ impl Rendezvous {
 /// Sends the worker settings and the exit code to one task, then waits for it to disconnect.
 async fn serve(
     mut stream: BufReader<TcpStream>,
-    greeting: String,
-    mut wanted: watch::Receiver<Option<WorkerSettings>>,
+    handshake: String,
+    mut settings: watch::Receiver<Option<WorkerSettings>>,
     mut code: watch::Receiver<Option<u8>>,
 ) {
     // Write errors mean that the task has exited, which is handled as a worker failure.
-    let _ = stream.write_all(format!("{greeting}\n").as_bytes()).await;
-    let wanted = tokio::select! {
+    let _ = stream.write_all(format!("{handshake}\n").as_bytes()).await;
+    let settings = tokio::select! {
         biased;
-        Ok(wanted) = wanted.wait_for(Option::is_some) => wanted.clone(),
+        Ok(settings) = settings.wait_for(Option::is_some) => settings.clone(),
         _ = code.wait_for(Option::is_some) => None,
     };
-    if let Some(wanted) = wanted {
+    if let Some(settings) = settings {
         let _ = stream
-            .write_all(format!("{}\n", serde_json::json!(wanted)).as_bytes())
+            .write_all(format!("{}\n", serde_json::json!(settings)).as_bytes())
             .await;
     }
     let code = code
@@ -205,43 +213,43 @@ async fn serve(
 }
 
 /// Another task's connection to the first task.
-pub(super) struct First(BufReader<TcpStream>);
+pub(super) struct FirstTaskConnection(BufReader<TcpStream>);
 
 /// The first task's message after it has prepared its job.
-pub(super) enum FirstMessage {
+pub(super) enum SetupMessage {
     WorkerSettings(WorkerSettings),
     /// The run exited with this code before it needed workers.
-    End(u8),
+    Exit(u8),
 }
 
 /// Resolves a host to an IPv4 address, because the first task listens only on IPv4.
-async fn address_of(host: &str) -> Option<IpAddr> {
-    let found = tokio::net::lookup_host((host, 0)).await.ok()?;
-    found.map(|address| address.ip()).find(IpAddr::is_ipv4)
+async fn resolve_ipv4(host: &str) -> Option<IpAddr> {
+    let addresses = tokio::net::lookup_host((host, 0)).await.ok()?;
+    addresses.map(|address| address.ip()).find(IpAddr::is_ipv4)
 }
 
 /// Connects to the first task if it listens on this address.
-async fn greet(address: (IpAddr, u16), greeting: &str) -> Option<First> {
+async fn try_connect(address: (IpAddr, u16), handshake: &str) -> Option<FirstTaskConnection> {
     let mut stream = BufReader::new(TcpStream::connect(address).await.ok()?);
-    let sent = stream.write_all(format!("{greeting}\n").as_bytes()).await;
-    let answer = line(&mut stream).await.ok().filter(|_| sent.is_ok())?;
-    (answer.trim_end() == greeting).then_some(First(stream))
+    let sent = stream.write_all(format!("{handshake}\n").as_bytes()).await;
+    let reply = read_line(&mut stream).await.ok().filter(|_| sent.is_ok())?;
+    (reply.trim_end() == handshake).then_some(FirstTaskConnection(stream))
 }
 
 /// Finds the first task.
-pub(super) async fn find(task: &Task) -> Result<First, Failure> {
-    let greeting = greeting(task);
+pub(super) async fn connect(task: &Task) -> Result<FirstTaskConnection, Failure> {
+    let handshake = handshake_line(task);
     let search = async {
         loop {
             for host in &task.hosts {
-                let Ok(Some(ip)) = timeout(CONNECT_TIMEOUT, address_of(host)).await else {
+                let Ok(Some(ip)) = timeout(CONNECT_TIMEOUT, resolve_ipv4(host)).await else {
                     continue;
                 };
                 for port in &task.ports {
-                    if let Ok(Some(first)) =
-                        timeout(CONNECT_TIMEOUT, greet((ip, *port), &greeting)).await
+                    if let Ok(Some(connection)) =
+                        timeout(CONNECT_TIMEOUT, try_connect((ip, *port), &handshake)).await
                     {
-                        return first;
+                        return connection;
                     }
                 }
             }
@@ -260,7 +268,7 @@ pub(super) async fn find(task: &Task) -> Result<First, Failure> {
     })
 }
 
-async fn line(stream: &mut BufReader<TcpStream>) -> io::Result<String> {
+async fn read_line(stream: &mut BufReader<TcpStream>) -> io::Result<String> {
     let mut line = String::new();
     match stream.read_line(&mut line).await? {
         0 => Err(io::ErrorKind::UnexpectedEof.into()),
@@ -268,27 +276,29 @@ async fn line(stream: &mut BufReader<TcpStream>) -> io::Result<String> {
     }
 }
 
-fn gone() -> Failure {
+fn connection_lost() -> Failure {
     Failure::failed("lost the connection to the first task, so the run has stopped")
 }
 
-impl First {
+impl FirstTaskConnection {
     /// Waits, without a timeout, until the first task has prepared its job.
-    pub(super) async fn wanted(&mut self) -> Result<FirstMessage, Failure> {
-        let line = line(&mut self.0).await.map_err(|_| gone())?;
+    pub(super) async fn receive_message(&mut self) -> Result<SetupMessage, Failure> {
+        let line = read_line(&mut self.0)
+            .await
+            .map_err(|_| connection_lost())?;
         if let Ok(code) = line.trim_end().parse() {
-            return Ok(FirstMessage::End(code));
+            return Ok(SetupMessage::Exit(code));
         }
         serde_json::from_str(&line)
-            .map(FirstMessage::WorkerSettings)
-            .map_err(|_| gone())
+            .map(SetupMessage::WorkerSettings)
+            .map_err(|_| connection_lost())
     }
 
     /// Waits for the run to finish and returns its exit code.
-    pub(super) async fn end(&mut self) -> Result<u8, Failure> {
-        let line = line(&mut self.0).await.ok();
+    pub(super) async fn wait_for_exit_code(&mut self) -> Result<u8, Failure> {
+        let line = read_line(&mut self.0).await.ok();
         let code = line.and_then(|line| line.trim_end().parse().ok());
-        code.ok_or_else(gone)
+        code.ok_or_else(connection_lost)
     }
 }
 
@@ -302,7 +312,7 @@ mod tests {
         Task {
             number,
             num_tasks: 3,
-            number_here: 0,
+            local_index: 0,
             step: "7.0".to_owned(),
             hosts: vec!["127.0.0.1".to_owned()],
             ports: ports.to_vec(),
@@ -311,11 +321,13 @@ mod tests {
 
     /// Returns ports that were free a moment ago.
     async fn ports() -> Vec<u16> {
-        let taken = [
+        let listeners = [
             TcpListener::bind("127.0.0.1:0").await.unwrap(),
             TcpListener::bind("127.0.0.1:0").await.unwrap(),
         ];
-        taken.map(|one| one.local_addr().unwrap().port()).to_vec()
+        listeners
+            .map(|listener| listener.local_addr().unwrap().port())
+            .to_vec()
     }
 
     #[tokio::test]
@@ -326,27 +338,27 @@ mod tests {
             // Accept connections and close them immediately.
             while other_server.accept().await.is_ok() {}
         });
-        let wanted = WorkerSettings {
+        let settings = WorkerSettings {
             join: vec!["10.0.0.1:4600".to_owned()],
             slots: 2,
             threads: 4,
             gpus: "none".to_owned(),
         };
         let others = [1, 2].map(|number| {
-            let (task, wanted) = (task(number, &ports), wanted.clone());
+            let (task, settings) = (task(number, &ports), settings.clone());
             tokio::spawn(async move {
-                let mut first = find(&task).await.unwrap();
-                let message = first.wanted().await.unwrap();
+                let mut connection = connect(&task).await.unwrap();
+                let message = connection.receive_message().await.unwrap();
                 assert!(
-                    matches!(message, FirstMessage::WorkerSettings(message) if message == wanted)
+                    matches!(message, SetupMessage::WorkerSettings(message) if message == settings)
                 );
-                first.end().await.unwrap()
+                connection.wait_for_exit_code().await.unwrap()
             })
         });
         let rendezvous = Rendezvous::open(&task(0, &ports)).await.unwrap();
         assert!(rendezvous.host().await.unwrap().is_loopback());
-        rendezvous.ask(wanted);
-        rendezvous.end(&Ok(ExitCode::from(130))).await;
+        rendezvous.send_worker_settings(settings);
+        rendezvous.finish(&Ok(ExitCode::from(130))).await;
         assert!(*rendezvous.all_disconnected.borrow());
         for other in others {
             assert_eq!(other.await.unwrap(), 130);
@@ -360,13 +372,20 @@ mod tests {
         let rendezvous = Rendezvous::open(&task(0, &ports)).await.unwrap();
         let others = [1, 2].map(|number| {
             let task = task(number, &ports);
-            tokio::spawn(async move { find(&task).await.unwrap().wanted().await.unwrap() })
+            tokio::spawn(async move {
+                connect(&task)
+                    .await
+                    .unwrap()
+                    .receive_message()
+                    .await
+                    .unwrap()
+            })
         });
         rendezvous
-            .end(&Err(Failure::bad_input("a misspelt key")))
+            .finish(&Err(Failure::bad_input("a misspelt key")))
             .await;
         for other in others {
-            assert!(matches!(other.await.unwrap(), FirstMessage::End(2)));
+            assert!(matches!(other.await.unwrap(), SetupMessage::Exit(2)));
         }
     }
 }

@@ -30,7 +30,7 @@ pub(super) fn task(variable: &dyn Fn(&str) -> Option<String>) -> Result<Option<T
     Ok(Some(Task {
         number: number("SLURM_PROCID")?.ok_or("SLURM_PROCID is missing; srun sets it")?,
         num_tasks,
-        number_here: number("SLURM_LOCALID")?.unwrap_or_default(),
+        local_index: number("SLURM_LOCALID")?.unwrap_or_default(),
         step: format!("{job}.{step}"),
         hosts: first.into_iter().chain(launched_from).collect(),
         ports: ports(u64::from(job) * 31 + u64::from(step)),
@@ -41,12 +41,12 @@ pub(super) fn task(variable: &dyn Fn(&str) -> Option<String>) -> Result<Option<T
 fn first_host(list: &str) -> Option<String> {
     let mut host = String::new();
     let mut rest = list;
-    while let Some(at) = rest.find(['[', ',']) {
-        host.push_str(&rest[..at]);
-        if rest[at..].starts_with(',') {
+    while let Some(index) = rest.find(['[', ',']) {
+        host.push_str(&rest[..index]);
+        if rest[index..].starts_with(',') {
             return Some(host);
         }
-        let numbers = &rest[at + 1..];
+        let numbers = &rest[index + 1..];
         let end = numbers.find(']')?;
         host.push_str(numbers[..end].split(['-', ',']).next()?);
         rest = &numbers[end + 1..];
@@ -75,16 +75,16 @@ mod tests {
 
     #[test]
     fn only_a_multi_task_step_forms_a_run() {
-        let of = |variables: &[(&str, &str)]| {
+        let task_from = |variables: &[(&str, &str)]| {
             task(&|name| {
-                let found = variables.iter().find(|(known, _)| *known == name);
-                found.map(|(_, value)| (*value).to_owned())
+                let entry = variables.iter().find(|(key, _)| *key == name);
+                entry.map(|(_, value)| (*value).to_owned())
             })
         };
-        assert_eq!(of(&[]), Ok(None));
+        assert_eq!(task_from(&[]), Ok(None));
         // A batch script has these variables but is not a multi-task step.
         assert_eq!(
-            of(&[("SLURM_NTASKS", "3"), ("SLURM_PROCID", "0")]),
+            task_from(&[("SLURM_NTASKS", "3"), ("SLURM_PROCID", "0")]),
             Ok(None)
         );
         let step = [
@@ -95,11 +95,11 @@ mod tests {
             ("SLURM_STEP_NODELIST", "n[1-3]"),
             ("SLURM_LAUNCH_NODE_IPADDR", "10.0.0.1"),
         ];
-        let task = of(&step).unwrap().unwrap();
+        let task = task_from(&step).unwrap().unwrap();
         assert_eq!((task.number, task.num_tasks), (1, 3));
         assert_eq!(task.hosts, ["n1", "10.0.0.1"]);
         assert_eq!((task.ports[0], task.ports.len()), (20_000, 8));
-        let wrong = of(&[step[0], ("SLURM_PROCID", "x")]).unwrap_err();
-        assert_eq!(wrong, "SLURM_PROCID is \"x\"; Slurm sets it to a number");
+        let error = task_from(&[step[0], ("SLURM_PROCID", "x")]).unwrap_err();
+        assert_eq!(error, "SLURM_PROCID is \"x\"; Slurm sets it to a number");
     }
 }

@@ -10,7 +10,8 @@ pub(super) struct Task {
     /// The number of tasks, at least two.
     pub(super) num_tasks: u32,
     /// The task's index among those on this machine.
-    pub(super) number_here: u32,
+    #[serde(rename = "number_here")]
+    pub(super) local_index: u32,
     /// The step name, which uniquely identifies the run.
     pub(super) step: String,
     /// The candidate host names or addresses of the first task.
@@ -24,11 +25,11 @@ const FIRST_PORT: u64 = 20_000;
 const NUM_PORTS: u64 = 10_000;
 
 /// The number of ports that the first task tries, because some may be in use.
-const NUM_TRIED: u64 = 8;
+const NUM_CANDIDATE_PORTS: u64 = 8;
 
 /// Derives the candidate ports from a number that identifies the run.
-pub(super) fn ports(rendezvous: u64) -> Vec<u16> {
+pub(super) fn ports(seed: u64) -> Vec<u16> {
     let ports =
-        (0..NUM_TRIED).map(|tried| FIRST_PORT + (rendezvous % NUM_PORTS + tried) % NUM_PORTS);
+        (0..NUM_CANDIDATE_PORTS).map(|offset| FIRST_PORT + (seed % NUM_PORTS + offset) % NUM_PORTS);
     ports.filter_map(|port| u16::try_from(port).ok()).collect()
 }

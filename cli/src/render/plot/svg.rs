@@ -1,11 +1,11 @@
 //! Plots curves as an SVG image.
 
 use super::{Curve, bounds};
-use crate::render::output::plain;
+use crate::render::output::escape_control_chars;
 
 /// The pixel bounds of the plot area, from the lowest value to the highest.
-const ACROSS: [f64; 2] = [70.0, 770.0];
-const UP: [f64; 2] = [380.0, 20.0];
+const X_PIXELS: [f64; 2] = [70.0, 770.0];
+const Y_PIXELS: [f64; 2] = [380.0, 20.0];
 const COLORS: [&str; 7] = [
     "#0072b2", "#d55e00", "#009e73", "#cc79a7", "#e69f00", "#56b4e9", "#000000",
 ];
@@ -13,12 +13,12 @@ const DASHES: [&str; 3] = ["none", "6 3", "2 2"];
 
 pub(crate) fn draw(curves: &[Curve]) -> String {
     let [steps, values] = bounds(curves).unwrap_or([[0.0, 1.0]; 2]);
-    let place = |value: f64, [least, most]: [f64; 2], [from, to]: [f64; 2]| {
-        from + (to - from) * (value - least) / (most - least)
+    let to_pixel = |value: f64, [min, max]: [f64; 2], [from, to]: [f64; 2]| {
+        from + (to - from) * (value - min) / (max - min)
     };
-    let ([left, right], [bottom, top], height) = (ACROSS, UP, 440 + 20 * curves.len());
+    let ([left, right], [bottom, top], height) = (X_PIXELS, Y_PIXELS, 440 + 20 * curves.len());
     let text = |x: f64, y: f64, anchor: &str, text: &str| {
-        let text = plain(text)
+        let text = escape_control_chars(text)
             .replace('&', "&amp;")
             .replace('<', "&lt;")
             .replace('>', "&gt;");
@@ -34,32 +34,32 @@ pub(crate) fn draw(curves: &[Curve]) -> String {
     ];
     for (step, label) in ticks(steps) {
         parts.push(text(
-            place(step, steps, ACROSS),
+            to_pixel(step, steps, X_PIXELS),
             bottom + 16.0,
             "middle",
             &label,
         ));
     }
     for (value, label) in ticks(values) {
-        let y = place(value, values, UP);
+        let y = to_pixel(value, values, Y_PIXELS);
         parts.push(format!(
             r#"<path d="M{left} {y:.1}H{right}" stroke="gainsboro"/>"#
         ));
         parts.push(text(left - 8.0, y, "end", &label));
     }
-    for (number, (name, points)) in curves.iter().enumerate() {
+    for (index, (name, points)) in curves.iter().enumerate() {
         let (color, dashes) = (
-            COLORS[number % COLORS.len()],
-            DASHES[number / COLORS.len() % DASHES.len()],
+            COLORS[index % COLORS.len()],
+            DASHES[index / COLORS.len() % DASHES.len()],
         );
-        let look = format!(
+        let style = format!(
             r#"fill="none" stroke="{color}" stroke-dasharray="{dashes}" stroke-linecap="round""#
         );
-        let line = extremes(points).map(|(step, value)| {
+        let line = downsample(points).map(|(step, value)| {
             format!(
                 "{:.1},{:.1}",
-                place(step, steps, ACROSS),
-                place(value, values, UP)
+                to_pixel(step, steps, X_PIXELS),
+                to_pixel(value, values, Y_PIXELS)
             )
         });
         let (line, width) = (
@@ -67,11 +67,11 @@ pub(crate) fn draw(curves: &[Curve]) -> String {
             if points.len() == 1 { 8.0 } else { 1.5 },
         );
         parts.push(format!(
-            r#"<polyline points="{line}" stroke-width="{width}" {look}/>"#
+            r#"<polyline points="{line}" stroke-width="{width}" {style}/>"#
         ));
-        let y = bottom + 60.0 + 20.0 * number as f64;
+        let y = bottom + 60.0 + 20.0 * index as f64;
         parts.push(format!(
-            r#"<path d="M{left} {y}h24" stroke-width="2" {look}/>"#
+            r#"<path d="M{left} {y}h24" stroke-width="2" {style}/>"#
         ));
         parts.push(text(left + 32.0, y, "start", name));
     }
@@ -80,16 +80,16 @@ pub(crate) fn draw(curves: &[Curve]) -> String {
 
 /// Downsamples to the minimum and maximum of each pixel column, which preserves spikes in long
 /// runs.
-fn extremes(points: &[(f64, f64)]) -> impl Iterator<Item = (f64, f64)> {
+fn downsample(points: &[(f64, f64)]) -> impl Iterator<Item = (f64, f64)> {
     points
         .chunks(
             points
                 .len()
-                .div_ceil((ACROSS[1] - ACROSS[0]) as usize)
+                .div_ceil((X_PIXELS[1] - X_PIXELS[0]) as usize)
                 .max(1),
         )
         .flat_map(|part| {
-            let order = |one: &&(f64, f64), other: &&(f64, f64)| one.1.total_cmp(&other.1);
+            let order = |a: &&(f64, f64), b: &&(f64, f64)| a.1.total_cmp(&b.1);
             [part.iter().min_by(order), part.iter().max_by(order)]
                 .into_iter()
                 .flatten()
@@ -98,17 +98,18 @@ fn extremes(points: &[(f64, f64)]) -> impl Iterator<Item = (f64, f64)> {
 }
 
 /// Returns round tick values in a range, with their labels.
-fn ticks([least, most]: [f64; 2]) -> impl Iterator<Item = (f64, String)> {
-    let rough = (most - least) / 8.0;
-    let power = 10_f64.powf(rough.log10().floor());
-    let gap = [1.0, 2.0, 5.0]
+fn ticks([min, max]: [f64; 2]) -> impl Iterator<Item = (f64, String)> {
+    let min_spacing = (max - min) / 8.0;
+    let power = 10_f64.powf(min_spacing.log10().floor());
+    let spacing = [1.0, 2.0, 5.0]
         .map(|factor| factor * power)
         .into_iter()
-        .find(|gap| *gap >= rough)
+        .find(|spacing| *spacing >= min_spacing)
         .unwrap_or(10.0 * power);
-    let digits = (-gap.log10().floor()).max(0.0) as usize;
-    let all = (0..10).map(move |number| ((least / gap).ceil() + f64::from(number)) * gap);
-    all.filter(move |value| *value <= most)
+    let digits = (-spacing.log10().floor()).max(0.0) as usize;
+    let values = (0..10).map(move |index| ((min / spacing).ceil() + f64::from(index)) * spacing);
+    values
+        .filter(move |value| *value <= max)
         .map(move |value| match format!("{value:.digits$}") {
             label if label.len() > 8 => (value, format!("{value:.2e}")),
             label => (value, label),
@@ -122,10 +123,10 @@ mod tests {
     #[test]
     fn long_run_is_downsampled_with_its_spike_and_names_are_escaped() {
         let points = (0..=100_000).map(|step| (f64::from(step), f64::from(step == 50_000)));
-        let drawn = draw(&[("<b>&".to_owned(), points.collect())]);
-        assert!(drawn.len() < 30_000);
+        let rendered = draw(&[("<b>&".to_owned(), points.collect())]);
+        assert!(rendered.len() < 30_000);
         for part in ["420.0,20.0", ">&lt;b&gt;&amp;<", ">0.6<", ">80000<"] {
-            assert!(drawn.contains(part), "{part}");
+            assert!(rendered.contains(part), "{part}");
         }
     }
 }

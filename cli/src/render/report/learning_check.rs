@@ -6,17 +6,17 @@ use std::collections::BTreeMap;
 use muster_proto::event::What;
 
 /// A loss above this fraction of the chance-level loss is no better than guessing.
-const AS_GOOD_AS_GUESSING: f64 = 0.98;
+const CHANCE_LEVEL_RATIO: f64 = 0.98;
 
 /// A loss below this fraction of the chance-level loss shows that the model learned something.
-const LEARNED: f64 = 0.9;
+const LEARNED_RATIO: f64 = 0.9;
 
 /// A loss above this multiple of the chance-level loss is too high to come from weight
 /// initialization.
-const DIVERGED: f64 = 3.0;
+const DIVERGED_RATIO: f64 = 3.0;
 
 /// A gradient norm below this is effectively zero.
-const NO_GRADIENT: f64 = 1e-6;
+const MIN_GRAD_NORM: f64 = 1e-6;
 
 /// The weight of the newest step in the smoothed loss.
 const SMOOTHING: f64 = 0.1;
@@ -26,13 +26,13 @@ const SMOOTHING: f64 = 0.1;
 pub(super) struct LearningCheck {
     /// The chance-level loss of a uniform prediction, or `None` if the number of classes is
     /// unknown.
-    guessing: Option<f64>,
+    chance_loss: Option<f64>,
     /// The smoothed loss.
     loss: Option<f64>,
     /// The lowest smoothed loss and its step.
-    least: Option<(f64, u64)>,
+    min_loss: Option<(f64, u64)>,
     /// The highest single-step loss and its step.
-    most: Option<(f64, u64)>,
+    max_loss: Option<(f64, u64)>,
     /// The highest learning rate so far.
     learning_rate: f64,
     /// The gradient norm of the newest step.
@@ -43,19 +43,19 @@ impl LearningCheck {
     /// Creates a check for a model with this many classes, or 0 if unknown.
     pub(super) fn with_classes(num_classes: u32) -> Self {
         Self {
-            guessing: (num_classes > 1).then(|| f64::from(num_classes).ln()),
+            chance_loss: (num_classes > 1).then(|| f64::from(num_classes).ln()),
             ..Self::default()
         }
     }
 
-    pub(super) fn take(&mut self, what: &What) {
+    pub(super) fn record(&mut self, event: &What) {
         let What::Step {
             step,
             loss,
             learning_rate,
             grad_norm,
             ..
-        } = what
+        } = event
         else {
             return;
         };
@@ -67,11 +67,14 @@ impl LearningCheck {
             .loss
             .map_or(*loss, |old| old + SMOOTHING * (loss - old));
         self.loss = Some(smoothed);
-        if self.least.is_none_or(|(least, _)| smoothed < least) {
-            self.least = Some((smoothed, *step));
+        if self
+            .min_loss
+            .is_none_or(|(min_loss, _)| smoothed < min_loss)
+        {
+            self.min_loss = Some((smoothed, *step));
         }
-        if self.most.is_none_or(|(most, _)| *loss > most) {
-            self.most = Some((*loss, *step));
+        if self.max_loss.is_none_or(|(max_loss, _)| *loss > max_loss) {
+            self.max_loss = Some((*loss, *step));
         }
         // Many schedules end with a learning rate of 0.
         self.learning_rate = self.learning_rate.max(*learning_rate);
@@ -79,56 +82,56 @@ impl LearningCheck {
     }
 
     /// Diagnoses a model with these validation metrics, or returns `None` if it has learned.
-    pub(super) fn problem(&self, metrics: &BTreeMap<String, f64>) -> Option<String> {
-        let (guessing, loss) = (self.guessing?, *metrics.get("loss")?);
-        if loss < AS_GOOD_AS_GUESSING * guessing || self.has_learned(loss, guessing) {
+    pub(super) fn diagnose(&self, metrics: &BTreeMap<String, f64>) -> Option<String> {
+        let (chance_loss, loss) = (self.chance_loss?, *metrics.get("loss")?);
+        if loss < CHANCE_LEVEL_RATIO * chance_loss || self.has_learned(loss, chance_loss) {
             return None;
         }
-        let right = metrics
+        let accuracy_text = metrics
             .get("accuracy")
             .map_or_else(String::new, |accuracy| {
                 format!("accuracy {:.1} %, ", accuracy * 100.0)
             });
         Some(format!(
-            "the model learned nothing: {right}loss {loss:.2} (chance level {guessing:.2}); {}",
-            self.cause(guessing)
+            "the model learned nothing: {accuracy_text}loss {loss:.2} (chance level {chance_loss:.2}); {}",
+            self.likely_cause(chance_loss)
         ))
     }
 
     /// Whether the model has learned, even if it only overfits. An overfitted model is
     /// overconfident, so each misclassified validation sample has a loss above chance level.
-    fn has_learned(&self, held_out: f64, guessing: f64) -> bool {
+    fn has_learned(&self, validation_loss: f64, chance_loss: f64) -> bool {
         match self.loss {
-            Some(loss) => loss < LEARNED * guessing,
+            Some(loss) => loss < LEARNED_RATIO * chance_loss,
             // No step was observed, for example because the job had already finished. A loss near
             // chance level is then a problem, but a higher one is inconclusive.
-            None => held_out > guessing / AS_GOOD_AS_GUESSING,
+            None => validation_loss > chance_loss / CHANCE_LEVEL_RATIO,
         }
     }
 
-    fn cause(&self, guessing: f64) -> String {
+    fn likely_cause(&self, chance_loss: f64) -> String {
         let rate = self.learning_rate;
-        let (least, most) = (
-            self.least.unwrap_or_default(),
-            self.most.unwrap_or_default(),
+        let (min_loss, max_loss) = (
+            self.min_loss.unwrap_or_default(),
+            self.max_loss.unwrap_or_default(),
         );
         let too_high = format!("optimizer.learning_rate = {rate} is likely too high");
-        if least.0 > 0.0 && least.0 < LEARNED * guessing {
-            let (least, step) = least;
-            return format!("the loss was {least:.2} at step {step} and rose again: {too_high}");
+        if min_loss.0 > 0.0 && min_loss.0 < LEARNED_RATIO * chance_loss {
+            let (min_loss, step) = min_loss;
+            return format!("the loss was {min_loss:.2} at step {step} and rose again: {too_high}");
         }
-        if most.0 > DIVERGED * guessing {
-            let (most, step) = most;
+        if max_loss.0 > DIVERGED_RATIO * chance_loss {
+            let (max_loss, step) = max_loss;
             // The first step's loss is computed before any update.
             return match step {
                 1 => format!(
-                    "the loss started at {most:.1}: features are likely too large, so scale \
+                    "the loss started at {max_loss:.1}: features are likely too large, so scale \
                      them to about 1"
                 ),
-                _ => format!("the loss rose to {most:.1} at step {step}: {too_high}"),
+                _ => format!("the loss rose to {max_loss:.1} at step {step}: {too_high}"),
             };
         }
-        if self.loss.is_some() && self.grad_norm < NO_GRADIENT {
+        if self.loss.is_some() && self.grad_norm < MIN_GRAD_NORM {
             return format!("its gradients are 0: {too_high}");
         }
         "try another optimizer.learning_rate and more steps, and check that the features \
@@ -141,8 +144,9 @@ impl LearningCheck {
 mod tests {
     use super::*;
 
-    /// Diagnoses a run with these losses and gradient norms, and a final validation loss of `end`.
-    fn problem_of(steps: &[(f64, f64)], end: f64) -> Option<String> {
+    /// Diagnoses a run with these losses and gradient norms, and a final validation loss of
+    /// `final_loss`.
+    fn diagnose_run(steps: &[(f64, f64)], final_loss: f64) -> Option<String> {
         let mut learning = LearningCheck::with_classes(10);
         for (step, (loss, grad_norm)) in (1u64..).zip(steps) {
             let json = format!(
@@ -150,28 +154,28 @@ mod tests {
                 "learning_rate":0.5,"grad_norm":{grad_norm},"generation":1,"total_steps":9,"wall_ms":1.0,
                 "contribute_ms":1.0,"reduce_ms":1.0,"update_ms":1.0}}"#
             );
-            learning.take(&serde_json::from_str(&json).unwrap());
+            learning.record(&serde_json::from_str(&json).unwrap());
         }
-        let metrics = [("accuracy", 0.089), ("loss", end)];
+        let metrics = [("accuracy", 0.089), ("loss", final_loss)];
         let metrics = metrics.map(|(name, value)| (name.to_owned(), value));
-        learning.problem(&metrics.into())
+        learning.diagnose(&metrics.into())
     }
 
     #[test]
     fn model_better_than_chance_gets_no_warning() {
-        assert_eq!(problem_of(&[(2.3, 1.0), (0.5, 1.0)], 0.6), None);
+        assert_eq!(diagnose_run(&[(2.3, 1.0), (0.5, 1.0)], 0.6), None);
         let unknown = LearningCheck::with_classes(0);
-        assert_eq!(unknown.problem(&[("loss".to_owned(), 9.0)].into()), None);
+        assert_eq!(unknown.diagnose(&[("loss".to_owned(), 9.0)].into()), None);
     }
 
     #[test]
     fn overfitted_model_gets_no_warning() {
         assert_eq!(
-            problem_of(&[(2.3, 1.0), (0.01, 1.0), (0.01, 1.0)], 4.0),
+            diagnose_run(&[(2.3, 1.0), (0.01, 1.0), (0.01, 1.0)], 4.0),
             None
         );
-        assert_eq!(problem_of(&[], 4.0), None, "no steps were observed");
-        assert!(problem_of(&[], 2.31).is_some());
+        assert_eq!(diagnose_run(&[], 4.0), None, "no steps were observed");
+        assert!(diagnose_run(&[], 2.31).is_some());
     }
 
     #[test]
@@ -186,10 +190,10 @@ mod tests {
         };
         let mut learning = LearningCheck::with_classes(10);
         for loss in ["null", "0.01", "null", "0.01"] {
-            learning.take(&step(loss));
+            learning.record(&step(loss));
         }
         let overfitted = [("loss".to_owned(), 4.0)];
-        assert_eq!(learning.problem(&overfitted.into()), None);
+        assert_eq!(learning.diagnose(&overfitted.into()), None);
     }
 
     #[test]
@@ -207,11 +211,11 @@ mod tests {
             (&[(2.4, 1.0), (2.3, 0.0)], "gradients are 0"),
             (&[(2.3, 1.0), (2.3, 1.0)], "another optimizer.learning_rate"),
         ] {
-            let problem = problem_of(steps, 2.31).unwrap();
-            let begins = problem.starts_with(
+            let problem = diagnose_run(steps, 2.31).unwrap();
+            let has_prefix = problem.starts_with(
                 "the model learned nothing: accuracy 8.9 %, loss 2.31 (chance level 2.30); ",
             );
-            assert!(begins && problem.contains(cause), "{problem}");
+            assert!(has_prefix && problem.contains(cause), "{problem}");
         }
     }
 }

@@ -6,7 +6,7 @@ use muster_proto::event::{Event, What};
 const SMOOTHING: f64 = 0.05;
 
 /// The maximum interval in seconds between progress lines in a file.
-const EVERY_S: f64 = 60.0;
+const MAX_LINE_INTERVAL_S: f64 = 60.0;
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Progress {
@@ -23,7 +23,7 @@ pub(super) struct Progress {
 
 impl Progress {
     /// Records an event and returns whether a progress line is due.
-    pub(super) fn take(&mut self, event: &Event) -> bool {
+    pub(super) fn record(&mut self, event: &Event) -> bool {
         let What::Step {
             step,
             total_steps,
@@ -35,21 +35,22 @@ impl Progress {
         else {
             return false;
         };
-        let newest = wall_ms / 1000.0;
-        let mean = self.step_s.unwrap_or(newest);
+        let latest_s = wall_ms / 1000.0;
+        let mean = self.step_s.unwrap_or(latest_s);
         *self = Self {
             step: *step,
             total: *total_steps,
             loss: *loss,
             samples_per_s: *samples_per_s,
-            step_s: Some(mean + SMOOTHING * (newest - mean)),
+            step_s: Some(mean + SMOOTHING * (latest_s - mean)),
             last_line: self.last_line,
         };
         let tenth = step * 10 / (*total_steps).max(1);
         if self.last_line.1 == 0.0 {
             self.last_line.1 = event.time;
         }
-        let is_due = tenth > self.last_line.0 || event.time - self.last_line.1 >= EVERY_S;
+        let is_due =
+            tenth > self.last_line.0 || event.time - self.last_line.1 >= MAX_LINE_INTERVAL_S;
         if is_due {
             self.last_line = (tenth, event.time);
         }
@@ -65,22 +66,25 @@ impl Progress {
     pub(super) fn text(&self) -> String {
         let (loss, rate) = (self.loss, self.samples_per_s);
         let text = format!("loss {loss:.4}  {rate:.0} samples/s");
-        match self.left_s() {
-            Some(left_s) => format!("{text}  {} left", span(left_s)),
+        match self.remaining_s() {
+            Some(remaining_s) => format!("{text}  {} left", format_duration(remaining_s)),
             None => text,
         }
     }
 
-    fn left_s(&self) -> Option<f64> {
-        let left = self.total.checked_sub(self.step).filter(|left| *left > 0)?;
+    fn remaining_s(&self) -> Option<f64> {
+        let remaining_steps = self
+            .total
+            .checked_sub(self.step)
+            .filter(|remaining_steps| *remaining_steps > 0)?;
         #[expect(clippy::cast_precision_loss, reason = "the estimate is only displayed")]
-        let left = left as f64;
-        Some(left * self.step_s?)
+        let remaining_steps = remaining_steps as f64;
+        Some(remaining_steps * self.step_s?)
     }
 }
 
 /// Formats a duration in its two largest units.
-fn span(seconds: f64) -> String {
+fn format_duration(seconds: f64) -> String {
     const UNITS: [(u64, &str); 4] = [(86_400, "d"), (3_600, "h"), (60, "min"), (1, "s")];
     #[expect(
         clippy::cast_possible_truncation,
@@ -93,8 +97,8 @@ fn span(seconds: f64) -> String {
     let (unit, name) = UNITS[largest];
     let (number, rest) = (seconds / unit, seconds % unit);
     match UNITS.get(largest + 1) {
-        Some((unit, lesser)) if rest >= *unit => {
-            format!("{number} {name} {} {lesser}", rest / unit)
+        Some((unit, smaller_name)) if rest >= *unit => {
+            format!("{number} {name} {} {smaller_name}", rest / unit)
         }
         _ => format!("{number} {name}"),
     }
@@ -124,7 +128,7 @@ mod tests {
             (10_000, 220.0),
             (10_001, 279.0),
         ]
-        .map(|(number, time)| progress.take(&step(number, time)));
+        .map(|(number, time)| progress.record(&step(number, time)));
         assert_eq!(due, [false, false, true, false, true, false]);
         assert_eq!(
             progress.line(),
@@ -135,7 +139,10 @@ mod tests {
 
     #[test]
     fn duration_uses_its_two_largest_units() {
-        let spans = [0.2, 59.0, 60.0, 119.5, 3_600.0, 90_061.0].map(span);
-        assert_eq!(spans, ["1 s", "59 s", "1 min", "2 min", "1 h", "1 d 1 h"]);
+        let durations = [0.2, 59.0, 60.0, 119.5, 3_600.0, 90_061.0].map(format_duration);
+        assert_eq!(
+            durations,
+            ["1 s", "59 s", "1 min", "2 min", "1 h", "1 d 1 h"]
+        );
     }
 }

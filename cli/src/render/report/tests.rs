@@ -12,7 +12,7 @@ fn summary_shows_the_final_state_and_results() {
     let event: Event = serde_json::from_str(json).unwrap();
     let mut formatter = EventFormatter {
         num_lost: 1,
-        evaluated: Some(100),
+        last_evaluated_step: Some(100),
         ..EventFormatter::default()
     };
     let text = formatter.lines(&event).join("\n");
@@ -54,7 +54,7 @@ fn step(number: u64) -> String {
 }
 
 /// Returns the line printed for the event with these fields.
-fn line_of(fields: &str) -> Option<String> {
+fn event_line(fields: &str) -> Option<String> {
     describe(&event(fields).what)
 }
 
@@ -95,14 +95,14 @@ fn notable_events_get_one_line_each() {
              disk full",
         ),
     ] {
-        assert_eq!(line_of(fields).as_deref(), Some(text));
+        assert_eq!(event_line(fields).as_deref(), Some(text));
     }
 }
 
 #[test]
 fn submission_from_step_zero_prints_nothing() {
     assert_eq!(
-        line_of(r#""event":"submitted","from_step":0,"workers":2"#),
+        event_line(r#""event":"submitted","from_step":0,"workers":2"#),
         None
     );
 }
@@ -141,18 +141,18 @@ fn earlier_evaluation_is_shown_with_its_step() {
     let mut formatter = EventFormatter::default();
     let mut lines = |fields: &str| formatter.lines(&event(fields));
     lines(r#""event":"evaluated","step":50,"metrics":{"accuracy":0.86}"#);
-    let end = lines(
+    let summary = lines(
         r#""event":"finished","state":"interrupted","step":85,"steps_run":85,"arena_hash":"",
         "optimizer_hash":"","trace":"","metrics":{"accuracy":0.86},"goodput":1.0,"wall_s":1.0,"reason":"",
         "path":"""#,
     );
-    assert_eq!(end[0], "digits interrupted at step 85");
-    assert_eq!(end[1], "validation  accuracy 86.00 %, at step 50");
+    assert_eq!(summary[0], "digits interrupted at step 85");
+    assert_eq!(summary[1], "validation  accuracy 86.00 %, at step 50");
 }
 
 #[test]
 fn failure_to_learn_is_reported_only_for_completed_runs() {
-    let learned = |state: &str, loss: f64| {
+    let has_warning = |state: &str, loss: f64| {
         let json = format!(
             r#"{{"time":1.0,"job":"digits","history":1,"event":"finished","state":"{state}","step":9,
             "steps_run":9,"arena_hash":"","optimizer_hash":"","trace":"","metrics":{{"loss":{loss}}},
@@ -163,8 +163,8 @@ fn failure_to_learn_is_reported_only_for_completed_runs() {
             .iter()
             .any(|line| line.starts_with("warning     the model learned nothing"))
     };
-    assert!(learned("completed", 2.31));
-    assert!(!learned("completed", 0.1) && !learned("interrupted", 2.31));
+    assert!(has_warning("completed", 2.31));
+    assert!(!has_warning("completed", 0.1) && !has_warning("interrupted", 2.31));
 }
 
 #[test]
@@ -172,12 +172,12 @@ fn run_that_fails_after_its_last_checkpoint_shows_both_steps() {
     let mut formatter = EventFormatter::default();
     let mut lines = |fields: &str| formatter.lines(&event(fields));
     lines(&step(12));
-    let end = lines(
+    let summary = lines(
         r#""event":"finished","state":"failed","step":10,"steps_run":12,"arena_hash":"",
         "optimizer_hash":"","trace":"","metrics":{},"goodput":1.0,"wall_s":1.0,"reason":"NaN","path":"/c""#,
     );
-    assert_eq!(end[0], "digits failed at step 12: NaN");
-    assert_eq!(end.last().unwrap(), "checkpoint  /c (step 10)");
+    assert_eq!(summary[0], "digits failed at step 12: NaN");
+    assert_eq!(summary.last().unwrap(), "checkpoint  /c (step 10)");
 }
 
 #[test]
@@ -187,18 +187,18 @@ fn resubmission_resets_progress_and_lost_ranks() {
     lines(&step(99));
     lines(r#""event":"lost","rank":0,"worker":"a","reason":"it was killed""#);
     lines(r#""event":"submitted","from_step":0"#);
-    let end = lines(
+    let summary = lines(
         r#""event":"finished","state":"cancelled","step":0,"steps_run":0,"arena_hash":"",
         "optimizer_hash":"","trace":"","metrics":{},"goodput":1.0,"wall_s":1.0,"reason":"","path":"""#,
     );
-    assert_eq!(end[0], "digits cancelled at step 0");
-    assert!(!end.concat().contains("lost"), "{end:#?}");
+    assert_eq!(summary[0], "digits cancelled at step 0");
+    assert!(!summary.concat().contains("lost"), "{summary:#?}");
 }
 
 #[test]
 fn program_reports_restarts_but_not_its_first_start() {
     let lines = |generation: u64| {
-        EventFormatter::of_program().lines(&event(&format!(
+        EventFormatter::for_program().lines(&event(&format!(
             r#""event":"generation","generation":{generation},"world_size":2,"from_step":0,"reason":"why""#
         )))
     };

@@ -79,7 +79,7 @@ fn job_is_shown_with_its_ranks_checkpoints_and_worlds() {
          data 0.0 % (0.0 s), queued 25.0 % (2.5 s)\n\
          worker b is excluded from the job: rank 1 computed wrong results\n\
          \n\
-         RANK  WORKER  PID  STATE    SHARDS  COMPUTE  AWAITED\n\
+         RANK  WORKER  PID  STATE    SHARDS  COMPUTE  BLOCKING OTHERS\n\
          0     a       77   running  0..8    12.0 ms\n\
          rank 0 on a is a straggler: computing takes 2.3 times as long as on the other ranks\n\
          \n\

@@ -24,7 +24,7 @@ const DROP_ALL: [SockFilter; 1] = [SockFilter::new(0x06, 0, 0, 0)];
 #[derive(Debug)]
 pub(super) struct Process {
     pid: u32,
-    process: OwnedFd,
+    pidfd: OwnedFd,
 }
 
 /// A network partition. The links are restored on drop.
@@ -32,7 +32,7 @@ pub(super) struct Process {
 pub(super) struct Partition {
     sockets: Vec<FilteredSocket>,
     /// The inodes of all sockets filtered so far.
-    known: BTreeSet<u64>,
+    filtered_inodes: BTreeSet<u64>,
 }
 
 /// A socket with a filter that is removed on drop.
@@ -41,7 +41,7 @@ struct FilteredSocket(Socket);
 
 /// One end of a link.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum End {
+enum Endpoint {
     Address(SocketAddr),
     /// A rank that shares memory with the other end.
     Process(u32),
@@ -51,16 +51,16 @@ enum End {
 struct Link {
     inode: u64,
     socket: Socket,
-    local: End,
+    local: Endpoint,
     /// `None` for a listening socket.
-    peer: Option<End>,
+    peer: Option<Endpoint>,
 }
 
 impl Process {
     /// Opens the process with this id, if it exists.
     pub(super) fn open(pid: u32) -> Option<Self> {
-        let process = pidfd_open(raw(pid)?, PidfdFlags::empty()).ok()?;
-        Some(Self { pid, process })
+        let pidfd = pidfd_open(to_pid(pid)?, PidfdFlags::empty()).ok()?;
+        Some(Self { pid, pidfd })
     }
 
     /// Returns the process's connected and listening sockets.
@@ -71,12 +71,12 @@ impl Process {
             return Ok(links);
         };
         for file in files.flatten() {
-            let Some(inode) = inode_of(&file.path()) else {
+            let Some(inode) = socket_inode(&file.path()) else {
                 continue;
             };
-            let number = file.file_name().to_str().and_then(|name| name.parse().ok());
-            let Some(number) = number else { continue };
-            match pidfd_getfd(self.process.as_fd(), number, PidfdGetfdFlags::empty()) {
+            let fd = file.file_name().to_str().and_then(|name| name.parse().ok());
+            let Some(fd) = fd else { continue };
+            match pidfd_getfd(self.pidfd.as_fd(), fd, PidfdGetfdFlags::empty()) {
                 Ok(socket) => links.extend(Link::new(self.pid, inode, Socket::from(socket))),
                 // The file was closed, or the process exited, after the directory was read.
                 Err(Errno::BADF | Errno::SRCH) => {}
@@ -88,12 +88,12 @@ impl Process {
 }
 
 /// Converts a process id to the type that system calls take.
-pub(super) fn raw(pid: u32) -> Option<Pid> {
+pub(super) fn to_pid(pid: u32) -> Option<Pid> {
     Pid::from_raw(i32::try_from(pid).ok()?)
 }
 
 /// Returns the inode of a `/proc/PID/fd` entry if it is a socket.
-fn inode_of(file: &std::path::Path) -> Option<u64> {
+fn socket_inode(file: &std::path::Path) -> Option<u64> {
     let link = std::fs::read_link(file).ok()?;
     let number = link.to_str()?.strip_prefix("socket:[")?.strip_suffix(']')?;
     number.parse().ok()
@@ -105,15 +105,15 @@ impl Link {
             Type::STREAM => {
                 let peer = socket.peer_addr().ok().and_then(|peer| peer.as_socket());
                 (
-                    End::Address(socket.local_addr().ok()?.as_socket()?),
-                    peer.map(End::Address),
+                    Endpoint::Address(socket.local_addr().ok()?.as_socket()?),
+                    peer.map(Endpoint::Address),
                 )
             }
             Type::SEQPACKET => {
                 let peer = getsockopt(socket.as_raw_fd(), PeerCredentials).ok()?;
                 (
-                    End::Process(pid),
-                    Some(End::Process(peer.pid().cast_unsigned())),
+                    Endpoint::Process(pid),
+                    Some(Endpoint::Process(peer.pid().cast_unsigned())),
                 )
             }
             _ => return None,
@@ -128,27 +128,33 @@ impl Link {
 }
 
 impl Partition {
-    /// Cuts all remaining links between `inside` and any other process. `others` lists the possible
-    /// local peers of those links.
-    pub(super) fn extend(&mut self, inside: &[Process], others: &[Process]) -> Result<(), String> {
-        let all = |processes: &[Process]| {
+    /// Cuts all remaining links between `isolated` and any other process. `others` lists the
+    /// possible local peers of those links.
+    pub(super) fn extend(
+        &mut self,
+        isolated: &[Process],
+        others: &[Process],
+    ) -> Result<(), String> {
+        let collect_links = |processes: &[Process]| {
             let links = processes.iter().map(Process::links);
             let links: Result<Vec<Vec<Link>>, Errno> = links.collect();
             links.map(|links| links.into_iter().flatten().collect::<Vec<Link>>())
         };
-        let mine = all(inside).map_err(explain)?;
-        let ends: BTreeSet<End> = mine.iter().map(|link| link.local).collect();
-        // Keep internal connections, which have both ends in `mine`. Keep listening sockets too:
-        // they accept internal connections, and each accepted connection has a separate socket.
+        let isolated_links = collect_links(isolated).map_err(describe_error)?;
+        let local_endpoints: BTreeSet<Endpoint> =
+            isolated_links.iter().map(|link| link.local).collect();
+        // Keep internal connections, which have both ends in `isolated_links`. Keep listening
+        // sockets too: they accept internal connections, and each accepted connection has a
+        // separate socket.
         let mut cut_addresses = BTreeSet::new();
-        for link in mine {
+        for link in isolated_links {
             let Some(peer) = link.peer else { continue };
-            if !ends.contains(&peer) {
+            if !local_endpoints.contains(&peer) {
                 cut_addresses.insert(link.local);
                 self.filter(link)?;
             }
         }
-        for link in all(others).map_err(explain)? {
+        for link in collect_links(others).map_err(describe_error)? {
             if link.peer.is_some_and(|peer| cut_addresses.contains(&peer)) {
                 self.filter(link)?;
             }
@@ -162,9 +168,9 @@ impl Partition {
     }
 
     fn filter(&mut self, link: Link) -> Result<(), String> {
-        if self.known.insert(link.inode) {
-            let attached = link.socket.attach_filter(&DROP_ALL);
-            attached.map_err(|error| format!("cannot attach a socket filter: {error}"))?;
+        if self.filtered_inodes.insert(link.inode) {
+            let result = link.socket.attach_filter(&DROP_ALL);
+            result.map_err(|error| format!("cannot attach a socket filter: {error}"))?;
             self.sockets.push(FilteredSocket(link.socket));
         }
         Ok(())
@@ -178,14 +184,14 @@ impl Drop for FilteredSocket {
     }
 }
 
-fn explain(error: Errno) -> String {
-    let what = "cannot access the sockets of another process";
+fn describe_error(error: Errno) -> String {
+    let context = "cannot access the sockets of another process";
     match error {
         Errno::PERM | Errno::ACCESS => format!(
-            "{what}: this user may not trace it; run as root, or as the same user with \
+            "{context}: this user may not trace it; run as root, or as the same user with \
              /proc/sys/kernel/yama/ptrace_scope set to 0"
         ),
-        Errno::NOSYS => format!("{what}: Linux 5.6 or later is required"),
-        error => format!("{what}: {error}"),
+        Errno::NOSYS => format!("{context}: Linux 5.6 or later is required"),
+        error => format!("{context}: {error}"),
     }
 }

@@ -13,7 +13,7 @@ impl Rng {
         Self(seed)
     }
 
-    fn next(&mut self) -> u64 {
+    fn next_u64(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut z = self.0;
         z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -23,41 +23,41 @@ impl Rng {
 
     /// Returns a uniform sample from `[0, 1)`.
     #[expect(clippy::cast_precision_loss, reason = "53 bits fit")]
-    fn fraction(&mut self) -> f64 {
-        (self.next() >> 11) as f64 / (1_u64 << 53) as f64
+    fn next_f64(&mut self) -> f64 {
+        (self.next_u64() >> 11) as f64 / (1_u64 << 53) as f64
     }
 
     /// Samples a delay from an exponential distribution with this mean.
-    pub(super) fn wait(&mut self, mean: Duration) -> Duration {
+    pub(super) fn exponential_delay(&mut self, mean: Duration) -> Duration {
         // The fraction is below 1, so the logarithm is finite: at most 37 times the mean.
-        mean.mul_f64(-(1.0 - self.fraction()).ln())
+        mean.mul_f64(-(1.0 - self.next_f64()).ln())
     }
 
-    /// Samples a duration uniformly between zero and `most`.
-    pub(super) fn up_to(&mut self, most: Duration) -> Duration {
-        most.mul_f64(self.fraction())
+    /// Samples a duration uniformly between zero and `max`.
+    pub(super) fn uniform_duration(&mut self, max: Duration) -> Duration {
+        max.mul_f64(self.next_f64())
     }
 
-    fn below(&mut self, len: usize) -> usize {
+    fn random_index(&mut self, len: usize) -> usize {
         // The modulo bias is below 2^-50 for lengths this small.
-        usize::try_from(self.next() % len.max(1) as u64).unwrap_or_default()
+        usize::try_from(self.next_u64() % len.max(1) as u64).unwrap_or_default()
     }
 
     /// Picks a process kind uniformly, then a process of that kind. Otherwise the single
     /// coordinator would rarely be picked among a job's many ranks.
-    pub(super) fn victim(&mut self, mut victims: Vec<Victim>) -> Option<Victim> {
+    pub(super) fn choose_victim(&mut self, mut victims: Vec<Victim>) -> Option<Victim> {
         let mut kinds: Vec<ProcessKind> = victims.iter().map(|victim| victim.kind).collect();
         kinds.sort_unstable();
         kinds.dedup();
-        let kind = *kinds.get(self.below(kinds.len()))?;
+        let kind = *kinds.get(self.random_index(kinds.len()))?;
         victims.retain(|victim| victim.kind == kind);
-        self.one_of(victims)
+        self.choose(victims)
     }
 
     /// Picks one element uniformly.
-    pub(super) fn one_of<T>(&mut self, mut all: Vec<T>) -> Option<T> {
-        let index = self.below(all.len());
-        (index < all.len()).then(|| all.swap_remove(index))
+    pub(super) fn choose<T>(&mut self, mut items: Vec<T>) -> Option<T> {
+        let index = self.random_index(items.len());
+        (index < items.len()).then(|| items.swap_remove(index))
     }
 }
 
@@ -67,24 +67,26 @@ mod tests {
 
     #[test]
     fn sequence_depends_only_on_the_seed() {
-        let draw = |seed| {
+        let sample = |seed| {
             let mut rng = Rng::new(seed);
-            [(); 4].map(|()| rng.wait(Duration::from_secs(2)))
+            [(); 4].map(|()| rng.exponential_delay(Duration::from_secs(2)))
         };
-        assert_eq!(draw(7), draw(7));
-        assert_ne!(draw(7), draw(8));
+        assert_eq!(sample(7), sample(7));
+        assert_ne!(sample(7), sample(8));
     }
 
     #[test]
     fn delays_have_the_requested_mean() {
-        const NUM: u32 = 20_000;
+        const NUM_SAMPLES: u32 = 20_000;
         let (mut rng, mean) = (Rng::new(1), Duration::from_secs(2));
-        let waits: Vec<Duration> = (0..NUM).map(|_| rng.wait(mean)).collect();
-        let average = waits.iter().sum::<Duration>().as_secs_f64() / f64::from(NUM);
+        let delays: Vec<Duration> = (0..NUM_SAMPLES)
+            .map(|_| rng.exponential_delay(mean))
+            .collect();
+        let average = delays.iter().sum::<Duration>().as_secs_f64() / f64::from(NUM_SAMPLES);
         // The standard error is 2 s / sqrt(20000) = 0.014 s. Allow five times that.
         assert!((average - 2.0).abs() < 0.071, "{average}");
         // 1/e of an exponential distribution is above its mean.
-        let num_above = waits.iter().filter(|wait| **wait > mean).count();
+        let num_above = delays.iter().filter(|delay| **delay > mean).count();
         assert!((7_000..7_716).contains(&num_above), "{num_above}");
     }
 }

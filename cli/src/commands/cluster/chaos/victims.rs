@@ -10,7 +10,7 @@ use muster_proto::v1;
 use rustix::io::Errno;
 use rustix::process::{PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 
-use super::links::{Process, raw};
+use super::links::{Process, to_pid};
 use crate::failure::Failure;
 
 /// The kinds of processes that can be targeted.
@@ -39,7 +39,7 @@ pub(super) struct Victim {
     pub(super) pid: u32,
     /// A display name, such as `rank 1 on b`.
     pub(super) name: String,
-    process: OwnedFd,
+    pidfd: OwnedFd,
 }
 
 /// The processes of a local worker, and their possible peers.
@@ -50,14 +50,14 @@ pub(super) struct WorkerProcesses {
     /// The process id of the worker daemon, or of a rank if the daemon is unknown.
     pub(super) pid: u32,
     /// The daemon and its ranks.
-    pub(super) inside: Vec<Process>,
+    pub(super) isolated: Vec<Process>,
     /// The processes of other workers, and the coordinator.
     pub(super) others: Vec<Process>,
 }
 
 /// A stopped process, which is resumed on drop.
 #[derive(Debug)]
-pub(super) struct Stopped<'a>(&'a Victim);
+pub(super) struct ResumeGuard<'a>(&'a Victim);
 
 /// Returns the job's local processes of the given kinds, in an order that depends only on the job.
 /// `coordinator` is the leader's process id if it runs on this machine.
@@ -67,19 +67,19 @@ pub(super) fn victims(
     coordinator: Option<u32>,
 ) -> Vec<Victim> {
     let mut victims: Vec<Victim> = Vec::new();
-    let wants = |kind| kinds.contains(&kind);
-    for (found, worker) in ranks(job) {
-        let daemon = daemon_of(found.pid).filter(|_| wants(ProcessKind::Worker));
-        if wants(ProcessKind::Rank) {
-            victims.push(found);
+    let is_targeted = |kind| kinds.contains(&kind);
+    for (rank_process, worker) in ranks(job) {
+        let daemon = daemon_pid(rank_process.pid).filter(|_| is_targeted(ProcessKind::Worker));
+        if is_targeted(ProcessKind::Rank) {
+            victims.push(rank_process);
         }
-        let is_new = |pid: &u32| victims.iter().all(|known| known.pid != *pid);
+        let is_new = |pid: &u32| victims.iter().all(|victim| victim.pid != *pid);
         if let Some(daemon) = daemon.filter(is_new) {
             let name = format!("worker {worker}");
             victims.extend(Victim::find(ProcessKind::Worker, daemon, name, None));
         }
     }
-    if let Some(coordinator) = coordinator.filter(|_| wants(ProcessKind::Coordinator)) {
+    if let Some(coordinator) = coordinator.filter(|_| is_targeted(ProcessKind::Coordinator)) {
         let name = "the coordinator".to_owned();
         victims.extend(Victim::find(
             ProcessKind::Coordinator,
@@ -94,24 +94,27 @@ pub(super) fn victims(
 /// Returns the workers that run ranks of the job on this machine, sorted by name.
 pub(super) fn workers(job: &v1::JobView, coordinator: Option<u32>) -> Vec<WorkerProcesses> {
     let mut pids: BTreeMap<&str, Vec<u32>> = BTreeMap::new();
-    for (found, worker) in ranks(job) {
+    for (rank_process, worker) in ranks(job) {
         let name = || format!("worker {worker}");
-        let daemon = daemon_of(found.pid);
+        let daemon = daemon_pid(rank_process.pid);
         let daemon = daemon.and_then(|pid| Victim::find(ProcessKind::Worker, pid, name(), None));
-        let of_worker = pids.entry(worker).or_default();
+        let worker_pids = pids.entry(worker).or_default();
         // The daemon comes first, because the first process id is the one displayed.
         let daemon = daemon.map(|daemon| daemon.pid);
-        of_worker.extend(daemon.filter(|pid| !of_worker.contains(pid)));
-        of_worker.push(found.pid);
+        worker_pids.extend(daemon.filter(|pid| !worker_pids.contains(pid)));
+        worker_pids.push(rank_process.pid);
     }
-    let workers = pids.iter().map(|(worker, own)| {
-        let of_others = pids.iter().filter(|(other, _)| *other != worker);
-        let of_others = of_others.flat_map(|(_, pids)| pids).copied();
+    let workers = pids.iter().map(|(worker, worker_pids)| {
+        let other_pids = pids.iter().filter(|(other, _)| *other != worker);
+        let other_pids = other_pids.flat_map(|(_, pids)| pids).copied();
         WorkerProcesses {
             name: format!("worker {worker}"),
-            pid: own[0],
-            inside: own.iter().filter_map(|pid| Process::open(*pid)).collect(),
-            others: of_others
+            pid: worker_pids[0],
+            isolated: worker_pids
+                .iter()
+                .filter_map(|pid| Process::open(*pid))
+                .collect(),
+            others: other_pids
                 .chain(coordinator)
                 .filter_map(Process::open)
                 .collect(),
@@ -122,16 +125,16 @@ pub(super) fn workers(job: &v1::JobView, coordinator: Option<u32>) -> Vec<Worker
 
 /// Returns the job's local ranks followed by its standbys, each with its worker's name.
 fn ranks(job: &v1::JobView) -> impl Iterator<Item = (Victim, &str)> {
-    let of_job = Some(job.job.as_str());
+    let job_name = Some(job.job.as_str());
     let ranks = job.ranks.iter().filter_map(move |rank| {
         let name = format!("rank {} on {}", rank.rank, rank.worker);
-        let found = Victim::find(ProcessKind::Rank, rank.pid, name, of_job)?;
-        Some((found, rank.worker.as_str()))
+        let rank_process = Victim::find(ProcessKind::Rank, rank.pid, name, job_name)?;
+        Some((rank_process, rank.worker.as_str()))
     });
     let standbys = job.standbys.iter().filter_map(move |standby| {
         let name = format!("standby {} on {}", standby.process, standby.worker);
-        let found = Victim::find(ProcessKind::Rank, standby.pid, name, of_job)?;
-        Some((found, standby.worker.as_str()))
+        let rank_process = Victim::find(ProcessKind::Rank, standby.pid, name, job_name)?;
+        Some((rank_process, standby.worker.as_str()))
     });
     ranks.chain(standbys)
 }
@@ -140,17 +143,19 @@ impl Victim {
     /// Opens the process with this id if it is a `muster` process of this kind and, when `job` is
     /// given, belongs to that job.
     fn find(kind: ProcessKind, pid: u32, name: String, job: Option<&str>) -> Option<Self> {
-        let process = pidfd_open(raw(pid)?, PidfdFlags::empty()).ok()?;
-        let has_role = is_muster(&read(pid, "cmdline")?, kind.as_str())
+        let pidfd = pidfd_open(to_pid(pid)?, PidfdFlags::empty()).ok()?;
+        let has_role = is_muster(&read_proc_file(pid, "cmdline")?, kind.as_str())
             && job.is_none_or(|job| {
-                let mark = format!("MUSTER_RANK_JOB={job}");
-                read(pid, "environ").is_some_and(|all| split_at_nul(&all).any(|one| one == mark))
+                let job_variable = format!("MUSTER_RANK_JOB={job}");
+                read_proc_file(pid, "environ").is_some_and(|environ| {
+                    split_at_nul(&environ).any(|entry| entry == job_variable)
+                })
             });
         has_role.then_some(Self {
             kind,
             pid,
             name,
-            process,
+            pidfd,
         })
     }
 
@@ -160,15 +165,15 @@ impl Victim {
     }
 
     /// Stops the process until the returned value is dropped.
-    pub(super) fn stop(&self) -> Result<Stopped<'_>, Failure> {
+    pub(super) fn stop(&self) -> Result<ResumeGuard<'_>, Failure> {
         // Create the guard first, so that the process is resumed on every path.
-        let stopped = Stopped(self);
+        let stopped = ResumeGuard(self);
         self.send(Signal::STOP)?;
         Ok(stopped)
     }
 
     fn send(&self, signal: Signal) -> Result<bool, Failure> {
-        match pidfd_send_signal(&self.process, signal) {
+        match pidfd_send_signal(&self.pidfd, signal) {
             Ok(()) => Ok(true),
             Err(Errno::SRCH) => Ok(false),
             Err(error) => Err(Failure::failed(format!(
@@ -179,14 +184,14 @@ impl Victim {
     }
 }
 
-impl Drop for Stopped<'_> {
+impl Drop for ResumeGuard<'_> {
     fn drop(&mut self) {
         // The process may have been terminated in the meantime.
         let _ = self.0.send(Signal::CONT);
     }
 }
 
-fn read(pid: u32, name: &str) -> Option<String> {
+fn read_proc_file(pid: u32, name: &str) -> Option<String> {
     let bytes = std::fs::read(format!("/proc/{pid}/{name}")).ok()?;
     Some(String::from_utf8_lossy(&bytes).into_owned())
 }
@@ -205,8 +210,8 @@ fn is_muster(command: &str, role: &str) -> bool {
 
 /// Returns the process id of a rank's current worker daemon, which may differ from the one that
 /// started the rank. The id is read from the file that the rank uses to find its daemon.
-fn daemon_of(rank: u32) -> Option<u32> {
-    let environment = read(rank, "environ")?;
+fn daemon_pid(rank: u32) -> Option<u32> {
+    let environment = read_proc_file(rank, "environ")?;
     let mut variables = split_at_nul(&environment);
     let file = variables.find_map(|variable| variable.strip_prefix("MUSTER_RANK_DOOR="))?;
     // `<address> <process id> <its start time>`
@@ -234,21 +239,21 @@ mod tests {
             assert!(!is_muster(other, "rank"), "{other:?}");
         }
         // A process id that belongs to an unrelated local process: the test itself.
-        let me = v1::RankView {
+        let test_process = v1::RankView {
             pid: std::process::id(),
             ..Default::default()
         };
         let job = v1::JobView {
-            ranks: vec![me],
+            ranks: vec![test_process],
             ..Default::default()
         };
-        let all = [
+        let all_kinds = [
             ProcessKind::Rank,
             ProcessKind::Worker,
             ProcessKind::Coordinator,
         ];
         for coordinator in [Some(std::process::id()), Some(0), None] {
-            assert!(victims(&all, &job, coordinator).is_empty());
+            assert!(victims(&all_kinds, &job, coordinator).is_empty());
         }
     }
 
@@ -263,9 +268,9 @@ mod tests {
             kind: ProcessKind::Rank,
             pid,
             name: "sleep".to_owned(),
-            process: pidfd_open(raw(pid).unwrap(), PidfdFlags::empty()).unwrap(),
+            pidfd: pidfd_open(to_pid(pid).unwrap(), PidfdFlags::empty()).unwrap(),
         };
-        let is_stopped = || read(pid, "status").unwrap().contains("State:\tT");
+        let is_stopped = || read_proc_file(pid, "status").unwrap().contains("State:\tT");
         let stopped = victim.stop().unwrap();
         muster_tests::eventually(
             std::time::Duration::from_secs(10),

@@ -15,28 +15,32 @@ pub(super) fn findings(device: Device) -> Vec<Finding> {
         Err(error) => vec![Finding {
             check: "compute",
             status: Status::Fail,
-            found: error.to_string(),
-            advice: String::new(),
+            summary: error.to_string(),
+            suggestion: String::new(),
         }],
         Ok(tensors) => {
-            let checked = muster_models::smoke(&tensors);
-            let check_kernels = muster_models::check_kernels(&tensors, NUM_ELEMENTS);
-            let operations = checked.iter().map(|one| of_operation(device, one));
-            let kernels = check_kernels.iter().map(|one| of_kernel(device, one));
+            let operation_checks = muster_models::smoke(&tensors);
+            let kernel_checks = muster_models::check_kernels(&tensors, NUM_ELEMENTS);
+            let operations = operation_checks
+                .iter()
+                .map(|check| operation_finding(device, check));
+            let kernels = kernel_checks
+                .iter()
+                .map(|check| kernel_finding(device, check));
             operations.chain(kernels).collect()
         }
     }
 }
 
-fn of_operation(device: Device, checked: &Checked) -> Finding {
-    let found = match &checked.difference {
+fn operation_finding(device: Device, check: &Checked) -> Finding {
+    let summary = match &check.difference {
         Ok(difference) => format!(
             "{device}, {}: differs from the host by {difference:.1e} (tolerance {:.0e})",
-            checked.name, checked.tolerance
+            check.name, check.tolerance
         ),
-        Err(reason) => format!("{device}, {}: {reason}", checked.name),
+        Err(reason) => format!("{device}, {}: {reason}", check.name),
     };
-    let advice = match checked.is_good() {
+    let suggestion = match check.is_good() {
         true => String::new(),
         false => {
             "models that use this operation cannot train on this device; report this with the \
@@ -44,7 +48,7 @@ fn of_operation(device: Device, checked: &Checked) -> Finding {
                 .to_owned()
         }
     };
-    let status = if checked.is_good() {
+    let status = if check.is_good() {
         Status::Ok
     } else {
         Status::Fail
@@ -52,19 +56,19 @@ fn of_operation(device: Device, checked: &Checked) -> Finding {
     Finding {
         check: "operation",
         status,
-        found,
-        advice,
+        summary,
+        suggestion,
     }
 }
 
-fn of_kernel(device: Device, twin: &KernelCheck) -> Finding {
-    let name = twin.name;
-    let (status, found) = match &twin.is_same {
+fn kernel_finding(device: Device, check: &KernelCheck) -> Finding {
+    let name = check.name;
+    let (status, summary) = match &check.is_same {
         Ok(true) => (
             Status::Ok,
             format!(
                 "{device}, {name}: bitwise identical to the host, {:.1?}",
-                twin.time
+                check.time
             ),
         ),
         Ok(false) => (
@@ -73,7 +77,7 @@ fn of_kernel(device: Device, twin: &KernelCheck) -> Finding {
         ),
         Err(reason) => (Status::Fail, format!("{device}, {name}: {reason}")),
     };
-    let advice = match status {
+    let suggestion = match status {
         Status::Fail => {
             "jobs cannot run correctly on this device; report this with the versions above"
         }
@@ -82,8 +86,8 @@ fn of_kernel(device: Device, twin: &KernelCheck) -> Finding {
     Finding {
         check: "kernel",
         status,
-        found,
-        advice: advice.to_owned(),
+        summary,
+        suggestion: suggestion.to_owned(),
     }
 }
 
@@ -101,24 +105,27 @@ mod tests {
             tolerance: 1e-5,
         };
         let device = Device::Cuda(1);
-        let good = of_operation(device, &operation(Ok(1e-6)));
-        assert_eq!((good.status, good.advice.as_str()), (Status::Ok, ""));
-        for bad in [Ok(0.5), Err("no kernel".to_owned())] {
-            let bad = of_operation(device, &operation(bad));
-            assert!(bad.found.starts_with("cuda:1, relu: "), "{bad:?}");
-            assert!(bad.status == Status::Fail && !bad.advice.is_empty());
+        let passing = operation_finding(device, &operation(Ok(1e-6)));
+        assert_eq!(
+            (passing.status, passing.suggestion.as_str()),
+            (Status::Ok, "")
+        );
+        for failing in [Ok(0.5), Err("no kernel".to_owned())] {
+            let failing = operation_finding(device, &operation(failing));
+            assert!(failing.summary.starts_with("cuda:1, relu: "), "{failing:?}");
+            assert!(failing.status == Status::Fail && !failing.suggestion.is_empty());
         }
         for (is_same, status) in [
             (Ok(true), Status::Ok),
             (Ok(false), Status::Fail),
             (Err("gone".to_owned()), Status::Fail),
         ] {
-            let twin = KernelCheck {
+            let check = KernelCheck {
                 name: "hash",
                 is_same,
                 time: Duration::from_millis(3),
             };
-            assert_eq!(of_kernel(device, &twin).status, status);
+            assert_eq!(kernel_finding(device, &check).status, status);
         }
     }
 }

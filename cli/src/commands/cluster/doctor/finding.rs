@@ -1,4 +1,4 @@
-//! The result of a check: its status and advice.
+//! The result of a check: its status and a suggested fix.
 
 /// The verdict of a check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -23,50 +23,60 @@ impl Status {
 /// The result of one check.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Finding {
-    /// The name of the check.
+    /// The name of the check in JSON output.
     pub(super) check: &'static str,
     pub(super) status: Status,
-    pub(super) found: String,
+    pub(super) summary: String,
     /// A suggested fix in one sentence, or empty if none is needed.
-    pub(super) advice: String,
+    pub(super) suggestion: String,
 }
 
-pub(super) fn ok(check: &'static str, found: impl Into<String>) -> Finding {
-    finding(check, Status::Ok, found, "")
+impl Finding {
+    /// Returns the name of the check in text output.
+    pub(super) fn display_name(&self) -> &'static str {
+        match self.check {
+            "processors" => "CPUs",
+            check => check,
+        }
+    }
+}
+
+pub(super) fn ok(check: &'static str, summary: impl Into<String>) -> Finding {
+    finding(check, Status::Ok, summary, "")
 }
 
 pub(super) fn warn(
     check: &'static str,
-    found: impl Into<String>,
-    advice: impl Into<String>,
+    summary: impl Into<String>,
+    suggestion: impl Into<String>,
 ) -> Finding {
-    finding(check, Status::Warn, found, advice)
+    finding(check, Status::Warn, summary, suggestion)
 }
 
 pub(super) fn fail(
     check: &'static str,
-    found: impl Into<String>,
-    advice: impl Into<String>,
+    summary: impl Into<String>,
+    suggestion: impl Into<String>,
 ) -> Finding {
-    finding(check, Status::Fail, found, advice)
+    finding(check, Status::Fail, summary, suggestion)
 }
 
 fn finding(
     check: &'static str,
     status: Status,
-    found: impl Into<String>,
-    advice: impl Into<String>,
+    summary: impl Into<String>,
+    suggestion: impl Into<String>,
 ) -> Finding {
     Finding {
         check,
         status,
-        found: found.into(),
-        advice: advice.into(),
+        summary: summary.into(),
+        suggestion: suggestion.into(),
     }
 }
 
 /// Formats a size for display.
-pub(super) fn size(bytes: u64) -> String {
+pub(super) fn format_size(bytes: u64) -> String {
     #[expect(clippy::cast_precision_loss, reason = "one digit is shown")]
     let bytes = bytes as f64;
     match bytes {

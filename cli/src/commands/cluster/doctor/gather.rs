@@ -1,5 +1,5 @@
-//! Collects facts about this machine without evaluating them. A fact that cannot be determined is
-//! omitted or holds the error.
+//! Collects information about this machine without evaluating it. A value that cannot be determined
+//! is omitted or holds the error.
 
 use std::fs::{self, File};
 use std::io::Write as _;
@@ -13,7 +13,9 @@ use muster_worker::devices::{self, Inventory};
 use muster_worker::memory::Memory;
 use rustix::process::{Resource, getrlimit};
 
-use super::facts::{Clock, Disk, Drift, Facts, Gpus, Limits, Peer, PeerLink, System};
+use super::machine_info::{
+    Clock, ClockOffset, Disk, Gpus, Limits, MachineInfo, Peer, PeerLink, System,
+};
 use crate::failure::Failure;
 
 /// The timeout for network requests.
@@ -33,14 +35,14 @@ pub(super) async fn gather(
     folder: &Path,
     coordinators: &[String],
     peers: &[String],
-) -> Result<Facts, Failure> {
+) -> Result<MachineInfo, Failure> {
     let coordinator = match coordinators {
         [] => None,
-        named => Some(drift(named).await),
+        addresses => Some(measure_clock_offset(addresses).await),
     };
     let (folder, peers) = (folder.to_owned(), peers.to_vec());
     // Loading libraries and waiting for disks and connections would block a runtime thread.
-    let gathered = tokio::task::spawn_blocking(move || Facts {
+    let task = tokio::task::spawn_blocking(move || MachineInfo {
         system: system(),
         gpus: Gpus {
             has_cuda: cfg!(feature = "cuda"),
@@ -53,30 +55,29 @@ pub(super) async fn gather(
             is_synchronized: is_synchronized(),
             coordinator,
         },
-        peers: peers.into_iter().map(peer).collect(),
+        peers: peers.into_iter().map(probe_peer).collect(),
         limits: limits(),
     });
-    gathered
-        .await
+    task.await
         .map_err(|error| Failure::failed(format!("cannot inspect this machine: {error}")))
 }
 
 fn system() -> System {
     let uname = rustix::system::uname();
     let release = fs::read_to_string("/etc/os-release").unwrap_or_default();
-    let pretty = release
+    let pretty_name = release
         .lines()
         .find_map(|line| line.strip_prefix("PRETTY_NAME="));
     let cpuinfo = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
     let field = |names: &[&str]| {
         let mut lines = cpuinfo.lines().filter_map(|line| line.split_once(':'));
-        let found = lines.find(|(name, _)| names.contains(&name.trim()));
-        found.map_or_else(String::new, |(_, value)| value.trim().to_owned())
+        let entry = lines.find(|(name, _)| names.contains(&name.trim()));
+        entry.map_or_else(String::new, |(_, value)| value.trim().to_owned())
     };
     let flags = field(&["flags", "Features"]);
     let flags: Vec<&str> = flags.split_whitespace().collect();
     System {
-        name: pretty.map_or_else(
+        name: pretty_name.map_or_else(
             || uname.sysname().to_string_lossy().into_owned(),
             |name| name.trim_matches('"').to_owned(),
         ),
@@ -96,29 +97,29 @@ fn system() -> System {
 fn disk(folder: &Path) -> Disk {
     // Do not create the directory. If it is missing, it will be on the same disk as its nearest
     // ancestor.
-    let there = folder.ancestors().find(|path| path.is_dir());
-    let there = there.unwrap_or(Path::new("/"));
-    let system = rustix::fs::statfs(there).ok();
-    let free = rustix::fs::statvfs(there).ok();
+    let existing_dir = folder.ancestors().find(|path| path.is_dir());
+    let existing_dir = existing_dir.unwrap_or(Path::new("/"));
+    let system = rustix::fs::statfs(existing_dir).ok();
+    let free = rustix::fs::statvfs(existing_dir).ok();
     Disk {
-        folder: there.to_owned(),
+        folder: existing_dir.to_owned(),
         #[expect(
             clippy::cast_sign_loss,
             reason = "file system magic numbers are 32-bit patterns"
         )]
         magic: system.map(|system| (system.f_type as u64) & 0xffff_ffff),
         free_bytes: free.map(|free| free.f_bavail.saturating_mul(free.f_frsize)),
-        sync_us: sync_us(there).map_err(|error| error.to_string()),
+        sync_us: measure_sync_us(existing_dir).map_err(|error| error.to_string()),
     }
 }
 
 /// Measures the median latency of a synced 4 KiB write, using a temporary file.
-fn sync_us(folder: &Path) -> std::io::Result<u64> {
+fn measure_sync_us(folder: &Path) -> std::io::Result<u64> {
     let path = folder.join(format!(".muster-doctor-{}", std::process::id()));
     let file = File::create_new(&path)?;
-    let timed = time_syncs(&file);
+    let latency = time_syncs(&file);
     fs::remove_file(&path)?;
-    timed
+    latency
 }
 
 fn time_syncs(mut file: &File) -> std::io::Result<u64> {
@@ -143,10 +144,10 @@ fn is_synchronized() -> Option<bool> {
     if Path::new("/run/systemd/timesync/synchronized").exists() {
         return Some(true);
     }
-    let asked = Command::new("timedatectl")
+    let output = Command::new("timedatectl")
         .args(["show", "--property=NTPSynchronized", "--value"])
         .output();
-    match String::from_utf8_lossy(&asked.ok()?.stdout).trim() {
+    match String::from_utf8_lossy(&output.ok()?.stdout).trim() {
         "yes" => Some(true),
         "no" => Some(false),
         _ => None,
@@ -154,34 +155,34 @@ fn is_synchronized() -> Option<bool> {
 }
 
 /// Measures how far this clock is ahead of the leading coordinator's.
-async fn drift(coordinators: &[String]) -> Result<Drift, String> {
+async fn measure_clock_offset(coordinators: &[String]) -> Result<ClockOffset, String> {
     let options = Options {
         timeout: TIMEOUT,
         advice: "check that this is a coordinator's address".to_owned(),
         ..Options::default()
     };
-    let text = |error: Error| error.to_string();
-    let client = Client::new(coordinators.to_vec(), options).map_err(text)?;
+    let to_message = |error: Error| error.to_string();
+    let client = Client::new(coordinators.to_vec(), options).map_err(to_message)?;
     // The first request finds the leader and connects. Only the second is timed.
-    client.nodes().await.map_err(text)?;
+    client.nodes().await.map_err(to_message)?;
     let start = Instant::now();
-    let before = SystemTime::now();
-    let reply = client.nodes().await.map_err(text)?;
-    let half = start.elapsed() / 2;
+    let sent_at = SystemTime::now();
+    let reply = client.nodes().await.map_err(to_message)?;
+    let half_round_trip = start.elapsed() / 2;
     if reply.now_ms == 0 {
         return Err("the coordinator is an older build that does not report its time".to_owned());
     }
-    let middle = before + half;
-    let middle = middle.duration_since(SystemTime::UNIX_EPOCH);
-    let middle_ms = middle.unwrap_or_default().as_millis();
+    let midpoint = sent_at + half_round_trip;
+    let midpoint = midpoint.duration_since(SystemTime::UNIX_EPOCH);
+    let midpoint_ms = midpoint.unwrap_or_default().as_millis();
     let signed = |ms: u128| i64::try_from(ms).unwrap_or(i64::MAX);
-    Ok(Drift {
-        ms: signed(middle_ms).saturating_sub(signed(u128::from(reply.now_ms))),
-        uncertain_ms: u64::try_from(half.as_millis()).unwrap_or(u64::MAX) + 1,
+    Ok(ClockOffset {
+        ms: signed(midpoint_ms).saturating_sub(signed(u128::from(reply.now_ms))),
+        uncertainty_ms: u64::try_from(half_round_trip.as_millis()).unwrap_or(u64::MAX) + 1,
     })
 }
 
-fn peer(address: String) -> Peer {
+fn probe_peer(address: String) -> Peer {
     let link = connect(&address);
     Peer { address, link }
 }
@@ -190,15 +191,16 @@ fn connect(address: &str) -> Result<PeerLink, String> {
     let mut addresses = address
         .to_socket_addrs()
         .map_err(|error| error.to_string())?;
-    let to = addresses
+    let target = addresses
         .next()
         .ok_or("the name does not resolve to an address")?;
     let mut link: Option<PeerLink> = None;
     for _ in 0..NUM_CONNECTIONS {
         let start = Instant::now();
-        let stream = TcpStream::connect_timeout(&to, TIMEOUT).map_err(|error| error.to_string())?;
+        let stream =
+            TcpStream::connect_timeout(&target, TIMEOUT).map_err(|error| error.to_string())?;
         let connect_us = micros(start.elapsed());
-        let mtu = match to.is_ipv4() {
+        let mtu = match target.is_ipv4() {
             true => rustix::net::sockopt::ip_mtu(&stream),
             false => rustix::net::sockopt::ipv6_mtu(&stream),
         };

@@ -12,10 +12,10 @@ use muster_rank::nccl::{CheckOptions, Options, check, check_rank};
 use super::finding::{Finding, Status};
 use crate::failure::{Failure, Outcome};
 use crate::render::output::print_lines;
-use crate::startup::OWN_PROGRAM;
+use crate::startup::CURRENT_EXE;
 
 /// The time limit for the whole check, with a margin for a slow network.
-const DEADLINE: Duration = Duration::from_secs(300);
+const TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Run one rank of the NCCL self-check (started by `muster doctor --nccl`)
 #[derive(Debug, Args)]
@@ -45,11 +45,11 @@ impl NcclRank {
 /// Runs the self-check with `size` ranks, assigned to `devices` round-robin.
 pub(super) fn findings(size: u32, devices: &[u32]) -> Vec<Finding> {
     let result = run(size, devices);
-    let finding = |status, found: String, advice: &str| Finding {
+    let finding = |status, summary: String, suggestion: &str| Finding {
         check: "nccl",
         status,
-        found,
-        advice: advice.to_owned(),
+        summary,
+        suggestion: suggestion.to_owned(),
     };
     match result {
         Ok(lines) => lines
@@ -68,30 +68,30 @@ fn run(size: u32, devices: &[u32]) -> anyhow::Result<Vec<String>> {
     if devices.is_empty() {
         bail!("no GPU is available for the ranks");
     }
-    let is_shared = devices.len() < size as usize;
+    let shares_gpus = devices.len() < size as usize;
     let command = |rank: RankId, address: SocketAddr| {
         let device = devices[rank.0 as usize % devices.len()];
         let numbers = [rank.0, size].map(|number| number.to_string());
-        let mut command = Command::new(OWN_PROGRAM);
+        let mut command = Command::new(CURRENT_EXE);
         command.arg("nccl-rank").args(numbers);
         command.arg(address.to_string()).arg(device.to_string());
         command
     };
-    let ended = check(size, is_shared, DEADLINE, command).context("run the ranks")?;
+    let exited_ranks = check(size, shares_gpus, TIMEOUT, command).context("run the ranks")?;
     let mut lines = Vec::new();
-    let mut failed = Vec::new();
-    for rank in ended {
+    let mut errors = Vec::new();
+    for rank in exited_ranks {
         lines.extend(rank.output.lines().map(str::to_owned));
         // The self-check kills the last rank.
         let is_victim = size > 1 && rank.rank.0 == size - 1 && rank.status.code().is_none();
         if !rank.status.success() && !is_victim {
-            failed.push(format!("rank {} failed with {}", rank.rank, rank.status));
+            errors.push(format!("rank {} failed with {}", rank.rank, rank.status));
         }
     }
-    if failed.is_empty() {
+    if errors.is_empty() {
         Ok(lines)
     } else {
-        lines.extend(failed);
+        lines.extend(errors);
         bail!(lines.join("; "))
     }
 }

@@ -5,14 +5,16 @@ use muster_cluster::command::NumericsClass;
 use muster_worker::devices::{Driver, Gpu, Inventory, Libdevice, Library};
 use muster_worker::memory::{Limit, Memory};
 
-use super::facts::{Clock, Disk, Drift, Facts, Gpus, Limits, Peer, PeerLink, System};
+use super::checks::run_checks;
 use super::finding::{Finding, Status};
-use super::judge::judge;
-use super::{as_json, as_text};
+use super::machine_info::{
+    Clock, ClockOffset, Disk, Gpus, Limits, MachineInfo, Peer, PeerLink, System,
+};
+use super::{to_json, to_text};
 
 /// Returns a healthy machine without a GPU.
-fn plain() -> Facts {
-    Facts {
+fn cpu_machine() -> MachineInfo {
+    MachineInfo {
         system: System {
             name: "Debian GNU/Linux 13 (trixie)".to_owned(),
             kernel: "6.12.0".to_owned(),
@@ -67,7 +69,7 @@ fn plain() -> Facts {
 }
 
 /// Returns a healthy machine with two GPUs and all their libraries.
-fn with_gpus() -> Facts {
+fn gpu_machine() -> MachineInfo {
     let gpu = |uuid: &str, other: &str| Gpu {
         name: "NVIDIA H200".to_owned(),
         uuid: uuid.to_owned(),
@@ -80,14 +82,14 @@ fn with_gpus() -> Facts {
         ..Gpu::default()
     };
     let all = vec![gpu("GPU-a", "GPU-b"), gpu("GPU-b", "GPU-a")];
-    let mut facts = plain();
-    for library in &mut facts.gpus.libraries {
+    let mut info = cpu_machine();
+    for library in &mut info.gpus.libraries {
         library.loaded = Some(format!("/usr/lib/{}.so", library.name).into());
         library.version = (library.name == "libnccl").then(|| "2.28.9".to_owned());
     }
-    facts.gpus.has_cuda = true;
-    facts.gpus.libdevice.found = Some("/usr/local/cuda/nvvm/libdevice/libdevice.10.bc".into());
-    facts.gpus.inventory = Inventory {
+    info.gpus.has_cuda = true;
+    info.gpus.libdevice.found = Some("/usr/local/cuda/nvvm/libdevice/libdevice.10.bc".into());
+    info.gpus.inventory = Inventory {
         driver: Some(Driver {
             version: "580.65.06".to_owned(),
             cuda: (13, 0),
@@ -96,23 +98,24 @@ fn with_gpus() -> Facts {
         all,
         unavailable_reason: None,
     };
-    facts
+    info
 }
 
 /// Returns the findings that are not `Ok`.
-fn problems(facts: &Facts) -> Vec<Finding> {
-    let mut findings = judge(facts);
-    findings.retain(|one| one.status != Status::Ok);
+fn problems(info: &MachineInfo) -> Vec<Finding> {
+    let mut findings = run_checks(info);
+    findings.retain(|finding| finding.status != Status::Ok);
     findings
 }
 
-/// Returns the status and check name of the only problem, whose advice must contain `advice`.
-fn only_problem(facts: &Facts, advice: &str) -> (Status, &'static str) {
-    let problems = problems(facts);
+/// Returns the status and check name of the only problem, whose suggested fix must contain
+/// `suggestion`.
+fn only_problem(info: &MachineInfo, suggestion: &str) -> (Status, &'static str) {
+    let problems = problems(info);
     let [problem] = problems.as_slice() else {
         panic!("expected exactly one problem: {problems:?}");
     };
-    assert!(problem.advice.contains(advice), "{problem:?}");
+    assert!(problem.suggestion.contains(suggestion), "{problem:?}");
     (problem.status, problem.check)
 }
 
@@ -121,7 +124,7 @@ fn healthy_machine_has_no_problems() {
     expect![[r#"
             CHECK          RESULT
         ok  system         Debian GNU/Linux 13 (trixie), Linux 6.12.0, x86_64
-        ok  processors     16 x AMD EPYC 9654 (avx2, fma, avx512f)
+        ok  CPUs           16 x AMD EPYC 9654 (avx2, fma, avx512f)
         ok  numerics       canary 0123456789ab, features x86_64:feed; both must match on all machines of a job
         ok  memory         64.4 GB of 68.7 GB available
         ok  GPUs           none: this machine has no NVIDIA driver
@@ -135,13 +138,13 @@ fn healthy_machine_has_no_problems() {
         ok  shared memory  /dev/shm has 34.4 GB
 
         no problems found"#]]
-    .assert_eq(&as_text(&judge(&plain())));
+    .assert_eq(&to_text(&run_checks(&cpu_machine())));
 }
 
 #[test]
 fn gpus_and_their_libraries_are_listed() {
-    let findings = judge(&with_gpus());
-    let text = as_text(&findings[4..11]);
+    let findings = run_checks(&gpu_machine());
+    let text = to_text(&findings[4..11]);
     expect![[r#"
             CHECK         RESULT
         ok  driver        580.65.06, for CUDA up to 13.0
@@ -154,222 +157,225 @@ fn gpus_and_their_libraries_are_listed() {
 
         no problems found"#]]
     .assert_eq(&text);
-    assert_eq!(problems(&with_gpus()), []);
+    assert_eq!(problems(&gpu_machine()), []);
 }
 
 #[test]
 fn gpu_problems_come_with_advice() {
-    let with = |change: fn(&mut Facts)| {
-        let mut facts = with_gpus();
-        change(&mut facts);
-        facts
+    let modified = |change: fn(&mut MachineInfo)| {
+        let mut info = gpu_machine();
+        change(&mut info);
+        info
     };
-    let facts = with(|facts| {
-        facts.gpus.inventory.driver = Some(Driver {
+    let info = modified(|info| {
+        info.gpus.inventory.driver = Some(Driver {
             version: "550.54".to_owned(),
             cuda: (12, 4),
         });
     });
-    assert_eq!(only_problem(&facts, "driver 580"), (Status::Fail, "driver"));
+    assert_eq!(only_problem(&info, "driver 580"), (Status::Fail, "driver"));
 
-    let facts = with(|facts| facts.gpus.libraries[0].loaded = None);
-    assert_eq!(
-        only_problem(&facts, "--gpus all"),
-        (Status::Fail, "libcuda")
-    );
+    let info = modified(|info| info.gpus.libraries[0].loaded = None);
+    assert_eq!(only_problem(&info, "--gpus all"), (Status::Fail, "libcuda"));
 
     // A Python package provides the library under a name that the loader does not look up.
-    let facts = with(|facts| {
-        let nccl = &mut facts.gpus.libraries[3];
+    let info = modified(|info| {
+        let nccl = &mut info.gpus.libraries[3];
         nccl.loaded = None;
         nccl.elsewhere = Some("/venv/nvidia/nccl/lib/libnccl.so.2".into());
     });
-    let advice = "LD_LIBRARY_PATH: /venv/nvidia/nccl/lib, and create a symlink libnccl.so to \
+    let suggestion = "LD_LIBRARY_PATH: /venv/nvidia/nccl/lib, and create a symlink libnccl.so to \
          libnccl.so.2";
-    assert_eq!(only_problem(&facts, advice), (Status::Warn, "libnccl"));
+    assert_eq!(only_problem(&info, suggestion), (Status::Warn, "libnccl"));
 
-    let facts = with(|facts| {
-        facts.gpus.libdevice = Libdevice {
+    let info = modified(|info| {
+        info.gpus.libdevice = Libdevice {
             elsewhere: Some("/venv/nvidia/cu13/nvvm/libdevice/libdevice.10.bc".into()),
             ..Libdevice::default()
         };
     });
-    let advice = "export CUDA_PATH=/venv/nvidia/cu13";
-    assert_eq!(only_problem(&facts, advice), (Status::Warn, "libdevice"));
+    let suggestion = "export CUDA_PATH=/venv/nvidia/cu13";
+    assert_eq!(only_problem(&info, suggestion), (Status::Warn, "libdevice"));
 
-    let facts = with(|facts| facts.gpus.inventory.visible[1].is_mig = true);
-    assert_eq!(only_problem(&facts, "-mig 0"), (Status::Warn, "MIG"));
-    let facts = with(|facts| facts.gpus.inventory.visible[1].is_persistent = Some(false));
+    let info = modified(|info| info.gpus.inventory.visible[1].is_mig = true);
+    assert_eq!(only_problem(&info, "-mig 0"), (Status::Warn, "MIG"));
+    let info = modified(|info| info.gpus.inventory.visible[1].is_persistent = Some(false));
     assert_eq!(
-        only_problem(&facts, "nvidia-smi -pm 1"),
+        only_problem(&info, "nvidia-smi -pm 1"),
         (Status::Warn, "persistence")
     );
-    let facts = with(|facts| facts.limits.shm_bytes = Some(64 << 20));
+    let info = modified(|info| info.limits.shm_bytes = Some(64 << 20));
     assert_eq!(
-        only_problem(&facts, "--shm-size"),
+        only_problem(&info, "--shm-size"),
         (Status::Warn, "shared memory")
     );
-    let facts = with(|facts| facts.limits.locked_bytes = Some(8 << 20));
+    let info = modified(|info| info.limits.locked_bytes = Some(8 << 20));
     assert_eq!(
-        only_problem(&facts, "ulimit -l"),
+        only_problem(&info, "ulimit -l"),
         (Status::Warn, "locked memory")
     );
 }
 
 #[test]
 fn unusable_gpus_are_a_problem_only_if_expected() {
-    let mut facts = with_gpus();
-    facts.gpus.has_cuda = false;
-    facts.gpus.inventory.unavailable_reason = Some("this build of muster has no CUDA".to_owned());
+    let mut info = gpu_machine();
+    info.gpus.has_cuda = false;
+    info.gpus.inventory.unavailable_reason = Some("this build of muster has no CUDA".to_owned());
     assert_eq!(
-        only_problem(&facts, "a build with CUDA"),
+        only_problem(&info, "a build with CUDA"),
         (Status::Warn, "GPUs")
     );
 
-    let mut facts = with_gpus();
-    facts.gpus.inventory.visible.clear();
-    facts.gpus.inventory.unavailable_reason =
-        Some("CUDA_VISIBLE_DEVICES=\"\" hides all".to_owned());
+    let mut info = gpu_machine();
+    info.gpus.inventory.visible.clear();
+    info.gpus.inventory.unavailable_reason = Some("CUDA_VISIBLE_DEVICES=\"\" hides all".to_owned());
     assert_eq!(
-        only_problem(&facts, "unset or correct"),
+        only_problem(&info, "unset or correct"),
         (Status::Warn, "GPUs")
     );
 
-    let mut facts = plain();
-    facts.gpus.has_cuda = true;
-    let problems = problems(&facts);
+    let mut info = cpu_machine();
+    info.gpus.has_cuda = true;
+    let problems = problems(&info);
     assert_eq!(problems[0].check, "GPUs");
-    assert!(problems[0].advice.contains("install NVIDIA's driver"));
+    assert!(problems[0].suggestion.contains("install NVIDIA's driver"));
 }
 
 #[test]
 fn state_directory_must_be_on_a_local_disk() {
-    let with = |change: fn(&mut Disk)| {
-        let mut facts = plain();
-        change(&mut facts.disk);
-        facts
+    let modified = |change: fn(&mut Disk)| {
+        let mut info = cpu_machine();
+        change(&mut info.disk);
+        info
     };
-    let facts = with(|disk| disk.magic = Some(0x0102_1994));
+    let info = modified(|disk| disk.magic = Some(0x0102_1994));
     assert_eq!(
-        only_problem(&facts, "lost on reboot"),
+        only_problem(&info, "lost on reboot"),
         (Status::Warn, "state folder")
     );
-    let facts = with(|disk| disk.magic = Some(0x6969));
+    let info = modified(|disk| disk.magic = Some(0x6969));
     assert_eq!(
-        only_problem(&facts, "on a local disk"),
+        only_problem(&info, "on a local disk"),
         (Status::Warn, "state folder")
     );
-    let facts = with(|disk| disk.free_bytes = Some(5 << 30));
+    let info = modified(|disk| disk.free_bytes = Some(5 << 30));
     assert_eq!(
-        only_problem(&facts, "free up space"),
+        only_problem(&info, "free up space"),
         (Status::Warn, "disk space")
     );
-    let facts = with(|disk| disk.free_bytes = Some(1 << 20));
+    let info = modified(|disk| disk.free_bytes = Some(1 << 20));
     assert_eq!(
-        only_problem(&facts, "free up space"),
+        only_problem(&info, "free up space"),
         (Status::Fail, "disk space")
     );
-    let facts = with(|disk| disk.sync_us = Ok(45_000));
+    let info = modified(|disk| disk.sync_us = Ok(45_000));
     assert_eq!(
-        only_problem(&facts, "solid-state"),
+        only_problem(&info, "solid-state"),
         (Status::Warn, "disk sync")
     );
-    let facts = with(|disk| disk.sync_us = Err("read-only file system".to_owned()));
+    let info = modified(|disk| disk.sync_us = Err("read-only file system".to_owned()));
     assert_eq!(
-        only_problem(&facts, "give this user write access"),
+        only_problem(&info, "give this user write access"),
         (Status::Fail, "disk sync")
     );
 }
 
 #[test]
 fn clock_drift_and_slow_links_are_reported() {
-    let mut facts = plain();
-    facts.clock.is_synchronized = None;
-    assert_eq!(only_problem(&facts, "chrony"), (Status::Warn, "clock"));
+    let mut info = cpu_machine();
+    info.clock.is_synchronized = None;
+    assert_eq!(only_problem(&info, "chrony"), (Status::Warn, "clock"));
 
-    let drifts = |ms| {
-        let mut facts = plain();
-        let uncertain_ms = 2;
-        facts.clock.coordinator = Some(Ok(Drift { ms, uncertain_ms }));
-        facts
+    let with_offset = |ms| {
+        let mut info = cpu_machine();
+        let uncertainty_ms = 2;
+        info.clock.coordinator = Some(Ok(ClockOffset { ms, uncertainty_ms }));
+        info
     };
-    assert_eq!(problems(&drifts(-480)), []);
-    let far = drifts(-2_000);
-    assert_eq!(only_problem(&far, "on both"), (Status::Warn, "coordinator"));
+    assert_eq!(problems(&with_offset(-480)), []);
+    let skewed = with_offset(-2_000);
+    assert_eq!(
+        only_problem(&skewed, "on both"),
+        (Status::Warn, "coordinator")
+    );
     assert!(
-        problems(&far)[0]
-            .found
+        problems(&skewed)[0]
+            .summary
             .contains("2000 ms behind the coordinator's")
     );
-    let mut facts = plain();
-    facts.clock.coordinator = Some(Err("none answers".to_owned()));
+    let mut info = cpu_machine();
+    info.clock.coordinator = Some(Err("none answers".to_owned()));
     assert_eq!(
-        only_problem(&facts, "--coordinator"),
+        only_problem(&info, "--coordinator"),
         (Status::Fail, "coordinator")
     );
 
     let peer = |link| {
-        let mut facts = plain();
-        facts.peers.push(Peer {
+        let mut info = cpu_machine();
+        info.peers.push(Peer {
             address: "10.0.0.2:4600".to_owned(),
             link,
         });
-        facts
+        info
     };
     let link = |connect_us, mtu| Ok(PeerLink { connect_us, mtu });
     assert_eq!(problems(&peer(link(180, Some(9_000)))), []);
     assert_eq!(problems(&peer(link(180, None))), []);
-    let far = peer(link(34_000, Some(1_500)));
+    let distant = peer(link(34_000, Some(1_500)));
     assert_eq!(
-        only_problem(&far, "closer together"),
+        only_problem(&distant, "closer together"),
         (Status::Warn, "peer")
     );
     let tunnel = peer(link(180, Some(1_380)));
     assert_eq!(only_problem(&tunnel, "tunnel"), (Status::Warn, "peer"));
-    let none = peer(Err("connection refused".to_owned()));
-    assert_eq!(only_problem(&none, "firewall"), (Status::Fail, "peer"));
+    let unreachable = peer(Err("connection refused".to_owned()));
+    assert_eq!(
+        only_problem(&unreachable, "firewall"),
+        (Status::Fail, "peer")
+    );
 }
 
 #[test]
 fn low_memory_old_cpus_and_low_limits_are_reported() {
-    let mut facts = plain();
-    facts.system.memory.available_bytes = Some(200 << 20);
+    let mut info = cpu_machine();
+    info.system.memory.available_bytes = Some(200 << 20);
     assert_eq!(
-        only_problem(&facts, "stop other processes"),
+        only_problem(&info, "stop other processes"),
         (Status::Warn, "memory")
     );
-    facts.system.memory.limit = Some(Limit {
+    info.system.memory.limit = Some(Limit {
         bytes: 560 << 20,
         group: "/sys/fs/cgroup/a".into(),
     });
     assert_eq!(
-        only_problem(&facts, "raise the limit (/sys/fs/cgroup/a;"),
+        only_problem(&info, "raise the limit (/sys/fs/cgroup/a;"),
         (Status::Warn, "memory")
     );
-    let mut facts = plain();
-    facts.system.features = Vec::new();
-    assert_eq!(only_problem(&facts, "AVX2"), (Status::Warn, "processors"));
+    let mut info = cpu_machine();
+    info.system.features = Vec::new();
+    assert_eq!(only_problem(&info, "AVX2"), (Status::Warn, "processors"));
     // AVX2 does not apply to other architectures.
-    facts.system.architecture = "aarch64".to_owned();
-    assert_eq!(problems(&facts), []);
-    let mut facts = plain();
-    facts.limits.open_files = Some(1_024);
+    info.system.architecture = "aarch64".to_owned();
+    assert_eq!(problems(&info), []);
+    let mut info = cpu_machine();
+    info.limits.open_files = Some(1_024);
     assert_eq!(
-        only_problem(&facts, "ulimit -Hn"),
+        only_problem(&info, "ulimit -Hn"),
         (Status::Warn, "open files")
     );
 }
 
 #[test]
 fn json_has_all_findings_and_an_overall_status() {
-    let mut facts = plain();
-    let all = as_json(&judge(&facts));
-    assert_eq!(all["ok"], true);
-    assert_eq!(all["findings"][0]["check"], "system");
-    assert_eq!(all["findings"][0]["advice"], serde_json::Value::Null);
-    facts.disk.free_bytes = Some(0);
-    let all = as_json(&judge(&facts));
-    assert_eq!(all["ok"], false);
-    let text = as_text(&judge(&facts));
+    let mut info = cpu_machine();
+    let report = to_json(&run_checks(&info));
+    assert_eq!(report["ok"], true);
+    assert_eq!(report["findings"][0]["check"], "system");
+    assert_eq!(report["findings"][1]["check"], "processors");
+    assert_eq!(report["findings"][0]["advice"], serde_json::Value::Null);
+    info.disk.free_bytes = Some(0);
+    let report = to_json(&run_checks(&info));
+    assert_eq!(report["ok"], false);
+    let text = to_text(&run_checks(&info));
     assert!(text.contains("FAIL disk space: free up space"), "{text}");
 }

@@ -4,69 +4,74 @@ use muster_inference::Card;
 use muster_inference::evaluate::{ClassMetrics, Evaluation, Mistake};
 use serde_json::{Value, json};
 
-use crate::render::output::plain;
+use crate::render::output::escape_control_chars;
 use crate::render::show::table;
 
 /// The largest confusion matrix shown. With more classes, this many of the most frequent confusions
 /// are listed instead.
-const MAX_MATRIX: usize = 20;
+const MAX_MATRIX_SIZE: usize = 20;
 
-fn percent(share: f64) -> String {
-    format!("{:.2} %", 100.0 * share)
+fn percent(fraction: f64) -> String {
+    format!("{:.2} %", 100.0 * fraction)
 }
 
-pub(super) fn text(card: &Card, found: &Evaluation, is_held_out: bool) -> String {
-    let which = format!(
+pub(super) fn text(card: &Card, evaluation: &Evaluation, is_held_out: bool) -> String {
+    let sample_count = format!(
         "{}{}",
-        found.num_samples,
+        evaluation.num_samples,
         if is_held_out { " validation" } else { "" }
     );
-    let numbers = format!(
+    let summary = format!(
         "accuracy {}, loss {:.4}",
-        percent(found.accuracy()),
-        found.loss()
+        percent(evaluation.accuracy()),
+        evaluation.loss()
     );
     if card.vocabulary.is_some() {
         return format!(
-            "{which} tokens: {numbers}, perplexity {:.2}",
-            found.loss().exp()
+            "{sample_count} tokens: {summary}, perplexity {:.2}",
+            evaluation.loss().exp()
         );
     }
-    let left_out = match found.num_left_out {
+    let skipped = match evaluation.num_left_out {
         0 => String::new(),
         number => format!("; skipped because of missing values: {number}"),
     };
-    let names: Vec<String> = card.classes.iter().map(|name| plain(name)).collect();
-    let class = |(name, one): (&String, ClassMetrics)| {
-        let shares =
-            [one.precision, one.recall, one.f1].map(|share| share.map_or("-".to_owned(), percent));
-        [name.clone(), one.num_rows.to_string()]
+    let names: Vec<String> = card
+        .classes
+        .iter()
+        .map(|name| escape_control_chars(name))
+        .collect();
+    let class = |(name, metrics): (&String, ClassMetrics)| {
+        let percentages = [metrics.precision, metrics.recall, metrics.f1]
+            .map(|fraction| fraction.map_or("-".to_owned(), percent));
+        [name.clone(), metrics.num_rows.to_string()]
             .into_iter()
-            .chain(shares)
+            .chain(percentages)
             .collect()
     };
     let classes: Vec<_> = names
         .iter()
-        .zip(found.classes(names.len()))
+        .zip(evaluation.classes(names.len()))
         .map(class)
         .collect();
     let mut parts = vec![
-        format!("{which} rows: {numbers}{left_out}"),
+        format!("{sample_count} rows: {summary}{skipped}"),
         table(&["CLASS", "ROWS", "PRECISION", "RECALL", "F1"], &classes),
-        confusion(&names, found),
+        confusion(&names, evaluation),
     ];
-    let mistake = |one: &Mistake| {
-        let [class, predicted] = [one.class, one.predicted].map(|class| names[class].clone());
+    let mistake_row = |mistake: &Mistake| {
+        let [class, predicted] =
+            [mistake.class, mistake.predicted].map(|class| names[class].clone());
         vec![
-            one.row.to_string(),
+            mistake.row.to_string(),
             class,
             predicted,
-            percent(one.probability.into()),
-            format!("{:.4}", one.loss),
+            percent(mistake.probability.into()),
+            format!("{:.4}", mistake.loss),
         ]
     };
-    if !found.worst.is_empty() {
-        let rows: Vec<_> = found.worst.iter().map(mistake).collect();
+    if !evaluation.worst.is_empty() {
+        let rows: Vec<_> = evaluation.worst.iter().map(mistake_row).collect();
         parts.push(format!(
             "worst errors:\n{}",
             table(&["ROW", "CLASS", "PREDICTED", "PROBABILITY", "LOSS"], &rows)
@@ -75,14 +80,14 @@ pub(super) fn text(card: &Card, found: &Evaluation, is_held_out: bool) -> String
     parts.join("\n\n")
 }
 
-fn confusion(names: &[String], found: &Evaluation) -> String {
-    if names.len() > MAX_MATRIX {
-        let mut cells: Vec<_> = found
+fn confusion(names: &[String], evaluation: &Evaluation) -> String {
+    if names.len() > MAX_MATRIX_SIZE {
+        let mut cells: Vec<_> = evaluation
             .cells()
             .filter(|(class, predicted, _)| class != predicted)
             .collect();
         cells.sort_by_key(|(.., count)| std::cmp::Reverse(*count));
-        let rows = cells.into_iter().take(MAX_MATRIX);
+        let rows = cells.into_iter().take(MAX_MATRIX_SIZE);
         let rows: Vec<_> = rows
             .map(|(class, predicted, count)| {
                 vec![
@@ -101,47 +106,47 @@ fn confusion(names: &[String], found: &Evaluation) -> String {
         .iter()
         .map(|name| [vec![name.clone()], vec![".".to_owned(); names.len()]].concat())
         .collect();
-    for (class, predicted, count) in found.cells() {
+    for (class, predicted, count) in evaluation.cells() {
         rows[class][1 + predicted] = count.to_string();
     }
-    let head: Vec<&str> = [""]
+    let header: Vec<&str> = [""]
         .into_iter()
         .chain(names.iter().map(String::as_str))
         .collect();
     format!(
         "confusion matrix (rows: true class, columns: prediction):\n{}",
-        table(&head, &rows)
+        table(&header, &rows)
     )
 }
 
-pub(super) fn json(card: &Card, found: &Evaluation) -> Value {
+pub(super) fn json(card: &Card, evaluation: &Evaluation) -> Value {
     let names = &card.classes;
-    let mut all = json!({ "step": card.step, "samples": found.num_samples, "loss": found.loss(), "accuracy": found.accuracy() });
+    let mut report = json!({ "step": card.step, "samples": evaluation.num_samples, "loss": evaluation.loss(), "accuracy": evaluation.accuracy() });
     if card.vocabulary.is_some() {
-        all["perplexity"] = found.loss().exp().into();
-        return all;
+        report["perplexity"] = evaluation.loss().exp().into();
+        return report;
     }
-    let class = |(name, one): (&String, ClassMetrics)| {
+    let class = |(name, metrics): (&String, ClassMetrics)| {
         json!({
-            "class": name, "rows": one.num_rows,
-            "precision": one.precision, "recall": one.recall, "f1": one.f1,
+            "class": name, "rows": metrics.num_rows,
+            "precision": metrics.precision, "recall": metrics.recall, "f1": metrics.f1,
         })
     };
-    let mistake = |one: &Mistake| {
+    let mistake_json = |mistake: &Mistake| {
         json!({
-            "row": one.row, "class": names[one.class], "predicted": names[one.predicted],
-            "probability": one.probability, "loss": one.loss,
+            "row": mistake.row, "class": names[mistake.class], "predicted": names[mistake.predicted],
+            "probability": mistake.probability, "loss": mistake.loss,
         })
     };
-    all["left_out"] = found.num_left_out.into();
-    all["classes"] = names
+    report["left_out"] = evaluation.num_left_out.into();
+    report["classes"] = names
         .iter()
-        .zip(found.classes(names.len()))
+        .zip(evaluation.classes(names.len()))
         .map(class)
         .collect();
-    all["worst"] = found.worst.iter().map(mistake).collect();
-    for (class, predicted, count) in found.cells() {
-        all["confusion"][&names[class]][&names[predicted]] = count.into();
+    report["worst"] = evaluation.worst.iter().map(mistake_json).collect();
+    for (class, predicted, count) in evaluation.cells() {
+        report["confusion"][&names[class]][&names[predicted]] = count.into();
     }
-    all
+    report
 }

@@ -44,7 +44,7 @@ pub(super) async fn print_log(
         next_event: 0,
         next_line: 0,
     };
-    if !log.print_known(&mut print).await? || !follow {
+    if !log.print_existing(&mut print).await? || !follow {
         return Ok(());
     }
     let mut records = log.follow();
@@ -67,7 +67,7 @@ impl MergedLog<'_> {
     }
 
     /// Prints the existing records in time order. Returns false if the output is closed.
-    async fn print_known(
+    async fn print_existing(
         &mut self,
         print: &mut impl FnMut(String) -> bool,
     ) -> Result<bool, Failure> {
@@ -75,7 +75,7 @@ impl MergedLog<'_> {
         let mut logs = self.client.logs(self.logs_request(false));
         let (mut event, mut line) = (events.next().await?, logs.next().await?);
         loop {
-            let time = event.as_ref().map(time_of);
+            let time = event.as_ref().map(event_time);
             let is_line_first = match (&line, time) {
                 (Some(line), Some(time)) => line.time < time,
                 (line, _) => line.is_some(),
@@ -143,6 +143,6 @@ impl MergedLog<'_> {
 
 /// Returns an event's time in seconds since the epoch, or 0 for an unknown event from a newer
 /// build, which is not printed.
-fn time_of(record: &v1::EventRecord) -> f64 {
+fn event_time(record: &v1::EventRecord) -> f64 {
     json::event(record).map_or(0.0, |event| event.time)
 }

@@ -19,42 +19,42 @@ const PLAIN: i64 = 0;
 struct Column {
     name: String,
     kind: i64,
-    at: u64,
+    offset: u64,
     num_bytes: u64,
 }
 
-pub(super) fn write(mut to: impl Write, jobs: &[Steps]) -> io::Result<()> {
+pub(super) fn write(mut writer: impl Write, jobs: &[Steps]) -> io::Result<()> {
     let num_rows: usize = jobs.iter().map(|steps| steps.rows.len()).sum();
     let rows = || {
         jobs.iter()
             .flat_map(|steps| steps.rows.iter().map(move |row| (steps, row)))
     };
     let mut columns = Vec::new();
-    let mut at = 4;
-    to.write_all(b"PAR1")?;
+    let mut offset = 4;
+    writer.write_all(b"PAR1")?;
     let mut add = |name: &str, kind: i64, values: Vec<u8>| {
-        let head = page_header(num_rows, values.len());
-        to.write_all(&head)?;
-        to.write_all(&values)?;
-        let num_bytes = (head.len() + values.len()) as u64;
+        let header = page_header(num_rows, values.len());
+        writer.write_all(&header)?;
+        writer.write_all(&values)?;
+        let num_bytes = (header.len() + values.len()) as u64;
         columns.push(Column {
             name: name.to_owned(),
             kind,
-            at,
+            offset,
             num_bytes,
         });
-        at += num_bytes;
+        offset += num_bytes;
         io::Result::Ok(())
     };
-    let texts = rows().flat_map(|(steps, _)| {
+    let job_names = rows().flat_map(|(steps, _)| {
         let length = u32::try_from(steps.job.len())
             .unwrap_or_default()
             .to_le_bytes();
         length.into_iter().chain(steps.job.bytes())
     });
-    add("job", BYTE_ARRAY, texts.collect())?;
-    let numbers = rows().flat_map(|(_, row)| row.step.to_le_bytes());
-    add("step", INT64, numbers.collect())?;
+    add("job", BYTE_ARRAY, job_names.collect())?;
+    let step_numbers = rows().flat_map(|(_, row)| row.step.to_le_bytes());
+    add("step", INT64, step_numbers.collect())?;
     add(
         "time",
         DOUBLE,
@@ -62,30 +62,32 @@ pub(super) fn write(mut to: impl Write, jobs: &[Steps]) -> io::Result<()> {
     )?;
     for name in names(jobs) {
         let values = rows().flat_map(|(steps, row)| {
-            let value = steps.place(name).map_or(f64::NAN, |place| row.value(place));
+            let value = steps
+                .metric_index(name)
+                .map_or(f64::NAN, |index| row.value(index));
             value.to_le_bytes()
         });
         add(name, DOUBLE, values.collect())?;
     }
     let footer = footer(&columns, num_rows);
-    to.write_all(&footer)?;
-    to.write_all(
+    writer.write_all(&footer)?;
+    writer.write_all(
         &u32::try_from(footer.len())
             .map_err(io::Error::other)?
             .to_le_bytes(),
     )?;
-    to.write_all(b"PAR1")?;
-    to.flush()
+    writer.write_all(b"PAR1")?;
+    writer.flush()
 }
 
 /// A struct encoded in Thrift's compact protocol.
 #[derive(Default)]
-struct Struct {
+struct ThriftStruct {
     bytes: Vec<u8>,
-    last: u8,
+    last_field_id: u8,
 }
 
-fn varint(bytes: &mut Vec<u8>, mut number: u64) {
+fn push_varint(bytes: &mut Vec<u8>, mut number: u64) {
     while number >= 0x80 {
         bytes.push(number.to_le_bytes()[0] | 0x80);
         number >>= 7;
@@ -97,21 +99,21 @@ fn zigzag(number: i64) -> u64 {
     ((number << 1) ^ (number >> 63)).cast_unsigned()
 }
 
-impl Struct {
+impl ThriftStruct {
     /// Writes a field header: the delta from the previous field id, and the type.
     fn field(&mut self, id: u8, kind: u8) -> &mut Vec<u8> {
-        self.bytes.push((id - self.last) << 4 | kind);
-        self.last = id;
+        self.bytes.push((id - self.last_field_id) << 4 | kind);
+        self.last_field_id = id;
         &mut self.bytes
     }
 
     fn i32(mut self, id: u8, number: i64) -> Self {
-        varint(self.field(id, 5), zigzag(number));
+        push_varint(self.field(id, 5), zigzag(number));
         self
     }
 
     fn i64(mut self, id: u8, number: u64) -> Self {
-        varint(self.field(id, 6), zigzag(number.cast_signed()));
+        push_varint(self.field(id, 6), zigzag(number.cast_signed()));
         self
     }
 
@@ -121,7 +123,7 @@ impl Struct {
     }
 
     fn inner(mut self, id: u8, inner: Self) -> Self {
-        self.field(id, 12).extend(inner.end());
+        self.field(id, 12).extend(inner.finish());
         self
     }
 
@@ -132,94 +134,97 @@ impl Struct {
             Ok(number @ 0..15) => bytes.push(number << 4 | kind),
             _ => {
                 bytes.push(0xf0 | kind);
-                varint(bytes, elements.len() as u64);
+                push_varint(bytes, elements.len() as u64);
             }
         }
         bytes.extend(elements.into_iter().flatten());
         self
     }
 
-    fn end(mut self) -> Vec<u8> {
+    fn finish(mut self) -> Vec<u8> {
         self.bytes.push(0);
         self.bytes
     }
 }
 
 fn push_text(bytes: &mut Vec<u8>, text: &str) {
-    varint(bytes, text.len() as u64);
+    push_varint(bytes, text.len() as u64);
     bytes.extend(text.bytes());
 }
 
-fn encoded(number: i64) -> Vec<u8> {
+fn encode_int(number: i64) -> Vec<u8> {
     let mut bytes = Vec::new();
-    varint(&mut bytes, zigzag(number));
+    push_varint(&mut bytes, zigzag(number));
     bytes
 }
 
-fn whole(number: usize) -> i64 {
+fn to_i64(number: usize) -> i64 {
     i64::try_from(number).unwrap_or(i64::MAX)
 }
 
 /// Encodes a `PageHeader` with a `DataPageHeader`.
 fn page_header(num_rows: usize, num_bytes: usize) -> Vec<u8> {
     const RLE: i64 = 3;
-    let page = Struct::default()
-        .i32(1, whole(num_rows))
+    let page = ThriftStruct::default()
+        .i32(1, to_i64(num_rows))
         .i32(2, PLAIN)
         .i32(3, RLE)
         .i32(4, RLE);
-    let header = Struct::default()
+    let header = ThriftStruct::default()
         .i32(1, 0)
-        .i32(2, whole(num_bytes))
-        .i32(3, whole(num_bytes));
-    header.inner(5, page).end()
+        .i32(2, to_i64(num_bytes))
+        .i32(3, to_i64(num_bytes));
+    header.inner(5, page).finish()
 }
 
 /// Encodes the `FileMetaData`.
 fn footer(columns: &[Column], num_rows: usize) -> Vec<u8> {
     const STRUCT: u8 = 12;
-    let root = Struct::default()
+    let root = ThriftStruct::default()
         .text(4, "muster")
-        .i32(5, whole(columns.len()))
-        .end();
+        .i32(5, to_i64(columns.len()))
+        .finish();
     let fields = columns.iter().map(|column| {
-        let field = Struct::default()
+        let field = ThriftStruct::default()
             .i32(1, column.kind)
             .i32(3, 0)
             .text(4, &column.name);
         // Mark byte arrays as UTF-8 strings.
         let is_text = column.kind == BYTE_ARRAY;
         if is_text {
-            field.i32(6, 0).end()
+            field.i32(6, 0).finish()
         } else {
-            field.end()
+            field.finish()
         }
     });
     let chunks = columns.iter().map(|column| {
         let mut path = Vec::new();
         push_text(&mut path, &column.name);
-        let facts = Struct::default()
+        let metadata = ThriftStruct::default()
             .i32(1, column.kind)
-            .list(2, 5, vec![encoded(PLAIN)])
+            .list(2, 5, vec![encode_int(PLAIN)])
             .list(3, 8, vec![path])
             .i32(4, 0)
             .i64(5, num_rows as u64)
             .i64(6, column.num_bytes)
             .i64(7, column.num_bytes)
-            .i64(9, column.at);
-        Struct::default().i64(2, column.at).inner(3, facts).end()
+            .i64(9, column.offset);
+        ThriftStruct::default()
+            .i64(2, column.offset)
+            .inner(3, metadata)
+            .finish()
     });
     let num_bytes = columns.iter().map(|column| column.num_bytes).sum();
-    let group = Struct::default()
+    let group = ThriftStruct::default()
         .list(1, STRUCT, chunks.collect())
         .i64(2, num_bytes)
         .i64(3, num_rows as u64)
-        .end();
-    Struct::default()
+        .finish();
+    ThriftStruct::default()
         .i32(1, 1)
         .list(2, STRUCT, [root].into_iter().chain(fields).collect())
         .i64(3, num_rows as u64)
         .list(4, STRUCT, vec![group])
         .text(6, "muster")
-        .end()
+        .finish()
 }

@@ -50,9 +50,9 @@ pub(super) fn write(folder: &Path, steps: &Steps) -> io::Result<()> {
     write_record(&mut file, &first)?;
     for row in &steps.rows {
         let values = steps.names.iter().enumerate();
-        let values = values.map(|(place, name)| Value {
+        let values = values.map(|(index, name)| Value {
             tag: name.replacen("held_out_", "held-out/", 1),
-            simple_value: row.value(place) as f32,
+            simple_value: row.value(index) as f32,
         });
         let event = Event {
             wall_time: row.time,
@@ -70,13 +70,13 @@ pub(super) fn write(folder: &Path, steps: &Steps) -> io::Result<()> {
 }
 
 /// Writes one record: the length, its checksum, the event, and its checksum.
-fn write_record(to: &mut impl Write, event: &Event) -> io::Result<()> {
+fn write_record(writer: &mut impl Write, event: &Event) -> io::Result<()> {
     let data = event.encode_to_vec();
     let length = (data.len() as u64).to_le_bytes();
-    to.write_all(&length)?;
-    to.write_all(&checksum(&length).to_le_bytes())?;
-    to.write_all(&data)?;
-    to.write_all(&checksum(&data).to_le_bytes())
+    writer.write_all(&length)?;
+    writer.write_all(&checksum(&length).to_le_bytes())?;
+    writer.write_all(&data)?;
+    writer.write_all(&checksum(&data).to_le_bytes())
 }
 
 /// Computes TFRecord's masked CRC-32C, which stays robust for data that itself contains checksums.
@@ -99,8 +99,8 @@ mod tests {
         let mut record = Vec::new();
         write_record(&mut record, &event).unwrap();
         // Generated with `RecordWriter` from the tensorboard package.
-        let head = [15, 0, 0, 0, 0, 0, 0, 0, 109, 83, 43, 9];
-        let written = [&head[..], b"\x1a\x0dbrain.Event:2", &[252, 152, 81, 41]].concat();
-        assert_eq!(record, written);
+        let header = [15, 0, 0, 0, 0, 0, 0, 0, 109, 83, 43, 9];
+        let expected = [&header[..], b"\x1a\x0dbrain.Event:2", &[252, 152, 81, 41]].concat();
+        assert_eq!(record, expected);
     }
 }

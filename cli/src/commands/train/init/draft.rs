@@ -8,7 +8,7 @@ use muster_data::{DataHints, Format, quoted_list};
 use muster_job::image_shape;
 
 use crate::failure::Failure;
-use crate::render::output::plain;
+use crate::render::output::escape_control_chars;
 
 /// The settings that do not depend on the data: the defaults, written out.
 const TRAINING_DEFAULTS: &str = r#"# The fraction of the samples reserved for validation.
@@ -47,15 +47,15 @@ fn quoted(text: &str) -> String {
 }
 
 fn with_comment(reason: &str, lines: &str) -> String {
-    format!("# {}\n{lines}\n", plain(reason))
+    format!("# {}\n{lines}\n", escape_control_chars(reason))
 }
 
 impl DraftOptions<'_> {
-    pub(super) fn of_tokens(&self, format: &'static Format) -> Result<String, Failure> {
-        let found = look::find(self.data, &DataHints::of(format))?;
+    pub(super) fn for_tokens(&self, format: &'static Format) -> Result<String, Failure> {
+        let report = look::find(self.data, &DataHints::of(format))?;
         let (family, context) = (
             self.family.unwrap_or("gpt"),
-            (found.number / 64).clamp(1, 64),
+            (report.number / 64).clamp(1, 64),
         );
         let model = with_comment(
             "A language model small enough for a CPU. It attends to the last `context` tokens.",
@@ -65,13 +65,13 @@ impl DraftOptions<'_> {
             &format!("{}: {}.", format.name, format.about),
             &format!(
                 "format = {:?}\nvocabulary = {}",
-                format.name, found.num_classes
+                format.name, report.num_classes
             ),
         );
-        Ok(self.file(&found, &model, &data))
+        Ok(self.render(&report, &model, &data))
     }
 
-    pub(super) fn of_table(&self, format: &'static Format) -> Result<String, Failure> {
+    pub(super) fn for_table(&self, format: &'static Format) -> Result<String, Failure> {
         let label = self.label.map(|name| match name {
             "first" => Label::First,
             "last" => Label::Last,
@@ -82,7 +82,7 @@ impl DraftOptions<'_> {
             missing: Some(Fill::Drop),
             ..DataHints::of(format)
         };
-        let look = |hints: &DataHints| {
+        let inspect = |hints: &DataHints| {
             look::find(self.data, hints).map_err(|error| {
                 let concerns_label = error.concerns_label();
                 let mut failure = Failure::from(error);
@@ -92,23 +92,23 @@ impl DraftOptions<'_> {
                 failure
             })
         };
-        let mut found = look(&hints)?;
-        let mut data = label_of(&found);
-        if !found.unfit.is_empty() {
-            let (unfit, used): (Vec<_>, Vec<_>) = (0..found.columns.len())
-                .filter(|at| matches!(found.columns[*at].role, Role::Number | Role::Text))
-                .partition(|at| found.unfit.binary_search(at).is_ok());
-            let [unfit, used] = [unfit, used].map(|places| {
-                places
+        let mut report = inspect(&hints)?;
+        let mut data = label_setting(&report);
+        if !report.unfit.is_empty() {
+            let (excluded, used): (Vec<_>, Vec<_>) = (0..report.columns.len())
+                .filter(|index| matches!(report.columns[*index].role, Role::Number | Role::Text))
+                .partition(|index| report.unfit.binary_search(index).is_ok());
+            let [excluded, used] = [excluded, used].map(|indices| {
+                indices
                     .iter()
-                    .map(|at| found.columns[*at].name.clone())
+                    .map(|index| report.columns[*index].name.clone())
                     .collect::<Vec<_>>()
             });
             data += &with_comment(
                 &format!(
                     "Excluded because they look like names, identifiers or copies of the \
                      label: {}.",
-                    quoted_list(&unfit)
+                    quoted_list(&excluded)
                 ),
                 &format!(
                     "columns = [{}]",
@@ -119,12 +119,12 @@ impl DraftOptions<'_> {
                 ),
             );
             hints.columns = used;
-            found = look(&hints)?;
+            report = inspect(&hints)?;
         }
-        let found = found.into_usable(self.data)?;
-        let image = image_shape(found.num_features)
+        let report = report.into_usable(self.data)?;
+        let image = image_shape(report.num_features)
             .filter(|[.., side]| *side >= 8)
-            .zip(found.brightest);
+            .zip(report.brightest);
         data += &match image {
             Some((shape, brightest)) => with_comment(
                 &format!(
@@ -138,7 +138,7 @@ impl DraftOptions<'_> {
                 "standardize = true",
             ),
         };
-        data += &missing(&found, image.is_some());
+        data += &missing_value_setting(&report, image.is_some());
         let model = match (self.family, image) {
             (Some(family), _) => format!("family = {family:?}\n"),
             (None, Some(_)) => with_comment(
@@ -150,24 +150,24 @@ impl DraftOptions<'_> {
                 "family = \"mlp\"\nhidden = [64]",
             ),
         };
-        Ok(self.file(&found, &model, &data))
+        Ok(self.render(&report, &model, &data))
     }
 
-    fn file(&self, found: &Found, model: &str, data: &str) -> String {
-        let top = with_comment(
+    fn render(&self, report: &Found, model: &str, data: &str) -> String {
+        let header = with_comment(
             "`muster job-reference` explains every key.",
             &format!("name = {:?}", self.name),
         );
         let source = with_comment(
-            &format!("{}.", found.summary),
+            &format!("{}.", report.summary),
             &format!("source = {}", quoted(self.source)),
         );
-        format!("{top}\n[model]\n{model}\n[data]\n{source}{data}{TRAINING_DEFAULTS}")
+        format!("{header}\n[model]\n{model}\n[data]\n{source}{data}{TRAINING_DEFAULTS}")
     }
 }
 
-fn label_of(found: &Found) -> String {
-    let label = crate::commands::train::data::label_of(found).map(|label| {
+fn label_setting(report: &Found) -> String {
+    let label = crate::commands::train::data::label_value(report).map(|label| {
         with_comment(
             "The label column, which the model learns to predict.",
             &format!("label = {label}"),
@@ -176,9 +176,9 @@ fn label_of(found: &Found) -> String {
     label.unwrap_or_default()
 }
 
-fn missing(found: &Found, is_image: bool) -> String {
+fn missing_value_setting(report: &Found, is_image: bool) -> String {
     let incomplete = || {
-        found
+        report
             .columns
             .iter()
             .filter(|column| column.missing > 0 && column.role != Role::Unused)

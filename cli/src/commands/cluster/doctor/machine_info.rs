@@ -1,4 +1,4 @@
-//! Facts about a machine, as plain values so that tests can describe any machine.
+//! Information about a machine, as plain values so that tests can describe any machine.
 
 use std::path::PathBuf;
 
@@ -6,9 +6,9 @@ use muster_cluster::command::NumericsClass;
 use muster_worker::devices::{Inventory, Libdevice, Library};
 use muster_worker::memory::Memory;
 
-/// All facts about one machine.
+/// Everything that is checked on one machine.
 #[derive(Clone, Debug)]
-pub(super) struct Facts {
+pub(super) struct MachineInfo {
     pub(super) system: System,
     pub(super) gpus: Gpus,
     pub(super) disk: Disk,
@@ -60,15 +60,15 @@ pub(super) struct Clock {
     /// Whether a time service synchronizes the clock, or `None` if unknown.
     pub(super) is_synchronized: Option<bool>,
     /// The offset from the coordinator's clock, if a coordinator was specified.
-    pub(super) coordinator: Option<Result<Drift, String>>,
+    pub(super) coordinator: Option<Result<ClockOffset, String>>,
 }
 
 /// The amount by which this clock is ahead of a coordinator's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Drift {
+pub(super) struct ClockOffset {
     pub(super) ms: i64,
     /// The measurement uncertainty: half of the request's round-trip time.
-    pub(super) uncertain_ms: u64,
+    pub(super) uncertainty_ms: u64,
 }
 
 #[derive(Clone, Debug)]

@@ -21,35 +21,37 @@ pub(crate) type Settings = BTreeMap<String, String>;
 
 /// The options that select where runs are looked up.
 #[derive(Clone, Debug, Default, Args)]
-pub(crate) struct Places {
+pub(crate) struct RunLocator {
     /// State directory of `muster train` runs [default: muster in the XDG state directory]
     #[arg(long, value_name = "FOLDER", env = "MUSTER_STATE")]
     pub(crate) state: Option<PathBuf>,
     #[command(flatten)]
-    pub(crate) at: ReadArguments,
+    pub(crate) cluster: ReadArguments,
 }
 
-impl Places {
+impl RunLocator {
     /// Returns the parent of the state directories of all `muster train` runs.
-    pub(crate) fn runs(&self) -> Result<PathBuf, Failure> {
+    pub(crate) fn runs_dir(&self) -> Result<PathBuf, Failure> {
         Ok(state_folder(self.state.as_deref())?.join("train"))
     }
 
-    pub(crate) fn runs_here(&self, job: &str) -> bool {
-        self.runs().is_ok_and(|runs| is_in_use(&runs.join(job)))
+    pub(crate) fn is_running_locally(&self, job: &str) -> bool {
+        self.runs_dir()
+            .is_ok_and(|runs_dir| is_in_use(&runs_dir.join(job)))
     }
 
-    pub(crate) async fn steps(&self, jobs: &[String]) -> Result<Vec<Steps>, Failure> {
+    pub(crate) async fn load_steps(&self, jobs: &[String]) -> Result<Vec<Steps>, Failure> {
         let mut steps = Vec::new();
         for job in jobs {
-            steps.push(Steps::of(job, &self.at, self.state.as_deref()).await?);
+            steps.push(Steps::load(job, &self.cluster, self.state.as_deref()).await?);
         }
         Ok(steps)
     }
 
     /// Returns a local run's settings from its last checkpoint.
-    pub(crate) fn settings_here(&self, job: &str) -> Option<Settings> {
-        let folder = past_runs::checkpoints(&past_runs::events_of(job, self.state.as_deref())?)?;
+    pub(crate) fn local_settings(&self, job: &str) -> Option<Settings> {
+        let folder =
+            past_runs::checkpoint_folder(&past_runs::event_file(job, self.state.as_deref())?)?;
         Some(muster_job::checkpoint_settings(
             folder.parent()?,
             &JobName::new(job).ok()?,
@@ -58,17 +60,17 @@ impl Places {
 
     /// Resolves a model argument: a file at `path`, or else the job called `name`, or else a
     /// directory at `path`.
-    pub(crate) fn model(&self, name: &str, path: &Path) -> Result<ModelLocation, Failure> {
-        let as_it_is = ModelLocation {
+    pub(crate) fn locate_model(&self, name: &str, path: &Path) -> Result<ModelLocation, Failure> {
+        let literal_path = ModelLocation {
             path: path.to_owned(),
             is_running: false,
         };
         if path.is_file() || JobName::new(name).is_err() || name.ends_with(".safetensors") {
-            return Ok(as_it_is);
+            return Ok(literal_path);
         }
-        self.job(name).or_else(|failure| {
+        self.locate_job(name).or_else(|failure| {
             if path.is_dir() {
-                Ok(as_it_is)
+                Ok(literal_path)
             } else {
                 Err(failure)
             }
@@ -77,25 +79,32 @@ impl Places {
 
     /// Locates a job's checkpoints. An explicitly specified cluster takes precedence over local
     /// runs.
-    pub(crate) fn job(&self, job: &str) -> Result<ModelLocation, Failure> {
-        let here = past_runs::events_of(job, self.state.as_deref());
-        let asks = self.at.is_named() || here.is_none() && !self.at.finds_no_cluster();
-        let (folder, is_running) = match (asks.then(|| self.ledger(job)), here) {
+    pub(crate) fn locate_job(&self, job: &str) -> Result<ModelLocation, Failure> {
+        let local_events = past_runs::event_file(job, self.state.as_deref());
+        let should_query_cluster = self.cluster.has_explicit_coordinator()
+            || local_events.is_none() && !self.cluster.has_no_cluster();
+        let (folder, is_running) = match (
+            should_query_cluster.then(|| self.fetch_ledger(job)),
+            local_events,
+        ) {
             (Some(Ok(ledger)), _) => {
                 let folders = ledger
                     .manifests
                     .last()
                     .map(|last| [&last.folder, &last.folder_now].map(PathBuf::from));
-                let folder = folders.map(|[then, now]| {
-                    if now.is_dir() && !then.is_dir() {
-                        now
+                let folder = folders.map(|[original, current]| {
+                    if current.is_dir() && !original.is_dir() {
+                        current
                     } else {
-                        then
+                        original
                     }
                 });
                 (folder, ledger.outcome.is_none())
             }
-            (_, Some(events)) => (past_runs::checkpoints(&events), self.runs_here(job)),
+            (_, Some(events)) => (
+                past_runs::checkpoint_folder(&events),
+                self.is_running_locally(job),
+            ),
             (Some(Err(failure)), None) => return Err(failure),
             (None, None) => {
                 return Err(Failure::bad_input(format!(
@@ -103,33 +112,33 @@ impl Places {
                 )));
             }
         };
-        let none = || {
+        let no_checkpoint = || {
             Failure::bad_input(format!(
                 "job {job} has no checkpoint yet; let it train first"
             ))
         };
         Ok(ModelLocation {
-            path: folder.ok_or_else(none)?,
+            path: folder.ok_or_else(no_checkpoint)?,
             is_running,
         })
     }
 
     /// Fetches a job's ledger on a separate thread, because job preparation is synchronous and runs
     /// both inside and outside a runtime.
-    fn ledger(&self, job: &str) -> Result<v1::LedgerReply, Failure> {
-        let ask = || {
+    fn fetch_ledger(&self, job: &str) -> Result<v1::LedgerReply, Failure> {
+        let fetch = || {
             let runtime = tokio::runtime::Builder::new_current_thread()
                 .enable_all()
                 .build()?;
-            runtime.block_on(async { Ok(self.at.client_for_job(job)?.ledger(job).await?) })
+            runtime.block_on(async { Ok(self.cluster.client_for_job(job)?.ledger(job).await?) })
         };
-        std::thread::scope(|scope| scope.spawn(ask).join())
+        std::thread::scope(|scope| scope.spawn(fetch).join())
             .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     }
 }
 
 /// Fetches a job's settings from its cluster.
-pub(crate) async fn settings_at(client: &Client, job: &str) -> Option<Settings> {
+pub(crate) async fn fetch_settings(client: &Client, job: &str) -> Option<Settings> {
     let entries = client
         .ledger(job)
         .await
@@ -138,6 +147,10 @@ pub(crate) async fn settings_at(client: &Client, job: &str) -> Option<Settings> 
         .table?
         .entries
         .into_iter();
-    let deciding = entries.filter(|(_, entry)| entry.decides() != v1::Decides::Nothing);
-    Some(deciding.map(|(key, entry)| (key, entry.text)).collect())
+    let result_affecting = entries.filter(|(_, entry)| entry.decides() != v1::Decides::Nothing);
+    Some(
+        result_affecting
+            .map(|(key, entry)| (key, entry.text))
+            .collect(),
+    )
 }

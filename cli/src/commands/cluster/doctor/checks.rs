@@ -1,28 +1,28 @@
-//! Turns facts about a machine into findings, with advice for each problem. Performs no IO.
+//! Turns machine information into findings, with a suggested fix for each problem. Performs no IO.
 
 mod gpus;
 
 use muster_worker::memory::Memory;
 
-use super::facts::{Clock, Disk, Facts, Limits, Peer, System};
-use super::finding::{Finding, fail, ok, size, warn};
+use super::finding::{Finding, fail, format_size, ok, warn};
+use super::machine_info::{Clock, Disk, Limits, MachineInfo, Peer, System};
 
 /// Evaluates a machine's hardware, disk, clock, network links and limits.
-pub(super) fn judge(facts: &Facts) -> Vec<Finding> {
-    let mut findings = system(&facts.system);
-    findings.extend(gpus::gpus(&facts.gpus));
-    findings.extend(disk(&facts.disk));
-    findings.extend(clock(&facts.clock));
-    findings.extend(facts.peers.iter().map(peer));
-    let uses_gpus = !facts.gpus.inventory.usable().is_empty();
-    findings.extend(limits(&facts.limits, uses_gpus));
+pub(super) fn run_checks(info: &MachineInfo) -> Vec<Finding> {
+    let mut findings = check_system(&info.system);
+    findings.extend(gpus::check_gpus(&info.gpus));
+    findings.extend(check_disk(&info.disk));
+    findings.extend(check_clock(&info.clock));
+    findings.extend(info.peers.iter().map(check_peer));
+    let uses_gpus = !info.gpus.inventory.usable().is_empty();
+    findings.extend(check_limits(&info.limits, uses_gpus));
     findings
 }
 
 const GIB: u64 = 1 << 30;
 
 /// Formats a duration for display.
-fn time(us: u64) -> String {
+fn format_micros(us: u64) -> String {
     #[expect(clippy::cast_precision_loss, reason = "two digits are shown")]
     let us = us as f64;
     if us >= 1_000.0 {
@@ -32,7 +32,7 @@ fn time(us: u64) -> String {
     }
 }
 
-fn system(system: &System) -> Vec<Finding> {
+fn check_system(system: &System) -> Vec<Finding> {
     let System {
         name,
         kernel,
@@ -45,16 +45,16 @@ fn system(system: &System) -> Vec<Finding> {
     } = system;
     let features = match features.as_slice() {
         [] => "no known vector instructions".to_owned(),
-        known => known.join(", "),
+        names => names.join(", "),
     };
     let cores = format!("{num_cores} x {cpu_model} ({features})");
     let is_slow = architecture == "x86_64" && !system.features.contains(&"avx2");
     let mut findings = vec![
         ok("system", format!("{name}, Linux {kernel}, {architecture}")),
         if is_slow {
-            let advice = "ranks on this CPU are several times slower than with AVX2; in a virtual \
+            let suggestion = "ranks on this CPU are several times slower than with AVX2; in a virtual \
                  machine, pass through the host's CPU model";
-            warn("processors", cores, advice)
+            warn("processors", cores, suggestion)
         } else {
             ok("processors", cores)
         },
@@ -74,36 +74,40 @@ fn system(system: &System) -> Vec<Finding> {
             "give this user read access to the executable",
         ),
     });
-    findings.push(self::memory(memory));
+    findings.push(check_memory(memory));
     findings
 }
 
-fn memory(memory: &Memory) -> Finding {
+fn check_memory(memory: &Memory) -> Finding {
     /// Below this, the smallest example job and its daemons start to swap.
-    const LITTLE: u64 = GIB;
-    let (Some(all), Some(available)) = (memory.all_bytes, memory.available_bytes) else {
+    const MIN_AVAILABLE_BYTES: u64 = GIB;
+    let (Some(total), Some(available)) = (memory.all_bytes, memory.available_bytes) else {
         return warn("memory", "/proc/meminfo is unavailable", "mount /proc");
     };
-    let mut found = format!("{} of {} available", size(available), size(all));
-    let mut advice = "stop other processes, or use a machine with more memory".to_owned();
+    let mut summary = format!(
+        "{} of {} available",
+        format_size(available),
+        format_size(total)
+    );
+    let mut suggestion = "stop other processes, or use a machine with more memory".to_owned();
     if let Some(limit) = &memory.limit {
         let group = limit.group.display();
-        found += &format!(", limited by cgroup {group}");
-        advice = format!(
+        summary += &format!(", limited by cgroup {group}");
+        suggestion = format!(
             "ranks that exceed it are killed: raise the limit ({group}; --mem in Slurm, \
              MemoryMax= in systemd, --memory for a container)"
         );
     }
-    if available < LITTLE {
-        warn("memory", found, advice)
+    if available < MIN_AVAILABLE_BYTES {
+        warn("memory", summary, suggestion)
     } else {
-        ok("memory", found)
+        ok("memory", summary)
     }
 }
 
 /// Returns the name of a file system from its magic number (`include/uapi/linux/magic.h`).
-fn file_system(magic: u64) -> Option<&'static str> {
-    let known = [
+fn file_system_name(magic: u64) -> Option<&'static str> {
+    let file_systems = [
         (0xef53, "ext4"),
         (0x5846_5342, "xfs"),
         (0x9123_683e, "btrfs"),
@@ -119,117 +123,122 @@ fn file_system(magic: u64) -> Option<&'static str> {
         (0x00c3_6400, "ceph"),
         (0x0102_1997, "9p"),
     ];
-    let found = known.into_iter().find(|(known, _)| *known == magic);
-    found.map(|(_, name)| name)
+    let entry = file_systems.into_iter().find(|(known, _)| *known == magic);
+    entry.map(|(_, name)| name)
 }
 
-fn disk(disk: &Disk) -> Vec<Finding> {
+fn check_disk(disk: &Disk) -> Vec<Finding> {
     /// Enough for a few checkpoints of a small model. Below this, the next one may not fit.
-    const LITTLE: u64 = GIB;
-    const SOME: u64 = 10 * GIB;
+    const MIN_FREE_BYTES: u64 = GIB;
+    const RECOMMENDED_FREE_BYTES: u64 = 10 * GIB;
     /// Every coordinator commit waits for a sync. Above this, commits are slower than heartbeats.
-    const SLOW_US: u64 = 20_000;
+    const MAX_SYNC_US: u64 = 20_000;
     let folder = disk.folder.display();
-    let kind = disk.magic.and_then(file_system);
+    let kind = disk.magic.and_then(file_system_name);
     let name = match (kind, disk.magic) {
         (Some(kind), _) => kind.to_owned(),
         (None, Some(magic)) => format!("file system {magic:#x}"),
         (None, None) => "unknown file system".to_owned(),
     };
-    let on = format!("{folder} ({name})");
-    let elsewhere = "choose another directory with --state or MUSTER_STATE";
+    let location = format!("{folder} ({name})");
+    let relocate_hint = "choose another directory with --state or MUSTER_STATE";
     let mut findings = vec![match kind {
         Some("tmpfs" | "ramfs") => warn(
             "state folder",
-            on,
-            format!("this file system is in memory and is lost on reboot; {elsewhere}"),
+            location,
+            format!("this file system is in memory and is lost on reboot; {relocate_hint}"),
         ),
         Some("nfs" | "cifs" | "smb2" | "9p") => warn(
             "state folder",
-            on,
+            location,
             format!(
                 "a coordinator's log must be on a local disk, because it relies on locks \
-                 and syncs; {elsewhere} (checkpoints may stay on shared storage)"
+                 and syncs; {relocate_hint} (checkpoints may stay on shared storage)"
             ),
         ),
-        _ => ok("state folder", on),
+        _ => ok("state folder", location),
     }];
     findings.push(match disk.free_bytes {
         None => warn("disk space", "unknown", "check with df"),
         Some(free) => {
-            let found = format!("{} free", size(free));
-            let advice = format!("free up space, or {elsewhere}");
+            let summary = format!("{} free", format_size(free));
+            let suggestion = format!("free up space, or {relocate_hint}");
             match free {
-                free if free < LITTLE => fail("disk space", found, advice),
-                free if free < SOME => warn("disk space", found, advice),
-                _ => ok("disk space", found),
+                free if free < MIN_FREE_BYTES => fail("disk space", summary, suggestion),
+                free if free < RECOMMENDED_FREE_BYTES => warn("disk space", summary, suggestion),
+                _ => ok("disk space", summary),
             }
         }
     });
     findings.push(match &disk.sync_us {
         Ok(us) => {
-            let found = format!("a small synced write takes {}", time(*us));
-            if *us > SLOW_US {
-                let advice = format!(
+            let summary = format!("a small synced write takes {}", format_micros(*us));
+            if *us > MAX_SYNC_US {
+                let suggestion = format!(
                     "coordinators would be slow here, because every log entry waits for a \
-                     sync; {elsewhere}, on a solid-state disk"
+                     sync; {relocate_hint}, on a solid-state disk"
                 );
-                warn("disk sync", found, advice)
+                warn("disk sync", summary, suggestion)
             } else {
-                ok("disk sync", found)
+                ok("disk sync", summary)
             }
         }
         Err(error) => fail(
             "disk sync",
             format!("cannot write to {folder}: {error}"),
-            format!("give this user write access, or {elsewhere}"),
+            format!("give this user write access, or {relocate_hint}"),
         ),
     });
     findings
 }
 
-fn clock(clock: &Clock) -> Vec<Finding> {
+fn check_clock(clock: &Clock) -> Vec<Finding> {
     /// Muster never compares clocks across machines, but users compare timestamps in logs and
     /// events.
-    const FAR_MS: u64 = 500;
-    let keep = "run chrony or systemd-timesyncd (on the host, if this is a container)";
+    const MAX_OFFSET_MS: u64 = 500;
+    let sync_hint = "run chrony or systemd-timesyncd (on the host, if this is a container)";
     let mut findings = vec![match clock.is_synchronized {
         Some(true) => ok("clock", "synchronized"),
-        Some(false) => warn("clock", "not synchronized", keep),
-        None => warn("clock", "cannot determine whether it is synchronized", keep),
+        Some(false) => warn("clock", "not synchronized", sync_hint),
+        None => warn(
+            "clock",
+            "cannot determine whether it is synchronized",
+            sync_hint,
+        ),
     }];
     match &clock.coordinator {
         None => {}
-        Some(Err(why)) => findings.push(fail(
+        Some(Err(reason)) => findings.push(fail(
             "coordinator",
-            why.clone(),
+            reason.clone(),
             "start one with muster coordinator, or correct --coordinator",
         )),
-        Some(Ok(drift)) => {
-            let side = if drift.ms < 0 { "behind" } else { "ahead of" };
-            let apart = drift.ms.unsigned_abs();
-            let found = format!(
-                "this clock is {apart} ms {side} the coordinator's, give or take {} ms",
-                drift.uncertain_ms
+        Some(Ok(offset)) => {
+            let direction = if offset.ms < 0 { "behind" } else { "ahead of" };
+            let offset_ms = offset.ms.unsigned_abs();
+            let summary = format!(
+                "this clock is {offset_ms} ms {direction} the coordinator's, give or take {} ms",
+                offset.uncertainty_ms
             );
-            findings.push(if apart > FAR_MS + drift.uncertain_ms {
-                let advice =
-                    format!("log timestamps of the two machines will not line up: {keep}, on both");
-                warn("coordinator", found, advice)
+            findings.push(if offset_ms > MAX_OFFSET_MS + offset.uncertainty_ms {
+                let suggestion = format!(
+                    "log timestamps of the two machines will not line up: {sync_hint}, on both"
+                );
+                warn("coordinator", summary, suggestion)
             } else {
-                ok("coordinator", found)
+                ok("coordinator", summary)
             });
         }
     }
     findings
 }
 
-fn peer(peer: &Peer) -> Finding {
+fn check_peer(peer: &Peer) -> Finding {
     /// A step's all-reduce waits for thousands of messages. Above this, the peer is in another
     /// city.
-    const FAR_US: u64 = 10_000;
+    const MAX_CONNECT_US: u64 = 10_000;
     /// The Ethernet MTU. A smaller one indicates a tunnel.
-    const USUAL_MTU: u32 = 1_500;
+    const ETHERNET_MTU: u32 = 1_500;
     let address = &peer.address;
     let link = match &peer.link {
         Ok(link) => link,
@@ -244,27 +253,30 @@ fn peer(peer: &Peer) -> Finding {
     let mtu = link
         .mtu
         .map_or_else(String::new, |mtu| format!(", MTU {mtu} bytes"));
-    let found = format!("{address}: connects in {}{mtu}", time(link.connect_us));
-    if link.connect_us > FAR_US {
-        let advice =
+    let summary = format!(
+        "{address}: connects in {}{mtu}",
+        format_micros(link.connect_us)
+    );
+    if link.connect_us > MAX_CONNECT_US {
+        let suggestion =
             "each step waits for several round trips; use machines that are closer together";
-        warn("peer", found, advice)
-    } else if link.mtu.is_some_and(|mtu| mtu < USUAL_MTU) {
-        let advice = "a tunnel reduces the packet size; if the machines share a network, use their \
+        warn("peer", summary, suggestion)
+    } else if link.mtu.is_some_and(|mtu| mtu < ETHERNET_MTU) {
+        let suggestion = "a tunnel reduces the packet size; if the machines share a network, use their \
              addresses on that network";
-        warn("peer", found, advice)
+        warn("peer", summary, suggestion)
     } else {
-        ok("peer", found)
+        ok("peer", summary)
     }
 }
 
-fn limits(limits: &Limits, uses_gpus: bool) -> Vec<Finding> {
+fn check_limits(limits: &Limits, uses_gpus: bool) -> Vec<Finding> {
     /// A coordinator has one connection per worker and client, and a rank has one per peer.
-    const FEW_FILES: u64 = 4_096;
+    const MIN_OPEN_FILES: u64 = 4_096;
     /// GPU collectives pin about this much memory for network transfers.
-    const LITTLE_LOCKED: u64 = 64 << 20;
+    const MIN_LOCKED_BYTES: u64 = 64 << 20;
     /// GPU ranks on one machine exchange data through `/dev/shm`. Containers often have only 64 MB.
-    const LITTLE_SHARED: u64 = GIB;
+    const MIN_SHM_BYTES: u64 = GIB;
     let Limits {
         open_files,
         locked_bytes,
@@ -272,31 +284,36 @@ fn limits(limits: &Limits, uses_gpus: bool) -> Vec<Finding> {
     } = limits;
     let files = match open_files {
         None => ok("open files", "unlimited"),
-        Some(number) if *number < FEW_FILES => warn(
+        Some(number) if *number < MIN_OPEN_FILES => warn(
             "open files",
             number.to_string(),
-            format!("large clusters need more: ulimit -Hn {FEW_FILES}, or LimitNOFILE= in systemd"),
+            format!(
+                "large clusters need more: ulimit -Hn {MIN_OPEN_FILES}, or LimitNOFILE= in systemd"
+            ),
         ),
         Some(number) => ok("open files", number.to_string()),
     };
     let locked = match locked_bytes {
-        Some(bytes) if uses_gpus && *bytes < LITTLE_LOCKED => warn(
+        Some(bytes) if uses_gpus && *bytes < MIN_LOCKED_BYTES => warn(
             "locked memory",
-            size(*bytes),
+            format_size(*bytes),
             "GPUs that communicate over InfiniBand need more: ulimit -l unlimited, or \
              --ulimit memlock=-1 for a container",
         ),
-        Some(bytes) => ok("locked memory", size(*bytes)),
+        Some(bytes) => ok("locked memory", format_size(*bytes)),
         None => ok("locked memory", "unlimited"),
     };
     let shared = match shm_bytes {
-        Some(bytes) if uses_gpus && *bytes < LITTLE_SHARED => warn(
+        Some(bytes) if uses_gpus && *bytes < MIN_SHM_BYTES => warn(
             "shared memory",
-            format!("/dev/shm has {}", size(*bytes)),
+            format!("/dev/shm has {}", format_size(*bytes)),
             "GPUs on one machine communicate through it: use --shm-size=1g for a container, \
              or a larger tmpfs",
         ),
-        Some(bytes) => ok("shared memory", format!("/dev/shm has {}", size(*bytes))),
+        Some(bytes) => ok(
+            "shared memory",
+            format!("/dev/shm has {}", format_size(*bytes)),
+        ),
         None if uses_gpus => warn(
             "shared memory",
             "/dev/shm does not exist",

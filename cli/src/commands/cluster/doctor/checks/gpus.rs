@@ -2,13 +2,13 @@
 
 use muster_worker::devices::{Gpu, Inventory, Libdevice, Library};
 
-use super::super::facts::Gpus;
-use super::super::finding::{Finding, fail, ok, size, warn};
+use super::super::finding::{Finding, fail, format_size, ok, warn};
+use super::super::machine_info::Gpus;
 
 /// The minimum CUDA version that the driver must support. The bindings target this version.
-const OLDEST_CUDA: (u32, u32) = (13, 0);
+const MIN_CUDA_VERSION: (u32, u32) = (13, 0);
 
-pub(super) fn gpus(gpus: &Gpus) -> Vec<Finding> {
+pub(super) fn check_gpus(gpus: &Gpus) -> Vec<Finding> {
     let Gpus {
         has_cuda,
         inventory,
@@ -16,72 +16,74 @@ pub(super) fn gpus(gpus: &Gpus) -> Vec<Finding> {
         libdevice: device_code,
     } = gpus;
     let mut findings = Vec::new();
-    if let Some(why) = &inventory.unavailable_reason {
-        findings.push(none(why, *has_cuda, inventory));
+    if let Some(reason) = &inventory.unavailable_reason {
+        findings.push(check_no_usable_gpu(reason, *has_cuda, inventory));
     }
-    if let Some(driver) = driver(inventory, *has_cuda) {
+    if let Some(driver) = check_driver(inventory, *has_cuda) {
         findings.push(driver);
     }
     for (index, gpu) in inventory.visible.iter().enumerate() {
-        findings.extend(one(index, gpu, inventory));
+        findings.extend(check_gpu(index, gpu, inventory));
     }
     if *has_cuda {
-        findings.extend(libraries.iter().map(library));
-        findings.push(libdevice(device_code));
+        findings.extend(libraries.iter().map(check_library));
+        findings.push(check_libdevice(device_code));
     } else {
-        findings.push(unneeded(libraries));
+        findings.push(check_unneeded_libraries(libraries));
     }
     findings
 }
 
 /// Returns the finding for a machine without a usable GPU. This is a problem only if the machine
 /// has a GPU or the build supports CUDA.
-fn none(why: &str, has_cuda: bool, inventory: &Inventory) -> Finding {
-    let there_are_some = !inventory.all.is_empty();
-    if there_are_some && inventory.visible.is_empty() {
-        let advice = "unset or correct the variable to use this machine's GPUs";
-        return warn("GPUs", why, advice);
+fn check_no_usable_gpu(reason: &str, has_cuda: bool, inventory: &Inventory) -> Finding {
+    let has_gpus = !inventory.all.is_empty();
+    if has_gpus && inventory.visible.is_empty() {
+        let suggestion = "unset or correct the variable to use this machine's GPUs";
+        return warn("GPUs", reason, suggestion);
     }
-    if there_are_some {
-        let advice = if has_cuda {
+    if has_gpus {
+        let suggestion = if has_cuda {
             "check that the driver and its libraries have the same version; a reboot \
              usually fixes this"
         } else {
             "use a build with CUDA to run jobs on GPUs"
         };
-        return warn("GPUs", why, advice);
+        return warn("GPUs", reason, suggestion);
     }
     if has_cuda {
-        let advice = "install NVIDIA's driver, or pass the devices to the container (--gpus all); CPU \
+        let suggestion = "install NVIDIA's driver, or pass the devices to the container (--gpus all); CPU \
              jobs do not need it";
-        return warn("GPUs", why, advice);
+        return warn("GPUs", reason, suggestion);
     }
-    ok("GPUs", format!("none: {why}"))
+    ok("GPUs", format!("none: {reason}"))
 }
 
-fn driver(inventory: &Inventory, has_cuda: bool) -> Option<Finding> {
+fn check_driver(inventory: &Inventory, has_cuda: bool) -> Option<Finding> {
     let driver = inventory.driver.as_ref()?;
     let (major, minor) = driver.cuda;
     let version = match driver.version.as_str() {
         "" => "unknown version",
         version => version,
     };
-    let found = format!("{version}, for CUDA up to {major}.{minor}");
-    Some(if has_cuda && driver.cuda < OLDEST_CUDA {
-        let (major, minor) = OLDEST_CUDA;
+    let summary = format!("{version}, for CUDA up to {major}.{minor}");
+    Some(if has_cuda && driver.cuda < MIN_CUDA_VERSION {
+        let (major, minor) = MIN_CUDA_VERSION;
         fail(
             "driver",
-            found,
+            summary,
             format!("this build needs CUDA {major}.{minor}: install driver 580 or later"),
         )
     } else {
-        ok("driver", found)
+        ok("driver", summary)
     })
 }
 
-fn one(index: usize, gpu: &Gpu, inventory: &Inventory) -> Vec<Finding> {
+fn check_gpu(index: usize, gpu: &Gpu, inventory: &Inventory) -> Vec<Finding> {
     let (major, minor) = gpu.compute;
-    let free = gpu.free_bytes.map(|free| format!(", {} free", size(free)));
+    let free = gpu
+        .free_bytes
+        .map(|free| format!(", {} free", format_size(free)));
     let pci = gpu.pci.as_ref().map(|pci| format!(", PCI {pci}"));
     let peers: Vec<String> = inventory
         .visible
@@ -94,14 +96,14 @@ fn one(index: usize, gpu: &Gpu, inventory: &Inventory) -> Vec<Finding> {
         [] => String::new(),
         peers => format!(", NVLink to {}", peers.join(", ")),
     };
-    let found = format!(
+    let summary = format!(
         "cuda:{index} {}, {}{}, compute capability {major}.{minor}{}{links}",
         gpu.name,
-        size(gpu.memory_bytes),
+        format_size(gpu.memory_bytes),
         free.unwrap_or_default(),
         pci.unwrap_or_default(),
     );
-    let mut findings = vec![ok("GPU", found)];
+    let mut findings = vec![ok("GPU", summary)];
     if gpu.is_mig {
         findings.push(warn(
             "MIG",
@@ -124,7 +126,7 @@ fn one(index: usize, gpu: &Gpu, inventory: &Inventory) -> Vec<Finding> {
 }
 
 /// Returns the finding for a library that a CUDA build needs.
-fn library(library: &Library) -> Finding {
+fn check_library(library: &Library) -> Finding {
     let name = library.name;
     if let Some(file) = &library.loaded {
         let version = library.version.as_ref();
@@ -140,44 +142,44 @@ fn library(library: &Library) -> Finding {
         }
         _ => "it comes with NCCL's packages, and with the Python package nvidia-nccl-cu13",
     };
-    let advice = match &library.elsewhere {
+    let suggestion = match &library.elsewhere {
         Some(file) => {
             let folder = file.parent().unwrap_or(file).display();
-            let called = file.file_name().unwrap_or_default().to_string_lossy();
-            let link = if called == format!("{name}.so") {
+            let file_name = file.file_name().unwrap_or_default().to_string_lossy();
+            let link = if file_name == format!("{name}.so") {
                 String::new()
             } else {
-                format!(", and create a symlink {name}.so to {called} there")
+                format!(", and create a symlink {name}.so to {file_name} there")
             };
             format!("add its directory to LD_LIBRARY_PATH: {folder}{link}")
         }
         None => format!("install it: {package}"),
     };
-    let found = match &library.elsewhere {
+    let summary = match &library.elsewhere {
         Some(file) => format!("not found by the loader, but {} exists", file.display()),
         None => "not found".to_owned(),
     };
     match name {
-        "libcuda" => fail(name, found, advice),
+        "libcuda" => fail(name, summary, suggestion),
         "libnccl" => warn(
             name,
-            found,
-            format!("without it, multi-GPU all-reduce goes through host memory: {advice}"),
+            summary,
+            format!("without it, multi-GPU all-reduce goes through host memory: {suggestion}"),
         ),
-        _ => warn(name, found, advice),
+        _ => warn(name, summary, suggestion),
     }
 }
 
-fn libdevice(device_code: &Libdevice) -> Finding {
+fn check_libdevice(device_code: &Libdevice) -> Finding {
     const CHECK: &str = "libdevice";
     if let Some(file) = &device_code.found {
         return ok(CHECK, file.display().to_string());
     }
-    let found = match &device_code.cuda_path {
+    let summary = match &device_code.cuda_path {
         Some(path) => format!("not in CUDA_PATH={}", path.display()),
         None => "no CUDA toolkit found".to_owned(),
     };
-    let advice = match &device_code.elsewhere {
+    let suggestion = match &device_code.elsewhere {
         // .../nvvm/libdevice/libdevice.10.bc
         Some(file) => {
             let root = file.ancestors().nth(3).unwrap_or(file);
@@ -190,22 +192,22 @@ fn libdevice(device_code: &Libdevice) -> Finding {
              package nvidia-nvvm, and set CUDA_PATH to the directory that contains nvvm"
             .to_owned(),
     };
-    warn(CHECK, found, advice)
+    warn(CHECK, summary, suggestion)
 }
 
 /// Returns the finding for the CUDA libraries in a build that does not need them.
-fn unneeded(libraries: &[Library]) -> Finding {
-    let there: Vec<&str> = libraries
+fn check_unneeded_libraries(libraries: &[Library]) -> Finding {
+    let loaded: Vec<&str> = libraries
         .iter()
         .filter(|library| library.loaded.is_some())
         .map(|library| library.name)
         .collect();
-    let there = match there.as_slice() {
+    let loaded = match loaded.as_slice() {
         [] => String::new(),
         names => format!("; found: {}", names.join(", ")),
     };
     ok(
         "CUDA",
-        format!("not supported by this build, so its libraries are not needed{there}"),
+        format!("not supported by this build, so its libraries are not needed{loaded}"),
     )
 }

@@ -12,27 +12,27 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A job's curves, which are updated until this is dropped.
 #[derive(Debug)]
-pub(crate) struct Watched {
+pub(crate) struct CurvePoller {
     curves: Arc<Mutex<Curves>>,
     poller: AbortHandle,
 }
 
-impl Drop for Watched {
+impl Drop for CurvePoller {
     fn drop(&mut self) {
         self.poller.abort();
     }
 }
 
-impl Watched {
-    pub(crate) fn of(client: Client, job: String) -> Self {
+impl CurvePoller {
+    pub(crate) fn spawn(client: Client, job: String) -> Self {
         let curves = Arc::<Mutex<Curves>>::default();
-        let shown = Arc::clone(&curves);
+        let shared = Arc::clone(&curves);
         let poller = tokio::spawn(async move {
-            let (of, mut newest) = (Of::Job(job), Curves::default());
+            let (source, mut latest) = (Of::Job(job), Curves::default());
             loop {
                 // While there is no leader, keep the last known curves.
-                if newest.update(&client, &of).await.is_ok() {
-                    lock(&shown).clone_from(&newest);
+                if latest.update(&client, &source).await.is_ok() {
+                    lock(&shared).clone_from(&latest);
                 }
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
